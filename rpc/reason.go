@@ -33,7 +33,7 @@ const (
 	ReasonNotLeader ErrorReason = "NOT_LEADER"
 	// ReasonNoLeader: the node knows no leader, or cannot reach it.
 	ReasonNoLeader ErrorReason = "NO_LEADER"
-	// ReasonNotReady: the leader has not passed its barrier yet.
+	// ReasonNotReady: the new leader is still applying the log, or checking it with the participants.
 	ReasonNotReady ErrorReason = "NOT_READY"
 	// ReasonOutcomeUnknown: the transaction may or may not have begun; retry with the same id (P10).
 	ReasonOutcomeUnknown ErrorReason = "OUTCOME_UNKNOWN"

@@ -30,7 +30,8 @@ type row struct {
 // table has a row for every method. After a change, run 'go test ./rpc/access -update' for docs/operate/security.md.
 var table = []row{
 	{Method: pb.Coordinator_Submit_FullMethodName, Client: grantedBranches, Operator: yes},
-	{Method: pb.Coordinator_Release_FullMethodName, Client: grantedRelease, Operator: yes},
+	{Method: pb.Coordinator_Release_FullMethodName, Client: grantedID, Operator: yes},
+	{Method: pb.Coordinator_Check_FullMethodName, Client: grantedID, Operator: yes},
 	{Method: pb.Coordinator_Get_FullMethodName, Client: grantedID, Viewer: yes, Operator: yes},
 	{Method: pb.Coordinator_List_FullMethodName, Client: filtered, Viewer: yes, Operator: yes},
 	{Method: pb.Coordinator_Watch_FullMethodName, Client: filtered, Viewer: yes, Operator: yes},
@@ -126,9 +127,6 @@ var (
 		denied := func(b *pb.Branch) bool { return !includes(c.grant.Participants, b.GetParticipant()) }
 		return (r.Id == nil || c.SeesID(r.GetId())) && !slices.ContainsFunc(r.GetBranches(), denied) &&
 			c.grantsReceipts(r.GetReceipts()) && c.grantsReceipts(r.GetOwnReceipts())
-	})
-	grantedRelease = when("granted ids and participants", func(c call, r *pb.ReleaseRequest) bool {
-		return c.SeesID(r.GetId()) && c.grantsReceipts(r.GetReceipts())
 	})
 	grantedRead = &condition{"granted reads", func(c call) bool { return includes(c.grant.Read, c.participant) }}
 

@@ -287,7 +287,7 @@ func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchEvent_Kind.Descriptor instead.
 func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14, 0}
 }
 
 type BranchOutcome_Answer int32
@@ -348,7 +348,7 @@ func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BranchOutcome_Answer.Descriptor instead.
 func (BranchOutcome_Answer) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22, 0}
 }
 
 type Branch struct {
@@ -532,8 +532,8 @@ type ReleaseRequest struct {
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// RUN of the header Concordat-Transaction: 8 to 15 of [A-Za-z0-9].
 	Run string `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
-	// The known receipts of the run, at most 64; it may have none. Their branches are rolled back immediately. Agents
-	// find its other branches within a second.
+	// The known receipts of the run; it may have none. Their branches are rolled back immediately. The node skips those
+	// that it cannot use, and all after the first 64. Agents find the run's other branches within a second.
 	Receipts []string `protobuf:"bytes,3,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// As in the run's Submit. Without it, the outcome is not certain, and branches from before a restore wait for an
 	// operator (A7).
@@ -699,6 +699,105 @@ func (x *GetRequest) GetStale() bool {
 	return false
 }
 
+type CheckRequest struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckRequest) Reset() {
+	*x = CheckRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckRequest) ProtoMessage() {}
+
+func (x *CheckRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckRequest.ProtoReflect.Descriptor instead.
+func (*CheckRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *CheckRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+type CheckResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The cluster has no record of the id, and knows no branch of it that waits for an operator. An id that it has
+	// forgotten, or lost in a restore, is free again.
+	Free bool `protobuf:"varint,1,opt,name=free,proto3" json:"free,omitempty"`
+	// The transaction that has the id, unless it is free. If it is still undecided, ask again.
+	Transaction   *TransactionResponse `protobuf:"bytes,2,opt,name=transaction,proto3" json:"transaction,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckResponse) Reset() {
+	*x = CheckResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckResponse) ProtoMessage() {}
+
+func (x *CheckResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
+func (*CheckResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *CheckResponse) GetFree() bool {
+	if x != nil {
+		return x.Free
+	}
+	return false
+}
+
+func (x *CheckResponse) GetTransaction() *TransactionResponse {
+	if x != nil {
+		return x.Transaction
+	}
+	return nil
+}
+
 type AbortRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -712,7 +811,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -724,7 +823,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -737,7 +836,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{5}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *AbortRequest) GetId() string {
@@ -779,7 +878,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -791,7 +890,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -804,7 +903,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{6}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *ResolveRequest) GetId() string {
@@ -866,7 +965,7 @@ type BranchStatus struct {
 
 func (x *BranchStatus) Reset() {
 	*x = BranchStatus{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -878,7 +977,7 @@ func (x *BranchStatus) String() string {
 func (*BranchStatus) ProtoMessage() {}
 
 func (x *BranchStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -891,7 +990,7 @@ func (x *BranchStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchStatus.ProtoReflect.Descriptor instead.
 func (*BranchStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{7}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *BranchStatus) GetParticipant() string {
@@ -1002,7 +1101,7 @@ type TransactionResponse struct {
 
 func (x *TransactionResponse) Reset() {
 	*x = TransactionResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1014,7 +1113,7 @@ func (x *TransactionResponse) String() string {
 func (*TransactionResponse) ProtoMessage() {}
 
 func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1027,7 +1126,7 @@ func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionResponse.ProtoReflect.Descriptor instead.
 func (*TransactionResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{8}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *TransactionResponse) GetId() string {
@@ -1180,7 +1279,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1192,7 +1291,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1205,7 +1304,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{9}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *ListRequest) GetStates() []State {
@@ -1284,7 +1383,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1296,7 +1395,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1309,7 +1408,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *ListResponse) GetTransactions() []*TransactionResponse {
@@ -1358,7 +1457,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1370,7 +1469,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1383,7 +1482,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *WatchRequest) GetId() string {
@@ -1434,7 +1533,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1446,7 +1545,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1459,7 +1558,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *WatchEvent) GetKind() WatchEvent_Kind {
@@ -1495,7 +1594,7 @@ type RetryRequest struct {
 
 func (x *RetryRequest) Reset() {
 	*x = RetryRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1507,7 +1606,7 @@ func (x *RetryRequest) String() string {
 func (*RetryRequest) ProtoMessage() {}
 
 func (x *RetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1520,7 +1619,7 @@ func (x *RetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryRequest.ProtoReflect.Descriptor instead.
 func (*RetryRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *RetryRequest) GetId() string {
@@ -1547,7 +1646,7 @@ type RetryResponse struct {
 
 func (x *RetryResponse) Reset() {
 	*x = RetryResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1559,7 +1658,7 @@ func (x *RetryResponse) String() string {
 func (*RetryResponse) ProtoMessage() {}
 
 func (x *RetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1572,7 +1671,7 @@ func (x *RetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryResponse.ProtoReflect.Descriptor instead.
 func (*RetryResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *RetryResponse) GetTransactions() uint32 {
@@ -1592,7 +1691,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1604,7 +1703,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1617,7 +1716,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListAlertsRequest) GetLocal() bool {
@@ -1638,7 +1737,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1650,7 +1749,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1663,7 +1762,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*Alert {
@@ -1692,7 +1791,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1704,7 +1803,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1717,7 +1816,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *TransferLeadershipRequest) GetNode() string {
@@ -1746,7 +1845,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1758,7 +1857,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1771,7 +1870,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -1802,7 +1901,7 @@ type OutcomesRequest struct {
 
 func (x *OutcomesRequest) Reset() {
 	*x = OutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1814,7 +1913,7 @@ func (x *OutcomesRequest) String() string {
 func (*OutcomesRequest) ProtoMessage() {}
 
 func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1827,7 +1926,7 @@ func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesRequest.ProtoReflect.Descriptor instead.
 func (*OutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *OutcomesRequest) GetClusterId() string {
@@ -1870,7 +1969,7 @@ type BranchOutcome struct {
 
 func (x *BranchOutcome) Reset() {
 	*x = BranchOutcome{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1882,7 +1981,7 @@ func (x *BranchOutcome) String() string {
 func (*BranchOutcome) ProtoMessage() {}
 
 func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1895,7 +1994,7 @@ func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchOutcome.ProtoReflect.Descriptor instead.
 func (*BranchOutcome) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BranchOutcome) GetBranch() *BranchRef {
@@ -1932,7 +2031,7 @@ type OutcomesResponse struct {
 
 func (x *OutcomesResponse) Reset() {
 	*x = OutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1944,7 +2043,7 @@ func (x *OutcomesResponse) String() string {
 func (*OutcomesResponse) ProtoMessage() {}
 
 func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1957,7 +2056,7 @@ func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesResponse.ProtoReflect.Descriptor instead.
 func (*OutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *OutcomesResponse) GetOutcomes() []*BranchOutcome {
@@ -2004,7 +2103,7 @@ type ApplicationOutcomesRequest struct {
 
 func (x *ApplicationOutcomesRequest) Reset() {
 	*x = ApplicationOutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2115,7 @@ func (x *ApplicationOutcomesRequest) String() string {
 func (*ApplicationOutcomesRequest) ProtoMessage() {}
 
 func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2128,7 @@ func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ApplicationOutcomesRequest) GetClusterId() string {
@@ -2081,7 +2180,7 @@ type ApplicationOutcomesResponse struct {
 
 func (x *ApplicationOutcomesResponse) Reset() {
 	*x = ApplicationOutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2093,7 +2192,7 @@ func (x *ApplicationOutcomesResponse) String() string {
 func (*ApplicationOutcomesResponse) ProtoMessage() {}
 
 func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2106,7 +2205,7 @@ func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *ApplicationOutcomesResponse) GetDecisions() []*ApplicationDecision {
@@ -2138,7 +2237,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2150,7 +2249,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2163,7 +2262,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
 }
 
 type NodeInfo struct {
@@ -2180,7 +2279,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2291,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2304,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *NodeInfo) GetId() string {
@@ -2292,7 +2391,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2304,7 +2403,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2317,7 +2416,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -2532,7 +2631,7 @@ type ParticipantInfo struct {
 
 func (x *ParticipantInfo) Reset() {
 	*x = ParticipantInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2544,7 +2643,7 @@ func (x *ParticipantInfo) String() string {
 func (*ParticipantInfo) ProtoMessage() {}
 
 func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2557,7 +2656,7 @@ func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipantInfo.ProtoReflect.Descriptor instead.
 func (*ParticipantInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *ParticipantInfo) GetName() string {
@@ -2645,7 +2744,7 @@ type EndpointState struct {
 
 func (x *EndpointState) Reset() {
 	*x = EndpointState{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2657,7 +2756,7 @@ func (x *EndpointState) String() string {
 func (*EndpointState) ProtoMessage() {}
 
 func (x *EndpointState) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2670,7 +2769,7 @@ func (x *EndpointState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndpointState.ProtoReflect.Descriptor instead.
 func (*EndpointState) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *EndpointState) GetAddress() string {
@@ -2702,7 +2801,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2714,7 +2813,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2727,7 +2826,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
 }
 
 type ListParticipantsResponse struct {
@@ -2739,7 +2838,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2751,7 +2850,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2764,7 +2863,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*ParticipantInfo {
@@ -2788,7 +2887,7 @@ type AddParticipantRequest struct {
 
 func (x *AddParticipantRequest) Reset() {
 	*x = AddParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2800,7 +2899,7 @@ func (x *AddParticipantRequest) String() string {
 func (*AddParticipantRequest) ProtoMessage() {}
 
 func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2813,7 +2912,7 @@ func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddParticipantRequest.ProtoReflect.Descriptor instead.
 func (*AddParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *AddParticipantRequest) GetName() string {
@@ -2858,7 +2957,7 @@ type RemoveParticipantRequest struct {
 
 func (x *RemoveParticipantRequest) Reset() {
 	*x = RemoveParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2870,7 +2969,7 @@ func (x *RemoveParticipantRequest) String() string {
 func (*RemoveParticipantRequest) ProtoMessage() {}
 
 func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2883,7 +2982,7 @@ func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipantRequest.ProtoReflect.Descriptor instead.
 func (*RemoveParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *RemoveParticipantRequest) GetName() string {
@@ -2920,7 +3019,7 @@ type AcknowledgeClaimRequest struct {
 
 func (x *AcknowledgeClaimRequest) Reset() {
 	*x = AcknowledgeClaimRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2932,7 +3031,7 @@ func (x *AcknowledgeClaimRequest) String() string {
 func (*AcknowledgeClaimRequest) ProtoMessage() {}
 
 func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2945,7 +3044,7 @@ func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaimRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaimRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *AcknowledgeClaimRequest) GetName() string {
@@ -2970,7 +3069,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2982,7 +3081,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2995,7 +3094,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
 }
 
 type StateHashResponse struct {
@@ -3008,7 +3107,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3020,7 +3119,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3033,7 +3132,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -3060,7 +3159,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3072,7 +3171,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3085,7 +3184,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -3110,7 +3209,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3122,7 +3221,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3135,7 +3234,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
 }
 
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
@@ -3170,7 +3269,12 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
-	"\x05stale\x18\x02 \x01(\bR\x05stale\"]\n" +
+	"\x05stale\x18\x02 \x01(\bR\x05stale\"\x1e\n" +
+	"\fCheckRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"h\n" +
+	"\rCheckResponse\x12\x12\n" +
+	"\x04free\x18\x01 \x01(\bR\x04free\x12C\n" +
+	"\vtransaction\x18\x02 \x01(\v2!.concordat.v1.TransactionResponseR\vtransaction\"]\n" +
 	"\fAbortRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x19\n" +
 	"\x05since\x18\x02 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x18\n" +
@@ -3398,10 +3502,11 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05Order\x12\x15\n" +
 	"\x11ORDER_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOLDEST_FIRST\x10\x01\x12\x10\n" +
-	"\fNEWEST_FIRST\x10\x022\xf0\x05\n" +
+	"\fNEWEST_FIRST\x10\x022\xb2\x06\n" +
 	"\vCoordinator\x12H\n" +
 	"\x06Submit\x12\x1b.concordat.v1.SubmitRequest\x1a!.concordat.v1.TransactionResponse\x12B\n" +
-	"\x03Get\x12\x18.concordat.v1.GetRequest\x1a!.concordat.v1.TransactionResponse\x12=\n" +
+	"\x03Get\x12\x18.concordat.v1.GetRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
+	"\x05Check\x12\x1a.concordat.v1.CheckRequest\x1a\x1b.concordat.v1.CheckResponse\x12=\n" +
 	"\x04List\x12\x19.concordat.v1.ListRequest\x1a\x1a.concordat.v1.ListResponse\x12?\n" +
 	"\x05Watch\x12\x1a.concordat.v1.WatchRequest\x1a\x18.concordat.v1.WatchEvent0\x01\x12F\n" +
 	"\x05Abort\x12\x1a.concordat.v1.AbortRequest\x1a!.concordat.v1.TransactionResponse\x12F\n" +
@@ -3436,7 +3541,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                           // 0: concordat.v1.Wait
 	(Results)(0),                        // 1: concordat.v1.Results
@@ -3449,137 +3554,142 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*ReleaseRequest)(nil),              // 8: concordat.v1.ReleaseRequest
 	(*ReleaseResponse)(nil),             // 9: concordat.v1.ReleaseResponse
 	(*GetRequest)(nil),                  // 10: concordat.v1.GetRequest
-	(*AbortRequest)(nil),                // 11: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),              // 12: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),                // 13: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),         // 14: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                 // 15: concordat.v1.ListRequest
-	(*ListResponse)(nil),                // 16: concordat.v1.ListResponse
-	(*WatchRequest)(nil),                // 17: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                  // 18: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),                // 19: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),               // 20: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),           // 21: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),          // 22: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),   // 23: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 24: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),             // 25: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),               // 26: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),            // 27: concordat.v1.OutcomesResponse
-	(*ApplicationOutcomesRequest)(nil),  // 28: concordat.v1.ApplicationOutcomesRequest
-	(*ApplicationOutcomesResponse)(nil), // 29: concordat.v1.ApplicationOutcomesResponse
-	(*StatusRequest)(nil),               // 30: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                    // 31: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),              // 32: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),             // 33: concordat.v1.ParticipantInfo
-	(*EndpointState)(nil),               // 34: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),     // 35: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),    // 36: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),       // 37: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),    // 38: concordat.v1.RemoveParticipantRequest
-	(*AcknowledgeClaimRequest)(nil),     // 39: concordat.v1.AcknowledgeClaimRequest
-	(*StateHashRequest)(nil),            // 40: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),           // 41: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),             // 42: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),            // 43: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),         // 44: google.protobuf.Duration
-	(Outcome)(0),                        // 45: concordat.v1.Outcome
-	(Vote)(0),                           // 46: concordat.v1.Vote
-	(*Reason)(nil),                      // 47: concordat.v1.Reason
-	(Settled)(0),                        // 48: concordat.v1.Settled
-	(State)(0),                          // 49: concordat.v1.State
-	(*Attempt)(nil),                     // 50: concordat.v1.Attempt
-	(*timestamppb.Timestamp)(nil),       // 51: google.protobuf.Timestamp
-	(*Alert)(nil),                       // 52: concordat.v1.Alert
-	(*BranchRef)(nil),                   // 53: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),         // 54: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),         // 55: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),        // 56: concordat.v1.ListPreparedResponse
+	(*CheckRequest)(nil),                // 11: concordat.v1.CheckRequest
+	(*CheckResponse)(nil),               // 12: concordat.v1.CheckResponse
+	(*AbortRequest)(nil),                // 13: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),              // 14: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),                // 15: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),         // 16: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                 // 17: concordat.v1.ListRequest
+	(*ListResponse)(nil),                // 18: concordat.v1.ListResponse
+	(*WatchRequest)(nil),                // 19: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                  // 20: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),                // 21: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),               // 22: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),           // 23: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),          // 24: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),   // 25: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 26: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),             // 27: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),               // 28: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),            // 29: concordat.v1.OutcomesResponse
+	(*ApplicationOutcomesRequest)(nil),  // 30: concordat.v1.ApplicationOutcomesRequest
+	(*ApplicationOutcomesResponse)(nil), // 31: concordat.v1.ApplicationOutcomesResponse
+	(*StatusRequest)(nil),               // 32: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                    // 33: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),              // 34: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),             // 35: concordat.v1.ParticipantInfo
+	(*EndpointState)(nil),               // 36: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),     // 37: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),    // 38: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),       // 39: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),    // 40: concordat.v1.RemoveParticipantRequest
+	(*AcknowledgeClaimRequest)(nil),     // 41: concordat.v1.AcknowledgeClaimRequest
+	(*StateHashRequest)(nil),            // 42: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),           // 43: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),             // 44: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),            // 45: concordat.v1.AnnounceResponse
+	(*durationpb.Duration)(nil),         // 46: google.protobuf.Duration
+	(Outcome)(0),                        // 47: concordat.v1.Outcome
+	(Vote)(0),                           // 48: concordat.v1.Vote
+	(*Reason)(nil),                      // 49: concordat.v1.Reason
+	(Settled)(0),                        // 50: concordat.v1.Settled
+	(State)(0),                          // 51: concordat.v1.State
+	(*Attempt)(nil),                     // 52: concordat.v1.Attempt
+	(*timestamppb.Timestamp)(nil),       // 53: google.protobuf.Timestamp
+	(*Alert)(nil),                       // 54: concordat.v1.Alert
+	(*BranchRef)(nil),                   // 55: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),         // 56: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),         // 57: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),        // 58: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	6,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	44, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	45, // 3: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	45, // 4: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	46, // 5: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	47, // 6: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	48, // 7: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	44, // 8: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	49, // 9: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	45, // 10: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	47, // 11: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	13, // 12: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 13: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	50, // 14: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	50, // 15: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	51, // 16: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	51, // 17: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	51, // 18: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 19: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	49, // 20: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 21: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	44, // 22: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	14, // 23: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	49, // 24: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	4,  // 25: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	14, // 26: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	52, // 27: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	53, // 28: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	53, // 29: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	5,  // 30: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	26, // 31: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	50, // 32: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	54, // 33: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	31, // 34: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	34, // 35: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	33, // 36: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	31, // 37: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	7,  // 38: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	10, // 39: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	15, // 40: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	17, // 41: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	11, // 42: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	8,  // 43: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	12, // 44: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	19, // 45: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	25, // 46: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	28, // 47: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	30, // 48: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	35, // 49: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	55, // 50: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	37, // 51: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	38, // 52: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	39, // 53: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	40, // 54: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	21, // 55: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	23, // 56: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	42, // 57: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	14, // 58: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	14, // 59: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	16, // 60: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	18, // 61: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	14, // 62: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	9,  // 63: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	14, // 64: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	20, // 65: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	27, // 66: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	29, // 67: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	32, // 68: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	36, // 69: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	56, // 70: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	33, // 71: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	33, // 72: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	33, // 73: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	41, // 74: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	22, // 75: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	24, // 76: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	43, // 77: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	58, // [58:78] is the sub-list for method output_type
-	38, // [38:58] is the sub-list for method input_type
-	38, // [38:38] is the sub-list for extension type_name
-	38, // [38:38] is the sub-list for extension extendee
-	0,  // [0:38] is the sub-list for field type_name
+	46, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	47, // 3: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	16, // 4: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	47, // 5: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	48, // 6: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	49, // 7: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	50, // 8: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	46, // 9: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	51, // 10: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	47, // 11: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	49, // 12: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	15, // 13: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 14: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	52, // 15: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	52, // 16: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	53, // 17: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	53, // 18: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	53, // 19: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 20: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	51, // 21: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 22: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	46, // 23: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	16, // 24: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	51, // 25: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	4,  // 26: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	16, // 27: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	54, // 28: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	55, // 29: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	55, // 30: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	5,  // 31: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	28, // 32: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	52, // 33: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	56, // 34: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	33, // 35: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	36, // 36: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	35, // 37: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	33, // 38: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	7,  // 39: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	10, // 40: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	11, // 41: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	17, // 42: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	19, // 43: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	13, // 44: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	8,  // 45: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	14, // 46: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	21, // 47: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	27, // 48: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	30, // 49: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	32, // 50: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	37, // 51: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	57, // 52: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	39, // 53: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	40, // 54: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	41, // 55: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	42, // 56: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	23, // 57: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	25, // 58: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	44, // 59: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	16, // 60: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	16, // 61: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	12, // 62: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	18, // 63: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	20, // 64: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	16, // 65: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	9,  // 66: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	16, // 67: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	22, // 68: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	29, // 69: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	31, // 70: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	34, // 71: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	38, // 72: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	58, // 73: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	35, // 74: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	35, // 75: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	35, // 76: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	43, // 77: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	24, // 78: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	26, // 79: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	45, // 80: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	60, // [60:81] is the sub-list for method output_type
+	39, // [39:60] is the sub-list for method input_type
+	39, // [39:39] is the sub-list for extension type_name
+	39, // [39:39] is the sub-list for extension extendee
+	0,  // [0:39] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -3591,14 +3701,14 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_participant_proto_init()
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[2].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[5].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[7].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      6,
-			NumMessages:   38,
+			NumMessages:   40,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

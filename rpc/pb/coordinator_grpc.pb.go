@@ -23,6 +23,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	Coordinator_Submit_FullMethodName              = "/concordat.v1.Coordinator/Submit"
 	Coordinator_Get_FullMethodName                 = "/concordat.v1.Coordinator/Get"
+	Coordinator_Check_FullMethodName               = "/concordat.v1.Coordinator/Check"
 	Coordinator_List_FullMethodName                = "/concordat.v1.Coordinator/List"
 	Coordinator_Watch_FullMethodName               = "/concordat.v1.Coordinator/Watch"
 	Coordinator_Abort_FullMethodName               = "/concordat.v1.Coordinator/Abort"
@@ -43,6 +44,9 @@ type CoordinatorClient interface {
 	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
 	// cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
 	Get(ctx context.Context, in *GetRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
+	// Check tells the caller of an interactive transaction whether to run it under an id that the application has chosen.
+	// While the id is undecided, it waits until shortly before the call's deadline. It does not reserve the id.
+	Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error)
 	// List returns one page of transactions, which may be stale. Only the leader knows the votes and acknowledgements of
 	// an unfinished transaction, so a page with one comes from the leader, if it answers within 1 s.
 	List(ctx context.Context, in *ListRequest, opts ...grpc.CallOption) (*ListResponse, error)
@@ -90,6 +94,16 @@ func (c *coordinatorClient) Get(ctx context.Context, in *GetRequest, opts ...grp
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TransactionResponse)
 	err := c.cc.Invoke(ctx, Coordinator_Get_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *coordinatorClient) Check(ctx context.Context, in *CheckRequest, opts ...grpc.CallOption) (*CheckResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckResponse)
+	err := c.cc.Invoke(ctx, Coordinator_Check_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -195,6 +209,9 @@ type CoordinatorServer interface {
 	// Get returns the state of a transaction. NOT_FOUND is not final: a delayed Submit may still begin it. After the
 	// cluster has lost history, an unknown id gets the error MAY_HAVE_COMMITTED instead.
 	Get(context.Context, *GetRequest) (*TransactionResponse, error)
+	// Check tells the caller of an interactive transaction whether to run it under an id that the application has chosen.
+	// While the id is undecided, it waits until shortly before the call's deadline. It does not reserve the id.
+	Check(context.Context, *CheckRequest) (*CheckResponse, error)
 	// List returns one page of transactions, which may be stale. Only the leader knows the votes and acknowledgements of
 	// an unfinished transaction, so a page with one comes from the leader, if it answers within 1 s.
 	List(context.Context, *ListRequest) (*ListResponse, error)
@@ -233,6 +250,9 @@ func (UnimplementedCoordinatorServer) Submit(context.Context, *SubmitRequest) (*
 }
 func (UnimplementedCoordinatorServer) Get(context.Context, *GetRequest) (*TransactionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
+}
+func (UnimplementedCoordinatorServer) Check(context.Context, *CheckRequest) (*CheckResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Check not implemented")
 }
 func (UnimplementedCoordinatorServer) List(context.Context, *ListRequest) (*ListResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method List not implemented")
@@ -311,6 +331,24 @@ func _Coordinator_Get_Handler(srv interface{}, ctx context.Context, dec func(int
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(CoordinatorServer).Get(ctx, req.(*GetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Coordinator_Check_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CoordinatorServer).Check(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Coordinator_Check_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CoordinatorServer).Check(ctx, req.(*CheckRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -466,6 +504,10 @@ var Coordinator_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Get",
 			Handler:    _Coordinator_Get_Handler,
+		},
+		{
+			MethodName: "Check",
+			Handler:    _Coordinator_Check_Handler,
 		},
 		{
 			MethodName: "List",

@@ -33,6 +33,7 @@ import (
 // The other methods get an empty request.
 var requests = map[string]string{
 	"Coordinator.Submit":              `{"id":"shop-1","branches":[{"participant":"seats","payload":""}]}`,
+	"Coordinator.Check":               `{"id":"shop-1"}`,
 	"Coordinator.Release":             `{"id":"shop-1"}`,
 	"Coordinator.Get":                 `{"id":"shop-1"}`,
 	"Coordinator.Abort":               `{"id":"shop-1"}`,

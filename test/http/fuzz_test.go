@@ -44,6 +44,7 @@ var examples = []example{
 	{"POST", "/v1/transactions", `{"id": "r-NUMBER", "run": "k3v9x2qa", "since": 1, "chosen_id": true, "own_receipts": ["` + someReceipt + `"], "receipts": ["none"]}`},
 	{"POST", "/v1/transactions/r-NUMBER:release", `{"run": "k3v9x2qa", "receipts": ["` + someReceipt + `"]}`},
 	{"POST", "/v1/transactions/r-NUMBER:release", `{"run": "k3v9x2qa", "since": 1}`},
+	{"POST", "/v1/transactions/f-NUMBER:check", `{}`},
 	{"POST", "/v1/transactions/f-NUMBER:abort", `{"message": "left", "since": 3}`},
 	{"POST", "/v1/transactions/f-NUMBER:resolve", `{"acknowledge": true}`},
 	{"POST", "/v1/transactions/f-NUMBER:resolve", `{"give_up": ["seats"]}`},

@@ -43,9 +43,31 @@ func TestTimeoutIsCarriedThrough(t *testing.T) {
 		made = parseError(t, r).Details
 		return r.Status == http.StatusConflict && fsm.CheckID("id", made["txn"]) == nil && made["since"] != ""
 	})
+	if made["action"] != "FAIL" || made["rejected"] != "false" {
+		t.Errorf("sending this request again could commit it twice, but its error has %v", made)
+	}
 	release()
 	env.submit(env.follower(), fields, put).Expect(t, http.StatusOK, `"outcome":"COMMIT"`)
 	env.submit(env.follower(), `"id": "`+made["txn"]+`", "since": "`+made["since"]+`", "timeout": "60s", `, put).Expect(t, http.StatusOK, `"id":"`+made["txn"]+`"`)
+}
+
+// Check waits for an undecided id, and still answers within its timeout.
+func TestCheck(t *testing.T) {
+	env := shared(t)
+	check := func(timeout string) cluster.Response {
+		return env.send(env.follower(), http.MethodPost, "/v1/transactions/checked:check", http.Header{"Request-Timeout": {timeout}}, "{}")
+	}
+	check("30s").Expect(t, http.StatusOK, `{"free":true}`)
+
+	release := env.hold("payments")
+	env.eventually("Check reports the undecided transaction", func() bool {
+		env.submitWith(env.leader(), http.Header{"Request-Timeout": {"200ms"}}, `"id": "checked", "timeout": "60s", `, put)
+		started := time.Now()
+		return strings.Contains(check("1s").Body, `"state":"STATE_PREPARING"`) && time.Since(started) > 500*time.Millisecond
+	})
+
+	release()
+	check("30s").Expect(t, http.StatusOK, `"free":false`, `"outcome":"COMMIT"`)
 }
 
 // A stream ends with an error event when its timeout expires.

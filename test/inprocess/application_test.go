@@ -345,8 +345,6 @@ func TestBadReceiptsLogNothing(t *testing.T) {
 		for _, bad := range foreign {
 			try(rpc.ReasonInvalidArgument, "own_receipts[0]", own(bad))
 			try(rpc.ReasonInvalidArgument, "receipts[1]", func(req *pb.SubmitRequest) { req.Receipts = []string{good, bad} })
-			_, err := env.coordinator(0).Release(env.ctx(), &pb.ReleaseRequest{Id: r.id, Run: r.run, Receipts: []string{good, bad}})
-			env.wantError(err, rpc.ReasonInvalidArgument, "receipts[1]")
 		}
 		try(rpc.ReasonWrongGeneration, "generation 2", own(strings.Replace(good, ".1.1:", ".2.1:", 1)))
 		try(rpc.ReasonInvalidArgument, `kind is "kv"`, own(at("seats")))
@@ -362,10 +360,15 @@ func TestBadReceiptsLogNothing(t *testing.T) {
 			env.wantError(err, rpc.ReasonInvalidArgument)
 		}
 	})
-	// A participant that takes no receipts must not keep the run's other branches prepared.
+	// Receipts that the node cannot use must not keep the run's other branches prepared.
 	r.receipts = []string{at("nobody"), at("seats"), draining, good}
+	for _, bad := range foreign {
+		r.receipts = append(r.receipts, bad)
+	}
+	r.receipts = append(r.receipts, make([]string, fsm.MaxBranches)...)
 	r.release(pb.Outcome_ABORT)
 	env.await(appdb.RolledBack, good)
+	env.want(appdb.Prepared, other.receipts...)
 }
 
 // An agent that invents runs gets its allowance of refusals, and no error.
@@ -502,6 +505,11 @@ func TestApplicationBranchesOfALostHistory(t *testing.T) {
 	_, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: half.id})
 	if e := env.wantError(err, rpc.ReasonMayHaveCommitted); e.Details[rpc.DetailPreparedAt] != "bank" {
 		t.Errorf("%v", e.Details)
+	}
+	_, err = env.coordinator(0).Check(env.ctx(), &pb.CheckRequest{Id: half.id})
+	env.wantError(err, rpc.ReasonMayHaveCommitted, "prepared at bank")
+	if resp, err := env.coordinator(0).Check(env.ctx(), &pb.CheckRequest{Id: "chosen"}); !resp.GetFree() {
+		t.Errorf("an id that is prepared nowhere is not free: %v, %v", resp, err)
 	}
 	env.eventually("shop names its branches after the new generation", func() bool {
 		id, _ := env.dbs["shop"].Identity(env.ctx())

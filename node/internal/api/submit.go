@@ -121,9 +121,6 @@ func (s *Server) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.Relea
 	if err := cmp.Or(fsm.CheckID("id", req.GetId()), receipt.CheckRun("run", req.GetRun())); err != nil {
 		return nil, err
 	}
-	if n := len(req.GetReceipts()); n > fsm.MaxBranches {
-		return nil, rpc.FieldErrorf("receipts", fmt.Sprintf("at most %d", fsm.MaxBranches), "%d", n)
-	}
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "release", req.GetId())
 	resp, err := atLeader(tracing.Outgoing(ctx), s, pb.Coordinator_Release_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ReleaseResponse, error) {
 		outcome, err := l.Release(ctx, req)

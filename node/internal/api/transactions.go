@@ -34,22 +34,59 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 		return s.getLocal(req.GetId())
 	}
 	return atLeader(ctx, s, pb.Coordinator_Get_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-		if err := l.Verify(ctx); err != nil {
-			return nil, err
-		}
-		a, err := l.Get(ctx, req.GetId())
-		if err == nil && a.Record == nil {
-			s.Replica.View(func(m *fsm.Machine) { a.Record = m.TxnOrOutcome(req.GetId()) })
-		}
-		if err == nil && a.Record == nil {
+		txn, err := s.getVerified(ctx, l, req.GetId())
+		if txn == nil && err == nil {
 			return nil, cmp.Or(l.CheckUnknown(ctx, req.GetId()), notFound(req.GetId()))
 		}
-		r, err := s.outcomeResponse(ctx, l, a, err)
-		if err == nil {
-			s.addProgress(r)
-		}
-		return r, err
+		return txn, err
 	})
+}
+
+// Check reports whether a run may use an id, or else returns the id's transaction once it is decided.
+func (s *Server) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResponse, error) {
+	id := req.GetId()
+	if err := fsm.CheckID("id", id); err != nil {
+		return nil, err
+	}
+
+	return atLeader(ctx, s, pb.Coordinator_Check_FullMethodName, req, func(l *coordinator.Leadership) (*pb.CheckResponse, error) {
+		l.AwaitDecision(ctx, id)
+		txn, err := s.getVerified(ctx, l, id)
+		if err != nil {
+			return nil, err
+		}
+		if txn != nil {
+			return &pb.CheckResponse{Transaction: txn}, nil
+		}
+
+		// After a restore, any unknown id may have committed. Refusing them all would stop the application, so only
+		// evidence counts: a branch of this id that is still prepared.
+		if e := l.Locate(ctx, coordinator.MayHaveCommitted(id, nil)); e.Details[rpc.DetailPreparedAt] != "" {
+			return nil, e
+		}
+		return &pb.CheckResponse{Free: true}, nil
+	})
+}
+
+// getVerified confirms that this node still leads, and returns the transaction with the id, or nil if there is none.
+func (s *Server) getVerified(ctx context.Context, l *coordinator.Leadership, id string) (*pb.TransactionResponse, error) {
+	if err := l.Verify(ctx); err != nil {
+		return nil, err
+	}
+
+	a, err := l.Get(ctx, id)
+	if err == nil && a.Record == nil {
+		s.Replica.View(func(m *fsm.Machine) { a.Record = m.TxnOrOutcome(id) })
+	}
+	if err == nil && a.Record == nil {
+		return nil, nil
+	}
+
+	r, err := s.outcomeResponse(ctx, l, a, err)
+	if err == nil {
+		s.addProgress(r)
+	}
+	return r, err
 }
 
 // getLocal returns a transaction from this node's state, which may be stale.

@@ -130,10 +130,6 @@ func (l *Leadership) refuseRuns(ctx context.Context, id, cause string, runs ...*
 // outcome if that is certain. A decision and a refusal are final, so it needs no Verify.
 func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Outcome, error) {
 	id, run := req.GetId(), req.GetRun()
-	applications, err := l.parseReceipts(id, run, req.GetReceipts(), nil)
-	if err != nil {
-		return 0, err
-	}
 	rec, refusal := l.run(id, run)
 	if rec == nil && refusal != fsm.RefusedCertain {
 		if l.historyUnchecked() {
@@ -148,7 +144,7 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 	if rec != nil {
 		return OutcomeOf(rec.State), nil
 	}
-	for _, a := range applications {
+	for _, a := range l.usableReceipts(ctx, req) {
 		if d, _ := l.decisionOf(a.participant, a.Branch, nil, refusal); d != nil {
 			l.rollBackReleased(access.CallerOf(ctx).String(), a.participant, d)
 		}
@@ -157,6 +153,19 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 		return pb.Outcome_ABORT, nil
 	}
 	return pb.Outcome_OUTCOME_UNSPECIFIED, nil
+}
+
+// usableReceipts returns the receipts of a Release that are valid, and whose participants the caller may know. The
+// others are no error: a caller passes on what services have sent, and one bad receipt must not keep all branches locked.
+func (l *Leadership) usableReceipts(ctx context.Context, req *pb.ReleaseRequest) (list []application) {
+	receipts := req.GetReceipts()
+	for _, text := range receipts[:min(len(receipts), fsm.MaxBranches)] {
+		parsed, err := l.parseReceipts(req.GetId(), req.GetRun(), []string{text}, nil)
+		if err == nil && access.CallerOf(ctx).SeesParticipant(parsed[0].participant) && !slices.Contains(list, parsed[0]) {
+			list = append(list, parsed[0])
+		}
+	}
+	return list
 }
 
 // rollBackReleased sends one rollback of a released branch. It is not retried: the agent's inquiry gets the same answer.

@@ -173,6 +173,22 @@ func BeforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithDeadline(ctx, deadline.Add(-min(responseMargin, time.Until(deadline)/4)))
 }
 
+// AwaitDecision waits while the id's transaction is undecided, but only until shortly before the deadline of ctx.
+func (l *Leadership) AwaitDecision(ctx context.Context, id string) {
+	t := l.transaction(id)
+	if t == nil {
+		return
+	}
+
+	ctx, cancel := BeforeDeadline(ctx)
+	defer cancel()
+	select {
+	case <-t.decided:
+	case <-ctx.Done():
+	case <-l.ctx.Done():
+	}
+}
+
 // getPause is the interval at which Get polls for a pending Begin or Finish.
 const getPause = 2 * time.Millisecond
 

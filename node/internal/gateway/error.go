@@ -74,12 +74,19 @@ type wireError struct {
 	Details map[string]string `json:"details"`
 }
 
-func newWireError(e *rpc.Error) wireError {
+func newWireError(err error) wireError {
+	e := rpc.FromError(err)
+	c := &call{} // a request that was not read
+	if failed, ok := errors.AsType[*callError](err); ok {
+		c = failed.call
+	}
+
 	details := map[string]string{}
 	maps.Copy(details, e.Details)
 	for name, value := range map[string]string{
 		"reason": string(e.Reason), "field": e.Field, "limit": e.Limit, "txn": e.Txn, "participant": e.Participant,
 		"leader_id": e.LeaderID, "leader_address": e.LeaderAddress,
+		"action": string(c.nextAction(e.Reason)), "rejected": strconv.FormatBool(c.rejected(e.Reason)),
 	} {
 		if value != "" {
 			details[name] = value
@@ -101,7 +108,7 @@ func writeError(w http.ResponseWriter, err error) {
 	case http.StatusServiceUnavailable, http.StatusTooManyRequests:
 		h.Set("Retry-After", strconv.Itoa(int(math.Ceil(max(e.RetryAfter, minRetryAfter).Seconds()))))
 	}
-	line, _ := json.Marshal(newWireError(e)) // strings cannot fail
+	line, _ := json.Marshal(newWireError(err)) // strings cannot fail
 	h.Set("Content-Length", strconv.Itoa(len(line)+1))
 	w.WriteHeader(status)
 	_, _ = w.Write(append(line, '\n')) // fails only if the client has gone
@@ -134,7 +141,7 @@ func (c *call) annotate(ctx context.Context, err error) error {
 	}
 	e := *rpc.FromError(err)
 	if c.generatedID && !e.Definite() && !errors.Is(ctx.Err(), context.Canceled) { // Canceled: the client disconnected
-		return &rpc.UnknownOutcome{ID: c.id, Since: *c.since, Err: errors.New(e.Message)}
+		return &callError{&rpc.UnknownOutcome{ID: c.id, Since: *c.since, Err: errors.New(e.Message)}, c}
 	}
 	deadline, ok := ctx.Deadline()
 	if ok && time.Until(deadline) < deadlineSlack && (e.Reason == rpc.ReasonOutcomeUnknown || e.Reason == rpc.ReasonCancelled || e.Reason == rpc.ReasonDeadline) {
@@ -152,5 +159,5 @@ func (c *call) annotate(ctx context.Context, err error) error {
 		maps.Copy(details, e.Details)
 		e.Details = details
 	}
-	return &e
+	return &callError{&e, c}
 }

@@ -72,8 +72,13 @@ var (
 		"code":    object{"type": "string", "description": "A canonical gRPC code.", "example": "INVALID_ARGUMENT"},
 		"message": object{"type": "string", "description": "What happened and what to do."},
 		"details": object{
-			"type": "object", "description": "The reason and, where applicable, field, limit, txn, since, participant, leader_id and leader_address.",
-			"required": []string{"reason"}, "properties": object{"reason": object{"type": "string"}}, "additionalProperties": object{"type": "string"},
+			"type": "object", "description": "Where applicable, it also has field, limit, txn, since, participant, leader_id and leader_address.",
+			"required": []string{"reason", "action", "rejected"}, "additionalProperties": object{"type": "string"},
+			"properties": object{
+				"reason":   object{"type": "string", "description": "Why the call has failed, as a stable name."},
+				"action":   object{"type": "string", "description": "RESEND the same request, RETRY the transaction once this run is known to have failed, or FAIL. Treat another value as FAIL."},
+				"rejected": object{"type": "string", "enum": []string{"true", "false"}, "description": "Whether the request is known to have had no effect. An earlier one may have had one."},
+			},
 		},
 	}}
 )
@@ -161,7 +166,7 @@ func (g *generator) parameters(r *route) (list []object) {
 		list = append(list, ref("parameters", keyHeader))
 	case r.descriptor.IsStreamingServer():
 		list = append(list, ref("parameters", lastEventHeader))
-	case r.method != http.MethodGet && r.rpc != pb.Coordinator_Release_FullMethodName:
+	case r.method != http.MethodGet && r.rpc != pb.Coordinator_Release_FullMethodName && r.rpc != pb.Coordinator_Check_FullMethodName:
 		list = append(list, ref("parameters", reasonHeader))
 	}
 	return append(list, ref("parameters", timeoutHeader), ref("parameters", clusterHeader))

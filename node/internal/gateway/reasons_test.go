@@ -15,12 +15,14 @@ import (
 	"google.golang.org/genproto/googleapis/rpc/code"
 
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
 const (
 	retrySameID = "Repeat the request with the same id."
 	retryAtNode = "Repeat the request with the same id, at another node."
-	leaderOnly  = "Nothing: only the leader gets it, from a participant."
+	// leaderOnly marks what only the leader gets, from a participant. The page leaves it out.
+	leaderOnly = "-"
 )
 
 // advice says what to do about each reason.
@@ -69,12 +71,21 @@ A call that fails has a stable *reason*. Over HTTP it is ` + "`details.reason`" 
 An abort is no error: it is a response with [a code of its own](participant-protocol.md#reason).
 The libraries retry for you, and report [a few kinds of error](../../sdk/README.md#errors).
 
-*No effect* means that this try certainly changed nothing. An earlier try that got no answer may still have committed.
-Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request). A few errors have another HTTP status than the usual one below.
-
-| reason | HTTP, gRPC | no effect | meaning | what to do |
-|---|---|---|---|---|
+Over HTTP, an error also names the caller's next *action* in ` + "`details.action`" + `. The reasons below are grouped by the action after a Submit.
+*Rejected* is ` + "`details.rejected`" + `: the request has had no effect. An earlier request that got no answer may still have committed.
+A node does not say so without a leader, or for a passing condition in an interactive transaction, because a proxy may have sent the request twice.
+A few errors have another HTTP status than the usual one below.
 `
+
+var errorSections = []struct {
+	action action
+	text   string
+}{
+	{resend, "Pause, and send the same request again. Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request); without one, an unknown outcome has the action `FAIL`."},
+	{retry, "The request will never succeed. Run the transaction again, with a new `since`, but only if all its Submits were rejected or a Release has said `ABORT`. Otherwise its outcome is unknown.\n" +
+		"After another call than Submit, the action is `FAIL`."},
+	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [checks the id](../../sdk/README.md#l10-a-chosen-id)."},
+}
 
 // docs/reference/errors.md has every reason of package rpc, with its comment, its statuses and what to do.
 func TestErrorsPage(t *testing.T) {
@@ -83,14 +94,31 @@ func TestErrorsPage(t *testing.T) {
 	if len(meanings) != len(advice) {
 		t.Errorf("%d reasons, but advice for %d", len(meanings), len(advice))
 	}
-	want := errorsIntroduction
+
+	run := &call{message: &pb.SubmitRequest{Run: "run00001"}}
+	payloads := &call{message: &pb.SubmitRequest{}}
+	rows := map[action]string{}
 	for _, reason := range slices.Sorted(maps.Keys(meanings)) {
-		if advice[reason] == "" {
+		switch advice[reason] {
+		case "":
 			t.Errorf("no advice for %s", reason)
+		case leaderOnly:
+			continue
 		}
-		noEffect := map[bool]string{true: "yes", false: "**unknown**"}[reason.Definite()]
-		want += fmt.Sprintf("| `%s` | %d, %s | %s | %s | %s |\n",
-			reason, StatusOf(&rpc.Error{Reason: reason}), code.Code(reason.Code()), noEffect, meanings[reason], advice[reason])
+
+		rejected := "**no**"
+		if run.rejected(reason) {
+			rejected = "yes"
+		} else if payloads.rejected(reason) {
+			rejected = "unless interactive"
+		}
+		rows[run.nextAction(reason)] += fmt.Sprintf("| `%s` | %d, %s | %s | %s | %s |\n",
+			reason, StatusOf(&rpc.Error{Reason: reason}), code.Code(reason.Code()), rejected, meanings[reason], advice[reason])
+	}
+
+	want := errorsIntroduction
+	for _, s := range errorSections {
+		want += fmt.Sprintf("\n## %s\n\n%s\n\n| reason | HTTP, gRPC | rejected | meaning | what to do |\n|---|---|---|---|---|\n%s", s.action, s.text, rows[s.action])
 	}
 	if *update {
 		if err := os.WriteFile(page, []byte(want), 0o644); err != nil {

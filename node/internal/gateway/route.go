@@ -39,6 +39,7 @@ var routes = []*route{
 	newRoute(route{method: "POST", path: "/v1/transactions", rpc: pb.Coordinator_Submit_FullMethodName, summary: "run a transaction"}),
 	newRoute(route{method: "GET", path: "/v1/transactions", rpc: pb.Coordinator_List_FullMethodName, summary: "list transactions, page by page"}),
 	newRoute(route{method: "GET", path: "/v1/transactions/{id}", rpc: pb.Coordinator_Get_FullMethodName, summary: "get a transaction"}),
+	newRoute(route{method: "POST", path: "/v1/transactions/{id}:check", rpc: pb.Coordinator_Check_FullMethodName, summary: "ask whether an id is free, or wait for its outcome", bodyless: true}),
 	newRoute(route{method: "POST", path: "/v1/transactions/{id}:abort", rpc: pb.Coordinator_Abort_FullMethodName, summary: "abort an undecided transaction", bodyless: true}),
 	newRoute(route{method: "POST", path: "/v1/transactions/{id}:release", rpc: pb.Coordinator_Release_FullMethodName, summary: "roll back an interactive transaction"}),
 	newRoute(route{method: "POST", path: "/v1/transactions/{id}:resolve", rpc: pb.Coordinator_Resolve_FullMethodName, summary: "resolve a transaction manually"}),

@@ -51,7 +51,7 @@ func (g *Gateway) watch(w http.ResponseWriter, r *http.Request, c *call) error {
 	if !s.started {
 		return err
 	}
-	if line, err := (jsonform.Object{"error": newWireError(rpc.FromError(err))}).Line(); err == nil {
+	if line, err := (jsonform.Object{"error": newWireError(err)}).Line(); err == nil {
 		_ = s.write(fmt.Sprintf("event: error\ndata: %s\n", line)) // fails only if the client has gone
 	}
 	return nil
