@@ -32,14 +32,14 @@ func TestSecondCall(t *testing.T) {
 			} else if m := second.fails(sqlBegin(run, independent[1]), "YC001"); !strings.HasPrefix(m, "concordat: second call to participant suite:") {
 				t.Error(m)
 			}
-			elsewhere.do(sqlBegin(run, false))
+			elsewhere.do("BEGIN; " + sqlBegin(run, false) + "; ROLLBACK")
 		}
 		first.do("BEGIN", sqlBegin(run, independent[0]), sqlAdd("k"))
 		again()
 		branch := first.prepare()
 		again()
 		mustDecide(t, s, abortOf(branch, false), done)
-		second.do(sqlBegin(run, false))
+		second.do("BEGIN", sqlBegin(run, false), "ROLLBACK")
 	}
 }
 
@@ -48,14 +48,12 @@ func TestTimeoutsAreOnlyShortened(t *testing.T) {
 	b, _ := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	const show = "SELECT current_setting('lock_timeout') || ' ' || current_setting('idle_in_transaction_session_timeout') || ' ' || current_setting('statement_timeout')"
-	for _, c := range []struct{ session, begun, limited string }{
-		{"0 0 0", "2500ms 1min 1min", "12ms 1min 1min"}, {"1h 1d 2h", "2500ms 1min 1min", "12ms 1min 1min"}, {"5ms 30s 40s", "5ms 30s 40s", "5ms 30s 40s"},
+	for _, c := range []struct{ session, begun string }{
+		{"0 0 0", "2500ms 1min 1min"}, {"1h 1d 2h", "2500ms 1min 1min"}, {"5ms 30s 40s", "5ms 30s 40s"},
 	} {
 		own := strings.Fields(c.session)
 		a.do("SET lock_timeout = '"+own[0]+"'", "SET idle_in_transaction_session_timeout = '"+own[1]+"'", "SET statement_timeout = '"+own[2]+"'")
 		a.begin(own[0]).want(show, c.begun)
-		a.do("CALL concordat.limit_lock_wait(12)", "CALL concordat.limit_lock_wait(100)")
-		a.want(show, c.limited)
 		a.prepare()
 		a.want(show, c.session)
 	}
@@ -78,7 +76,7 @@ func TestWaitForTheMarkerTableIsNoConflict(t *testing.T) {
 	a, _ := b.newApp(true)
 	admin := connect(t, server.AdminDSN(b.name))
 	do(t, admin, "BEGIN", "LOCK concordat.marker")
-	a.begin("k").do("CALL concordat.limit_lock_wait(1)")
+	a.begin("k").do("SET LOCAL lock_timeout = 1")
 	named, marked := a.text(sqlName), make(chan error)
 	go func() {
 		_, err := a.conn.Exec(within(t), sqlMark(named))
@@ -95,7 +93,7 @@ func TestMarkBranch(t *testing.T) {
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	a.fails(sqlName, "YC003")
-	for _, end := range []string{"COMMIT", "ROLLBACK", "COMMIT; BEGIN", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"} {
+	for _, end := range []string{"ROLLBACK", "ROLLBACK; BEGIN", "ROLLBACK AND CHAIN"} {
 		a.begin("k").do(end, sqlAdd("k"))
 		a.fails(sqlName, "YC003")
 	}
@@ -113,8 +111,8 @@ func TestMarkBranch(t *testing.T) {
 
 	longest := "." + strings.Repeat("-", 47) + ":" + strings.Repeat("R", 15)
 	a.do("BEGIN", sqlBegin(longest, true), sqlAdd("k"))
-	if x, y := a.mark(false), a.mark(false); x == y || x.ID+":"+x.Run != longest {
-		t.Errorf("%+v and %+v", x, y)
+	if earlier, x := a.text(sqlName), a.mark(false); strings.HasSuffix(earlier, x.Name[len(x.Name)-12:]) || x.ID+":"+x.Run != longest {
+		t.Errorf("%s and %+v", earlier, x)
 	}
 	a.do("ROLLBACK")
 	for _, run := range []string{"", "t", "x" + longest, longest + "R", "t:1234567", "..:12345678", ":12345678", "t:12345678:x", "é:12345678", "t:12345678\n"} {
@@ -450,7 +448,7 @@ func TestOpenReplacesFunctions(t *testing.T) {
 	}
 
 	admin := connect(t, server.AdminDSN(b.name))
-	do(t, admin, "DROP PROCEDURE concordat.limit_lock_wait", "CREATE PROCEDURE concordat.limit_lock_wait(lock_timeout integer) LANGUAGE sql AS ''")
+	do(t, admin, "DROP PROCEDURE concordat.end_read_only_branch", "CREATE PROCEDURE concordat.end_read_only_branch() LANGUAGE sql AS ''")
 	if err := tryOpen(t, Options{Name: "suite", DSN: b.dsn}); err == nil || !strings.Contains(err.Error(), "belong to another role") {
 		t.Error(err)
 	}

@@ -90,7 +90,7 @@ func TestFunctionsThroughPgbouncer(t *testing.T) {
 	const session = `SELECT concat_ws(' ', pg_backend_pid(), current_setting('lock_timeout'), current_setting('idle_in_transaction_session_timeout'),
 		(SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))`
 	before, run := y.text(session), newRun()
-	x.do("BEGIN", sqlBegin(run, false), "CALL concordat.limit_lock_wait(10)", sqlAdd("k"))
+	x.do("BEGIN", sqlBegin(run, false), sqlAdd("k"))
 	branch := x.prepare()
 	y.want(session, before)
 	y.fails(sqlName, "YC003")

@@ -8,7 +8,7 @@
 --   CALL concordat.mark_branch(...);
 --   PREPARE TRANSACTION '...';
 --
--- Libraries also call limit_lock_wait and branch_outcome. The other routines are helpers. All times are milliseconds.
+-- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
 --
 -- Privileges: applications can read the names of the participants, and have no other access to the tables above. The
 -- routines with SECURITY DEFINER use those tables for them. Each has a fixed search path, builds no dynamic SQL, and
@@ -24,6 +24,15 @@ RETURNS text LANGUAGE sql AS $$
 	SELECT CASE WHEN current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms'
 		THEN set_config(setting, greatest(milliseconds, 1)::text, true)
 	END
+$$;
+
+-- The query of the commit guard: see begin_branch.
+CREATE OR REPLACE FUNCTION concordat.refuse_commit()
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE 'concordat: a COMMIT inside a distributed transaction would commit only a part of it, so this branch is rolled back. Use the transactions of your driver or framework, which become savepoints'
+		USING ERRCODE = 'YC003';
+END
 $$;
 
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
@@ -55,14 +64,24 @@ BEGIN
 		concordat.shorten_timeout('lock_timeout', lock_timeout),
 		concordat.shorten_timeout('statement_timeout', timeout),
 		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout);
+
+	-- The commit guard. COMMIT runs the query of a held cursor, and this one fails. So the application cannot commit the
+	-- branch by accident. mark_branch and end_read_only_branch close the cursor.
+	EXECUTE 'DECLARE concordat_commit_guard NO SCROLL CURSOR WITH HOLD FOR SELECT concordat.refuse_commit()';
 END
 $$;
 
--- Shortens the lock timeout of the current branch.
-CREATE OR REPLACE PROCEDURE concordat.limit_lock_wait(lock_timeout integer)
+-- Allows COMMIT in a branch that has not written. ROLLBACK would undo the application's changes to the session's
+-- settings, such as the reset of a tenant's schema before the connection returns to its pool.
+CREATE OR REPLACE PROCEDURE concordat.end_read_only_branch()
 LANGUAGE plpgsql AS $$
+DECLARE
+	guard refcursor := 'concordat_commit_guard';
 BEGIN
-	PERFORM concordat.shorten_timeout('lock_timeout', lock_timeout);
+	IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+		PERFORM concordat.refuse_commit();
+	END IF;
+	CLOSE guard;
 END
 $$;
 
@@ -172,6 +191,7 @@ DECLARE
 	durability CONSTANT text := current_setting('synchronous_commit');
 	chosen concordat.participant;
 	watched_until timestamptz;
+	guard refcursor := 'concordat_commit_guard';
 BEGIN
 	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So check again.
 	chosen := concordat.check_branch();
@@ -192,6 +212,7 @@ BEGIN
 	END IF;
 
 	INSERT INTO concordat.marker VALUES (chosen.name, branch, watched_until);
+	CLOSE guard;
 END
 $$;
 
@@ -221,6 +242,142 @@ BEGIN
 		WHEN no_data_found THEN RETURN 'absent';
 	END;
 END
+$$;
+
+-- Inside a branch, the application's own transactions become savepoints. Libraries use the routines below to make those
+-- behave like real transactions. All run with the privileges of their caller, and use only the catalog and the session.
+
+-- Whether anything has written or locked a row since the outermost open savepoint. A savepoint gets a transaction id
+-- with its first write, and holds a lock on that id while it is open. One more such lock belongs to the branch itself.
+CREATE OR REPLACE FUNCTION concordat.savepoint_has_written()
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF pg_current_xact_id_if_assigned() IS NULL THEN
+		RETURN false;
+	END IF;
+	RETURN (SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid');
+END
+$$;
+
+-- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
+-- This remembers the present values of local_names for restore_settings, and forgets those of session_names, whose new
+-- values are meant to stay. Names are separated by spaces. The values are kept in a setting, so a rollback drops them.
+CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
+LANGUAGE plpgsql AS $$
+DECLARE
+	saved jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
+	setting text;
+BEGIN
+	FOREACH setting IN ARRAY string_to_array(local_names, ' ') LOOP
+		-- A value that was saved earlier wins: it is the one from before the application's transaction.
+		saved := pg_catalog.jsonb_build_object(setting, current_setting(setting, true)) || saved;
+	END LOOP;
+
+	saved := saved - string_to_array(session_names, ' ');
+	PERFORM set_config('concordat.saved_settings', saved::text, true);
+END
+$$;
+
+-- Applies {"name": "value", ...} until the branch ends, and returns the values that it has replaced.
+CREATE OR REPLACE FUNCTION concordat.swap_settings(wanted jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+	replaced jsonb;
+	setting record;
+BEGIN
+	SELECT coalesce(pg_catalog.jsonb_object_agg(key, current_setting(key, true)), '{}') INTO replaced
+	FROM jsonb_each_text(wanted) WHERE value IS DISTINCT FROM current_setting(key, true);
+
+	-- The user and the role come first, because the right to change another setting may depend on them.
+	FOR setting IN SELECT key FROM jsonb_each(replaced) ORDER BY key <> 'session_authorization', key <> 'role' LOOP
+		PERFORM set_config(setting.key, wanted ->> setting.key, true);
+	END LOOP;
+	RETURN replaced;
+END
+$$;
+
+-- Restores the saved settings, as the end of a real transaction would. It returns the state for resume_settings, in
+-- hexadecimal so that a library can put it into a literal.
+CREATE OR REPLACE FUNCTION concordat.restore_settings()
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+	saved CONSTANT jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
+	state jsonb;
+BEGIN
+	state := pg_catalog.jsonb_build_object(
+		'names', pg_catalog.array_to_string(ARRAY(SELECT jsonb_object_keys(saved)), ' '),
+		'values', concordat.swap_settings(saved));
+	PERFORM set_config('concordat.saved_settings', '', true);
+	RETURN encode(convert_to(state::text, 'UTF8'), 'hex');
+END
+$$;
+
+-- Undoes restore_settings, for a transaction of the application that was set aside while another one ran.
+CREATE OR REPLACE PROCEDURE concordat.resume_settings(state text)
+LANGUAGE plpgsql AS $$
+DECLARE
+	decoded CONSTANT jsonb := convert_from(decode(state, 'hex'), 'UTF8');
+BEGIN
+	CALL concordat.save_settings(decoded ->> 'names', '');
+	PERFORM concordat.swap_settings(decoded -> 'values');
+END
+$$;
+
+-- Lists what the application's functions do that the text of a calling statement does not show, as the words
+-- session-lock:FUNCTION, notify:FUNCTION and local-setting:NAME. It reads their source, because PostgreSQL can list
+-- neither a session's custom settings nor its pending notifications. Libraries cache the result for some seconds.
+CREATE OR REPLACE FUNCTION concordat.function_traits()
+RETURNS text STABLE SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = '5s' SET standard_conforming_strings = on
+LANGUAGE sql AS $$
+	WITH RECURSIVE functions AS (
+		SELECT lower(proname) COLLATE "C" AS name, lower(coalesce(pg_get_function_sqlbody(oid), prosrc)) COLLATE "C" AS source
+		FROM pg_proc
+		WHERE oid >= 16384 -- lower ones are built in
+			AND pronamespace <> 'concordat'::regnamespace
+	),
+	traits (trait, name) AS (
+		SELECT trait, name
+		FROM functions JOIN (VALUES
+			('session-lock', '\mpg_(try_)?advisory_lock(_shared)?\s*\('),
+			('notify', '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)')
+		) AS patterns (trait, pattern) ON source ~ pattern
+		UNION
+		-- A function has the traits of those that it calls.
+		SELECT callee.trait, caller.name
+		FROM traits callee JOIN functions caller ON strpos(caller.source, callee.name) > 0
+		WHERE callee.name IN (SELECT (regexp_matches(caller.source, '(\w+)"?\s*\(', 'g'))[1])
+	),
+	-- The first argument of each set_config whose last argument is not false.
+	configured (argument) AS (
+		SELECT split_part(part, ',', 1)
+		FROM functions, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS parts (part, number)
+		WHERE strpos(source, 'set_config') > 0 AND number > 1 AND part !~ '^([^()]|\(([^()]|\([^()]*\))*\))*,\s*(false|''f'')\s*\)'
+	),
+	-- The names of the settings that functions change until the end of the transaction. NULL is a computed name.
+	settings (name) AS (
+		SELECT substring(argument FROM '^''([\w.]+)''(?:::text)?\s*$') FROM configured
+		UNION
+		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
+		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
+	),
+	-- A computed name can be that of any setting that the database reads.
+	readers (source) AS (
+		SELECT source FROM functions
+		UNION ALL SELECT lower(concat(qual, with_check)) FROM pg_policies
+		UNION ALL SELECT lower(pg_get_expr(adbin, 0)) FROM pg_attrdef
+			JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum WHERE attgenerated = ''
+	),
+	candidates (name) AS (
+		SELECT (regexp_matches(source, '\mcurrent_setting\s*\(\s*''(\w+\.[\w.]+)''', 'g'))[1] FROM readers
+		UNION VALUES ('role'), ('search_path')
+	)
+	SELECT coalesce(string_agg(trait || ':' || name, ' ' ORDER BY trait, name), '')
+	FROM (
+		SELECT trait, name FROM traits
+		UNION SELECT 'local-setting', name FROM settings
+		UNION SELECT 'local-setting', name FROM candidates WHERE EXISTS (SELECT FROM settings WHERE name IS NULL)
+	) AS words
+	WHERE name ~ '^[a-z0-9_.]+$' -- libraries put these names into literals
 $$;
 
 -- Every role may call the routines, but check_branch admits only roles that were granted to the agent's role.

@@ -1,0 +1,97 @@
+package postgres
+
+import "testing"
+
+func TestCommitInsideABranchIsRefused(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+
+	for _, text := range []string{
+		"COMMIT",
+		"END",
+		"COMMIT AND CHAIN",
+		"BEGIN; " + sqlAdd("k") + "; COMMIT; " + sqlAdd("k"),
+		"SAVEPOINT a; ROLLBACK TO a; COMMIT",
+		"RESET ALL; COMMIT",
+		"CALL concordat.end_read_only_branch(); COMMIT",
+	} {
+		a.begin("k").fails(text, "YC003")
+		b.mustCount("k", 0)
+	}
+	a.begin("k").fails("PREPARE TRANSACTION 'own'", "0A000")
+}
+
+func TestBranchThatOnlyReadKeepsSessionSettings(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+
+	a.do("SET search_path = tenant", "BEGIN", sqlBegin(newRun(), false), "SET search_path = public")
+	a.do("CALL concordat.end_read_only_branch()", "COMMIT")
+	a.want("SHOW search_path", "public")
+}
+
+func TestSavepointHasWritten(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+
+	a.do("BEGIN", sqlBegin(newRun(), false))
+	for _, step := range []struct{ sql, written string }{
+		{"SAVEPOINT a; SELECT * FROM counts", "false"},
+		{"SAVEPOINT nested; " + sqlAdd("k") + "; RELEASE nested", "true"},
+		{"RELEASE a; SAVEPOINT b; SELECT * FROM counts", "false"},
+		{"SELECT * FROM counts FOR UPDATE", "true"},
+		{"ROLLBACK TO b", "false"},
+	} {
+		a.do(step.sql)
+		a.want("SELECT concordat.savepoint_has_written()::text -- after "+step.sql, step.written)
+	}
+}
+
+func TestLocalSettingsEndWithTheirSavepoint(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	a, role := b.newApp(true)
+	const show = "SELECT concat_ws('/', current_setting('role'), current_setting('app.tenant'), current_setting('app.kept'))"
+	const save = "CALL concordat.save_settings('role app.tenant app.kept', '')"
+
+	a.begin("k").do("SAVEPOINT a", save, "SET LOCAL ROLE "+role, "SET LOCAL app.tenant = 'first'", save, "SET LOCAL app.tenant = 'it''s'")
+	a.do("CALL concordat.save_settings('', 'app.kept')", "SET app.kept = 'yes'", "RELEASE a")
+	state := a.text("SELECT concordat.restore_settings()")
+	a.want(show, "none//yes")
+
+	a.do("CALL concordat.resume_settings('" + state + "')")
+	a.want(show, role+"/it's/yes")
+	a.do("SELECT concordat.restore_settings()")
+	a.want(show, "none//yes")
+
+	mustDecide(t, s, commitOf(a.prepare()), done)
+	a.want(show, "none//yes")
+}
+
+func TestFunctionTraits(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a := app{t, b.direct()}
+	a.do("CREATE POLICY p ON counts USING (key = current_setting('app.policy'))")
+	a.do("CREATE FUNCTION caller() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.f (); END'")
+	const computed = "local-setting:app.policy local-setting:role local-setting:search_path"
+
+	for body, want := range map[string]string{
+		"PERFORM pg_advisory_xact_lock(1)":                           "",
+		"PERFORM pg_try_advisory_lock(1)":                            "session-lock:caller session-lock:f",
+		"PERFORM pg_notify('a', 'b')":                                "notify:caller notify:f",
+		"NOTIFY jobs":                                                "notify:caller notify:f",
+		"PERFORM set_config('App.Tenant', coalesce(a, false), true)": "local-setting:app.tenant",
+		"PERFORM set_config('app.tenant', lower('A'), false)":        "",
+		"SET LOCAL ROLE clerk; SET LOCAL TIME ZONE 'UTC'":            "local-setting:role local-setting:timezone",
+		"EXECUTE format('SET LOCAL app.tenant = %L', 1)":             "local-setting:app.tenant",
+		"EXECUTE format('SET LOCAL app.%I = 1', 'a')":                computed,
+		"PERFORM set_config('app.' || 'a', '1', true)":               computed,
+	} {
+		a.do("CREATE OR REPLACE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $$ BEGIN " + body + "; END $$")
+		a.want("SELECT concordat.function_traits() -- "+body, want)
+	}
+}
