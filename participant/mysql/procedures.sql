@@ -22,15 +22,13 @@ BEGIN
   END IF;
 END//
 
-CREATE /*M! OR REPLACE */ PROCEDURE concordat_limit_lock_wait(lock_timeout_ms INT)
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_refuse_session_locks()
 SQL SECURITY INVOKER COMMENT '{version}'
 BEGIN
-  DECLARE seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, /*M! 0 */ /*!80000 1 */);
-  IF @concordat_lock IS NULL THEN
-    SIGNAL SQLSTATE 'YC003' SET MESSAGE_TEXT = 'concordat: this session has no branch: call concordat_begin_branch first';
+  IF RELEASE_ALL_LOCKS() > 0 THEN
+    SIGNAL SQLSTATE 'YC004'
+      SET MESSAGE_TEXT = 'concordat: a session lock (GET_LOCK) cannot last until the global commit: use a row lock (SELECT ... FOR UPDATE)';
   END IF;
-  SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, seconds) AS UNSIGNED),
-    lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, seconds) AS UNSIGNED);
 END//
 
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_begin_branch(run VARCHAR(255) CHARACTER SET ascii, timeout_ms INT, lock_timeout_ms INT,

@@ -86,7 +86,7 @@ func TestProceduresKeepTheSession(t *testing.T) {
 		b := a.start(c)
 		run(b, rollbackSteps(b))
 		b = a.start(c)
-		run(b, append([]string{"CALL concordat_limit_lock_wait(1)"}, prepareSteps(b, false)...))
+		run(b, prepareSteps(b, false))
 		_, err := begin(c, b.ID+":"+b.Run, false)
 		mustSignal(t, err, "YC001", "second call")
 		check()
@@ -97,6 +97,23 @@ func TestProceduresKeepTheSession(t *testing.T) {
 		must(t, c.Close())
 	}
 	a.mustSettle(done, abortOf(uncommitted))
+}
+
+func TestSessionLockDoesNotStayInThePool(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	c := a.conn()
+	const refuse = "CALL concordat_refuse_session_locks()"
+	mustExec(t, c, append(rollbackSteps(a.start(c)), refuse)...)
+
+	b := a.start(c)
+	mustExec(t, c, "DO GET_LOCK('"+b.Run+"', 0)")
+	mustExec(t, c, rollbackSteps(b)...)
+	_, err := c.ExecContext(t.Context(), refuse)
+	mustSignal(t, err, "YC004", "row lock")
+	if text(t, c, "SELECT IS_FREE_LOCK('"+b.Run+"')") != "1" {
+		t.Error("the session still has the lock")
+	}
 }
 
 // With these settings MariaDB would lock the empty table of markers.
@@ -149,9 +166,8 @@ func TestTimeoutsAreOnlyShortened(t *testing.T) {
 	_, err = call(c, "'"+newRun()+"', 40001, 2500, false, NULL")
 	must(t, err)
 	mustHave("2 2 41 41")
-	mustExec(t, c, "CALL concordat_limit_lock_wait(60000)")
-	mustHave("2 2 41 41")
-	mustExec(t, c, "CALL concordat_limit_lock_wait(999)")
+	_, err = call(c, "'"+newRun()+"', 40001, 999, false, NULL")
+	must(t, err)
 	mustHave(either("0 0 41 41", "1 1 41 41"))
 	mustExec(t, c, "CALL concordat_end_branch()", "CALL concordat_end_branch()")
 	mustHave("3 100 50 55")
