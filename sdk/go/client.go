@@ -19,6 +19,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
@@ -43,6 +44,9 @@ type Config struct {
 	// CA is the path of a PEM file with the CAs to trust (CONCORDAT_CA). The default is the CAs of the credentials, or
 	// without those the system's.
 	CA string
+	// SigningKeys are the secrets that callers and services share (CONCORDAT_SIGNING_KEYS, separated by commas). Each has
+	// at least 32 printable ASCII characters, and the first signs the calls. Without one, a run can use only its own pools.
+	SigningKeys []string
 }
 
 // A Client begins and commits transactions. It is safe for concurrent use; a process needs one.
@@ -52,14 +56,16 @@ type Client struct {
 	transport http.RoundTripper
 	closed    context.Context
 	close     func()
+	keys      header.Keys
+	suspects  suspects
+	test      *testCluster // nil except in test mode
 
-	mu            sync.Mutex
-	status        *status       // nil if the nodes must be asked
-	failed        string        // the node of the last failed try
-	search        *search       // in progress
-	unanswered    int           // Submits that are being repeated (L8)
-	answered      chan struct{} // closed when that falls to 0
-	parallelUntil time.Time     // until then no run waits long (L5)
+	mu         sync.Mutex
+	status     *status       // nil if the nodes must be asked
+	failed     string        // the node of the last failed try
+	search     *search       // in progress
+	unanswered int           // Submits that are being repeated (L8)
+	answered   chan struct{} // closed when that falls to 0
 }
 
 // status is the Status of the node in use.
@@ -94,7 +100,13 @@ func NewClient(config Config) (*Client, error) {
 	if len(config.Nodes) == 0 {
 		return nil, errors.New("concordat: no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
 	}
-	c := &Client{token: config.Token}
+
+	keys, err := header.LoadKeys(config.SigningKeys)
+	if err != nil {
+		return nil, err
+	}
+
+	c := &Client{token: config.Token, keys: keys}
 	for _, node := range config.Nodes {
 		u, err := url.Parse(node)
 		switch {
@@ -126,15 +138,18 @@ func NewClient(config Config) (*Client, error) {
 // Close closes the client's connections. Runs in progress finish, and new ones fail.
 func (c *Client) Close() {
 	c.close()
-	(&http.Client{Transport: c.transport}).CloseIdleConnections()
+	if c.transport != nil {
+		(&http.Client{Transport: c.transport}).CloseIdleConnections()
+	}
 }
 
 // tryError is why a try has failed.
 type tryError struct {
 	Message string `json:"message"`
 	Details struct {
-		Reason     string `json:"reason"`
-		PreparedAt string `json:"prepared_at"`
+		Reason   string `json:"reason"`
+		Action   string `json:"action"` // RESEND, RETRY or FAIL; empty if the network or a proxy has failed
+		Rejected string `json:"rejected"`
 	} `json:"details"`
 
 	status int   // 0 without a response
@@ -150,22 +165,23 @@ func (e *tryError) reason() string {
 
 func (e *tryError) sent() bool { return !errors.As(e.cause, &dialError{}) }
 
-func (e *tryError) rejected() bool {
-	reason := e.reason()
-	return reason == "PARTICIPANT_UNAVAILABLE" || 400 <= e.status && e.status <= 498 && reason != "OUTCOME_UNKNOWN" && reason != "MAY_HAVE_COMMITTED"
-}
+// rejected reports whether the node says that the try has had no effect. A status alone may be a proxy's.
+func (e *tryError) rejected() bool { return e.Details.Rejected == "true" }
 
-func (e *tryError) repeatable() bool {
-	reason := e.reason()
-	return reason == "OUTCOME_UNKNOWN" || reason == "WRONG_CLUSTER" ||
-		reason != "PARTICIPANT_UNAVAILABLE" && slices.Contains([]int{0, 429, 502, 503, 504}, e.status)
+// resend reports whether the same request should be sent again.
+func (e *tryError) resend() bool {
+	if e.Details.Action != "" {
+		return e.Details.Action == "RESEND"
+	}
+	return slices.Contains([]int{0, 429, 502, 503, 504}, e.status)
 }
 
 // permanent reports whether a failed Status needs another configuration, not more time.
 func (e *tryError) permanent() bool {
 	var verification *tls.CertificateVerificationError
 	var alert *net.OpError
-	return e.rejected() && !e.repeatable() || errors.Is(e.cause, errNotNode) || errors.As(e.cause, &verification) ||
+	clientError := 400 <= e.status && e.status < 499
+	return clientError && !e.resend() || errors.Is(e.cause, errNotNode) || errors.As(e.cause, &verification) ||
 		errors.As(e.cause, &alert) && alert.Op == "remote error"
 }
 
@@ -356,7 +372,6 @@ type call struct {
 	repeated func() // is called after each failed try that will be repeated; may be nil
 
 	sent, unanswered bool
-	overloaded       bool // a try was rejected for a reason that a proxy's copy of it may not have met
 }
 
 // do repeats a call until it has an answer that another try would not change, or ctx ends. st is the Status to begin with.
@@ -382,8 +397,7 @@ func (c *Client) do(ctx context.Context, st *status, call *call, out *response) 
 			}
 			call.sent = call.sent || err.sent()
 			call.unanswered = call.unanswered || err.sent() && !err.rejected()
-			call.overloaded = call.overloaded || err.status == http.StatusTooManyRequests || err.status == http.StatusServiceUnavailable
-			if !err.repeatable() {
+			if !err.resend() {
 				return err
 			}
 			if !errors.Is(ctx.Err(), context.Canceled) {

@@ -4,19 +4,26 @@ import (
 	"context"
 	"encoding/json"
 	"fmt"
-	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// Require returns [ErrNoTransaction] unless ctx belongs to a run; answer that with status 400. Otherwise it makes the
-// request fail if it succeeds without having used a wrapped pool, because its context was then probably lost.
-func Require(ctx context.Context) error {
+// InTransaction reports whether ctx belongs to a run that has not ended.
+func InTransaction(ctx context.Context) bool {
+	r := request.From(ctx)
+	return r != nil && r.Active()
+}
+
+// SetRollbackOnly makes the whole run fail with [ErrRollbackOnly], whatever the handler or function returns. Its further
+// statements and calls fail too. Use it for a failure that the status does not show, as in GraphQL.
+//
+// It returns [ErrNoTransaction] if nothing can be rolled back: outside a run, or after the response has started.
+func SetRollbackOnly(ctx context.Context) error {
 	r := request.From(ctx)
 	if r == nil {
-		return fmt.Errorf("%w: this request must be part of one; send the header %s", ErrNoTransaction, request.TransactionHeader)
+		return fmt.Errorf("%w: SetRollbackOnly has nothing to roll back", ErrNoTransaction)
 	}
-	return r.Require()
+	return r.SetRollbackOnly("the application has called SetRollbackOnly", nil)
 }
 
 // Independent declares that the handler neither reads nor changes what other calls of the run have written to its
@@ -29,23 +36,14 @@ func Independent(ctx context.Context) error {
 	return nil
 }
 
-// LimitTimeout lowers the run's timeout, as far as this request is concerned, to d from now. The handler must return
-// and the caller must commit within that time, or the work is rolled back. A deadline of the context limits only the
-// handler. LimitTimeout returns an error after the request's first statement or call, and does nothing outside a run.
-func LimitTimeout(ctx context.Context, d time.Duration) error {
-	if r := request.From(ctx); r != nil {
-		return r.LimitTimeout(d)
-	}
-	return nil
-}
-
 // Local returns a context for work that takes no part in the run: its statements commit by themselves on another
 // connection, also on a [Strict] pool, and its calls have no header. It is cancelled with ctx, so use
 // [context.WithoutCancel] too for work that outlives the request.
 func Local(ctx context.Context) context.Context { return request.Local(ctx) }
 
 // AfterCommit calls f once the run has committed, and not at all otherwise. Outside a run it calls f immediately.
-// Callbacks run in order and at most once; they are lost if the process ends. ctx has ended when they run.
+// Callbacks run in order and at most once; they are lost if the process ends, so see [WaitForCallbacks]. ctx has ended
+// when they run. A callback is dropped if a database transaction that is open now, and not read-only, is rolled back.
 //
 // In a caller, they run before [Client.Transaction] returns. In a service they run in a goroutine of their own, and the
 // request must use a wrapped pool, because the service learns the outcome from its database.

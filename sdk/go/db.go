@@ -4,8 +4,9 @@ import (
 	"context"
 	"database/sql"
 	"database/sql/driver"
-	"errors"
+	"fmt"
 	"math"
+	"slices"
 	"strings"
 	"sync"
 
@@ -15,38 +16,70 @@ import (
 // A DBOption configures a wrapped pool.
 type DBOption func(*request.Pool)
 
-// Strict makes a pool refuse statements outside a run with [ErrNoTransaction], unless their context is [Local]. A lost
-// context then gives an error instead of a commit. Ping, Prepare and SELECT VERSION() still work.
+// Strict makes a pool refuse statements whose context was lost with [ErrNoTransaction], instead of committing them
+// outside the transaction. It accepts the context of a run, that of any request behind [Middleware], and a [Local] one,
+// as for migrations and background jobs. Ping, Prepare and SELECT VERSION() always work.
+//
+// While a handler is in [Client.Transaction], the pool also refuses the handler's own context.
 func Strict() DBOption { return func(p *request.Pool) { p.Strict = true } }
 
 // WithParticipant names the pool's participant. It is needed only if several agents share the database.
 func WithParticipant(name string) DBOption { return func(p *request.Pool) { p.Participant = name } }
 
 // WrapDB returns a pool whose statements take part in the run of their context. Outside a run it works like db.
-// The database must be PostgreSQL (pgx or lib/pq), MariaDB or MySQL (go-sql-driver/mysql).
+// The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
+// A driver whose error codes cannot be read is refused at its first use in a run.
 //
 // In a run, all statements of a request share one connection and one database transaction, and run one at a time.
 // BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while rows are open,
 // those rows are read into memory. If the context of a statement ends while it runs, most drivers close the connection,
 // and the request cannot commit.
 //
-// The connections stay those of db, so use db for SetMaxOpenConns and the other limits, for Stats, and for
-// [sql.Conn.Raw]. Closing the returned pool closes db.
+// The connections stay those of db, so use db for SetMaxOpenConns and the other limits and for Stats, and
+// [Raw] instead of [sql.Conn.Raw]. Closing the returned pool closes db.
 func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
-	c.pool.Key, c.pool.Connect = db, func(ctx context.Context) (request.Conn, error) {
-		conn, err := db.Conn(ctx)
-		if err != nil {
-			return nil, err
-		}
-		return &session{Conn: conn}, nil
-	}
+	c.pool.Key, c.pool.Connect = db, c.connectBranch
+	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
 	for _, option := range options {
 		option(&c.pool)
 	}
 	wrapped := sql.OpenDB(c)
 	wrapped.SetMaxIdleConns(math.MaxInt) // an idle one holds no real connection
 	return wrapped
+}
+
+// Raw is like [sql.Conn.Raw] for a connection of a wrapped pool: it calls f with the connection of the real driver, as
+// pgx's CopyFrom needs. In a run, that is the branch's connection. The library cannot see what f does and counts it as
+// one statement that writes, so f must not end a transaction, change settings or use a wrapped pool.
+func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
+	return c.Raw(func(driverConn any) error {
+		wrapped, ok := driverConn.(*conn)
+		if !ok {
+			return f(driverConn)
+		}
+
+		r, err := wrapped.route(ctx)
+		if err != nil {
+			return err
+		}
+		if r == nil {
+			wrapped.usedOutside = true
+			return wrapped.outside(ctx, func(target) error { return wrapped.held.Raw(f) })
+		}
+		return r.Do(ctx, wrapped.source(r), request.Opaque, func(s *request.Statement) error { return s.Conn.(*session).Raw(f) })
+	})
+}
+
+// levelName returns the SQL name of an isolation level, or "" for the default.
+func levelName(level sql.IsolationLevel) string {
+	switch level {
+	case sql.LevelDefault:
+		return ""
+	case sql.LevelSnapshot:
+		level = sql.LevelRepeatableRead
+	}
+	return strings.ToUpper(level.String())
 }
 
 // connector is the driver of a wrapped pool.
@@ -61,6 +94,26 @@ type connector struct {
 func (c *connector) Connect(context.Context) (driver.Conn, error) { return &conn{connector: c}, nil }
 func (c *connector) Driver() driver.Driver                        { return c.db.Driver() }
 func (c *connector) Close() error                                 { return c.db.Close() }
+
+// connectBranch takes the connection for a branch.
+func (c *connector) connectBranch(ctx context.Context) (request.Conn, error) {
+	taken, err := c.db.Conn(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	err = taken.Raw(func(driverConn any) error {
+		if _, wrapped := driverConn.(*conn); wrapped { // its statements would wait for the branch that sends them
+			return request.RollbackOnly("the pool was wrapped twice; call WrapDB once", nil)
+		}
+		return nil
+	})
+	if err != nil {
+		_ = taken.Close()
+		return nil, err
+	}
+	return &session{Conn: taken}, nil
+}
 
 // target is a *sql.Conn or a *sql.Tx.
 type target interface {
@@ -108,6 +161,24 @@ func (s *session) Query(ctx context.Context, text string, args ...any) (values [
 	return values, rows.Close()
 }
 
+func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool) error, error) {
+	var options sql.TxOptions
+	for options.Isolation < sql.LevelSerializable && levelName(options.Isolation) != isolation {
+		options.Isolation++
+	}
+
+	tx, err := s.BeginTx(ctx, &options)
+	if err != nil {
+		return nil, err
+	}
+	return func(commit bool) error {
+		if commit {
+			return tx.Commit()
+		}
+		return tx.Rollback()
+	}, nil
+}
+
 func (s *session) Release(discard bool) {
 	if s.panicked { // after a panic in a query, database/sql never lets go of the connection
 		go s.Close()
@@ -118,252 +189,4 @@ func (s *session) Release(discard bool) {
 		_ = s.Raw(func(any) error { return driver.ErrBadConn })
 	}
 	_ = s.Close()
-}
-
-// conn is a connection of a wrapped pool. In a run, it sends statements to the branch. Otherwise it borrows a real
-// connection from its first statement until database/sql puts it back, so a sql.Conn keeps its session.
-type conn struct {
-	*connector
-	loans int // how often database/sql has put it back
-
-	held    *session
-	tx      *sql.Tx // on held
-	txLocal bool    // tx was begun with a Local context
-
-	savepoint *request.Tx // the transaction, in a run
-	byText    bool        // the statement BEGIN has begun it
-}
-
-// route returns the request that a statement belongs to, or nil. A transaction decides for its statements.
-func (c *conn) route(ctx context.Context) (*request.Request, error) {
-	switch {
-	case c.savepoint != nil:
-		return c.savepoint.Request, nil
-	case c.tx == nil:
-		return c.pool.Request(ctx)
-	case c.txLocal:
-		return nil, nil
-	}
-	return nil, request.Outside(ctx)
-}
-
-// outside calls f with the connection or transaction for work outside a run.
-func (c *conn) outside(ctx context.Context, f func(target) error) error {
-	switch {
-	case c.tx != nil:
-		return f(c.tx)
-	case c.held != nil:
-		return f(c.held.Conn)
-	}
-	// A retry of database/sql only gets a new conn, so this loop must get past the idle connections that have broken.
-	for stale := -1; ; stale-- {
-		held, err := c.db.Conn(ctx)
-		if err != nil {
-			return err
-		}
-		c.held = &session{Conn: held}
-		if err = f(held); !errors.Is(err, driver.ErrBadConn) {
-			return err
-		}
-		if stale < 0 {
-			stale = c.db.Stats().Idle
-		}
-		if stale == 0 {
-			return err
-		}
-		c.giveBack(true)
-	}
-}
-
-func (c *conn) giveBack(discard bool) {
-	if c.held != nil {
-		c.held.Release(discard)
-		c.held = nil
-	}
-}
-
-// IsValid is called whenever database/sql puts the connection back.
-func (c *conn) IsValid() bool {
-	c.putBack(false)
-	return true
-}
-
-func (c *conn) Close() error {
-	c.putBack(true)
-	return nil
-}
-
-func (c *conn) putBack(discard bool) {
-	c.loans++
-	c.giveBack(discard)
-	if c.savepoint != nil {
-		_ = c.savepoint.Request.Fail(request.RollbackOnly("a connection went back to the pool after BEGIN, without COMMIT or ROLLBACK; use BeginTx", nil))
-		c.savepoint, c.byText = nil, false
-	}
-}
-
-// ResetSession is left to the application's pool. With this method, database/sql keeps the connection after a
-// cancelled transaction.
-func (c *conn) ResetSession(context.Context) error { return nil }
-
-// CheckNamedValue leaves the arguments to the real driver.
-func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
-
-func arguments(named []driver.NamedValue) []any {
-	args := make([]any, len(named))
-	for i, v := range named {
-		if args[i] = v.Value; v.Name != "" {
-			args[i] = sql.Named(v.Name, v.Value)
-		}
-	}
-	return args
-}
-
-func (c *conn) Ping(ctx context.Context) error {
-	if r := request.From(ctx); r != nil && r.Holds(ctx, &c.pool) {
-		return nil // the pool may have no second connection
-	}
-	return c.outside(ctx, func(target) error { return c.held.PingContext(ctx) })
-}
-
-func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(), driver.TxOptions{}) }
-
-func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
-	if c.tx != nil || c.savepoint != nil {
-		return nil, errors.New("concordat: the connection is in a transaction already")
-	}
-	r, err := c.route(ctx)
-	if err != nil {
-		return nil, err
-	}
-	level := sql.IsolationLevel(options.Isolation)
-	if r == nil {
-		c.txLocal = request.IsLocal(ctx)
-		return c, c.outside(ctx, func(target) (err error) {
-			c.tx, err = c.held.BeginTx(ctx, &sql.TxOptions{Isolation: level, ReadOnly: options.ReadOnly})
-			return err
-		})
-	}
-	var name string
-	if level == sql.LevelSnapshot {
-		level = sql.LevelRepeatableRead
-	}
-	if level != sql.LevelDefault {
-		name = strings.ToUpper(level.String())
-	}
-	c.savepoint, err = r.Begin(ctx, &c.pool, nil, name, options.ReadOnly)
-	return c, err
-}
-
-func (c *conn) Commit() error   { return c.end(true) }
-func (c *conn) Rollback() error { return c.end(false) }
-
-func (c *conn) end(commit bool) error {
-	tx, savepoint := c.tx, c.savepoint
-	c.tx, c.savepoint, c.byText = nil, nil, false
-	switch {
-	case savepoint != nil:
-		return savepoint.End(commit)
-	case commit:
-		return tx.Commit()
-	}
-	return tx.Rollback()
-}
-
-func (c *conn) ExecContext(ctx context.Context, text string, args []driver.NamedValue) (driver.Result, error) {
-	return c.exec(ctx, text, nil, arguments(args))
-}
-
-func (c *conn) QueryContext(ctx context.Context, text string, args []driver.NamedValue) (driver.Rows, error) {
-	return c.query(ctx, text, nil, arguments(args))
-}
-
-// exec runs a statement. s is nil unless the application has prepared it.
-func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (result driver.Result, err error) {
-	r, err := c.route(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if r != nil {
-		control, ok := request.ParseControl(text)
-		switch {
-		case ok && control.Begin && c.savepoint == nil:
-			c.savepoint, err = r.Begin(ctx, &c.pool, nil, control.Level, control.ReadOnly)
-			c.byText = err == nil
-			return driver.RowsAffected(0), err
-		case ok && !control.Begin && c.byText:
-			return driver.RowsAffected(0), c.end(control.Commit)
-		}
-	}
-	err = c.send(ctx, r, text, s, func(ctx context.Context, t target, prepared *sql.Stmt, _ *request.Statement) (err error) {
-		if prepared != nil {
-			result, err = prepared.ExecContext(ctx, args...)
-		} else {
-			result, err = t.ExecContext(ctx, text, args...)
-		}
-		return err
-	})
-	return result, err
-}
-
-func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (driver.Rows, error) {
-	if c.pool.Strict && strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
-		ctx = request.Local(ctx) // GORM asks this when it opens, with a context that the application cannot mark
-	}
-	r, err := c.route(ctx)
-	if err != nil {
-		return nil, err
-	}
-	result := &rows{}
-	err = c.send(ctx, r, text, s, func(ctx context.Context, t target, prepared *sql.Stmt, statement *request.Statement) (err error) {
-		if prepared != nil {
-			result.live, err = prepared.QueryContext(ctx, args...)
-		} else {
-			result.live, err = t.QueryContext(ctx, text, args...)
-		}
-		if err == nil {
-			result.open(statement)
-		}
-		return err
-	})
-	if err != nil {
-		return nil, err
-	}
-	return result, nil
-}
-
-// send calls f with the place where a statement must run: a prepared statement, or else a target.
-func (c *conn) send(ctx context.Context, r *request.Request, text string, s *stmt, f func(context.Context, target, *sql.Stmt, *request.Statement) error) error {
-	if r != nil {
-		return r.Do(ctx, &c.pool, c.savepoint, text, func(statement *request.Statement) (err error) {
-			on := statement.Conn.(*session)
-			var prepared *sql.Stmt
-			// Preparing pays only for the statements of a transaction, and COPY of lib/pq needs it.
-			if s != nil && c.savepoint != nil && s.loan == c.loans {
-				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement.Branch); err != nil {
-					return err
-				}
-			}
-			on.panicked = true
-			err = f(statement.Ctx, on.Conn, prepared, statement)
-			on.panicked = false
-			return err
-		})
-	}
-	if s != nil && c.held == nil && s.loan != c.loans { // a statement of the pool, not of a sql.Conn
-		prepared, err := s.shared.get(ctx, c.db, text)
-		if err != nil {
-			return err
-		}
-		return f(ctx, nil, prepared, nil)
-	}
-	return c.outside(ctx, func(t target) (err error) {
-		var prepared *sql.Stmt
-		if s != nil {
-			if prepared, err = s.bind(ctx, c.held, t, nil); err != nil {
-				return err
-			}
-		}
-		return f(ctx, t, prepared, nil)
-	})
 }

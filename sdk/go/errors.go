@@ -10,8 +10,8 @@ import (
 // The kinds of errors, for [errors.Is]. Except after ErrAlreadyCommitted and ErrUnknownOutcome, a transaction that
 // returns an error has committed nothing.
 var (
-	// ErrConflict means that a branch lost a lock conflict. [Client.Transaction] returns it only if every run until
-	// the deadline did.
+	// ErrConflict means a lock timeout, a deadlock or a serialization failure. [Client.Transaction] returns it only when
+	// no retry is left.
 	ErrConflict = request.ErrConflict
 	// ErrSecondCall means that the run has a branch in that database already. Merge the calls, or see [Independent].
 	ErrSecondCall = request.ErrSecondCall
@@ -29,6 +29,8 @@ var (
 	ErrUnknownOutcome = errors.New("concordat: unknown outcome")
 	// ErrNoTransaction means that the work needs a run, and its context has none or one that has ended.
 	ErrNoTransaction = request.ErrNoTransaction
+	// ErrRefused means that [Service.Join] cannot verify a transaction, or that the route refuses it.
+	ErrRefused = errors.New("concordat: transaction refused")
 	// ErrNotFound means that the cluster does not know the id. A delayed Submit may still begin it.
 	ErrNotFound = errors.New("concordat: not found")
 )

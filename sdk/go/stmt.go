@@ -103,7 +103,7 @@ func (s *stmt) Close() (err error) {
 	if s.branch == nil {
 		err = s.unbind()
 	} else if s.loan == c.loans { // otherwise, or if this fails, the branch closes it when the request ends
-		_ = s.branch.Between(func(request.Conn) error { err = s.unbind(); return nil })
+		_ = s.branch.Between(func() error { err = s.unbind(); return nil })
 	}
 	c.mu.Lock()
 	s.shared.users--

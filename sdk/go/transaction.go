@@ -3,19 +3,22 @@ package concordat
 import (
 	"cmp"
 	"context"
-	cryptorand "crypto/rand"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
+	"math"
+	"reflect"
+	"runtime"
 	"slices"
-	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
 const (
+	defaultTimeout  = 10 * time.Second
 	defaultDeadline = 30 * time.Second
 	maxRepeatedCall = 3 // runs that are repeated because a proxy may have repeated a call (L3)
 )
@@ -53,96 +56,66 @@ func WithID(id string) Option { return func(t *transaction) { t.id, t.chosen = i
 // maximum 60 s. For [Client.Submit] it limits the time for voting: 50 ms to 60 s, 5 s by default.
 func WithTimeout(d time.Duration) Option { return func(t *transaction) { t.timeout = d } }
 
+// WithMaxRetries limits how often the function runs again; 0 means one run. By default only the deadline limits that.
+// A run that will not be retried waits longer for a lock: a quarter to a half of its timeout.
+func WithMaxRetries(n int) Option { return func(t *transaction) { t.maxRetries = n } }
+
+// WithName names the kind of transaction. After a lock timeout, the client assumes for 10 s that transactions of this
+// name deadlock, and retries them instead of letting them wait. The default is the name of the function, so set one if a
+// shared wrapper passes the same function literal for different work.
+func WithName(name string) Option { return func(t *transaction) { t.name = name } }
+
+// WithIsolation sets the isolation level in the caller's own databases. By default the first statement or BeginTx
+// decides, and asking for a stricter level later fails the run. Services choose their own; see [Route].
+func WithIsolation(level sql.IsolationLevel) Option {
+	return func(t *transaction) { t.isolation = levelName(level) }
+}
+
 // transaction is one call of Transaction or Submit.
 type transaction struct {
 	*Client
-	id        string
-	chosen    bool
-	timeout   time.Duration
-	submitted bool // it has only payloads
+	id         string
+	chosen     bool
+	timeout    time.Duration
+	maxRetries int
+	name       string
+	isolation  string
+	submitted  bool // it has only payloads
 
 	begun         time.Time
-	runs          int
+	retries       int
 	repeatedCalls int
 }
 
-// submission is the body of a Submit or a Release.
-type submission struct {
-	ID          string            `json:"id,omitempty"`
-	Run         string            `json:"run,omitempty"`
-	Since       string            `json:"since,omitempty"`
-	Wait        string            `json:"wait,omitempty"`
-	Timeout     string            `json:"timeout,omitempty"`
-	ChosenID    bool              `json:"chosen_id,omitempty"`
-	Receipts    []string          `json:"receipts,omitempty"`
-	OwnReceipts []string          `json:"own_receipts,omitempty"`
-	Branches    []request.Payload `json:"branches,omitempty"`
-}
-
-// response is the response to a Submit, a Release or a Get.
-type response struct {
-	Outcome   string
-	Heuristic string
-	Reason    struct{ Code, Participant, Message string }
-	Pending   []string
-	Branches  []struct {
-		Participant string
-		Result      json.RawMessage
-		Base64      json.RawMessage `json:"result_base64"`
+func (c *Client) newTransaction(options []Option) *transaction {
+	t := &transaction{Client: c, maxRetries: math.MaxInt}
+	for _, option := range options {
+		option(t)
 	}
-}
-
-// heuristic reports whether a branch has not followed the outcome.
-func (r *response) heuristic() bool { return r.Heuristic != "" && r.Heuristic != "HEURISTIC_NONE" }
-
-// result returns what the application gets for the response.
-func (r *response) result(id string) (Result, error) {
-	result := Result{ID: id}
-	if r.heuristic() {
-		return result, &Error{ID: id, Reason: r.Heuristic, kind: ErrUnknownOutcome, Message: "the decision is " + r.Outcome +
-			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + id + "'"}
-	}
-	switch r.Outcome {
-	case "COMMIT":
-	case "ABORT":
-		return result, &Error{ID: id, Reason: r.Reason.Code, Participant: r.Reason.Participant, Message: r.Reason.Message, kind: ErrAborted}
-	default:
-		return result, &Error{ID: id, Message: "it is not decided yet", kind: ErrUnknownOutcome}
-	}
-	result.Committed = true
-	if len(r.Pending) > 0 {
-		result.Pending = r.Pending
-	}
-	for _, b := range r.Branches {
-		if b.Result == nil {
-			b.Result = b.Base64
-		}
-		if text := string(b.Result); text != "" && text != "null" && text != `""` {
-			if result.Results == nil {
-				result.Results = map[string]json.RawMessage{}
-			}
-			result.Results[b.Participant] = b.Result
-		}
-	}
-	return result, nil
+	return t
 }
 
 // Transaction calls f, and commits all that f has done with its context, or nothing: statements on wrapped pools, calls
 // through [Transport], and the payloads of [AddBranch]. It returns when every branch is committed, so the next read
 // sees it, or after about 5 s with [Result.Pending].
 //
-// If f returns an error or panics, all is rolled back, and Transaction returns that error or panics too. After a lock
-// conflict it rolls back and calls f again, until the deadline of ctx, or for 30 s if it has none. So f must have no
-// other effects; see [AfterCommit]. All other errors are an [*Error], which wraps the error of f if there was one.
+// If f returns an error or panics, all is rolled back, and Transaction returns that error or panics too. After a
+// conflict it rolls back and retries f, until the deadline of ctx, or for 30 s if it has none. So f must have no other
+// effects; see [AfterCommit] and [WithMaxRetries]. All other errors are an [*Error], which wraps the error of f if there
+// was one.
 //
 // If ctx belongs to a run already, f joins that run, and an error of f makes it fail with [ErrRollbackOnly].
 func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options ...Option) (Result, error) {
-	t := &transaction{Client: c}
-	for _, option := range options {
-		option(t)
+	t := c.newTransaction(options)
+	if err := request.CheckIsolation(t.isolation); err != nil {
+		return Result{}, (&Error{Reason: "INVALID_ARGUMENT"}).because(err)
 	}
 	if r := request.From(ctx); r != nil {
 		return Result{ID: r.ID}, t.join(ctx, r, f)
+	}
+
+	if t.name == "" {
+		t.name = runtime.FuncForPC(reflect.ValueOf(f).Pointer()).Name()
 	}
 	return t.repeat(ctx, f)
 }
@@ -159,10 +132,9 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 	case len(branches) == 0:
 		return Result{}, &Error{Reason: "INVALID_ARGUMENT", Message: "Submit needs 1 to 64 branches, got none"}
 	}
-	t := &transaction{Client: c, submitted: true}
-	for _, option := range options {
-		option(t)
-	}
+
+	t := c.newTransaction(options)
+	t.submitted = true
 	return t.repeat(ctx, func(ctx context.Context) error {
 		for _, branch := range branches {
 			if err := AddBranch(ctx, branch); err != nil {
@@ -177,9 +149,13 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 // is undecided, [ErrNotFound], or says why the cluster did not answer until the deadline of ctx, or for 30 s.
 // The cluster logs no run that was rolled back before its commit, and none that only read.
 func (c *Client) Get(ctx context.Context, id string) (Result, error) {
-	if !request.ValidID(id) {
+	if !header.ValidID(id) {
 		return Result{ID: id}, invalidID(id)
 	}
+	if c.test != nil {
+		return c.test.get(id)
+	}
+
 	ctx, cancel := withDeadline(ctx, defaultDeadline)
 	defer cancel()
 	st, notReady := c.ready(ctx)
@@ -212,19 +188,6 @@ func withDeadline(ctx context.Context, d time.Duration) (context.Context, func()
 	return context.WithTimeout(ctx, d)
 }
 
-// random returns n characters of [a-z2-7].
-func random(n int) string {
-	const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
-	text := make([]byte, n)
-	if _, err := cryptorand.Read(text); err != nil {
-		panic(err) // as crypto/rand itself does since Go 1.24
-	}
-	for i := range text {
-		text[i] = alphabet[text[i]%32]
-	}
-	return string(text)
-}
-
 // join runs f as a part of the request r.
 func (t *transaction) join(ctx context.Context, r *request.Request, f func(context.Context) error) (err error) {
 	if err := r.Err(); err != nil {
@@ -232,12 +195,15 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	}
 	err = errors.New("it panicked")
 	defer func() {
-		if err != nil && r.Failure() == nil {
-			_ = r.Fail(request.RollbackOnly("the function of a nested Transaction failed", err))
+		if err != nil {
+			_ = r.SetRollbackOnly("the function of a nested Transaction failed", err)
 		}
 	}()
 	if t.chosen && t.id != r.ID {
 		return &Error{ID: r.ID, Message: "a nested Transaction joins the run, so it cannot have the id " + t.id + "; remove WithID, or use a context of concordat.Local"}
+	}
+	if err := r.RaiseIsolation(t.isolation); err != nil {
+		return err
 	}
 	return f(ctx)
 }
@@ -245,20 +211,27 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 // repeat runs f until a run has an outcome that another run would not change.
 func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (Result, error) {
 	switch {
-	case t.chosen && !request.ValidID(t.id):
+	case t.chosen && !header.ValidID(t.id):
 		return Result{}, invalidID(t.id)
-	case t.timeout < 0 || t.timeout > request.MaxTimeout:
+	case t.timeout < 0 || t.timeout > header.MaxTimeout:
 		return Result{}, &Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithTimeout must be 0 to 60s, got %v", t.timeout)}
+	case t.maxRetries < 0:
+		return Result{}, &Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithMaxRetries must not be negative, got %d", t.maxRetries)}
 	}
+
 	ctx, cancel := withDeadline(ctx, max(defaultDeadline, t.timeout+tryTimeout))
 	defer cancel()
 	t.begun = time.Now()
+
 	var cause *Error // of the last run that ended by itself
-	for ; ; t.runs++ {
-		result, again, err := t.run(ctx, f)
-		if again {
+	for ; ; t.retries++ {
+		result, retry, err := t.run(ctx, f)
+		if retry {
 			cause = err.(*Error)
-			if request.Sleep(ctx, rand.N(min(250*time.Millisecond<<min(t.runs, 3), 2*time.Second))) {
+			if !t.mayRetry() {
+				return result, cause.because(fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more", t.maxRetries))
+			}
+			if request.Sleep(ctx, t.backoff()) {
 				continue
 			}
 		} else if err == nil || cause == nil || !over(ctx) || !interrupted(err) {
@@ -279,77 +252,92 @@ func interrupted(err error) bool {
 	return !slices.ContainsFunc([]error{ErrUnknownOutcome, ErrAlreadyCommitted, ErrAborted, ErrMissingReceipt}, func(kind error) bool { return errors.Is(err, kind) })
 }
 
-// run is one run. If again is true, the error is an *Error, and another run may succeed.
-func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_ Result, again bool, _ error) {
+// run is one run. If retry is true, the error is an *Error, and another run may succeed.
+func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_ Result, retry bool, _ error) {
+	if t.test != nil {
+		return t.runInTestMode(ctx, f)
+	}
+
 	st, notReady := t.ready(ctx)
 	if notReady != nil {
 		notReady.ID = t.id
 		return Result{ID: t.id}, false, notReady
 	}
 	if !t.chosen {
-		t.id = st.IDPrefix + random(20)
+		t.id = st.IDPrefix + header.Random(20)
 	} else if !t.submitted {
 		if err := t.checkID(ctx, st); err != nil {
 			return Result{ID: t.id}, false, err
 		}
 	}
+
 	deadline, _ := ctx.Deadline()
-	timeout := min(cmp.Or(t.timeout, request.DefaultTimeout), time.Until(deadline))
-	var firstWait time.Duration
-	t.mu.Lock()
-	if t.runs == 0 && time.Now().After(t.parallelUntil) {
-		firstWait = timeout / 4
-	}
-	t.mu.Unlock()
-	r := request.Start(ctx, t.id, random(15), t.begun, timeout, firstWait, t.sawParallelCalls)
+	timeout := min(cmp.Or(t.timeout, defaultTimeout), time.Until(deadline))
+	lockTimeout, suspicious := t.lockTimeout(timeout)
+	run := header.Run{ID: t.id, Run: header.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout)}
+	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.isolation})
 	defer r.Close()
-	if again, err := t.work(ctx, st, r, f); err != nil {
-		return Result{ID: t.id}, again, err
-	}
-	result, again, err := t.commit(ctx, st, r)
-	if err == nil {
-		r.Close()
-		for _, callback := range r.Summary().Callbacks {
-			callback()
+
+	retry, err := t.work(ctx, r, f, func() {
+		if failure := r.Failure(); suspicious && failure != nil && failure.LockTimeout {
+			t.suspects.add(t.name)
 		}
+		t.abandon(ctx, st, r)
+	})
+	if err != nil {
+		return Result{ID: t.id}, retry, err
 	}
-	return result, again, err
+
+	result, retry, err := t.commit(ctx, st, r)
+	if err == nil {
+		runCallbacks(r)
+	}
+	return result, retry, err
 }
 
-func (c *Client) sawParallelCalls() {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	c.parallelUntil = time.Now().Add(10 * time.Second)
+func runCallbacks(r *request.Request) {
+	r.Close() // they may need its connections
+	for _, callback := range r.Callbacks() {
+		callback()
+	}
 }
 
-// checkID returns nil if the chosen id is free (L10).
+// checkID returns nil if the chosen id is free.
 func (t *transaction) checkID(ctx context.Context, st *status) error {
 	for tries := 0; ; tries++ {
 		var resp response
-		switch err := t.do(ctx, st, &call{path: "/v1/transactions/" + t.id}, &resp); {
-		case err.reason() == "NOT_FOUND", err.reason() == "MAY_HAVE_COMMITTED" && err.Details.PreparedAt == "":
-			return nil
-		case err.reason() == "MAY_HAVE_COMMITTED", err != nil && tries > 0:
+		err := t.do(ctx, st, &call{path: "/v1/transactions/" + t.id + ":check", body: struct{}{}}, &resp)
+		found, seenUndecided := cmp.Or(resp.Transaction, &response{}), tries > 0
+
+		switch {
+		case err.reason() == "MAY_HAVE_COMMITTED", err != nil && seenUndecided:
 			return err.asError(t.id, ErrUnknownOutcome)
 		case err != nil:
 			return err.asError(t.id, nil)
-		case resp.Outcome == "COMMIT" && !resp.heuristic():
-			return &Error{ID: t.id, Message: "another call has committed it", kind: ErrAlreadyCommitted}
-		case resp.Outcome == "ABORT", resp.heuristic(), !pause(ctx, tries):
-			_, err := resp.result(t.id)
+		case resp.Free:
+			return nil
+		case found.Outcome == "COMMIT" && !found.heuristic():
+			return alreadyCommitted(t.id)
+		case found.Outcome == "ABORT", found.heuristic(), !pause(ctx, tries):
+			_, err := found.result(t.id)
 			return err
 		}
 	}
 }
 
-// work calls f and prepares. After an error or a panic, it rolls back the whole run.
-func (t *transaction) work(ctx context.Context, st *status, r *request.Request, f func(context.Context) error) (again bool, err error) {
+func alreadyCommitted(id string) error {
+	return &Error{ID: id, Message: "another call has committed it", kind: ErrAlreadyCommitted}
+}
+
+// work calls f and prepares. After an error or a panic, it calls rollback.
+func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func()) (retry bool, err error) {
 	prepared := false
 	defer func() {
 		if !prepared {
-			t.abandon(ctx, st, r)
+			rollback()
 		}
 	}()
+
 	own := f(r.Context())
 	if own == nil {
 		if err = r.Prepare(); err == nil {
@@ -357,174 +345,20 @@ func (t *transaction) work(ctx context.Context, st *status, r *request.Request, 
 			return false, nil
 		}
 	}
+
 	if failure := r.Failure(); failure != nil {
-		again = failure.Kind == ErrConflict
+		retry = failure.Kind == ErrConflict
 		if failure.Kind == ErrSecondCall && t.repeatedCalls < maxRepeatedCall && !slices.Contains(participants(r.Summary().Receipts), failure.Participant) {
-			t.repeatedCalls, again = t.repeatedCalls+1, true
+			t.repeatedCalls, retry = t.repeatedCalls+1, true
 		}
-		return again, (&Error{ID: t.id, Participant: failure.Participant, Message: failure.Message, kind: failure.Kind}).because(failure.Cause).because(own)
+		return retry, (&Error{ID: t.id, Participant: failure.Participant, Message: failure.Message, kind: failure.Kind}).because(failure.Cause).because(own)
 	}
 	if r.Remaining() <= 0 && !over(ctx) {
-		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.timeout, request.DefaultTimeout))
+		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.timeout, defaultTimeout))
 		return false, (&Error{ID: t.id, Message: message}).because(context.DeadlineExceeded).because(own)
 	}
 	if own != nil {
 		return false, own
 	}
 	return false, (&Error{ID: t.id}).because(err)
-}
-
-func participants(receipts []string) (names []string) {
-	for _, receipt := range receipts {
-		name, _, _ := strings.Cut(receipt, "=")
-		names = append(names, name)
-	}
-	return names
-}
-
-// abandon rolls back a run that has sent no Submit.
-func (t *transaction) abandon(ctx context.Context, st *status, r *request.Request) {
-	r.Close()
-	r.Settle(false)
-	if r.Summary().Exposed {
-		t.release(ctx, st, r)
-	}
-}
-
-// release gives up the run, and returns its outcome if that is certain. The tries go on after it has stopped waiting,
-// or the locks would stay until the run's timeout.
-func (t *transaction) release(ctx context.Context, st *status, r *request.Request) string {
-	sum := r.Summary()
-	receipts := slices.Concat(sum.Receipts, sum.Own)
-	body := submission{Run: r.Run, Since: st.Index, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
-	release := &call{path: "/v1/transactions/" + t.id + ":release", body: &body}
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*releaseWait)
-	outcome := make(chan string, 1)
-	go func() {
-		defer cancel()
-		var resp response
-		err := t.do(ctx, st, release, &resp)
-		if err != nil && err.rejected() && len(body.Receipts) > 0 { // one bad receipt must not keep the locks of the others
-			body.Receipts = nil
-			err = t.do(ctx, st, release, &resp)
-		}
-		if err != nil {
-			resp.Outcome = ""
-		}
-		outcome <- resp.Outcome
-	}()
-	select {
-	case o := <-outcome:
-		return o
-	case <-time.After(releaseWait):
-		return ""
-	}
-}
-
-// commit submits a prepared run. It follows the table "The end of a run" of sdk/README.md.
-func (t *transaction) commit(ctx context.Context, st *status, r *request.Request) (_ Result, again bool, _ error) {
-	sum := r.Summary()
-	body := &submission{ID: t.id, Since: st.Index, Wait: "COMPLETED", ChosenID: t.chosen, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
-	if len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0 {
-		if sum.Exposed { // a call that has failed, here or in a service, may have left a branch
-			t.release(ctx, st, r)
-		}
-		return Result{ID: t.id, Committed: true}, false, nil
-	}
-	if sum.Exposed {
-		body.Run = r.Run
-	}
-	if t.submitted && t.timeout > 0 {
-		body.Timeout = fmt.Sprintf("%.3fs", t.timeout.Seconds())
-	}
-	var resp response
-	submit, err := t.submit(ctx, st, r, body, &resp)
-	result := Result{ID: t.id}
-	switch {
-	case err == nil && resp.Outcome == "COMMIT":
-		result, err := t.complete(ctx, st, r, body, &resp)
-		return result, false, err
-	case err == nil && resp.Outcome == "ABORT":
-		r.Settle(false)
-		_, aborted := resp.result(t.id)
-		return result, resp.Reason.Code == "CONFLICT" && !t.chosen && !resp.heuristic(), aborted
-	case err == nil:
-		err, submit.unanswered = &tryError{Message: "the response has no outcome"}, true
-	case err.reason() == "RUN_REFUSED":
-		r.Settle(false)
-		return result, true, err.asError(t.id, nil)
-	case !submit.sent:
-		t.abandon(ctx, st, r)
-		return result, false, err.asError(t.id, nil)
-	}
-	failed := !submit.unanswered
-	if body.Run != "" {
-		failed = failed && !submit.overloaded
-		switch t.release(ctx, st, r) {
-		case "COMMIT":
-			result, err := t.complete(ctx, st, r, body, nil)
-			return result, false, err
-		case "ABORT":
-			r.Settle(false)
-			failed = true
-		}
-	}
-	switch reason := err.reason(); {
-	case !failed:
-		return result, false, err.asError(t.id, ErrUnknownOutcome)
-	case reason == "EXPIRED", reason == "WRONG_GENERATION":
-		t.forget(st, "")
-		return result, true, err.asError(t.id, nil)
-	case reason == "ID_REUSED" && t.chosen && !t.submitted:
-		r.Close()
-		if used := t.checkID(ctx, st); used != nil {
-			return result, false, used
-		}
-		return result, true, err.asError(t.id, nil)
-	}
-	return result, false, err.asError(t.id, nil)
-}
-
-// submit sends the Submit. While it is unanswered and being repeated, the client starts no run (L8).
-// One with payloads may only be waiting for a vote, which must not stop the runs that do not need that participant.
-func (t *transaction) submit(ctx context.Context, st *status, r *request.Request, body *submission, resp *response) (*call, *tryError) {
-	var unblock func()
-	submit := &call{path: "/v1/transactions", body: body}
-	submit.repeated = func() {
-		r.Close() // the rest of the application needs its connections
-		if submit.unanswered && len(body.Branches) == 0 && unblock == nil {
-			unblock = t.block()
-		}
-	}
-	err := t.do(ctx, st, submit, resp)
-	if unblock != nil {
-		unblock()
-	}
-	return submit, err
-}
-
-// complete commits the caller's branches of a committed run (L7). resp is nil if only a Release has told the outcome.
-func (t *transaction) complete(ctx context.Context, st *status, r *request.Request, body *submission, resp *response) (Result, error) {
-	settled := r.Settle(true)
-	if !settled || resp == nil {
-		if resp == nil {
-			resp = &response{Outcome: "COMMIT", Pending: participants(body.Receipts)}
-			for _, b := range body.Branches {
-				resp.Pending = append(resp.Pending, b.Participant)
-			}
-		}
-		if !settled {
-			resp.Pending = append(resp.Pending, participants(body.OwnReceipts)...)
-			body.Receipts, body.OwnReceipts = slices.Concat(body.Receipts, body.OwnReceipts), nil
-		}
-		ctx, cancel := context.WithTimeout(ctx, tryTimeout)
-		defer cancel()
-		var second response
-		if t.do(ctx, st, &call{path: "/v1/transactions", body: body}, &second) == nil && second.Outcome == "COMMIT" {
-			resp = &second
-		}
-	}
-	slices.Sort(resp.Pending)
-	resp.Pending = slices.Compact(resp.Pending)
-	return resp.result(t.id)
 }

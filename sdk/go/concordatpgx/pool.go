@@ -7,6 +7,7 @@
 package concordatpgx
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -18,6 +19,7 @@ import (
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
 )
 
 // A Pool runs each statement in the run of its context. Outside a run it works like the pool that it wraps.
@@ -25,24 +27,22 @@ import (
 // In a run, all statements of a request share one connection and one database transaction, and run one at a time.
 // If a statement starts while rows are open, those rows are read into memory; the results of a batch always are.
 // If the context of a statement ends while it runs, pgx closes the connection by default, and the request cannot commit.
+//
+// The pool's PrepareConn or BeforeAcquire may set a tenant from the context. If a request uses several contexts, that
+// hook runs again on the shared connection. AfterRelease runs only at the end, so the hook must set all that it relies on.
 type Pool struct {
-	pool *pgxpool.Pool
-	db   db
+	pool         *pgxpool.Pool
+	db           db
+	beginOutside func(context.Context, pgx.TxOptions) (pgx.Tx, error)
 }
 
-// Wrap wraps a pool. Keep that pool to close it, and for Ping, Stat and Acquire, which take no part in a run.
+// Wrap wraps a pool. Keep that pool to close it, and for Ping and Stat.
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
-	p := &request.Pool{Key: pool, Connect: func(ctx context.Context) (request.Conn, error) {
-		conn, err := pool.Acquire(ctx)
-		if err != nil {
-			return nil, err
-		}
-		return session{conn}, nil
-	}}
+	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
 	for _, option := range options {
 		option(p)
 	}
-	return &Pool{pool, db{pool: p, outside: pool}}
+	return &Pool{pool, db{pool: p, outside: pool}, pool.BeginTx}
 }
 
 // Exec is like [pgxpool.Pool.Exec].
@@ -81,38 +81,56 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 	case err != nil:
 		return nil, err
 	case r == nil && request.IsLocal(ctx):
-		return p.pool.BeginTx(ctx, options)
+		return p.beginOutside(ctx, options)
 	case r == nil:
-		return p.db.guard(p.pool.BeginTx(ctx, options))
+		return p.db.guard(p.beginOutside(ctx, options))
 	case options.BeginQuery != "" || options.CommitQuery != "":
 		return nil, errors.New("concordat: a transaction in a run is a savepoint, so it cannot have a BeginQuery or CommitQuery")
 	}
-	return p.db.begin(ctx, r, strings.ToUpper(string(options.IsoLevel)), options.AccessMode == pgx.ReadOnly)
+	return p.db.begin(ctx, r, sqltext.Mode{Isolation: strings.ToUpper(string(options.IsoLevel)), ReadOnly: options.AccessMode == pgx.ReadOnly})
 }
 
-// session is the connection of a branch.
-type session struct{ conn *pgxpool.Conn }
-
-func (s session) Exec(ctx context.Context, sql string) error {
-	_, err := s.conn.Exec(ctx, sql) // without arguments, pgx uses the simple protocol
-	return err
+// A Conn is one connection of a [Pool], for statements that need the same session. It is not safe for concurrent use.
+type Conn interface {
+	Exec(ctx context.Context, sql string, args ...any) (pgconn.CommandTag, error)
+	Query(ctx context.Context, sql string, args ...any) (pgx.Rows, error)
+	QueryRow(ctx context.Context, sql string, args ...any) pgx.Row
+	SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults
+	CopyFrom(ctx context.Context, table pgx.Identifier, columns []string, source pgx.CopyFromSource) (int64, error)
+	Begin(ctx context.Context) (pgx.Tx, error)
+	BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, error)
+	Release()
 }
 
-func (s session) Query(ctx context.Context, sql string, args ...any) ([]string, error) {
-	rows, _ := s.conn.Query(ctx, sql, args...) // rows has the error
-	return pgx.CollectRows(rows, func(row pgx.CollectableRow) (string, error) {
-		values := row.RawValues() // text is the same in both formats
-		return string(values[len(values)-1]), nil
-	})
-}
-
-func (s session) Release(discard bool) {
-	if discard {
-		_ = s.conn.Conn().PgConn().Conn().Close()
-		_ = s.conn.Conn().Close(context.Background())
+// Acquire is like [pgxpool.Pool.Acquire]. The connection belongs to the run of ctx, whatever context its statements
+// have. One that was acquired outside a run refuses the statements of a run, unless ctx was local.
+func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
+	r, err := p.db.route(ctx)
+	if err != nil {
+		return nil, err
 	}
-	s.conn.Release()
+	if r != nil {
+		handle := &request.Handle{}
+		return acquired{&Pool{db: db{pool: p.db.pool, held: true, request: r, handle: handle, acquirer: ctx}}, handle.Release}, nil
+	}
+
+	conn, err := p.pool.Acquire(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if request.IsLocal(ctx) {
+		return conn, nil
+	}
+	return acquired{&Pool{db: db{pool: p.db.pool, held: true, outside: conn}, beginOutside: conn.BeginTx}, conn.Release}, nil
 }
+
+// acquired is a pool that is narrowed to one connection.
+type acquired struct {
+	*Pool
+	release func()
+}
+
+func (c acquired) Release() { c.release() }
 
 // querier is what a pool, a connection and a transaction have in common.
 type querier interface {
@@ -123,20 +141,32 @@ type querier interface {
 	CopyFrom(context.Context, pgx.Identifier, []string, pgx.CopyFromSource) (int64, error)
 }
 
-// db routes the statements of a pool or of one transaction.
+// db routes the statements of a pool, a connection or a transaction.
 type db struct {
-	pool      *request.Pool
-	outside   querier     // for work outside a run
-	tx        pgx.Tx      // a transaction outside a run
-	savepoint *request.Tx // a transaction in a run
+	pool *request.Pool
+	held bool // it is a connection or a transaction
+
+	// Outside a run:
+	outside querier
+	tx      pgx.Tx
+
+	// For a connection or a transaction in a run:
+	request   *request.Request
+	handle    *request.Handle
+	acquirer  context.Context   // with which it was taken from the pool
+	savepoint *request.Tx       // the transaction, also while a connection has one
+	prepared  map[string]string // texts by name
+	closed    bool
 }
 
-// route returns the request that a statement belongs to, or nil. A transaction decides for its statements.
+// route returns the request that a statement belongs to, or nil. A connection or transaction decides for its statements.
 func (d *db) route(ctx context.Context) (*request.Request, error) {
 	switch {
-	case d.savepoint != nil:
-		return d.savepoint.Request, nil
-	case d.tx != nil:
+	case d.closed:
+		return nil, pgx.ErrTxClosed
+	case d.request != nil:
+		return d.request, nil
+	case d.held:
 		return nil, request.Outside(ctx)
 	}
 	return d.pool.Request(ctx)
@@ -153,9 +183,28 @@ func translate(err error) error {
 	return err
 }
 
-// do runs a statement in the request's branch.
-func (d *db) do(ctx context.Context, r *request.Request, sql string, f func(*request.Statement, *pgx.Conn) error) error {
-	return translate(r.Do(ctx, d.pool, d.savepoint, sql, func(s *request.Statement) error { return f(s, s.Conn.(session).conn.Conn()) }))
+// do runs statements in the request's branch.
+func (d *db) do(ctx context.Context, r *request.Request, batch []sqltext.SQL, f func(*request.Statement, *pgx.Conn) error) error {
+	from := request.Source{Pool: d.pool, Handle: d.handle, Tx: d.savepoint}
+	return translate(r.Do(withAcquirer(ctx), from, batch, func(s *request.Statement) error {
+		session := s.Conn.(*session)
+		if err := session.prepareFor(s.Ctx, d.acquirerOr(ctx)); err != nil {
+			return r.Fail(request.RollbackOnly("the pool's hook has refused the request's connection for another context; use one tenant in a request", err))
+		}
+		return f(s, session.conn.Conn())
+	}))
+}
+
+func (d *db) acquirerOr(ctx context.Context) context.Context {
+	if d.held {
+		return d.acquirer
+	}
+	return ctx
+}
+
+// statement looks through the name of a prepared statement, which pgx accepts in place of its text.
+func (d *db) statement(sql string, args []any) sqltext.SQL {
+	return sqltext.SQL{Text: cmp.Or(d.prepared[sql], sql), Args: args}
 }
 
 func (d *db) Exec(ctx context.Context, sql string, args ...any) (tag pgconn.CommandTag, err error) {
@@ -166,7 +215,7 @@ func (d *db) Exec(ctx context.Context, sql string, args ...any) (tag pgconn.Comm
 	if r == nil {
 		return d.outside.Exec(ctx, sql, args...)
 	}
-	err = d.do(ctx, r, sql, func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = d.do(ctx, r, []sqltext.SQL{d.statement(sql, args)}, func(s *request.Statement, conn *pgx.Conn) (err error) {
 		tag, err = conn.Exec(s.Ctx, sql, args...)
 		return err
 	})
@@ -193,7 +242,7 @@ func (d *db) QueryRow(ctx context.Context, sql string, args ...any) pgx.Row {
 // query runs a query in r, unless err is set.
 func (d *db) query(ctx context.Context, r *request.Request, err error, sql string, args []any) (result *rows) {
 	if err == nil {
-		err = d.do(ctx, r, sql, func(s *request.Statement, conn *pgx.Conn) error {
+		err = d.do(ctx, r, []sqltext.SQL{d.statement(sql, args)}, func(s *request.Statement, conn *pgx.Conn) error {
 			live, err := conn.Query(s.Ctx, sql, args...)
 			if err == nil {
 				result = newRows(s, live, conn)
@@ -220,8 +269,8 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	}
 	results, queries := &batchResults{queries: batch.QueuedQueries}, batch.QueuedQueries
 	if len(queries) > 0 && d.savepoint == nil {
-		if control, ok := request.ParseControl(queries[0].SQL); ok && control.Begin { // of Batch.BeginTx
-			if results.tx, err = d.begin(ctx, r, control.Level, control.ReadOnly); err != nil {
+		if control, ok := sqltext.ParseControl(queries[0].SQL); ok && control.Begin { // of Batch.BeginTx
+			if results.tx, err = d.begin(ctx, r, control.Mode); err != nil {
 				return pgx.FailedBatchResults(batch, err)
 			}
 			d, queries, results.rows = &results.tx.(*tx).db, queries[1:], []*rows{{tag: pgconn.NewCommandTag("BEGIN")}}
@@ -229,14 +278,14 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 	}
 	// The callbacks run later, so that they can use the pool.
 	plain := &pgx.Batch{}
-	var texts []string
+	var statements []sqltext.SQL
 	for _, q := range queries {
 		plain.Queue(q.SQL, q.Arguments...)
-		texts = append(texts, q.SQL)
+		statements = append(statements, d.statement(q.SQL, q.Arguments))
 	}
-	results.err = d.do(ctx, r, strings.Join(texts, "\n;"), func(s *request.Statement, conn *pgx.Conn) error {
+	results.err = d.do(ctx, r, statements, func(s *request.Statement, conn *pgx.Conn) error {
 		sent := conn.SendBatch(s.Ctx, plain)
-		for range texts {
+		for range statements {
 			live, err := sent.Query()
 			result := &rows{startErr: err, err: err}
 			if err == nil {
@@ -261,7 +310,7 @@ func (d *db) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 	if r == nil {
 		return d.outside.CopyFrom(ctx, table, columns, source)
 	}
-	err = d.do(ctx, r, "INSERT", func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = d.do(ctx, r, request.Opaque, func(s *request.Statement, conn *pgx.Conn) (err error) {
 		n, err = conn.CopyFrom(s.Ctx, table, columns, source)
 		return err
 	})
@@ -273,7 +322,7 @@ func (d *db) guard(inner pgx.Tx, err error) (pgx.Tx, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &tx{db{pool: d.pool, outside: inner, tx: inner}}, nil
+	return &tx{db: db{pool: d.pool, held: true, outside: inner, tx: inner}}, nil
 }
 
 // guardedBatch is a batch outside a run.
@@ -287,67 +336,4 @@ func (b guardedBatch) Tx() (guarded pgx.Tx) {
 		guarded, _ = b.db.guard(inner, nil)
 	}
 	return guarded
-}
-
-func (d *db) begin(ctx context.Context, r *request.Request, level string, readOnly bool) (pgx.Tx, error) {
-	savepoint, err := r.Begin(ctx, d.pool, d.savepoint, level, readOnly)
-	if err != nil {
-		return nil, translate(err)
-	}
-	return &tx{db{pool: d.pool, savepoint: savepoint}}, nil
-}
-
-// tx is a transaction of the application.
-type tx struct{ db }
-
-func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
-	r, err := t.route(ctx)
-	if err != nil {
-		return nil, err
-	}
-	if r == nil {
-		return t.guard(t.tx.Begin(ctx))
-	}
-	return t.begin(ctx, r, "", false)
-}
-
-func (t *tx) Commit(ctx context.Context) error {
-	if t.tx != nil {
-		return t.tx.Commit(ctx)
-	}
-	return translate(t.savepoint.End(true))
-}
-
-func (t *tx) Rollback(ctx context.Context) error {
-	if t.tx != nil {
-		return t.tx.Rollback(ctx)
-	}
-	return translate(t.savepoint.End(false))
-}
-
-func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn.StatementDescription, err error) {
-	if t.tx != nil {
-		return t.tx.Prepare(ctx, name, sql)
-	}
-	err = t.do(ctx, t.savepoint.Request, "SELECT", func(s *request.Statement, conn *pgx.Conn) (err error) {
-		description, err = conn.Prepare(s.Ctx, name, sql)
-		return err
-	})
-	return description, err
-}
-
-func (t *tx) LargeObjects() pgx.LargeObjects {
-	if t.tx == nil { // only pgx can create the value
-		panic("concordat: LargeObjects does not work in a run; use lo_from_bytea, lo_get and lo_put")
-	}
-	return t.tx.LargeObjects()
-}
-
-// Conn returns nil once the request has ended.
-func (t *tx) Conn() (conn *pgx.Conn) {
-	if t.tx != nil {
-		return t.tx.Conn()
-	}
-	_ = t.savepoint.Branch.Between(func(c request.Conn) error { conn = c.(session).conn.Conn(); return nil })
-	return conn
 }

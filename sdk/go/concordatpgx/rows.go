@@ -111,7 +111,7 @@ func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) 
 	case values == nil:
 		return cmp.Or(err, errors.New("rows is closed"))
 	default: // the connection's types are not safe for concurrent use
-		err = r.branch.Between(func(request.Conn) error { return buffered(values) })
+		err = r.branch.Between(func() error { return buffered(values) })
 	}
 	if err != nil && r.close(true) == nil {
 		r.err = err

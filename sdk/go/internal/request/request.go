@@ -1,5 +1,7 @@
-// Package request is the core that the modules of the Go library share. A request is the work of one handler, or of
-// the caller's function: its branches, its calls and its failure. sdk/README.md has the rules L1 to L10.
+// Package request is the core that the modules of the Go library share. It implements the rules of sdk/README.md.
+//
+// A [Request] is the work of one handler, or of the caller's function. It has one [Branch] in each database, which is a
+// real transaction on one connection. Each local transaction of the application is a [Tx]: a savepoint in the branch.
 package request
 
 import (
@@ -8,61 +10,68 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"math/rand/v2"
+	"slices"
 	"sync"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
 
-// The limits of a run (L5, L9).
 const (
-	DefaultTimeout = 10 * time.Second
-	MaxTimeout     = time.Minute
-	MaxReceipts    = 64
-	// longWait is the least lock timeout that counts as waiting long.
-	longWait = 250 * time.Millisecond
+	// MaxReceipts is the most branches that a run may have.
+	MaxReceipts = 64
 	// stepTimeout limits the steps that end a branch, which no cancellation interrupts.
 	stepTimeout = 5 * time.Second
 )
 
-// ErrNoTransaction means that work needs a run, and its context has none or one that has ended.
-var ErrNoTransaction = errors.New("concordat: no transaction")
+// Config describes a request.
+type Config struct {
+	Run       header.Run
+	Keys      header.Keys    // sign its calls
+	Incoming  *header.Signed // the header that a service has received; nil in a caller
+	Isolation string         // of its branches; may be empty
+	Test      bool           // test mode: branches are ordinary transactions, and calls take no part
+}
 
 // Request is safe for concurrent use.
 type Request struct {
 	ID, Run string
 
-	header    string        // that a service received; empty in a caller
-	begun     time.Time     // of the transaction in a caller, of the request in a service
-	firstWait time.Duration // the lock timeout of the first use; 0 if it must be short
-	parallel  func()        // tells the client that the application makes parallel calls
-	ctx       context.Context
-	cancel    func()
-	unwatch   func() bool
+	config  Config
+	ctx     context.Context
+	cancel  func()
+	unwatch func() bool
+	failed  chan struct{} // Fail closes it to wake the statements that wait for a writer
 
 	// turn is held while a connection is in use, and guards branches. It is taken before mu.
 	turn     chan struct{}
 	branches []*Branch
+	admitted sync.WaitGroup // the statements that have begun, including those that wait
 
 	mu          sync.Mutex
 	deadline    time.Time
-	ended       bool
-	failure     *Failure
-	required    bool
+	isolation   string
 	independent bool
-	usedPool    bool
-	uses        int
-	calls       int  // in progress
-	firstCall   bool // the first use is a call, and is in progress
-	sum         Summary
+	allowNoWork bool
+	required    bool
+
+	ending     bool // no further work is admitted
+	ended      bool // admitted work is refused too
+	failure    *Failure
+	veto       *Failure // becomes the failure if the application reports success
+	usedPool   bool
+	calls      int       // in progress
+	lastActive time.Time // when a statement or call last ended
+	effects    []*effect
+	sum        Summary
 }
 
 // Summary is what a request has done so far.
 type Summary struct {
-	Receipts  []string // of its calls
-	Own       []string // of its prepared branches
-	Payloads  []Payload
-	Callbacks []func()
-	Exposed   bool // it has made a call or tried to prepare, so the run may have prepared branches
+	Receipts []string // of its calls
+	Own      []string // of its prepared branches
+	Payloads []Payload
+	Exposed  bool // it has made a call or tried to prepare, so the run may have prepared branches
 }
 
 // Payload is a branch that its participant prepares.
@@ -71,32 +80,28 @@ type Payload struct {
 	Payload     json.RawMessage `json:"payload"`
 }
 
-type key struct{}
-
-// local is the value of key in a context for work that takes no part.
-type local struct{}
-
-// From returns the request of ctx, or nil.
-func From(ctx context.Context) *Request {
-	r, _ := ctx.Value(key{}).(*Request)
-	return r
-}
-
-// Local hides the request of ctx, and marks its work as local (L4).
-func Local(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, local{}) }
-
-// IsLocal reports whether ctx is marked as local.
-func IsLocal(ctx context.Context) bool { return ctx.Value(key{}) == local{} }
-
-// Start begins the request of a caller. begun is when the first run of the transaction began. The request must be closed.
-func Start(ctx context.Context, id, run string, begun time.Time, timeout, firstWait time.Duration, parallel func()) *Request {
-	r := &Request{ID: id, Run: run, begun: begun, firstWait: firstWait, parallel: parallel, turn: make(chan struct{}, 1)}
-	r.deadline = time.Now().Add(timeout)
+// Start begins a request, which must be closed.
+func Start(ctx context.Context, config Config) *Request {
+	r := &Request{ID: config.Run.ID, Run: config.Run.Run, config: config, isolation: config.Isolation}
+	r.turn, r.failed = make(chan struct{}, 1), make(chan struct{})
+	r.deadline = time.Now().Add(config.Run.Timeout)
 	r.ctx, r.cancel = context.WithDeadline(context.WithValue(ctx, key{}, r), r.deadline)
+
+	if handler, ok := ctx.Value(key{}).(*ordinary); ok {
+		handler.runs.Add(1)
+		cancel := r.cancel
+		r.cancel = sync.OnceFunc(func() { cancel(); handler.runs.Add(-1) })
+	}
+
 	// A handler that hangs must not keep its locks.
 	r.unwatch = context.AfterFunc(r.ctx, r.Rollback)
 	return r
 }
+
+// name returns ID:RUN.
+func (r *Request) name() string { return r.ID + ":" + r.Run }
+
+func (r *Request) inService() bool { return r.config.Incoming != nil }
 
 // Context returns the context for the application's work. It ends at the timeout, and when the request is closed.
 func (r *Request) Context() context.Context { return r.ctx }
@@ -108,6 +113,20 @@ func (r *Request) Summary() Summary {
 	return r.sum
 }
 
+// Remaining returns the time until the timeout.
+func (r *Request) Remaining() time.Duration {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return time.Until(r.deadline)
+}
+
+// Active reports whether the request has not ended. It may have failed.
+func (r *Request) Active() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return !r.ending && r.ctx.Err() == nil
+}
+
 // Err returns why the request accepts no more work, or nil.
 func (r *Request) Err() error { return r.change(func() error { return nil }) }
 
@@ -115,23 +134,39 @@ func (r *Request) Err() error { return r.change(func() error { return nil }) }
 func (r *Request) change(f func() error) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	switch {
-	case r.failure != nil:
-		return r.failure
-	case r.ctx.Err() != nil:
-		return fmt.Errorf("%w: the request of transaction %s has ended: %w", ErrNoTransaction, r.ID, r.ctx.Err())
-	case r.ended:
-		return fmt.Errorf("%w: the request of transaction %s has ended; finish its work before the response starts", ErrNoTransaction, r.ID)
+
+	if err := r.refusal(r.ending); err != nil {
+		return err
 	}
 	return f()
 }
 
-// Require makes the request fail unless it uses a wrapped pool (L4).
-func (r *Request) Require() error {
-	return r.change(func() error { r.required = true; return nil })
+// interruption returns why work that has been admitted cannot go on, or nil.
+func (r *Request) interruption() error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.refusal(r.ended)
 }
 
-// Independent allows branches beside others of the run in the same database (L3).
+// refusal needs mu.
+func (r *Request) refusal(tooLate bool) error {
+	if r.failure != nil {
+		return r.failure
+	}
+	cause := r.ctx.Err()
+	if !tooLate && cause == nil {
+		return nil
+	}
+
+	err := fmt.Errorf("%w: the request of transaction %s has ended; finish its work before the response starts, or "+
+		"use concordat.Local(context.WithoutCancel(ctx)) for background work that commits by itself", ErrNoTransaction, r.ID)
+	if cause != nil {
+		return fmt.Errorf("%w: %w", err, cause)
+	}
+	return err
+}
+
+// Independent allows branches beside others of the run in the same database.
 func (r *Request) Independent() error {
 	return r.change(func() error {
 		if r.usedPool && !r.independent {
@@ -142,91 +177,45 @@ func (r *Request) Independent() error {
 	})
 }
 
-// LimitTimeout lowers the timeout to d from now (L9).
-func (r *Request) LimitTimeout(d time.Duration) error {
-	return r.change(func() error {
-		if r.uses > 0 {
-			return errors.New("concordat: call LimitTimeout before the first statement or call of the request")
-		}
-		if deadline := time.Now().Add(d); deadline.Before(r.deadline) {
-			r.deadline = deadline
-			timer := time.AfterFunc(d, r.cancel)
-			context.AfterFunc(r.ctx, func() { timer.Stop() })
-		}
-		return nil
-	})
-}
-
-// Remaining returns the time until the timeout.
-func (r *Request) Remaining() time.Duration {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return time.Until(r.deadline)
-}
-
-// AddPayload adds a branch to the Submit.
-func (r *Request) AddPayload(p Payload) error {
-	return r.change(func() error {
-		if r.header != "" {
-			return errors.New("concordat: a service cannot add a payload; call AddBranch in the function of Client.Transaction")
-		}
-		r.sum.Payloads = append(r.sum.Payloads, p)
-		return nil
-	})
-}
-
-// AfterCommit adds a callback (L7).
-func (r *Request) AfterCommit(f func()) error {
-	return r.change(func() error { r.sum.Callbacks = append(r.sum.Callbacks, f); return nil })
-}
-
-// use counts a call or the begin of a branch, and returns its lock timeout (L5). mu must be held.
-func (r *Request) use() time.Duration {
-	r.uses++
-	if r.firstCall && r.parallel != nil {
-		r.parallel()
-	}
-	if r.uses == 1 && r.firstWait > 0 {
-		return r.firstWait
-	}
-	return r.shortWait()
-}
-
-func (r *Request) shortWait() time.Duration {
-	wait := 10 * time.Millisecond
-	if r.header == "" {
-		wait += time.Since(r.begun) * 3 / 1000
-	} else if r.firstWait < longWait {
-		return r.firstWait // only the caller knows the transaction's age
-	}
-	return wait/2 + rand.N(wait)
-}
-
-// end refuses further work, and takes the turn when the statement in progress has returned.
+// end refuses all further work, and takes the turn when the statement in progress has returned.
 func (r *Request) end() {
 	r.mu.Lock()
-	r.ended = true
+	r.ending, r.ended = true, true
 	r.mu.Unlock()
+
 	r.turn <- struct{}{}
 }
 
 func (r *Request) endTurn() { <-r.turn }
 
-// Prepare ends the request's work and prepares its branches (L2). After an error, the branches that are not prepared
-// are rolled back.
+// awaitStatements admits no further work, and lets the statements finish that other goroutines have begun.
+// They end at the request's timeout at the latest.
+func (r *Request) awaitStatements() {
+	r.mu.Lock()
+	r.ending = true
+	r.mu.Unlock()
+
+	r.admitted.Wait()
+}
+
+// Prepare ends the request's work and prepares its branches. After an error, the branches that are not prepared are
+// rolled back.
 func (r *Request) Prepare() error {
+	r.awaitStatements()
 	r.end()
 	defer r.endTurn()
+
 	err := r.check()
 	if err == nil {
-		watched := r.header != "" && len(r.Summary().Callbacks) > 0
-		err = r.each(max(r.Remaining(), stepTimeout), func(ctx context.Context, b *Branch) error {
-			return b.prepare(ctx, watched && b == r.branches[0])
-		})
+		if r.inService() && len(r.Callbacks()) > 0 {
+			r.branches[0].watched = true
+		}
+		err = r.each(max(r.Remaining(), stepTimeout), (*Branch).prepare)
 	}
 	if err != nil {
 		r.rollback()
 	}
+
 	if f := r.Failure(); f != nil {
 		return f
 	}
@@ -235,39 +224,36 @@ func (r *Request) Prepare() error {
 
 // check returns why the request must not be prepared, or nil.
 func (r *Request) check() error {
+	var lost *Failure
 	for _, b := range r.branches {
 		b.endWork()
+		lost = cmp.Or(lost, b.lost)
 	}
+	hasCallbacks := len(r.Callbacks()) > 0
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	var why string
 	switch {
 	case r.failure != nil:
-		return r.failure
 	case !time.Now().Before(r.deadline):
 		return context.DeadlineExceeded
 	case r.ctx.Err() != nil:
 		return r.ctx.Err()
+	case lost != nil, r.veto != nil:
+		r.failure = cmp.Or(lost, r.veto)
 	case r.calls > 0:
-		why = "a call is still in progress; wait for all calls before you return"
-	case r.required && !r.usedPool:
-		why = "the handler requires a transaction but has used no wrapped pool, so its work may have been committed alone; pass the request's context to every statement"
-	case r.header != "" && len(r.sum.Callbacks) > 0 && len(r.branches) == 0:
-		why = "AfterCommit needs a statement on a wrapped pool, because a service learns the outcome from its database"
-	case r.header != "" && len(r.sum.Receipts)+len(r.branches) > MaxReceipts:
-		why = fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts)
+		r.failure = RollbackOnly("a call is still in progress; wait for all calls before you return", nil)
+	case slices.ContainsFunc(r.effects, (*effect).wouldCommitAlone):
+		r.failure = RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
+			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
+	case r.inService() && hasCallbacks && len(r.branches) == 0:
+		r.failure = RollbackOnly("AfterCommit needs a statement on a wrapped pool, because a service learns the outcome from its database", nil)
+	case r.inService() && len(r.sum.Receipts)+len(r.branches) > MaxReceipts:
+		r.failure = RollbackOnly(fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil)
+	default:
+		return nil
 	}
-	for _, b := range r.branches {
-		if b.lost != nil {
-			r.failure = b.lost
-			return r.failure
-		}
-	}
-	if why != "" {
-		r.failure = RollbackOnly(why, nil)
-		return r.failure
-	}
-	return nil
+	return r.failure
 }
 
 // Rollback ends the request's work, and rolls back the branches that are not prepared.
@@ -278,14 +264,14 @@ func (r *Request) Rollback() {
 }
 
 func (r *Request) rollback() {
-	_ = r.each(stepTimeout, func(ctx context.Context, b *Branch) error { b.rollback(ctx); return nil })
+	_ = r.each(stepTimeout, func(b *Branch, ctx context.Context) error { b.rollback(ctx); return nil })
 }
 
-// Settle commits or rolls back the prepared branches of a caller, and reports whether all of them are settled.
-func (r *Request) Settle(commit bool) bool {
+// Settle commits or rolls back the prepared branches. The agents settle those for which it fails.
+func (r *Request) Settle(commit bool) error {
 	r.end()
 	defer r.endTurn()
-	return r.each(stepTimeout, func(ctx context.Context, b *Branch) error { return b.settle(ctx, commit) }) == nil
+	return r.each(stepTimeout, func(b *Branch, ctx context.Context) error { return b.settle(ctx, commit) })
 }
 
 // Close cancels the context, rolls back what is not prepared, and returns all connections to their pools. Settle still
@@ -295,14 +281,15 @@ func (r *Request) Close() {
 	r.cancel()
 	r.end()
 	defer r.endTurn()
+
 	r.rollback()
 	for _, b := range r.branches {
-		b.release(false)
+		b.release()
 	}
 }
 
 // each calls f in parallel for the branches that are not done, and returns the first error. The turn must be held.
-func (r *Request) each(timeout time.Duration, f func(context.Context, *Branch) error) error {
+func (r *Request) each(timeout time.Duration, f func(*Branch, context.Context) error) error {
 	var open []*Branch
 	for _, b := range r.branches {
 		if b.state != done {
@@ -312,18 +299,20 @@ func (r *Request) each(timeout time.Duration, f func(context.Context, *Branch) e
 	if len(open) == 0 {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(r.ctx), timeout)
 	defer cancel()
+
 	errs := make([]error, len(open))
 	var group sync.WaitGroup
 	for i := 1; i < len(open); i++ {
 		group.Add(1)
 		go func() {
 			defer group.Done()
-			errs[i] = f(ctx, open[i])
+			errs[i] = f(open[i], ctx)
 		}()
 	}
-	errs[0] = f(ctx, open[0])
+	errs[0] = f(open[0], ctx)
 	group.Wait()
 	return cmp.Or(errs...)
 }

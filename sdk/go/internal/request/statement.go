@@ -2,35 +2,25 @@ package request
 
 import (
 	"context"
-	"database/sql"
 	"errors"
 	"fmt"
 	"slices"
-	"strconv"
-	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
 )
 
-// Tx is a transaction of the application, which is a savepoint in a branch (L1). In PostgreSQL, a statement outside
-// such transactions has one of its own.
-type Tx struct {
-	Request *Request
-	Branch  *Branch
-
-	parent   *Tx
-	readOnly bool
-	ended    bool
-	erred    bool                // a statement has failed, so PostgreSQL may accept only a rollback
-	writers  int                 // the length of Branch.writers at the savepoint
-	named    map[string]position // the savepoints that the application has set itself, as GORM does
+// Source says where the application has sent a statement.
+type Source struct {
+	Pool   *Pool
+	Handle *Handle // nil if it holds no connection beyond the statement
+	Tx     *Tx     // nil outside its transactions
 }
 
-// position is the length of Branch.stack and Branch.writers at a savepoint.
-type position struct{ depth, writers int }
+// Opaque stands for work that goes to the driver without a text, such as COPY. It counts as a write.
+var Opaque = []sqltext.SQL{{Text: "COPY"}}
 
-// ErrTxAborted is the error of a Commit that had to roll back.
-var ErrTxAborted = errors.New("concordat: the transaction was rolled back, because one of its statements had failed")
-
-// Statement is a statement of the application that is in progress.
+// Statement is a statement or batch of the application that is in progress.
 type Statement struct {
 	Ctx    context.Context // also ends with the request
 	Conn   Conn
@@ -41,34 +31,40 @@ type Statement struct {
 		Buffer()
 	}
 
-	tx       *Tx
-	implicit bool // tx is the statement's own
-	changes  bool // it is an INSERT, UPDATE or DELETE
-	cancel   func()
-	err      error
-	unseen   bool
+	tx      *Tx
+	traits  sqltext.Traits
+	nested  []savepoint // of tx, if the statement succeeds
+	beside  bool        // another transaction has written, and stays current
+	ownWait bool        // the application expects a lock timeout
+
+	cancel func()
+	err    error
+	unseen bool // the application may not notice err
 }
 
-// levels are the isolation levels, from the weakest.
-var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"}
+// inTurn calls f when no other statement of the request is in progress, unless the request accepts no more work.
+func (r *Request) inTurn(ctx context.Context, f func() error) error {
+	if err := r.change(func() error { r.admitted.Add(1); return nil }); err != nil {
+		return err
+	}
+	defer r.admitted.Done()
 
-func savepoint(n int) string { return "concordat_" + strconv.Itoa(n) }
-
-// takeTurn waits until no other statement of the request is in progress.
-func (r *Request) takeTurn(ctx context.Context) error {
 	select {
 	case r.turn <- struct{}{}:
+		defer r.endTurn()
 	case <-ctx.Done():
-		return ctx.Err()
 	}
-	err := r.Err()
-	if err == nil {
-		err = ctx.Err()
+	if err := r.mayContinue(ctx); err != nil {
+		return err
 	}
-	if err != nil {
-		r.endTurn()
+	return f()
+}
+
+func (r *Request) mayContinue(ctx context.Context) error {
+	if err := r.interruption(); err != nil {
+		return err
 	}
-	return err
+	return ctx.Err()
 }
 
 // join returns a context that ends with ctx or with the request.
@@ -76,366 +72,261 @@ func (r *Request) join(ctx context.Context) (context.Context, func()) {
 	if ctx.Done() == r.ctx.Done() {
 		return ctx, func() {}
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	stop := context.AfterFunc(r.ctx, cancel)
 	return ctx, func() { stop(); cancel() }
 }
 
-// Begin begins a transaction of the application. level is the SQL name of an isolation level, or empty. parent is nil
-// unless the transaction is nested.
-func (r *Request) Begin(ctx context.Context, p *Pool, parent *Tx, level string, readOnly bool) (*Tx, error) {
-	if level != "" && !slices.Contains(levels, level) {
-		return nil, fmt.Errorf("concordat: unsupported isolation level %s", level)
-	}
-	if err := r.takeTurn(ctx); err != nil {
-		return nil, err
-	}
-	defer r.endTurn()
-	if parent.over() {
-		return nil, sql.ErrTxDone
-	}
-	ctx, cancel := r.join(ctx)
-	defer cancel()
-	tx := &Tx{Request: r, parent: parent, readOnly: readOnly || parent != nil && parent.readOnly}
-	b, err := r.branch(ctx, p, level, tx)
-	if err != nil {
-		return nil, err
-	}
-	if level != "" {
-		if err := b.allows(level); err != nil {
-			return nil, err
-		}
-	}
-	if err := b.enter(tx, false); err != nil {
-		return nil, err
-	}
-	return tx, nil
-}
-
-// allows returns an error if the branch has a weaker isolation level.
-func (b *Branch) allows(level string) error {
-	if b.level == "" {
-		show := "SHOW transaction_isolation"
-		if !b.postgres {
-			show = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
-		}
-		value, err := first(b.conn.Query(b.r.ctx, show))
-		if err != nil {
-			return b.check(err)
-		}
-		b.level = strings.ToUpper(strings.ReplaceAll(value, "-", " "))
-	}
-	if slices.Index(levels, level) > slices.Index(levels, b.level) {
-		return fmt.Errorf("concordat: the request runs at isolation level %s already; ask for %s before its first statement", b.level, level)
-	}
-	return nil
-}
-
-// Do calls f to run a statement of the application in the request's branch in p. tx is nil outside the application's
-// transactions. The error is never driver.ErrBadConn, so database/sql does not repeat the statement.
-func (r *Request) Do(ctx context.Context, p *Pool, tx *Tx, text string, f func(*Statement) error) error {
+// Do calls send to run statements of the application in the request's branch. The error is never driver.ErrBadConn, so
+// database/sql does not repeat them.
+func (r *Request) Do(ctx context.Context, from Source, batch []sqltext.SQL, send func(*Statement) error) error {
 	if other := From(ctx); other != nil && other != r {
-		return other.Fail(RollbackOnly("a statement of this request used a database transaction of another request", nil))
+		return other.Fail(RollbackOnly("a statement of this request used a connection or database transaction of another request or run; "+
+			"take it from the pool inside the handler or the transaction's function", nil))
 	}
-	if err := r.takeTurn(ctx); err != nil {
+	if from.Handle == nil {
+		from.Handle = &Handle{}
+		from.Handle.Release()
+	}
+
+	return r.inTurn(ctx, func() error {
+		s := &Statement{tx: from.Tx}
+		s.Ctx, s.cancel = r.join(ctx)
+		if err := r.start(s, from, batch); err != nil {
+			s.cancel()
+			return err
+		}
+
+		b := s.Branch
+		b.last = s
+		s.err, s.unseen = errors.New("it panicked"), true
+		err := send(s)
+		if s.Rows == nil {
+			s.End(err, true)
+			b.completeStatement()
+		}
+
+		switch {
+		case badConn(err):
+			return b.loseAfter(err)
+		case s.beside && r.Failure() != nil: // it explains more than the database's error
+			return r.Failure()
+		}
 		return err
-	}
-	defer r.endTurn()
-	verb, _ := firstWord(text)
-	switch {
-	case tx.over():
-		return sql.ErrTxDone
-	case tx != nil && tx.readOnly && isAny(verb, "INSERT", "UPDATE", "DELETE", "REPLACE", "MERGE"):
-		return fmt.Errorf("concordat: cannot run %s in a read-only transaction", verb)
-	}
-	s := &Statement{tx: tx, changes: isAny(verb, "INSERT", "UPDATE", "DELETE")}
-	s.Ctx, s.cancel = r.join(ctx)
-	if err := r.start(s, p, text); err != nil {
-		s.cancel()
-		return err
-	}
-	b := s.Branch
-	b.open = s
-	s.err, s.unseen = errors.New("it panicked"), true
-	err := f(s)
-	if s.Rows == nil {
-		s.End(err, true)
-		b.drain()
-	}
-	if badConn(err) {
-		return b.check(err)
-	}
-	return err
+	})
 }
 
 // start makes the branch ready for a statement.
-func (r *Request) start(s *Statement, p *Pool, text string) error {
-	own := s.tx
-	if own == nil {
-		own = &Tx{Request: r}
-	}
-	b, err := r.branch(s.Ctx, p, "", own)
+func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
+	b, err := r.branch(s.Ctx, from.Pool, "")
 	if err != nil {
 		return err
 	}
-	if controlsTransaction(text, b.postgres) {
-		return r.Fail(RollbackOnly(fmt.Sprintf("%.60q would begin or end a transaction inside the branch, and was not sent; use the pool's BeginTx", text), nil))
+	if s.tx == nil {
+		s.tx = &Tx{Request: r, Branch: b, implicit: true}
 	}
-	if b.postgres && notifies(text) { // a branch that only notifies would count as a read, and be rolled back
-		return r.Fail(RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; send it in a callback of concordat.AfterCommit", nil))
+	s.Branch, s.Conn, s.traits = b, b.conn, sqltext.Analyze(b.postgres, batch...)
+
+	if err := s.checkText(batch); err != nil {
+		return err
 	}
-	if s.tx == nil && b.postgres {
-		s.tx, s.implicit = own, true
-	}
-	verb, rest := firstWord(text)
-	if isAny(verb, "ROLLBACK") && s.tx != nil && !s.implicit {
-		// After an error, PostgreSQL accepts no other statement first.
-		if at, ok := s.tx.named[lastWord(rest)]; ok {
-			err = b.rewind(s.tx, at)
-		}
-	} else if err = b.enter(s.tx, true); err == nil && isAny(verb, "SAVEPOINT") && s.tx != nil {
-		if s.tx.named == nil {
-			s.tx.named = map[string]position{}
-		}
-		s.tx.named[lastWord(rest)] = position{len(b.stack), len(b.writers)}
-	}
+	writer, err := s.awaitWriter()
 	if err != nil {
 		return err
 	}
-	reads := plainRead(text)
-	if !b.postgres && reads && !b.wrote && b.counters == nil {
-		if b.counters, err = b.conn.Query(r.ctx, showCounters); err != nil {
-			return b.check(err)
-		}
+	if err := s.tx.checkOpen(); err != nil {
+		return err
 	}
-	if !reads {
-		b.wrote = true
-		if len(b.stack) > 0 {
-			b.writers = append(b.writers, s.tx)
-		}
+	if f := b.session.use(from.Handle, s.tx, s.traits); f != nil {
+		return r.Fail(f)
 	}
-	s.Branch, s.Conn = b, b.conn
-	return nil
+	if s.nested, err = s.tx.planSavepoints(s.traits.Savepoints); err != nil {
+		return err
+	}
+
+	if err := s.enter(writer); err != nil {
+		return err
+	}
+	return s.record()
 }
 
-// enter releases the savepoints that have ended, shortens the lock timeout if a statement follows (L5), and gives tx a
-// savepoint if it has none.
-func (b *Branch) enter(tx *Tx, statement bool) error {
+// checkText refuses what a branch cannot do.
+func (s *Statement) checkText(batch []sqltext.SQL) error {
+	b := s.Branch
+	switch {
+	case s.traits.Control:
+		return b.r.Fail(RollbackOnly(fmt.Sprintf("%.60q would begin, end or reset a transaction inside the branch, and was not sent; use the pool's BeginTx", batch[0].Text), nil))
+	case s.traits.Notify:
+		return b.r.Fail(RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; send it in a callback of concordat.AfterCommit", nil))
+	case s.traits.SessionLock, s.callsAny(b.functions.locking):
+		return b.r.Fail(RollbackOnly(sessionLockAdvice, nil))
+	case s.traits.DML && s.tx.readOnly && !b.postgres: // only PostgreSQL has read-only savepoints
+		return errors.New("concordat: cannot write in a read-only transaction")
+	}
+	return b.requireIsolation(s.traits.Isolation)
+}
+
+func (s *Statement) callsAny(functions []string) bool {
+	return slices.ContainsFunc(s.traits.Functions, func(name string) bool { return slices.Contains(functions, name) })
+}
+
+// awaitWriter waits while another transaction has written and is open. It returns that writer if waiting is pointless.
+func (s *Statement) awaitWriter() (*Tx, error) {
+	r := s.Branch.r
+	for {
+		writer, err := s.tx.otherWriter()
+		if writer == nil {
+			return nil, err
+		}
+		patience := writer.patience()
+		if patience == 0 {
+			return writer, nil
+		}
+
+		writer.await(s.Ctx, patience)
+		if err := r.mayContinue(s.Ctx); err != nil {
+			return nil, err
+		}
+		if _, err := r.branch(s.Ctx, s.Branch.pool, ""); err != nil {
+			return nil, err
+		}
+	}
+}
+
+// enter gives the session the savepoints and settings of the statement's transaction. writer may be nil.
+func (s *Statement) enter(writer *Tx) (err error) {
+	b, tx := s.Branch, s.tx
+
 	var statements []string
-	ended := len(b.stack) + 1
-	if b.postgres && b.savepoints >= ended { // in MariaDB and MySQL, the next savepoint of that name replaces it
-		statements = append(statements, "RELEASE SAVEPOINT "+savepoint(ended))
+	switch {
+	case b.current == tx:
+	case tx.aborted: // its error was rolled back for the sake of a writer, so PostgreSQL would not refuse this statement
+		err = b.r.Fail(overlap("one goes on after its statement has failed while another had written"))
+	case writer != nil:
+		statements, err = s.beginBeside(writer)
+	default:
+		statements, err = tx.becomeCurrent()
 	}
-	b.r.mu.Lock()
-	shorten := statement && b.wait >= longWait && !b.shortened && b.r.uses > 1
-	b.r.mu.Unlock()
-	if shorten {
-		call := "CALL concordat_"
-		if b.postgres {
-			call = "CALL concordat."
-		}
-		statements = append(statements, call+"limit_lock_wait("+millis(b.r.shortWait())+")")
-	}
-	missing := tx != nil && !slices.Contains(b.stack, tx)
-	if missing {
-		statements = append(statements, "SAVEPOINT "+savepoint(len(b.stack)+1))
-	}
-	if err := b.exec(b.r.ctx, statements...); err != nil {
-		return b.check(err)
-	}
-	b.savepoints = len(b.stack)
-	b.shortened = b.shortened || shorten
-	if missing {
-		b.push(tx)
-	}
-	return nil
-}
-
-func (b *Branch) push(tx *Tx) {
-	tx.Branch, tx.writers = b, len(b.writers)
-	b.stack = append(b.stack, tx)
-	b.savepoints = len(b.stack)
-}
-
-// check handles the error of a step between the application's statements. The branch is lost, unless PostgreSQL only
-// waits for the application to roll back its transaction.
-func (b *Branch) check(err error) error {
-	if state, _ := codes(err); state == "25P02" {
+	if err != nil {
 		return err
 	}
-	if b.lost == nil {
-		b.lost = RollbackOnly("the branch was lost with its connection or its transaction", final(err))
+
+	return b.send(append(statements, tx.saveSettings(s.traits.LocalSettings, s.traits.SessionSettings)...)...)
+}
+
+// record notes what the statement is about to do.
+func (s *Statement) record() error {
+	b, tx, traits := s.Branch, s.tx, s.traits
+
+	// A notification leaves no trace that the library could ask for. But PostgreSQL refuses to prepare it.
+	b.watched = b.watched || s.callsAny(b.functions.notifying)
+
+	s.ownWait = traits.OwnWait || b.ownWait
+	if traits.Session || len(traits.LocalSettings) > 0 {
+		b.ownWait = s.ownWait
+		tx.settings.changes++
 	}
-	return b.lost
+
+	tx.read = tx.read || traits.Read
+	if traits.Write {
+		tx.wrote, b.mayHaveWritten = true, true
+		return nil
+	}
+	if alone := tx.implicit && len(b.open) == 0; alone { // no rule will ask whether it has written
+		tx = nil
+	}
+	return b.loseAfter(b.protocol.beforeRead(b.r.ctx, tx))
 }
 
 // End records how a statement has ended. seen is false for an error that the application may not notice. End needs no
 // turn, so rows can be read while another statement waits.
 func (s *Statement) End(err error, seen bool) {
+	defer s.cancel()
 	s.err, s.unseen = err, err != nil && !seen
-	if isConflict(codes(err)) {
-		_ = s.Branch.r.Fail(conflict(final(err)))
+
+	r := s.Branch.r
+	r.mu.Lock()
+	r.lastActive = time.Now()
+	r.mu.Unlock()
+
+	switch f := failureOf(final(err)); {
+	case f != nil && f.LockTimeout && s.ownWait:
+	case f != nil:
+		_ = r.Fail(f)
+	case s.beside && hasState(err, stateReadOnly):
+		_ = r.Fail(hiddenWrite())
 	}
-	s.cancel()
 }
 
 // closeRows frees the connection of an open result, and returns the statement that was in progress, or nil.
 func (b *Branch) closeRows() *Statement {
-	s := b.open
-	b.open = nil
+	s := b.last
+	b.last = nil
 	if s != nil && s.Rows != nil {
 		s.Rows.Buffer()
 	}
 	return s
 }
 
-// drain completes the last statement.
-func (b *Branch) drain() {
+// completeStatement does what must follow the last statement. An error loses the branch or fails the run.
+func (b *Branch) completeStatement() {
 	s := b.closeRows()
-	b.changed = b.changed || s != nil && s.changes && s.err == nil
+	// After a failure the database's transaction may be gone, and whatever is sent would commit by itself.
+	if s == nil || b.r.Failure() != nil {
+		return
+	}
+
+	tx := s.tx
 	switch {
-	case s == nil:
 	case s.unseen:
 		b.lost = RollbackOnly("a statement failed while its result was closed or set aside, so the application may not have seen it", final(s.err))
-	case s.err == nil && s.implicit:
-		b.keep(s.tx)
-	case s.err == nil:
-	case s.implicit:
-		_ = b.undo(s.tx)
-	case s.tx != nil:
-		s.tx.erred = true
+	case s.err != nil:
+		tx.wrote = !s.beside
+		s.assessError()
+	default:
+		b.ranDML = b.ranDML || s.traits.DML
+		tx.nested = s.nested
+		tx.aborted = tx.aborted && len(s.traits.Savepoints) == 0 // only ROLLBACK TO can have succeeded
 	}
-	if s == nil || s.err == nil || s.unseen {
+
+	switch {
+	case b.lost != nil:
+	case s.beside:
+		s.endBeside()
+	case tx.implicit:
+		_ = tx.commit() // rolls back if it is aborted
+	}
+}
+
+// assessError finds out what a failed statement has done to its transaction.
+func (s *Statement) assessError() {
+	b := s.Branch
+	if state, _ := codes(s.err); state != "" {
+		s.tx.aborted = b.postgres
 		return
 	}
-	// Most drivers close the connection to interrupt a statement. Find out now, while the cause is known.
-	if errors.Is(s.err, context.DeadlineExceeded) || errors.Is(s.err, context.Canceled) {
-		if b.lost != nil || b.r.ctx.Err() == nil && b.broken() {
-			b.lost = RollbackOnly("the context of a statement ended, and the driver closed the connection of the branch", s.err)
-		}
-	}
-}
 
-func (b *Branch) broken() bool {
-	err := b.exec(b.r.ctx, "SELECT 1")
-	state, _ := codes(err)
-	return err != nil && state != "25P02"
-}
-
-// Between calls f with the connection while it is idle, unless the request accepts no more work.
-func (b *Branch) Between(f func(Conn) error) error {
-	if err := b.r.takeTurn(context.Background()); err != nil {
-		return err
-	}
-	defer b.r.endTurn()
-	b.drain()
-	return final(f(b.conn))
-}
-
-// over reports whether tx or a transaction around it has ended.
-func (tx *Tx) over() bool { return tx != nil && (tx.ended || tx.parent.over()) }
-
-// within reports whether tx is outer, or nested in it.
-func (tx *Tx) within(outer *Tx) bool { return tx != nil && (tx == outer || tx.parent.within(outer)) }
-
-// End commits or rolls back the transaction. A rollback succeeds if the whole branch is rolled back anyway.
-func (tx *Tx) End(commit bool) error {
-	r := tx.Request
-	err := r.takeTurn(context.Background())
-	if err == nil {
-		defer r.endTurn()
-		if tx.over() {
-			return sql.ErrTxDone
-		}
-		var b *Branch
-		if b, err = r.branch(r.ctx, tx.Branch.pool, "", nil); err == nil {
-			return b.end(tx, commit)
-		}
-	}
-	if commit {
-		return err
-	}
-	return nil
-}
-
-func (b *Branch) end(tx *Tx, commit bool) error {
-	if !commit {
-		return b.undo(tx)
-	}
-	if b.postgres && slices.ContainsFunc(b.stack, func(t *Tx) bool { return t.erred && t.within(tx) }) {
-		if err := b.exec(b.r.ctx, "SELECT 1"); err != nil {
-			if err := b.undo(tx); err != nil {
-				return err
-			}
-			return ErrTxAborted
-		}
-	}
-	b.keep(tx)
-	return nil
-}
-
-// keep ends tx. Its savepoint is released before the next statement.
-func (b *Branch) keep(tx *Tx) {
-	tx.ended = true
-	for len(b.stack) > 0 && b.stack[len(b.stack)-1].over() {
-		b.stack = b.stack[:len(b.stack)-1]
-	}
-	if len(b.stack) == 0 {
-		b.writers = b.writers[:0]
-	}
-}
-
-// rewind forgets what a rollback of tx to a savepoint undoes. Later transactions, which have only read, get a new
-// savepoint when they go on.
-func (b *Branch) rewind(tx *Tx, to position) error {
-	depth, writers := min(to.depth, len(b.stack)), min(to.writers, len(b.writers))
-	if slices.ContainsFunc(b.writers[writers:], func(w *Tx) bool { return !w.within(tx) }) {
-		return b.r.Fail(RollbackOnly("the rollback of a database transaction would undo a statement that ran outside it; "+
-			"end a transaction before you write through the pool or another transaction", nil))
-	}
-	b.stack, b.savepoints, b.writers = b.stack[:depth], depth, b.writers[:writers]
-	b.shortened = b.shortened && !b.postgres // the rollback restores the lock timeout
-	return nil
-}
-
-// undo ends tx, and rolls back to its savepoint.
-func (b *Branch) undo(tx *Tx) error {
-	defer b.keep(tx)
-	i := slices.Index(b.stack, tx)
-	if i < 0 || b.r.Failure() != nil {
-		return nil
-	}
-	if err := b.rewind(tx, position{i + 1, tx.writers}); err != nil {
-		return err
-	}
-	if err := b.exec(b.r.ctx, "ROLLBACK TO SAVEPOINT "+savepoint(i+1)); err != nil {
-		return b.check(err)
-	}
-	return nil
-}
-
-// endWork completes the last statement, and rolls back the transactions that the application has left open. If one of
-// them has written, the request fails: its work must not be lost without notice.
-func (b *Branch) endWork() {
-	if b.state != running || b.r.ctx.Err() != nil {
+	// The error is the driver's. It may have sent nothing, as for an argument of the wrong type. But to interrupt a
+	// statement, most drivers close the connection. Find out now, while the cause is known.
+	interrupted := errors.Is(s.err, context.DeadlineExceeded) || errors.Is(s.err, context.Canceled)
+	if !interrupted && !b.postgres {
 		return
 	}
-	b.drain()
-	for len(b.stack) > 0 && b.lost == nil {
-		tx := b.stack[len(b.stack)-1]
-		if b.r.Failure() == nil && slices.ContainsFunc(b.writers, func(w *Tx) bool { return w.within(tx) }) { // a conflict must stay one
-			_ = b.r.Fail(RollbackOnly("a database transaction was still open when the request ended, so its work would be lost; "+
-				"commit it or roll it back before the handler or the transaction function returns", nil))
-		}
-		_ = b.undo(tx)
+	switch err := b.exec(b.r.ctx, "SELECT 1"); {
+	case hasState(err, stateInFailedTransaction):
+		s.tx.aborted = true
+	case err != nil && interrupted:
+		b.lost = RollbackOnly("the context of a statement ended, and the driver closed the connection of the branch", s.err)
+	case err != nil:
+		_ = b.loseAfter(s.err)
 	}
 }
 
-// Holds reports whether the request has a connection of p.
-func (r *Request) Holds(ctx context.Context, p *Pool) bool {
-	if r.takeTurn(ctx) != nil {
-		return false
-	}
-	defer r.endTurn()
-	return r.find(p) != nil
+// Between calls f while the connection is idle, unless the request accepts no more work.
+func (b *Branch) Between(f func() error) error {
+	return b.r.inTurn(context.Background(), func() error {
+		b.completeStatement()
+		return final(f())
+	})
 }

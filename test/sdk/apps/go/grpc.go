@@ -34,7 +34,7 @@ func serveGRPC() (string, error) {
 		}
 		return &wrapperspb.BytesValue{}, err
 	}
-	server := grpc.NewServer(concordatgrpc.ServerOptions()...)
+	server := grpc.NewServer(concordatgrpc.ServerOptions(service)...)
 	server.RegisterService(&grpc.ServiceDesc{ServiceName: "Script", Methods: []grpc.MethodDesc{{
 		MethodName: "Run",
 		Handler: func(_ any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor) (any, error) {

@@ -1,6 +1,6 @@
 // Command go is the test application of the Go library. test/sdk/README.md specifies it.
 //
-// A variant is ACCESS+WEB. ACCESS is sql, pq, gorm, gorm-prepared, sqlc, pgx or sqlc-pgx. WEB is http, gin, or
+// A variant is ACCESS+WEB. ACCESS is sql, pq, gorm, gorm-prepared, sqlc, pgx or sqlc-pgx. WEB is http, gin, echo, or
 // gzip-outside and gzip-inside, which are net/http with compression on either side of the middleware.
 package main
 
@@ -8,6 +8,7 @@ import (
 	"bytes"
 	"cmp"
 	"context"
+	"database/sql"
 	"encoding/json"
 	"errors"
 	"io"
@@ -16,18 +17,22 @@ import (
 	"net/http/httputil"
 	"net/url"
 	"os"
+	"os/signal"
 	"runtime/debug"
 	"strings"
+	"syscall"
 	"time"
 
 	"github.com/gin-gonic/gin"
 	"github.com/klauspost/compress/gzhttp"
+	"github.com/labstack/echo/v4"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
 var (
-	pools = map[string]pool{}
+	pools   = map[string]pool{}
+	service *concordat.Service
 	// transport keeps a connection for each case that runs at a time.
 	transport = &http.Transport{MaxIdleConnsPerHost: 128}
 )
@@ -57,41 +62,87 @@ func main() {
 		log.Fatal(err)
 	}
 	_ = os.Unsetenv("CONCORDAT_CREDENTIALS")
-	server := &http.Server{Addr: "127.0.0.1:" + os.Getenv("PORT"), Handler: router(web), ErrorLog: log.New(io.Discard, "", 0)} // scripts panic
-	log.Fatal(server.ListenAndServe())
+
+	var err error
+	service, err = concordat.NewService(concordat.ServiceConfig{
+		Default: concordat.Route{MaxTimeout: 30 * time.Second},
+		Routes: map[string]concordat.Route{
+			"/run":          {AllowNoWork: true},
+			"/required":     {Incoming: concordat.Require},
+			"/refused":      {Incoming: concordat.Refuse},
+			"/serializable": {Isolation: sql.LevelSerializable},
+		},
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	serve(router(web))
 }
 
-func router(web string) http.Handler {
-	if web == "gin" {
-		gin.SetMode(gin.ReleaseMode)
-		engine := gin.New()
-		engine.Use(gin.CustomRecoveryWithWriter(nil, func(c *gin.Context, _ any) { // as concordat.Middleware advises
-			if c.Writer.Written() {
-				panic(http.ErrAbortHandler)
-			}
-			c.AbortWithStatus(http.StatusInternalServerError)
-		}))
-		engine.GET("/pools", gin.WrapF(servePools))
-		engine.POST("/gateway", gin.WrapH(gateway))
-		for _, path := range []string{"/run", "/required"} {
-			// A *gin.Context is a context.Context, but it hides the values of the request.
-			engine.POST(path, func(c *gin.Context) { serveScript(c, c.Writer, c.Request) })
+// serve stops gracefully on SIGTERM.
+func serve(handler http.Handler) {
+	terminated, stop := signal.NotifyContext(context.Background(), syscall.SIGTERM)
+	defer stop()
+
+	server := &http.Server{Addr: "127.0.0.1:" + os.Getenv("PORT"), Handler: handler, ErrorLog: log.New(io.Discard, "", 0)} // scripts panic
+	go func() {
+		if err := server.ListenAndServe(); !errors.Is(err, http.ErrServerClosed) {
+			log.Fatal(err)
 		}
-		return concordat.Middleware(engine)
+	}()
+	<-terminated.Done()
+
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	transport.CloseIdleConnections() // Shutdown would wait for those to this process that were never used
+	if err := errors.Join(server.Shutdown(ctx), concordat.WaitForCallbacks(ctx)); err != nil {
+		log.Print(err)
 	}
+}
+
+var scriptPaths = []string{"/run", "/default", "/required", "/refused", "/serializable"}
+
+func router(web string) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /pools", servePools)
 	mux.Handle("POST /gateway", gateway)
-	for _, path := range []string{"/run", "/required"} {
-		mux.HandleFunc("POST "+path, func(w http.ResponseWriter, r *http.Request) { serveScript(context.Background(), w, r) })
+	for _, path := range scriptPaths {
+		mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) { serveScript(context.Background(), w, r) })
 	}
+
 	switch web {
+	case "gin":
+		return service.Middleware(ginRouter())
+	case "echo":
+		e := echo.New()
+		e.Use(echo.WrapMiddleware(service.Middleware))
+		e.Any("/*", echo.WrapHandler(mux))
+		return e
 	case "gzip-outside":
-		return gzhttp.GzipHandler(concordat.Middleware(mux))
+		return gzhttp.GzipHandler(service.Middleware(mux))
 	case "gzip-inside":
-		return concordat.Middleware(gzhttp.GzipHandler(mux))
+		return service.Middleware(gzhttp.GzipHandler(mux))
 	}
-	return concordat.Middleware(mux)
+	return service.Middleware(mux)
+}
+
+func ginRouter() http.Handler {
+	gin.SetMode(gin.ReleaseMode)
+	engine := gin.New()
+	engine.Use(gin.CustomRecoveryWithWriter(nil, func(c *gin.Context, _ any) { // as the package documentation advises
+		if c.Writer.Written() {
+			_ = concordat.SetRollbackOnly(c.Request.Context())
+		}
+		c.AbortWithStatus(http.StatusInternalServerError)
+	}))
+
+	engine.GET("/pools", gin.WrapF(servePools))
+	engine.POST("/gateway", gin.WrapH(gateway))
+	for _, path := range scriptPaths {
+		// A *gin.Context is a context.Context, but it hides the values of the request.
+		engine.Any(path, func(c *gin.Context) { serveScript(c, c.Writer, c.Request) })
+	}
+	return engine
 }
 
 // gateway is a reverse proxy for the route /run.
@@ -120,11 +171,7 @@ func serveScript(lost context.Context, w http.ResponseWriter, r *http.Request) {
 	}()
 	ctx := r.Context()
 	var script step
-	err := errors.Join(json.NewDecoder(r.Body).Decode(&script), concordat.LimitTimeout(ctx, 30*time.Second))
-	if err == nil && r.URL.Path == "/required" {
-		err = concordat.Require(ctx)
-	}
-	if err != nil {
+	if err := json.NewDecoder(r.Body).Decode(&script); err != nil && err != io.EOF {
 		http.Error(w, err.Error(), http.StatusBadRequest)
 		return
 	}

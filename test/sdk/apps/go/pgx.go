@@ -23,12 +23,25 @@ type pgxSession struct {
 	sqlc bool
 }
 
+// beginner is a pool or one of its connections.
+type beginner interface {
+	BeginTx(context.Context, pgx.TxOptions) (pgx.Tx, error)
+}
+
 func openPgx(dsn string, sqlc bool, options []concordat.DBOption) (pool, error) {
 	db, err := pgxpool.New(context.Background(), dsn)
 	if err != nil {
 		return pool{}, err
 	}
-	return pool{session: pgxSession{concordatpgx.Wrap(db, options...), sqlc}, inUse: func() int { return int(db.Stat().AcquiredConns()) }}, nil
+	wrapped := concordatpgx.Wrap(db, options...)
+	return pool{
+		session: pgxSession{wrapped, sqlc},
+		inUse:   func() int { return int(db.Stat().AcquiredConns()) },
+		connect: func(ctx context.Context) (session, func(), error) {
+			conn, err := wrapped.Acquire(ctx)
+			return pgxSession{conn, sqlc}, func() { conn.Release() }, err
+		},
+	}, nil
 }
 
 func (s pgxSession) add(ctx context.Context, row, n int64) error {
@@ -71,7 +84,7 @@ func (s pgxSession) begin(ctx context.Context, serializable bool) (_ session, _ 
 	if outer, nested := s.db.(pgx.Tx); nested {
 		tx, err = outer.Begin(ctx)
 	} else {
-		tx, err = s.db.(*concordatpgx.Pool).BeginTx(ctx, pgx.TxOptions{IsoLevel: map[bool]pgx.TxIsoLevel{true: pgx.Serializable}[serializable]})
+		tx, err = s.db.(beginner).BeginTx(ctx, pgx.TxOptions{IsoLevel: map[bool]pgx.TxIsoLevel{true: pgx.Serializable}[serializable]})
 	}
 	return pgxSession{tx, s.sqlc}, func(commit bool) error {
 		if commit {

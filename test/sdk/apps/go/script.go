@@ -20,8 +20,10 @@ import (
 
 type step struct {
 	Op, DB, SQL, Isolation, End, URL, ID, Participant string
+	Name, Schema                                      string
+	MaxRetries                                        *int `json:"max_retries"`
 	Row, N, Status, Timeout, Deadline                 int64
-	Lock, Direct, Flush, Cancel                       bool
+	Lock, Direct, Flush, Cancel, Separate             bool
 	Payload, Client                                   json.RawMessage
 	Steps                                             []json.RawMessage
 }
@@ -32,6 +34,7 @@ type scope struct {
 	response http.ResponseWriter
 	lost     context.Context
 	open     map[string]session // the local transactions
+	outer    map[string]session // those around the separate ones
 	cancel   func()
 }
 
@@ -61,7 +64,7 @@ func (sc scope) run(ctx context.Context, steps []json.RawMessage) error {
 
 func (sc scope) database(ctx context.Context, s step) error {
 	db := sc.open[s.DB]
-	if db == nil || s.Direct {
+	if db == nil || s.Direct || s.Separate {
 		db = pools[s.DB].session
 	}
 	switch s.Op {
@@ -100,6 +103,11 @@ func (sc scope) database(ctx context.Context, s step) error {
 		return rows.Err()
 	case "begin":
 		return sc.begin(ctx, db, s)
+	case "outer":
+		sc.open = with(sc.open, s.DB, sc.outer[s.DB])
+		return sc.run(ctx, s.Steps)
+	case "connection":
+		return sc.connection(ctx, s)
 	case "values":
 		values, err := db.values(ctx, s.SQL)
 		return sc.yieldUnless(err, values)
@@ -125,10 +133,10 @@ func (sc scope) begin(ctx context.Context, db session, s step) error {
 			_ = end(false)
 		}
 	}()
-	outer := sc.open
-	sc.open = map[string]session{}
-	maps.Copy(sc.open, outer)
-	sc.open[s.DB] = tx
+	if s.Separate {
+		sc.outer = with(sc.outer, s.DB, sc.open[s.DB])
+	}
+	sc.open = with(sc.open, s.DB, tx)
 	if err := sc.run(ctx, s.Steps); err != nil {
 		return err
 	}
@@ -136,6 +144,31 @@ func (sc scope) begin(ctx context.Context, db session, s step) error {
 		return nil
 	}
 	return end(s.End == "commit")
+}
+
+// with returns a copy of sessions with one entry replaced.
+func with(sessions map[string]session, db string, s session) map[string]session {
+	changed := map[string]session{}
+	maps.Copy(changed, sessions)
+	changed[db] = s
+	return changed
+}
+
+func (sc scope) connection(ctx context.Context, s step) error {
+	conn, release, err := pools[s.DB].connect(ctx)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	if s.Schema != "" {
+		if _, err := conn.exec(ctx, "SET search_path TO "+s.Schema); err != nil {
+			return err
+		}
+		defer conn.exec(context.Background(), "SET search_path TO public") // ctx may have ended by then
+	}
+	sc.open = with(sc.open, s.DB, conn)
+	return sc.run(ctx, s.Steps)
 }
 
 func (sc scope) control(ctx context.Context, s step) error {
@@ -190,6 +223,10 @@ func (sc scope) control(ctx context.Context, s step) error {
 	case "local":
 		sc.open = nil
 		return sc.run(concordat.Local(ctx), s.Steps)
+	case "set_rollback_only":
+		return concordat.SetRollbackOnly(ctx)
+	case "active":
+		return sc.yieldUnless(nil, concordat.InTransaction(ctx))
 	case "independent":
 		return concordat.Independent(ctx)
 	default:
@@ -261,6 +298,15 @@ func (sc scope) cluster(ctx context.Context, s step) error {
 	}
 	if s.Timeout != 0 {
 		options = append(options, concordat.WithTimeout(milliseconds(s.Timeout)))
+	}
+	if s.Name != "" {
+		options = append(options, concordat.WithName(s.Name))
+	}
+	if s.MaxRetries != nil {
+		options = append(options, concordat.WithMaxRetries(*s.MaxRetries))
+	}
+	if s.Isolation == "serializable" {
+		options = append(options, concordat.WithIsolation(sql.LevelSerializable))
 	}
 	if s.Deadline != 0 {
 		ctx, sc.cancel = context.WithTimeout(ctx, milliseconds(s.Deadline))

@@ -38,6 +38,7 @@ type rows interface {
 type pool struct {
 	session session
 	inUse   func() int
+	connect func(context.Context) (_ session, release func(), _ error)
 }
 
 type poolConfig struct {
@@ -65,8 +66,13 @@ func open(access string, c poolConfig, options []concordat.DBOption) (pool, erro
 	}
 	db.SetMaxOpenConns(c.Size)
 	db.SetMaxIdleConns(c.Size)
-	plain := sqlSession{db: concordat.WrapDB(db, options...), mySQL: driver == "mysql", pooler: c.Pooler}
+	wrapped := concordat.WrapDB(db, options...)
+	plain := sqlSession{db: wrapped, mySQL: driver == "mysql", pooler: c.Pooler}
 	p := pool{session: plain, inUse: func() int { return db.Stats().InUse }}
+	p.connect = func(ctx context.Context) (session, func(), error) {
+		conn, err := wrapped.Conn(ctx)
+		return sqlSession{db: conn, mySQL: plain.mySQL, pooler: plain.pooler}, func() { conn.Close() }, err
+	}
 	switch access {
 	case "sqlc":
 		p.session = sqlcSession{plain}
@@ -78,7 +84,7 @@ func open(access string, c poolConfig, options []concordat.DBOption) (pool, erro
 
 // sqlSession uses database/sql directly.
 type sqlSession struct {
-	db     postgres.DBTX // a *sql.DB or a *sql.Tx
+	db     postgres.DBTX // a *sql.DB, a *sql.Conn or a *sql.Tx
 	mySQL  bool
 	pooler bool
 	depth  int
@@ -146,7 +152,9 @@ func txOptions(serializable bool) *sql.TxOptions {
 }
 
 func (s sqlSession) begin(ctx context.Context, serializable bool) (session, func(bool) error, error) {
-	db, ok := s.db.(*sql.DB)
+	db, ok := s.db.(interface {
+		BeginTx(context.Context, *sql.TxOptions) (*sql.Tx, error)
+	})
 	if !ok { // database/sql has no nested transactions
 		s.depth++
 		savepoint := fmt.Sprint("SAVEPOINT level", s.depth)

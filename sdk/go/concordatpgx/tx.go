@@ -1,0 +1,122 @@
+package concordatpgx
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
+)
+
+// tx is a transaction of the application. Like that of pgx, it is not safe for concurrent use.
+type tx struct {
+	db
+	nested     string // the name of its savepoint, if it is nested in another transaction of a run
+	savepoints *int   // how many the outermost transaction has had
+	release    func() // frees the connection of the outermost transaction
+}
+
+// begin begins a transaction in a run.
+func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (pgx.Tx, error) {
+	if d.savepoint != nil {
+		return nil, errors.New("concordat: the connection is in a transaction already")
+	}
+
+	handle := cmp.Or(d.handle, &request.Handle{})
+	savepoint, err := r.Begin(withAcquirer(ctx), request.Source{Pool: d.pool, Handle: handle}, mode)
+	if err != nil {
+		return nil, err
+	}
+
+	inner := db{pool: d.pool, held: true, request: r, handle: handle, acquirer: d.acquirerOr(ctx), savepoint: savepoint, prepared: map[string]string{}}
+	t := &tx{db: inner, savepoints: new(int), release: handle.Release}
+	if d.held { // the connection's own statements run in its transaction, and it stays acquired afterwards
+		d.savepoint, t.release = savepoint, func() { d.savepoint = nil }
+	}
+	return t, nil
+}
+
+func (t *tx) Begin(ctx context.Context) (pgx.Tx, error) {
+	r, err := t.route(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if r == nil {
+		return t.guard(t.tx.Begin(ctx))
+	}
+
+	*t.savepoints++
+	name := fmt.Sprint("sp_", *t.savepoints)
+	if _, err := t.Exec(ctx, "SAVEPOINT "+name); err != nil {
+		return nil, err
+	}
+	return &tx{db: t.db, nested: name, savepoints: t.savepoints}, nil
+}
+
+func (t *tx) Commit(ctx context.Context) error {
+	if t.tx != nil {
+		return t.tx.Commit(ctx)
+	}
+	return t.end(ctx, true)
+}
+
+func (t *tx) Rollback(ctx context.Context) error {
+	if t.tx != nil {
+		return t.tx.Rollback(ctx)
+	}
+	return t.end(ctx, false)
+}
+
+func (t *tx) end(ctx context.Context, commit bool) (err error) {
+	switch {
+	case t.closed:
+		return pgx.ErrTxClosed
+	case t.nested == "":
+		t.release() // first, because the end wakes the statements that wait
+		err = translate(t.savepoint.End(commit))
+	case commit:
+		_, err = t.Exec(ctx, "RELEASE SAVEPOINT "+t.nested)
+	default:
+		_, err = t.Exec(ctx, "ROLLBACK TO SAVEPOINT "+t.nested)
+	}
+	t.closed = true
+	return err
+}
+
+func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn.StatementDescription, err error) {
+	if t.tx != nil {
+		return t.tx.Prepare(ctx, name, sql)
+	}
+
+	err = t.do(ctx, t.savepoint.Request, nil, func(s *request.Statement, conn *pgx.Conn) (err error) {
+		if description, err = conn.Prepare(s.Ctx, name, sql); err == nil {
+			t.prepared[name] = sql
+		}
+		return err
+	})
+	return description, err
+}
+
+func (t *tx) LargeObjects() pgx.LargeObjects {
+	if t.tx == nil { // only pgx can create the value, and the method cannot return an error
+		panic("concordat: LargeObjects does not work in a run; use lo_from_bytea, lo_get and lo_put")
+	}
+	return t.tx.LargeObjects()
+}
+
+// Conn returns nil once the transaction or the request has ended. The library cannot see what runs on the connection,
+// so the transaction counts as a writer from now on.
+func (t *tx) Conn() (conn *pgx.Conn) {
+	if t.tx != nil {
+		return t.tx.Conn()
+	}
+
+	r := t.savepoint.Request
+	_ = t.do(r.Context(), r, request.Opaque, func(_ *request.Statement, c *pgx.Conn) error { conn = c; return nil })
+	return conn
+}

@@ -1,0 +1,160 @@
+// Package header formats, signs and verifies the headers that callers and services exchange. sdk/testdata/headers.json
+// has test vectors.
+package header
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+const (
+	// KeysVariable has the signing keys, unless the application passes them.
+	KeysVariable = "CONCORDAT_SIGNING_KEYS"
+	// Refused takes the place of the receipts if a service has not joined. It has no signature.
+	Refused = "refused"
+	// MaxTimeout is the longest timeout of a run.
+	MaxTimeout = time.Minute
+
+	clockSkew    = 30 * time.Second // tolerated between a caller and a service
+	minKeyLength = 32
+
+	// Each direction has its own prefix, so that a signature for one is useless for the other.
+	requestPrefix  = "concordat-request\n"
+	responsePrefix = "concordat-response\n"
+)
+
+// Keys are signing keys. The first signs requests, and each verifies them.
+type Keys []string
+
+// LoadKeys checks the given keys, or else those of the environment. Having none is no error.
+func LoadKeys(given []string) (Keys, error) {
+	if value := strings.TrimSpace(os.Getenv(KeysVariable)); len(given) == 0 && value != "" {
+		given = strings.Split(value, ",")
+	}
+
+	var keys Keys
+	for i, key := range given {
+		key = strings.TrimSpace(key)
+		if len(key) < minKeyLength || strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' || c == ',' }) {
+			return nil, fmt.Errorf("concordat: key %d of SigningKeys or %s must be at least %d printable ASCII characters without a comma; "+
+				"create one with 'openssl rand -hex 32'", i+1, KeysVariable, minKeyLength)
+		}
+		keys = append(keys, key)
+	}
+	return keys, nil
+}
+
+func sign(key, message string) string {
+	mac := hmac.New(sha256.New, []byte(key))
+	mac.Write([]byte(message))
+	return hex.EncodeToString(mac.Sum(nil))
+}
+
+func verify(key, message, signature string) bool {
+	return hmac.Equal([]byte(sign(key, message)), []byte(signature))
+}
+
+// Run is what a request header says.
+type Run struct {
+	ID, Run     string
+	Timeout     time.Duration // the time that is left
+	LockTimeout time.Duration
+	Expires     time.Time // by the caller's clock
+}
+
+// Signed is a request header with a valid signature. It signs and verifies the response to that one request.
+type Signed struct {
+	Value          string
+	key, signature string
+}
+
+// Sign returns the header for one call. There must be a key.
+func (keys Keys) Sign(run Run) Signed {
+	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
+		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
+	signature := sign(keys[0], requestPrefix+text)
+	return Signed{text + ";sig=" + signature, keys[0], signature}
+}
+
+// Verify checks the values of a request header. Its errors are for the sender, who may be a stranger.
+func (keys Keys) Verify(values []string, now time.Time) (Run, Signed, error) {
+	if len(keys) == 0 {
+		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
+	}
+	if len(values) != 1 {
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction must appear once")
+	}
+
+	text, signature, _ := strings.Cut(values[0], ";sig=")
+	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestPrefix+text, signature) })
+	if signer < 0 {
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service")
+	}
+
+	run, ok := parse(text)
+	if !ok {
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE;sig=SIGNATURE")
+	}
+
+	// Whoever has seen a header can send it again. So it works only for about as long as its run can last.
+	validFrom, validUntil := run.Expires.Add(-MaxTimeout-clockSkew), run.Expires.Add(clockSkew)
+	if now.Before(validFrom) || !now.Before(validUntil) {
+		return Run{}, Signed{}, fmt.Errorf("the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and service differ by less than %v", clockSkew)
+	}
+	run.Timeout = min(run.Timeout, validUntil.Sub(now))
+
+	return run, Signed{values[0], keys[signer], signature}, nil
+}
+
+func parse(text string) (run Run, ok bool) {
+	parts := strings.Split(text, ";")
+	parameters := map[string][]string{}
+	for _, part := range parts[1:] {
+		name, value, _ := strings.Cut(part, "=")
+		parameters[name] = append(parameters[name], value)
+	}
+
+	run.ID, run.Run, _ = strings.Cut(parts[0], ":")
+	ok = ValidID(run.ID) && valid(run.Run, 8, 15, "") && len(parameters["call"]) == 1 && valid(parameters["call"][0], 16, 16, "")
+
+	number := func(name string, most int64) int64 {
+		n, err := strconv.ParseUint(strings.Join(parameters[name], ","), 10, 63) // fails unless there is one value
+		ok = ok && err == nil && 1 <= n && int64(n) <= most
+		return int64(n)
+	}
+	run.Timeout = time.Duration(number("timeout", MaxTimeout.Milliseconds())) * time.Millisecond
+	run.LockTimeout = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
+	run.Expires = time.UnixMilli(number("expires", 1<<53))
+	return run, ok
+}
+
+// SignResponse appends the signature to the text of a response header.
+func (s Signed) SignResponse(text string) string {
+	return text + ";sig=" + sign(s.key, responsePrefix+s.signature+"\n"+text)
+}
+
+// VerifyResponse returns the text of the response header, or "" unless there is exactly one with a valid signature.
+func (s Signed) VerifyResponse(values []string) string {
+	if len(values) != 1 {
+		return ""
+	}
+
+	text, signature, _ := strings.Cut(values[0], ";sig=")
+	if !verify(s.key, responsePrefix+s.signature+"\n"+text, signature) {
+		return ""
+	}
+	return text
+}
+
+// Millis formats a timeout for a header or a routine. It rounds up, so that the caller is the first to reach it.
+func Millis(d time.Duration) string {
+	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
+}

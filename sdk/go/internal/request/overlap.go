@@ -1,0 +1,213 @@
+package request
+
+// Local transactions that overlap share the branch's connection. They do not lock each other out, and the rollback of
+// one would undo the other. So only one of them, the current one, has savepoints. When another sends a statement:
+//
+//   - If the current one has not written, it is suspended. It has nothing to roll back, so it needs no savepoint.
+//   - Otherwise the statement waits until the current one ends.
+//   - If that would never happen, a read runs beside the current one, and a write fails the run.
+
+import (
+	"bytes"
+	"context"
+	"runtime"
+	"slices"
+	"time"
+)
+
+const (
+	// stallTimeout is how long a writer may be idle before it is assumed to wait for the statement that waits for it.
+	stallTimeout = time.Second
+	// besideSavepoint is the start of a read beside a writer.
+	besideSavepoint = "concordat_read"
+)
+
+// goroutineID tells whether waiting for a transaction is surely pointless. Go has no other way to see that, because
+// goroutines share contexts. A wrong answer causes a delay or an error, but no rule about writes depends on it.
+func goroutineID() string {
+	var buffer [40]byte // for "goroutine 123 [running]:"
+	id, _, _ := bytes.Cut(buffer[:runtime.Stack(buffer[:], false)], []byte(" ["))
+	return string(id)
+}
+
+// hasWritten reports whether the transaction has anything to roll back. Only the database can say no.
+func (tx *Tx) hasWritten() (bool, error) {
+	b := tx.Branch
+	if b.current != tx {
+		return false, nil
+	}
+
+	var err error
+	if !tx.wrote {
+		tx.wrote, err = b.protocol.hasWritten(b.r.ctx, tx)
+	}
+	return tx.wrote, b.loseAfter(err)
+}
+
+// otherWriter returns the current transaction if it has written and is not tx.
+func (tx *Tx) otherWriter() (*Tx, error) {
+	current := tx.Branch.current
+	if current == nil || current == tx {
+		return nil, nil
+	}
+	if wrote, err := current.hasWritten(); err != nil || !wrote {
+		return nil, err
+	}
+	return current, nil
+}
+
+// patience returns how long the calling goroutine should wait for this writer before it looks again, or 0 for not at all.
+func (tx *Tx) patience() time.Duration {
+	if tx.stalled || tx.goroutine == goroutineID() {
+		return 0
+	}
+
+	// Any statement or call of the request may be one of the writer's goroutine.
+	r := tx.Request
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.calls > 0 {
+		return stallTimeout
+	}
+	left := max(stallTimeout-time.Since(r.lastActive), 0)
+	tx.stalled = left == 0
+	return left
+}
+
+// await gives up the turn until the transaction ends, or for d.
+func (tx *Tx) await(ctx context.Context, d time.Duration) {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+
+	tx.Request.endTurn()
+	select {
+	case <-tx.ended:
+	case <-tx.Request.failed:
+	case <-timer.C:
+	case <-ctx.Done():
+	}
+	tx.Request.turn <- struct{}{}
+}
+
+// becomeCurrent suspends the current transaction, which has not written. It returns the SQL that starts or continues tx.
+func (tx *Tx) becomeCurrent() (statements []string, err error) {
+	b := tx.Branch
+	if b.current != nil {
+		if err := b.current.suspend(); err != nil {
+			return nil, err
+		}
+	}
+	b.current = tx
+
+	switch {
+	case !b.postgres && tx.implicit: // there, a failed statement undoes only itself
+	case !b.postgres, b.savepoint == absent: // and a savepoint replaces an earlier one of its name
+		statements = []string{"SAVEPOINT " + txSavepoint}
+	case b.savepoint == used:
+		statements = []string{"RELEASE SAVEPOINT " + txSavepoint, "SAVEPOINT " + txSavepoint}
+	}
+	b.savepoint = used
+
+	return slices.Concat(statements, tx.resumeSettings(tx.readOnly), tx.resumeSavepoints()), nil
+}
+
+func (tx *Tx) suspend() error {
+	tx.counters = nil
+	for i := range tx.nested {
+		tx.nested[i].inexact = tx.nested[i].settingChanges != tx.settings.changes
+	}
+	return tx.suspendSettings()
+}
+
+// resumeSavepoints sets the application's savepoints again. It has not written, so they all mark the same data.
+func (tx *Tx) resumeSavepoints() (statements []string) {
+	for _, s := range tx.nested {
+		statements = append(statements, "SAVEPOINT "+s.name)
+	}
+	return statements
+}
+
+// beginBeside returns the SQL that lets a statement read while writer stays the current transaction.
+func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
+	b, tx := s.Branch, s.tx
+	switch {
+	case s.traits.Write, s.traits.Session:
+		return nil, b.r.Fail(overlap("one has written and is still open, and another wants to write"))
+	case writer.aborted:
+		return nil, b.r.Fail(overlap("one has failed and is still open, and another wants to read"))
+	}
+	s.beside = true
+	if s.traits.Read {
+		writer.readsBeside++
+	}
+
+	if b.postgres {
+		statements := []string{"SAVEPOINT " + besideSavepoint}
+		if writer.settings.saved { // the reader must not have the writer's tenant or role
+			statements = append(statements, restoreSettings)
+		}
+		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
+	}
+
+	// In MariaDB and MySQL, a savepoint of the reader would replace the writer's of the same name.
+	var statements []string
+	for _, own := range s.traits.Savepoints {
+		if lastNamed(writer.nested, own.Name) >= 0 {
+			return nil, b.r.Fail(overlap("both use the savepoint " + own.Name))
+		}
+		statements = append(statements, "SAVEPOINT "+own.Name)
+	}
+	return statements, nil
+}
+
+func hiddenWrite() *Failure {
+	return overlap("one has written and is still open, and a query of another writes too")
+}
+
+// endBeside gives the connection back to the writer. An error loses the branch.
+func (s *Statement) endBeside() {
+	b, tx := s.Branch, s.tx
+	if !b.postgres {
+		wrote, err := b.protocol.hasWritten(b.r.ctx, tx)
+		if b.loseAfter(err) == nil && wrote {
+			_ = b.r.Fail(hiddenWrite())
+		}
+	}
+
+	if !tx.implicit && !tx.aborted {
+		_ = tx.suspend()
+	}
+	if b.postgres { // the savepoint was read-only, so this undoes nothing but settings
+		_ = b.send("ROLLBACK TO SAVEPOINT "+besideSavepoint, "RELEASE SAVEPOINT "+besideSavepoint)
+	}
+}
+
+// otherReaders returns the open transactions whose reads a write of tx would make stale.
+func (tx *Tx) otherReaders() (readers []*Tx) {
+	for _, other := range tx.Branch.open {
+		if other != tx && other.read && !other.stale {
+			readers = append(readers, other)
+		}
+	}
+	return readers
+}
+
+// checkLostUpdate is called when the current transaction commits. To the database all local transactions are one, so at
+// no isolation level would it notice that one overwrites what another has changed since its read.
+func (tx *Tx) checkLostUpdate() error {
+	readers := tx.otherReaders()
+	if !tx.stale && len(readers) == 0 {
+		return nil
+	}
+	if wrote, err := tx.hasWritten(); err != nil || !wrote {
+		return err
+	}
+
+	if tx.stale {
+		return tx.Request.Fail(overlap("one has read, another has written since, and now the first commits a write, which could be a lost update"))
+	}
+	for _, reader := range readers {
+		reader.stale = true
+	}
+	return nil
+}

@@ -1,0 +1,108 @@
+package request
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+)
+
+// Conn is a connection that a branch has taken from a pool.
+type Conn interface {
+	// Exec runs SQL without arguments, and does not cache it. In PostgreSQL it may be several statements.
+	Exec(ctx context.Context, sql string) error
+	// Query returns the last column of each row; NULL is "".
+	Query(ctx context.Context, sql string, args ...any) ([]string, error)
+	// Begin begins an ordinary transaction through the driver, for test mode. isolation may be empty.
+	Begin(ctx context.Context, isolation string) (end func(commit bool) error, err error)
+	// Release returns the connection to its pool, or closes it.
+	Release(discard bool)
+}
+
+// Pool describes a wrapped pool.
+type Pool struct {
+	Key         any // the application's pool
+	Connect     func(context.Context) (Conn, error)
+	Strict      bool
+	Participant string
+	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
+
+	// What earlier branches have learned about the database. Each is nil at first.
+	version     atomic.Pointer[string]
+	functions   atomic.Pointer[functionTraits]
+	lastReceipt atomic.Pointer[header.Receipt]
+}
+
+// Request returns the request of ctx. It returns nil for work outside a run, and an error if the pool refuses that.
+func (p *Pool) Request(ctx context.Context) (*Request, error) {
+	if r := From(ctx); r != nil || !p.Strict || IsLocal(ctx) {
+		return r, nil
+	}
+
+	switch handler, ok := ctx.Value(key{}).(*ordinary); {
+	case !ok:
+		return nil, fmt.Errorf("%w: the pool is strict; pass the context of a request behind the middleware, or mark the work with concordat.Local", ErrNoTransaction)
+	case handler.runs.Load() > 0: // the transaction's function has probably captured the wrong context
+		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; "+
+			"pass the context that the transaction's function receives, or mark the work with concordat.Local", ErrNoTransaction)
+	}
+	return nil, nil
+}
+
+// Outside checks a statement of a database transaction that was begun outside a run: it must not belong to one.
+func Outside(ctx context.Context) error {
+	if r := From(ctx); r != nil {
+		return r.Fail(RollbackOnly("a database transaction or connection was opened without the request's context, and would commit alone; pass the context to BeginTx or Acquire", nil))
+	}
+	return nil
+}
+
+// serverVersion asks the database once, and then also checks the driver.
+func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
+	if version := p.version.Load(); version != nil {
+		return *version, nil
+	}
+
+	version, err := first(conn.Query(ctx, "SELECT version()"))
+	if err != nil {
+		return "", fmt.Errorf("asking for the version of PostgreSQL, MariaDB or MySQL: %w", err)
+	}
+	if !p.KnownDriver {
+		if err := probeDriver(ctx, conn, isPostgres(version)); err != nil {
+			return "", err
+		}
+	}
+
+	p.version.Store(&version)
+	return version, nil
+}
+
+func isPostgres(version string) bool { return strings.HasPrefix(version, "PostgreSQL") }
+
+// probeDriver provokes an error. With a driver that hides its SQLSTATE, a conflict or a second call would pass as the
+// application's own error.
+func probeDriver(ctx context.Context, conn Conn, postgres bool) error {
+	const message = "'concordat: this harmless error tests the driver'"
+	probe := "SIGNAL SQLSTATE '" + stateProbe + "' SET MESSAGE_TEXT = " + message
+	if postgres {
+		probe = "DO $$ BEGIN RAISE " + message + " USING ERRCODE = '" + stateProbe + "'; END $$"
+	}
+
+	switch err := conn.Exec(ctx, probe); {
+	case hasState(err, stateProbe):
+		return nil
+	case badConn(err), err != nil && ctx.Err() != nil:
+		return err
+	default:
+		return RollbackOnly("the library cannot read the SQLSTATE in this driver's errors; use pgx, lib/pq, bun's pgdriver, or go-sql-driver/mysql 1.7 or later", err)
+	}
+}
+
+func first(values []string, err error) (string, error) {
+	if err != nil || len(values) == 0 {
+		return "", err
+	}
+	return values[0], nil
+}

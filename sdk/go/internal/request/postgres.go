@@ -1,0 +1,129 @@
+package request
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
+)
+
+// postgresProtocol makes a branch a prepared transaction of PostgreSQL.
+type postgresProtocol struct{ b *Branch }
+
+// functionTraits is what the database's stored functions do, which the text of a statement that calls them hides.
+type functionTraits struct {
+	locking       []string // the functions that take a session lock
+	notifying     []string
+	localSettings []string // that any function changes for its transaction
+	read          time.Time
+}
+
+const functionTraitsAge = 10 * time.Second // after which a pool reads them again
+
+func (p postgresProtocol) functionTraits(ctx context.Context) (functionTraits, error) {
+	if known := p.b.pool.functions.Load(); known != nil && time.Since(known.read) < functionTraitsAge {
+		return *known, nil
+	}
+
+	traits := functionTraits{read: time.Now()}
+	words, err := first(p.b.conn.Query(ctx, "SELECT concordat.function_traits()"))
+	if err != nil {
+		return traits, err
+	}
+	for _, word := range strings.Fields(words) {
+		switch trait, name, _ := strings.Cut(word, ":"); {
+		case trait == "session-lock":
+			traits.locking = append(traits.locking, name)
+		case trait == "notify":
+			traits.notifying = append(traits.notifying, name)
+		case trait == "local-setting" && sqltext.ValidSetting(name):
+			traits.localSettings = append(traits.localSettings, name)
+		}
+	}
+
+	p.b.pool.functions.Store(&traits)
+	return traits, nil
+}
+
+func (p postgresProtocol) begin(ctx context.Context) (err error) {
+	b := p.b
+	if b.functions, err = p.functionTraits(ctx); err != nil {
+		return err
+	}
+
+	begin := "BEGIN"
+	if b.isolation != "" {
+		begin += " ISOLATION LEVEL " + b.isolation
+	}
+	b.savepoint = unused // setting it now saves the first local transaction a round trip
+	return b.exec(ctx, begin, "CALL concordat.begin_branch"+b.beginArguments(), "SAVEPOINT "+txSavepoint)
+}
+
+func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
+	b := p.b
+
+	// Building the receipt from the last one saves a round trip. mark_branch checks that it is still right.
+	if last := b.pool.lastReceipt.Load(); last != nil && b.ranDML {
+		owner, _, _ := strings.Cut(last.Qualifier, ":")
+		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.r.name(), owner, header.Millis(b.r.Remaining()), rand.Uint64()>>16))
+	}
+
+	text, err := first(b.conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t)", b.watched)))
+	if text == "" {
+		return false, err
+	}
+	if err := b.setReceipt(text); err != nil {
+		return false, err
+	}
+	receipt := b.receipt
+	b.pool.lastReceipt.Store(&receipt)
+	return true, nil
+}
+
+func (p postgresProtocol) prepare(ctx context.Context) error {
+	b := p.b
+	err := p.end(ctx, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
+	if err != nil {
+		b.pool.lastReceipt.Store(nil)
+	}
+	return err
+}
+
+// endRead commits, because a rollback would undo the application's changes to the session.
+func (p postgresProtocol) endRead(ctx context.Context) error {
+	return p.end(ctx, "CALL concordat.end_read_only_branch()", "COMMIT")
+}
+
+func (p postgresProtocol) rollback(ctx context.Context) error { return p.end(ctx, "ROLLBACK") }
+
+// end runs the statements that end the transaction. A trigger may have taken a session lock, which must not stay in the
+// pool. It is released in the same round trip, because a pooler may give the next one to another session.
+func (p postgresProtocol) end(ctx context.Context, statements ...string) error {
+	if len(p.b.functions.locking) > 0 {
+		statements = append(statements, "SELECT pg_advisory_unlock_all()")
+	}
+	return p.b.exec(ctx, statements...)
+}
+
+func (p postgresProtocol) settle(ctx context.Context, commit bool) error {
+	if commit {
+		return p.b.exec(ctx, "COMMIT PREPARED '"+p.b.receipt.Branch()+"'")
+	}
+	return p.b.exec(ctx, "ROLLBACK PREPARED '"+p.b.receipt.Branch()+"'")
+}
+
+// outcome uses a parameter: with a literal, each branch would take a place in the driver's statement cache.
+func (p postgresProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
+	return first(conn.Query(ctx, "SELECT concordat.branch_outcome($1)", p.b.receipt.Branch()))
+}
+
+func (p postgresProtocol) beforeRead(context.Context, *Tx) error { return nil }
+
+func (p postgresProtocol) hasWritten(ctx context.Context, _ *Tx) (bool, error) {
+	answer, err := first(p.b.conn.Query(ctx, "SELECT concordat.savepoint_has_written()::text"))
+	return answer != "false", err
+}

@@ -1,0 +1,134 @@
+package request
+
+import (
+	"encoding/hex"
+	"fmt"
+	"strings"
+	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
+)
+
+// A Handle is a connection as the application sees it, from taking it out of the wrapped pool to putting it back.
+// The application expects each to have a session of its own, but all handles of a branch share one.
+type Handle struct {
+	attached bool
+	changes  int // of the session, when the handle last used it
+
+	changedSession, released atomic.Bool
+}
+
+// Release says that the application has put the connection back.
+func (h *Handle) Release() { h.released.Store(true) }
+
+// ChangedSession reports whether a statement on this handle has changed the state of the session.
+func (h *Handle) ChangedSession() bool { return h.changedSession.Load() }
+
+// sessionState tracks who has changed the session of a branch, such as its role or schema.
+type sessionState struct {
+	changes       int
+	changedBy     *Handle // last
+	unknownSetter *Tx     // has changed a setting for itself that cannot be restored, because its name is unknown
+}
+
+func (s *sessionState) changed() bool { return s.changes > 0 }
+
+// resetIsPending reports whether the application still holds the connection on which it has changed the session.
+func (s *sessionState) resetIsPending() bool { return s.changed() && !s.changedBy.released.Load() }
+
+func (s *sessionState) attach(h *Handle) {
+	if !h.attached {
+		h.attached, h.changes = true, s.changes
+	}
+}
+
+// use records a statement. It returns a failure if that would run with a state that was meant for other statements.
+func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
+	s.attach(h)
+	if h.changes != s.changes || s.resetIsPending() && s.changedBy != h {
+		return overlap("one has changed the state of the session, which the other would inherit")
+	}
+	if s.unknownSetter != nil && s.unknownSetter != tx {
+		return RollbackOnly("an earlier local transaction has called set_config with a computed name or scope, so this one would inherit its setting; "+
+			"use a literal or a positional parameter for both", nil)
+	}
+
+	if traits.Session {
+		s.changes++
+		s.changedBy, h.changes = h, s.changes
+		h.changedSession.Store(true)
+	}
+	if traits.UnknownSetting {
+		s.unknownSetter = tx
+	}
+	return nil
+}
+
+// localSettings tracks the SET LOCAL of one transaction. PostgreSQL keeps such a setting when the savepoint is released,
+// so the next transaction would run with a foreign tenant or role. Routines save the earlier values and restore them.
+type localSettings struct {
+	saved     bool   // the database has values to restore
+	suspended string // the transaction's own values in hexadecimal, while it is not current
+	changes   int
+}
+
+const restoreSettings = "SELECT concordat.restore_settings()"
+
+// saveSettings returns the SQL that must precede a change of these settings.
+func (tx *Tx) saveSettings(local, session []string) []string {
+	// A change for the session matters only because it overrides an earlier one for the transaction.
+	needed := len(local) > 0 || len(session) > 0 && tx.settings.saved
+	if !needed || tx.aborted || tx.Request.config.Test {
+		return nil
+	}
+
+	tx.settings.saved = true
+	return []string{fmt.Sprintf("CALL concordat.save_settings('%s', '%s')", strings.Join(local, " "), strings.Join(session, " "))}
+}
+
+// resumeSettings returns the SQL that gives a new savepoint the transaction's settings.
+func (tx *Tx) resumeSettings(readOnly bool) []string {
+	if !tx.Branch.postgres {
+		return nil
+	}
+
+	statements := tx.saveSettings(tx.Branch.functions.localSettings, nil)
+	if tx.settings.suspended != "" {
+		statements = append(statements, "CALL concordat.resume_settings('"+tx.settings.suspended+"')")
+		tx.settings.saved, tx.settings.suspended = true, ""
+	}
+	if readOnly {
+		statements = append(statements, "SET LOCAL transaction_read_only = on")
+	}
+	return statements
+}
+
+// suspendSettings restores the earlier values, and remembers those of the transaction.
+func (tx *Tx) suspendSettings() error {
+	if !tx.settings.saved {
+		return nil
+	}
+
+	b := tx.Branch
+	values, err := first(b.conn.Query(b.r.ctx, restoreSettings))
+	if err == nil {
+		_, err = hex.DecodeString(values) // they go back in a literal
+	}
+	tx.settings.saved, tx.settings.suspended = false, values
+	return b.loseAfter(err)
+}
+
+// endSettings ends the settings of the current transaction when it commits. That cannot wait for the next transaction,
+// because the prepare must not run read-only or under a local role either.
+func (tx *Tx) endSettings() error {
+	b := tx.Branch
+	var statements []string
+	if tx.settings.saved {
+		statements = append(statements, restoreSettings)
+	}
+	if tx.readOnly && b.postgres {
+		statements = append(statements, "RELEASE SAVEPOINT "+txSavepoint)
+		b.savepoint = absent
+	}
+	return b.send(statements...)
+}

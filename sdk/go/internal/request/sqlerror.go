@@ -1,0 +1,135 @@
+package request
+
+import (
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"strings"
+)
+
+// The SQLSTATEs of Concordat's routines, and of PostgreSQL.
+const (
+	stateProbe       = "YC000"
+	stateSecondCall  = "YC001"
+	stateBranchEnded = "YC003"
+	stateSessionLock = "YC004"
+
+	stateReadOnly             = "25006"
+	stateInFailedTransaction  = "25P02"
+	stateUndefinedSchema      = "3F000"
+	stateSerializationFailure = "40001"
+	stateDeadlock             = "40P01"
+	stateUndefinedObject      = "42704"
+	stateUndefinedFunction    = "42883"
+	stateOutOfMemory          = "53200" // also: max_prepared_transactions is reached
+	stateLockNotAvailable     = "55P03"
+)
+
+// The error numbers of MariaDB and MySQL.
+const (
+	numberRecordChanged    = 1020
+	numberLockWaitTimeout  = 1205
+	numberDeadlock         = 1213
+	numberUndefinedRoutine = 1305
+	numberUnknownXID       = 1397
+	numberNotInXA          = 1399 // the statement would commit implicitly
+	numberXATimeout        = 1613
+	numberXADeadlock       = 1614
+	numberLockNowait       = 3572
+)
+
+// codes returns the SQLSTATE of a database's error, and its number in MariaDB and MySQL. database/sql has no interface
+// for them, and this module imports no driver.
+func codes(err error) (state string, number int) {
+	const codeField = 'C' // of PostgreSQL's ErrorResponse
+
+	for ; err != nil; err = errors.Unwrap(err) {
+		switch e := err.(type) {
+		case interface{ SQLState() string }: // pgx, lib/pq
+			return e.SQLState(), 0
+		case interface{ Get(byte) string }: // older versions of lib/pq
+			return e.Get(codeField), 0
+		case interface{ Field(byte) string }: // bun
+			return e.Field(codeField), 0
+		}
+		if n, _ := fmt.Sscanf(err.Error(), "Error %d (%5s)", &number, &state); n > 0 { // go-sql-driver/mysql
+			return state, number
+		}
+	}
+	return "", 0
+}
+
+func hasState(err error, want string) bool {
+	state, _ := codes(err)
+	return state == want
+}
+
+const sessionLockAdvice = "a session lock would be released before the global commit; " +
+	"use a row lock (SELECT … FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)"
+
+// failureOf returns the failure of the run that a database's error means, or nil for an ordinary error.
+func failureOf(err error) *Failure {
+	state, number := codes(err)
+
+	switch number {
+	case numberLockWaitTimeout, numberLockNowait:
+		return lockTimeout(err)
+	case numberRecordChanged, numberDeadlock, numberXATimeout, numberXADeadlock:
+		return conflict(err)
+	case numberNotInXA:
+		return RollbackOnly("the statement would end the branch's transaction, as DDL does; run it with concordat.Local", err)
+	}
+
+	switch postgres := number == 0; {
+	case postgres && state == stateLockNotAvailable:
+		return lockTimeout(err)
+	case postgres && (state == stateDeadlock || state == stateSerializationFailure):
+		return conflict(err)
+	case state == stateSecondCall:
+		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")
+		participant, _, _ := strings.Cut(rest, ":")
+		return secondCall(participant)
+	case state == stateBranchEnded:
+		return RollbackOnly("the application has ended the branch's transaction itself; use the pool's BeginTx", err)
+	case state == stateSessionLock:
+		return RollbackOnly(sessionLockAdvice, err)
+	}
+	return nil
+}
+
+// explain turns the error of the step "begin" or "prepare" into one for the application, and records a failure.
+func (r *Request) explain(err error, step string) error {
+	var f *Failure
+	if errors.As(err, &f) {
+		return r.Fail(f)
+	}
+
+	state, number := codes(err)
+	err = final(err)
+	switch f := failureOf(err); {
+	case f != nil:
+		return r.Fail(f)
+	case step == "prepare" && state == stateOutOfMemory:
+		return r.Fail(&Failure{Kind: ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
+	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
+		return r.Fail(RollbackOnly("the branch was lost before it was prepared", err))
+	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction):
+		return fmt.Errorf("concordat: no agent has run for this database; start 'concordat agent postgres': %w", err)
+	case step == "begin" && number == numberUndefinedRoutine:
+		return fmt.Errorf("concordat: no agent has run for this database; start 'concordat agent mysql': %w", err)
+	}
+	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
+}
+
+func badConn(err error) bool {
+	return errors.Is(err, driver.ErrBadConn) || errors.Is(err, sql.ErrConnDone)
+}
+
+// final hides the errors after which database/sql would repeat a statement on another connection.
+func final(err error) error {
+	if badConn(err) {
+		return errors.New(err.Error())
+	}
+	return err
+}

@@ -1,0 +1,106 @@
+package sqltext
+
+import (
+	"fmt"
+	"reflect"
+	"strconv"
+	"strings"
+)
+
+// set looks at what follows PostgreSQL's SET or RESET.
+func (a *analysis) set(ts tokens) {
+	local := false
+	if hasScope := ts.at(0).is("local", "session") && !ts.at(1).is("authorization", "."); hasScope {
+		local, ts = ts[0].is("local"), ts[1:]
+	}
+
+	name := ts.at(0).name()
+	switch {
+	case ts.at(1).is("."):
+		for ; ts.at(1).is("."); ts = ts.from(2) {
+			name += "." + ts.at(2).name()
+		}
+	case ts.cut("session", "authorization"):
+		name = "session_authorization"
+	case ts.cut("time", "zone"):
+		name = "timezone"
+	case ts.cut("schema"):
+		name = "search_path"
+	case ts.cut("names"):
+		name = "client_encoding"
+	case ts.cut("xml", "option"):
+		name = "xmloption"
+	case ts.cut("characteristics"): // the defaults of later transactions
+		name = ""
+	}
+	a.setting(name, local)
+}
+
+// setConfig looks at the arguments of set_config(name, value, is_local).
+func (a *analysis) setConfig(arguments []tokens) {
+	var name, isLocal string
+	if len(arguments) == 3 {
+		name, isLocal = a.constant(arguments[0]), a.constant(arguments[2])
+	}
+
+	switch isLocal {
+	case "true", "t", "on", "yes", "y", "1":
+		a.setting(name, true)
+	case "false", "f", "off", "no", "n", "0":
+		a.setting(name, false)
+	default:
+		a.Session, a.UnknownSetting = true, true
+	}
+}
+
+func (a *analysis) setting(name string, local bool) {
+	a.Session = a.Session || !local
+	a.OwnWait = a.OwnWait || name == "lock_timeout"
+
+	switch {
+	case !ValidSetting(name):
+		a.UnknownSetting = a.UnknownSetting || local
+	case local:
+		a.LocalSettings = append(a.LocalSettings, name)
+	default:
+		a.SessionSettings = append(a.SessionSettings, name)
+	}
+}
+
+// ValidSetting reports whether the name of a setting is safe in a SQL literal.
+func ValidSetting(name string) bool {
+	return name != "" && strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789_.$") == ""
+}
+
+// constant returns the value of a literal or parameter in lower case, or "" for any other expression.
+func (a *analysis) constant(expression tokens) string {
+	hasCast := len(expression) == 4 && expression[1].is(":") && expression[2].is(":")
+	if len(expression) != 1 && !hasCast {
+		return ""
+	}
+
+	switch t := expression[0]; {
+	case t.kind == literal, t.is("true", "false"):
+		return strings.ToLower(t.text)
+	case t.kind == parameter:
+		position, _ := strconv.Atoi(t.text)
+		switch value := a.argument(position).(type) {
+		case string, bool:
+			return strings.ToLower(fmt.Sprint(value))
+		}
+	}
+	return ""
+}
+
+// argument returns the value of $position, or nil. pgx takes options before the arguments, also through database/sql.
+func (a *analysis) argument(position int) any {
+	args := a.args
+	for len(args) > 0 && args[0] != nil && strings.HasPrefix(reflect.TypeOf(args[0]).String(), "pgx.") {
+		args = args[1:]
+	}
+
+	if position < 1 || position > len(args) {
+		return nil
+	}
+	return args[position-1]
+}
