@@ -129,7 +129,8 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 		}
 		return Result{ID: t.id, Committed: true}, false, nil
 	}
-	if sum.Exposed {
+	// With a chosen id, the run tells the cluster that this is not a repetition of another call with the same payloads.
+	if sum.Exposed || t.chosen && !t.submitted {
 		body.Run = r.Run
 	}
 	if t.submitted && t.timeout > 0 {

@@ -49,8 +49,8 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
 		return overlap("one has changed the state of the session, which the other would inherit")
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
-		return RollbackOnly("an earlier local transaction has called set_config with a computed name or scope, so this one would inherit its setting; "+
-			"use a literal or a positional parameter for both", nil)
+		return RollbackOnly("an earlier local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
+			"use a literal or a positional parameter for the name and scope of set_config, and send SET and SET LOCAL separately", nil)
 	}
 
 	if traits.Session {

@@ -296,6 +296,8 @@ func (b *Branch) completeStatement() {
 		s.endBeside()
 	case tx.implicit:
 		_ = tx.commit() // rolls back if it is aborted
+	case s.traits.Session: // the new value is the one to restore if a function overrides it
+		_ = b.send(tx.saveSettings(b.functions.localSettings, nil)...)
 	}
 }
 

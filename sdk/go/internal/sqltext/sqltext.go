@@ -4,7 +4,10 @@
 // A stored function can hide any effect. So a trait may make the library more careful, but a missing one proves nothing.
 package sqltext
 
-import "strings"
+import (
+	"slices"
+	"strings"
+)
 
 // SQL is a text with one or more statements, and its arguments.
 type SQL struct {
@@ -57,6 +60,11 @@ func Analyze(postgres bool, batch ...SQL) Traits {
 			a.command(statement)
 			a.clauses(statement)
 		}
+	}
+
+	// The library saves settings only between texts, so it would miss the session's value of one that gets both scopes.
+	for _, name := range a.LocalSettings {
+		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}
 	return a.Traits
 }
