@@ -99,7 +99,8 @@ func TestApplicationBranchesUseCapacity(t *testing.T) {
 		t.Fatalf("the limiter counts %d branches, want its limit of %d", n, s.maxPrepared())
 	}
 	vote := startPrepare(within(t), s, next(addOne("waits")))
-	a.begin("d").fails("PREPARE TRANSACTION 'full'", "53200")
+	a.begin("d").mark(false)
+	a.fails("PREPARE TRANSACTION 'full'", "53200")
 	mustDecide(t, s, commitOf(branches[0]), done)
 	mustList(t, branches[1:]...)(s.PreparedApplications(within(t)))
 	if v := <-vote; v.Kind != pb.Vote_VOTE_PREPARED {
