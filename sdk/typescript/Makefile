@@ -4,7 +4,7 @@ INSTALLED := node_modules/.package-lock.json
 
 .PHONY: check fmt prisma
 
-concordat.tgz: $(INSTALLED) $(wildcard src/*.ts) package.json tsconfig.json
+concordat.tgz: $(INSTALLED) $(wildcard src/*.ts src/*/*.ts) package.json tsconfig.json
 	rm -rf dist
 	npm run --silent build
 	mv "$$(npm pack --silent)" $@

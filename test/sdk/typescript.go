@@ -19,6 +19,7 @@ func init() {
 			{Name: "callbacks+express", On: []Engine{Postgres, MariaDB}},
 			{Name: "knex+express", On: []Engine{Postgres, MariaDB}},
 			{Name: "typeorm+express", On: []Engine{MariaDB}},
+			{Name: "sequelize+express", On: []Engine{Postgres, MariaDB}},
 			{Name: "prisma+fastify", On: []Engine{Postgres}},
 		},
 		Cases: typeScriptCases,
@@ -39,7 +40,7 @@ func buildTypeScript(dir string) ([]string, error) {
 	if err := Command(dir, "npm", "install", "--offline", "--no-audit", filepath.Join(library, "concordat.tgz")); err != nil {
 		return nil, err
 	}
-	for _, name := range []string{"@prisma", "@types", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "typeorm"} {
+	for _, name := range []string{"@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "sequelize", "typeorm"} {
 		if err := os.Symlink(filepath.Join(modules, name), filepath.Join(dir, "node_modules", name)); err != nil {
 			return nil, err
 		}
@@ -70,8 +71,10 @@ func special(c *C, access string) Step {
 // typeScriptCases use steps that only the TypeScript application has:
 //
 //	unwrapped  runs "sql" through a Knex instance with a pool of its own
-//	special    with callbacks, streams the rows of "sql". With Prisma, runs "sql" outside $transaction, or without it
-//	           reads "row" inside and outside the run in one tick
+//	special    with callbacks, streams the rows of "sql". With Prisma, reads "row" outside the run, and in the same tick
+//	           reads it inside, or runs "sql" and adds 1 in the array form of $transaction
+//
+// TEST_MODE turns on the library's test mode with a forced retry, and TYPEORM_SUBSCRIBER that ORM's hook for after_commit.
 var typeScriptCases = []Case{
 	{Name: "TypeScript/a pool that is not wrapped cannot write in a run", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
@@ -85,16 +88,64 @@ var typeScriptCases = []Case{
 		c.Transaction(x.Add(1), special(c, "callbacks").With("sql", x.Select()+" UNION ALL SELECT 7"), x.Add(1)).OK("101,7")
 		x.Is(102)
 	}},
-	{Name: "TypeScript/Prisma refuses an operation outside its transaction", On: []Engine{Postgres}, Run: func(c *C) {
-		x := c.Row("a")
-		update := special(c, "prisma").With("sql", x.Update(1))
-		c.Transaction(Try(update)).Fails("rollback-only", "$transaction")
-		c.Script(update).OK()
-		x.Is(101)
-	}},
 	{Name: "TypeScript/Prisma keeps the reads of one tick apart", On: []Engine{Postgres}, Run: func(c *C) {
 		x := c.Row("a")
-		c.Transaction(x.Add(1), special(c, "prisma").With("row", x.ID)).OK("101,100")
+		c.Transaction(x.Add(1), special(c, "prisma").With("row", x.ID)).OK("100,101")
 		x.Is(101)
+	}},
+	{Name: "TypeScript/a batch of an extended Prisma client takes part", On: []Engine{Postgres}, Run: func(c *C) {
+		x := c.Row("a")
+		batch := special(c, "prisma").With("row", x.ID).With("sql", x.Update(2))
+		c.Transaction(batch, Fail(500)).Fails("other", "failed on purpose")
+		c.Transaction(batch).OK("100,103")
+		x.Is(103)
+	}},
+	{Name: "TypeScript/work that nobody awaits commits with the request", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Request(Op("background", x.Add(1), Begin("a", x.Add(2)))).OK()
+		x.Is(103)
+	}},
+	{Name: "TypeScript/transactions in Promise.all run one after the other", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		duplicate := Try(Begin("a", x.Insert(7)))
+		readThenWrite := Begin("a", x.Read(), x.Add(1))
+		readsOnPool := Begin("a", x.Add(1), Exec("a", x.Select()).With("direct", true))
+		c.Request(Parallel(duplicate, readThenWrite, readsOnPool, readThenWrite, x.Add(1))).OK()
+		x.Is(104)
+	}},
+	{Name: "TypeScript/a read-only transaction cannot write, but the next one can", Run: func(c *C) {
+		x := c.Row("a")
+		readOnly := Op("connection", Exec("a", "START TRANSACTION READ ONLY"), Try(x.Exec(1)), Exec("a", "COMMIT"),
+			Exec("a", "START TRANSACTION READ ONLY"), Query("a", x.Select()), Exec("a", "COMMIT")).With("db", "a")
+		c.Transaction(readOnly, x.Add(2), readOnly).OK("other", Any, Any, "102", Any)
+		x.Is(102)
+	}},
+	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit", Run: func(c *C) {
+		special(c, "typeorm")
+		app, x := c.StartApp(c.Pools, "TYPEORM_SUBSCRIBER=1"), c.Row("a")
+		hooked := func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) }
+
+		c.PostTo(app, "/run", nil, Transaction(hooked(c.Never("a hook after a rollback")), Fail(500))).Fails("other", "failed on purpose")
+		c.PostTo(app, "/run", nil, Transaction(hooked(c.Then(func() { x.Is(101) })))).OK()
+	}},
+	{Name: "TypeScript/test mode needs no cluster and no key", Run: func(c *C) {
+		pools := c.Pools
+		pools.A.Size = 1 // so that a test can leave its own transaction open in the pool
+		app := c.StartApp(pools, "TEST_MODE=1", "CONCORDAT_HTTP_NODES=", "CONCORDAT_SIGNING_KEYS=")
+		script := func(steps ...Step) Result { return c.PostTo(app, "/run", nil, steps...) }
+		x, y := c.Rows()
+
+		script(Transaction(x.Add(1), y.Add(1), Fail(500))).Fails("other", "failed on purpose").Ran(1)
+		script(Transaction(x.Add(1), Try(x.Insert(7)), c.Replies(200), AfterCommit(y.Add(1)))).OK().Ran(2)
+		x.Is(101)
+		y.Is(101)
+
+		if c.Engine.IsPostgres() {
+			tenant := Query("a", "SELECT current_setting('app.tenant', true)")
+			inTenant := Begin("a", Exec("a", "SET LOCAL app.tenant = 'it''s'"), Begin("a", tenant).With("separate", true), tenant)
+			script(Transaction(inTenant, tenant)).OK("", "it's", "")
+		}
+
+		script(Exec("a", "BEGIN"), x.Exec(2), Transaction(x.Exec(4)), Query("a", x.Select()), Exec("a", "ROLLBACK")).OK("107", Any)
 	}},
 }

@@ -31,8 +31,6 @@ export interface Answer {
 export interface Tries {
   sent?: boolean;
   unanswered?: boolean;
-  /** A try was rejected for a reason that a proxy's copy of it may not have met. */
-  overloaded?: boolean;
   /** Is called after each failed try that will be repeated. */
   onRepeat?(): void;
 }
@@ -107,13 +105,13 @@ export class Cluster {
   }
 
   /** Repeats a call until it has an answer that another try would not change, or the signal aborts. */
-  async call(
+  async call<T = Answer>(
     status: Status,
     signal: AbortSignal,
     path: string,
     body?: object,
     tries: Tries = {},
-  ): Promise<Answer | TryError> {
+  ): Promise<T | TryError> {
     const content = body && JSON.stringify(body);
     let { timeline } = status;
     let last: TryError | undefined;
@@ -126,13 +124,12 @@ export class Cluster {
         if (now.cluster_id === status.cluster_id) timeline = now.timeline; // another cluster must reject the call
         const url = `${now.node}/v1/transactions${path}`;
         const cluster = `${status.cluster_id}/${timeline}`;
-        const answer = await this.transport.send<Answer>(url, TRY_TIMEOUT, signal, cluster, content);
+        const answer = await this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content);
         if (!(answer instanceof TryError)) return answer;
         error = answer;
         tries.sent ||= error.sent;
         tries.unanswered ||= error.sent && !error.rejected;
-        tries.overloaded ||= error.status === 429 || error.status === 503;
-        if (!error.repeatable) return error;
+        if (error.action !== "RESEND") return error;
         this.forget(now, now.node);
       }
       if (!last || !signal.aborted) last = error;

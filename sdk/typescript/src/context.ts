@@ -1,10 +1,10 @@
-import { AsyncLocalStorage } from "node:async_hooks";
 import { ConcordatError } from "./errors.js";
+import { globals } from "./globals.js";
 import type { Request } from "./request.js";
 
 export type Context = Request | "local" | undefined;
 
-const storage = new AsyncLocalStorage<Context>();
+const { storage } = globals;
 
 export const context = (): Context => storage.getStore();
 
@@ -34,10 +34,49 @@ export function local<T>(work: () => T | PromiseLike<T>): Promise<T> {
   return storage.run("local", async () => await work()); // the query of an ORM starts only when it is awaited
 }
 
+/** Reports whether the running code is in a transaction that has not ended. */
+export function isActive(): boolean {
+  return current()?.ended === false;
+}
+
+/** Reports whether the running code is in `local`, or in a request without a transaction. Its calls must have no header. */
+export function isLocal(): boolean {
+  return context() === "local";
+}
+
+/**
+ * Makes the whole run fail with `rollback-only`, whatever the handler answers or the function returns. Later statements
+ * and calls are refused. Use it where a failure is neither an exception nor a status, as in GraphQL.
+ *
+ * @throws {ConcordatError} `no-transaction` unless `isActive()`, because nothing would be rolled back
+ */
+export function setRollbackOnly(): void {
+  const request = current();
+  if (!request || request.ended) {
+    throw new ConcordatError(
+      "no-transaction",
+      "setRollbackOnly() has no transaction to roll back; ask isActive() first",
+    );
+  }
+
+  // An error handler may call this because of a conflict, which must still be retried.
+  if (!request.failure) request.fail("rollback-only", "the application has called setRollbackOnly()");
+}
+
+/**
+ * Waits until the `afterCommit` callbacks of all answered requests have run or are dropped: usually for milliseconds,
+ * and at most until a minute after their runs' timeouts. Closing a wrapped pool does this too.
+ */
+export async function waitForCallbacks(): Promise<void> {
+  while (globals.pendingCallbacks.size > 0) await Promise.all(globals.pendingCallbacks);
+}
+
 /**
  * Calls back once the run has committed, and not at all otherwise. Callbacks run outside the run, in order and at most
- * once; they are lost if the process ends, and their errors become process warnings. In a caller they run before
+ * once; they are lost if the process dies, and their errors become process warnings. In a caller they run before
  * `transaction` returns. A service must use a wrapped pool, because it learns the outcome from its database.
+ *
+ * The rollback of a local transaction or savepoint drops the callbacks that were registered while it was open.
  *
  * Outside a run it calls back immediately, and returns the callback's promise.
  */
@@ -45,7 +84,7 @@ export function afterCommit(callback: () => unknown): Promise<unknown> {
   const request = current();
   if (!request) return Promise.resolve(callback());
   request.check();
-  request.callbacks.push(callback);
+  request.callbacks.push({ run: callback, scopes: request.openScopes });
   return Promise.resolve();
 }
 
@@ -57,7 +96,7 @@ export function afterCommit(callback: () => unknown): Promise<unknown> {
 export function independent(): void {
   const request = current();
   if (!request || request.independent) return;
-  if (request.taken > 0) throw new Error("call independent() before the first statement of the request");
+  if (request.usedPool) throw new Error("call independent() before the first statement of the request");
   request.independent = true;
 }
 
@@ -75,9 +114,10 @@ export interface Payload {
  */
 export function addBranch({ participant, payload }: Payload): void {
   const request = current();
-  if (!request || request.service) {
+  if (!request || request.role === "service") {
     throw new ConcordatError("no-transaction", "call addBranch() in the function of transaction(), or use submit()");
   }
   request.check();
   request.payloads.push({ participant, payload: JSON.parse(JSON.stringify(payload)) });
+  for (const scope of request.openScopes) request.scopesWithRemoteWork.add(scope);
 }

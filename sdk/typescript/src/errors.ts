@@ -2,7 +2,7 @@
  * What went wrong. Except after `already-committed` and `unknown-outcome`, the run is rolled back. After
  * `missing-receipt` and `rollback-only`, work that took no part in it may have been committed alone.
  *
- * - `conflict`: a branch lost a lock conflict. `transaction` reports it only if every run until the deadline did.
+ * - `conflict`: a lock timeout, a deadlock or a serialization failure. `transaction` reports it when no retry is left.
  * - `second-call`: the run has a branch in that database already. Merge the calls, or see `independent`.
  * - `missing-receipt`: a call succeeded without receipts, so the service may have committed its work alone.
  * - `rollback-only`: something else forbids the commit. The message says what.
@@ -39,6 +39,11 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   /** The participant that caused an abort or got a second call. */
   readonly participant?: string;
 
+  /** `instanceof` also recognizes the errors of another copy of this library. */
+  static override [Symbol.hasInstance](value: unknown): boolean {
+    return value instanceof Error && value.name === "ConcordatError";
+  }
+
   constructor(kind: Kind, message: string, details: Details = {}) {
     super(message, details.cause === undefined ? undefined : { cause: details.cause });
     this.kind = kind;
@@ -46,6 +51,13 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
     this.reason = details.reason;
     this.participant = details.participant;
   }
+}
+
+/** For a dependency that lacks a private part on which this library relies. */
+export function unsupportedVersion(name: string): TypeError {
+  return new TypeError(
+    `concordat cannot work with this version of ${name}; install one that its README lists as tested`,
+  );
 }
 
 export function messageOf(error: unknown): string {

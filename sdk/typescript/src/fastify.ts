@@ -1,28 +1,31 @@
-import type { FastifyPluginCallback, onRequestHookHandler } from "fastify";
-import * as http from "./http.js";
+import type { FastifyPluginAsync } from "fastify";
+import { type RouteOptions, Service, type ServiceOptions, waitForCallbacks } from "./adapter.js";
+import { incomingOf, serve } from "./http.js";
 
-export type { ServiceOptions } from "./http.js";
-
-const hook =
-  (middleware: http.Middleware): onRequestHookHandler =>
-  (request, reply, done) =>
-    middleware(request.raw, reply.raw, done);
-
-/** Lets all routes take part in their callers' transactions, like the middleware of `concordat/express`. */
-export const plugin: FastifyPluginCallback<http.ServiceOptions> = Object.assign<
-  FastifyPluginCallback<http.ServiceOptions>,
-  object
->(
-  (fastify, options, done) => {
-    fastify.addHook("onRequest", hook(http.middleware(options)));
-    done();
-  },
-  // As fastify-plugin does: the hook applies outside the plugin too.
-  { [Symbol.for("skip-override")]: true, [Symbol.for("fastify.display-name")]: "concordat" },
-);
+declare module "fastify" {
+  interface FastifyContextConfig {
+    /** Overrides the options of Concordat's plugin for this route. */
+    concordat?: RouteOptions;
+  }
+}
 
 /**
- * A `preHandler` hook that makes a route require a transaction. Without one it answers 400. If the route succeeds
- * without having used a wrapped pool, it fails, because its context was probably lost.
+ * Lets all routes take part in their callers' transactions, as `serve` of `concordat/http` describes. A route overrides
+ * the options with `{ config: { concordat: { … } } }`. Closing the server waits for the callbacks of `afterCommit`.
  */
-export const required = hook(http.required);
+export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, options) => {
+  const service = new Service(options);
+
+  fastify.addHook("onRequest", (request, reply, done) => {
+    const route = { ...options, ...request.routeOptions.config.concordat };
+    serve(service, request.raw, reply.raw, done, route).catch(done);
+  });
+  fastify.addHook("onError", (request, _reply, _error, done) => {
+    incomingOf(request.raw)?.fail();
+    done();
+  });
+  fastify.addHook("onClose", () => waitForCallbacks());
+};
+
+// As fastify-plugin does: the hooks apply outside the plugin too.
+Object.assign(plugin, { [Symbol.for("skip-override")]: true, [Symbol.for("fastify.display-name")]: "concordat" });

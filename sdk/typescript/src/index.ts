@@ -1,6 +1,17 @@
-export { type CallOptions, Client, type Outcome, type Result, type Run, type TransactionOptions } from "./client.js";
-export { addBranch, afterCommit, independent, local, type Payload } from "./context.js";
+export { Client, type ClientOptions } from "./client.js";
+export {
+  addBranch,
+  afterCommit,
+  independent,
+  isActive,
+  local,
+  type Payload,
+  setRollbackOnly,
+  waitForCallbacks,
+} from "./context.js";
+export type { PoolOptions } from "./drivers/pool.js";
 export { ConcordatError, type ErrorKind } from "./errors.js";
 export { fetch } from "./fetch.js";
-export type { PoolOptions } from "./session.js";
-export type { ClientOptions } from "./transport.js";
+export type { RouteOptions, ServiceOptions } from "./incoming.js";
+export type { IsolationLevel } from "./sql/control.js";
+export type { CallOptions, Outcome, Result, Run, SubmitOptions, TransactionOptions } from "./transaction.js";

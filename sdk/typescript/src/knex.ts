@@ -1,7 +1,17 @@
-import type { EventEmitter } from "node:events";
 import type { Knex } from "knex";
 import { outside } from "./context.js";
-import { connector, type Driver, once, type PoolOptions, sessionOf } from "./session.js";
+import { joinPool } from "./drivers/custom.js";
+import { instrumentMysql2 } from "./drivers/mysql2.js";
+import { instrumentPg } from "./drivers/pg.js";
+import { checkNotReplaced, closeAfterCallbacks, type PoolOptions } from "./drivers/pool.js";
+import { globals, markWrapped } from "./globals.js";
+
+interface Connection {
+  /** Knex's mark for a connection that its pool must not hand out again. */
+  __knex__disposed?: boolean;
+  /** Only in mysql2. */
+  destroy(): void;
+}
 
 /**
  * Makes a Knex instance with the client `pg` or `mysql2` take part in transactions, and returns it. A second call with
@@ -9,33 +19,39 @@ import { connector, type Driver, once, type PoolOptions, sessionOf } from "./ses
  */
 export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptions = {}): K {
   const { client } = knex;
-  if (!["pg", "mysql2"].includes(client.driverName)) {
-    throw new TypeError(`the client of Knex must be pg or mysql2, got ${client.driverName}`);
-  }
-  if (!once(client)) return knex;
-  // The application has only one of the drivers.
-  const driver: Driver<EventEmitter> = (
-    client.driverName === "pg" ? require("./pg-driver.js") : require("./mysql2-driver.js")
-  ).driver;
-  const release = client.releaseConnection.bind(client);
+  if (globals.wrapped.has(client)) return knex;
+  checkNotReplaced(client, "acquireConnection");
+
+  const postgres = client.driverName === "pg";
   const acquire = client.acquireConnection.bind(client);
-  const join = connector(driver, options, {
-    acquire,
-    exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
-    release(connection, discard) {
-      if (discard) {
-        // Knex would close it only when it is next taken, and it would keep its locks until then.
-        Object.assign(connection, { __knex__disposed: true });
-        if (driver.postgres) client.destroyRawConnection(connection).catch(() => {});
-        else Object(connection).destroy();
-      }
-      release(connection);
+  const release = client.releaseConnection.bind(client);
+
+  const joined = joinPool<Connection>(
+    {
+      driver: client.driverName,
+      acquire,
+      exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
+      release(connection, discard) {
+        if (discard) {
+          // Knex would close it only when it is next taken, and it would keep its locks until then.
+          connection.__knex__disposed = true;
+          if (postgres) client.destroyRawConnection(connection).catch(() => {});
+          else connection.destroy();
+        }
+        release(connection);
+      },
     },
-  });
-  client.acquireConnection = () => join() ?? outside(acquire);
-  client.releaseConnection = (connection: object) => {
-    const session = sessionOf(connection);
-    return session ? Promise.resolve(session.release()) : release(connection);
+    options,
+  );
+
+  if (postgres) instrumentPg(client.driver);
+  else instrumentMysql2(client.driver);
+
+  client.acquireConnection = () => joined.acquire() ?? outside(acquire);
+  client.releaseConnection = async (connection: Connection) => {
+    if (!joined.release(connection)) await outside(() => release(connection));
   };
+  closeAfterCallbacks(client, "destroy");
+  markWrapped(client);
   return knex;
 }

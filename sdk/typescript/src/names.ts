@@ -1,7 +1,7 @@
-// Names and headers. A name that has passed these checks is safe in a SQL literal.
+// Names and limits. A name that has passed these checks is safe in a SQL literal.
 
-export const TRANSACTION_HEADER = "concordat-transaction";
-export const RECEIPTS_HEADER = "concordat-receipts";
+import { randomBytes } from "node:crypto";
+
 export const DEFAULT_TIMEOUT = 10_000;
 export const MAX_TIMEOUT = 60_000;
 export const MAX_RECEIPTS = 64;
@@ -19,17 +19,11 @@ export function qualifierOf(receipt: string, run: string): string | undefined {
 /** Formats a timeout. It rounds up, so that the caller is the first to reach it. */
 export const millis = (ms: number) => Math.min(Math.max(Math.ceil(ms), 1), MAX_TIMEOUT);
 
-/** Returns undefined if the header is malformed. Node joins repeated headers with a comma. */
-export function parseTransaction(header: string) {
-  const [name = "", ...parameters] = header.split(";");
-  const [, id = "", run = ""] = /^(.*):([A-Za-z0-9]{8,15})$/.exec(name) ?? [];
-  if (!isId(id) || header.includes(",")) return undefined;
-  const parsed = { id, run, timeout: DEFAULT_TIMEOUT, firstWait: DEFAULT_TIMEOUT };
-  for (const parameter of parameters) {
-    const [, key, value = ""] = /^(timeout|lock-timeout)(?:=(.*))?$/.exec(parameter.trim()) ?? [];
-    if (!key) continue;
-    if (!/^\d+$/.test(value) || millis(Number(value)) !== Number(value)) return undefined;
-    parsed[key === "timeout" ? "timeout" : "firstWait"] = Number(value);
-  }
-  return parsed;
+export function checkId(id: string): void {
+  if (!isId(id)) throw new TypeError(`id must be 1 to 48 of [A-Za-z0-9._-], not only dots; got "${id.slice(0, 64)}"`);
+}
+
+/** Returns lower-case letters and digits, with 5 random bits in each. */
+export function randomName(length: number): string {
+  return Array.from(randomBytes(length), (byte) => (byte % 32).toString(32)).join("");
 }

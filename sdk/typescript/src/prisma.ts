@@ -1,41 +1,61 @@
-import { current, outside } from "./context.js";
+// Prisma collects some operations of one tick, and sends all of them in the context of the first. A request could so
+// read or write in the transaction of another. No public extension point controls that, so this file uses private
+// parts of Prisma 7 to give each request its own batches.
 
-interface Operation {
-  args: unknown;
-  query(args: unknown): PromiseLike<unknown>;
+import type { Pool } from "pg";
+import { context } from "./context.js";
+import type { PoolOptions } from "./drivers/pool.js";
+import { unsupportedVersion } from "./errors.js";
+import { markWrapped } from "./globals.js";
+import { wrap as wrapPool } from "./pg.js";
+import type { Request } from "./request.js";
+
+interface DataLoader {
+  options?: object;
+  request(operation: unknown): Promise<unknown>;
+}
+
+interface PrivateParts {
+  _clientVersion?: string;
+  _engineConfig?: { adapter?: { externalPool?: Pool | null } };
+  _requestHandler?: { dataloader?: DataLoader };
 }
 
 /**
- * Returns a Prisma client whose interactive transactions, `$transaction(async (tx) => …)`, take part in runs. Its
- * adapter must have a wrapped pool. Call it after the last `$extends`, and use only the client that it returns.
+ * Makes a Prisma client, its pool and all its extensions take part in transactions, and returns it. A second call with
+ * the same client does nothing.
  *
- * Any other operation inside a run is an error. Prisma collects the operations of one tick and sends all of them in the
- * context of the first, so a request could read or write in the branch of another.
+ * @example
+ * const prisma = wrap(new PrismaClient({ adapter: new PrismaPg(new pg.Pool(config)) }));
+ *
+ * @throws {TypeError} unless it is Prisma 7, and its adapter was given a pool of `pg`
  */
-export function wrap<Prisma extends { $extends: unknown; $transaction: unknown }>(prisma: Prisma): Prisma {
-  const extend = ($allOperations: (operation: Operation) => unknown) =>
-    Object(prisma).$extends({ query: { $allOperations } });
-  // A transaction has its connection already, so its operations need no context, and must give theirs to nobody.
-  const joining = extend(({ args, query }) => outside(async () => await query(args)));
-  const refusing = extend(({ args, query }) => {
-    const request = current();
-    request?.check();
-    if (request) {
-      throw request.fail(
-        "rollback-only",
-        "inside a run, use Prisma only through $transaction(async (tx) => …), or in local()",
-      );
-    }
-    return query(args);
-  });
-  const $transaction = (work: unknown, options: unknown) => {
-    const request = current();
-    if (!request || typeof work !== "function") return refusing.$transaction(work, options);
-    const { taken } = request;
-    return joining.$transaction((tx: unknown) => {
-      if (request.taken > taken) return work(tx);
-      throw request.fail("rollback-only", "Prisma would commit alone; give it new PrismaPg(pool) with a wrapped pool");
-    }, options);
+export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, options: PoolOptions = {}): Prisma {
+  const { _clientVersion: version, _engineConfig: config, _requestHandler: handler } = prisma as PrivateParts;
+  const original = handler?.dataloader;
+  if (!version?.startsWith("7.") || !handler || !original?.options) throw unsupportedVersion("@prisma/client");
+
+  const pool = config?.adapter?.externalPool;
+  if (!pool)
+    throw new TypeError("wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config))");
+  wrapPool(pool, options);
+  if (!markWrapped(handler)) return prisma;
+
+  const createLoader = (): DataLoader => Reflect.construct(original.constructor, [original.options]);
+  const localLoader = createLoader();
+  const loaders = new WeakMap<Request, DataLoader>();
+
+  handler.dataloader = {
+    options: original.options,
+    request(operation) {
+      const store = context();
+      if (!store) return original.request(operation);
+      if (store === "local") return localLoader.request(operation);
+
+      const loader = loaders.get(store) ?? createLoader();
+      loaders.set(store, loader);
+      return store.track(loader.request(operation));
+    },
   };
-  return new Proxy(refusing, { get: (target, key) => (key === "$transaction" ? $transaction : target[key]) });
+  return prisma;
 }

@@ -1,61 +1,92 @@
 import { setMaxListeners } from "node:events";
-import { Branch, type Source } from "./branch.js";
-import { outside, type Payload } from "./context.js";
+import { setImmediate as nextLoopTurn } from "node:timers/promises";
+import { local, outside, type Payload } from "./context.js";
+import { Branch, type Source } from "./database/branch.js";
+import type { Scope } from "./database/local-transaction.js";
+import { MysqlProtocol } from "./database/mysql.js";
+import { PostgresProtocol } from "./database/postgres.js";
+import { TestProtocol } from "./database/test-mode.js";
 import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
-import { isParticipant, MAX_RECEIPTS, millis, qualifierOf, RECEIPTS_HEADER } from "./names.js";
+import { globals } from "./globals.js";
+import type { RunParameters } from "./headers.js";
+import { Mutex } from "./mutex.js";
+import { MAX_RECEIPTS, millis } from "./names.js";
+import { type IsolationLevel, isStricter } from "./sql/control.js";
+import { race, within } from "./time.js";
 
-/** The least lock timeout that counts as waiting long (L5). */
-export const LONG_WAIT = 250;
+/** For how long a failed request lets statements finish before it interrupts them, in ms. */
+const GRACE_PERIOD = 500;
 
-interface Start {
-  id: string;
-  run: string;
-  timeout: number;
-  /** The lock timeout of the first use; 0 if it must be short. */
-  firstWait: number;
-  /** Absent in a service. `begun` is when the first run began. */
-  caller?: { begun: number; onParallelCalls(): void };
+export interface RequestOptions extends RunParameters {
+  /** `test` is a caller in test mode. */
+  role: "caller" | "service" | "test";
+  signingKey?: string;
+  isolation?: IsolationLevel;
 }
 
-/** The work of one handler, or of the caller's function. sdk/README.md has the rules L1 to L10. It must be closed. */
+interface Callback {
+  run(): unknown;
+  /** The local transactions and savepoints that were open when it was registered. */
+  scopes: Scope[];
+}
+
+/** The work of one handler, or of one run of the caller's function. It must be closed. */
 export class Request {
   readonly id: string;
   readonly run: string;
   /** ID:RUN */
   readonly name: string;
-  readonly service: boolean;
-  /** Those of its calls. */
+  readonly role: RequestOptions["role"];
+  readonly lockTimeout: number;
+  readonly expires: number;
+  readonly signingKey?: string;
+  isolation?: IsolationLevel;
+  independent = false;
+
+  /** The receipts of its calls. */
   readonly receipts = new Set<string>();
   readonly payloads: Payload[] = [];
-  readonly callbacks: (() => unknown)[] = [];
+  /** The local transactions and savepoints that were open during a call with receipts, or when a payload was added. */
+  readonly scopesWithRemoteWork = new Set<Scope>();
+  callbacks: Callback[] = [];
+
   failure?: ConcordatError<FailureKind>;
+  /** One of its conflicts was a lock timeout. */
+  lockTimedOut = false;
+  /** The response has started. Statements that have begun may finish, but nobody gets another connection. */
+  responding = false;
   ended = false;
-  required = false;
-  independent = false;
-  /** How often it has asked a wrapped pool for a connection. */
-  taken = 0;
+  usedPool = false;
   /** It has made a call or tried to prepare, so the run may have prepared branches. */
   exposed = false;
-  uses = 0;
+  /** The number of calls in progress. */
+  calls = 0;
+  /** Grows whenever a statement or a call ends. */
+  progress = 0;
 
-  readonly #start: Start;
+  readonly #timeout: number;
   readonly #deadline: number;
   readonly #timer: NodeJS.Timeout;
   readonly #controller = new AbortController();
   readonly #branches = new Map<Source, Branch>();
-  #turn: Promise<unknown> = Promise.resolve();
-  #statements = 0;
-  #calls = 0;
-  #inFirstCall = false;
+  readonly #turn = new Mutex();
+  /** The application's database operations that have begun and not ended. */
+  readonly #operations = new Set<Promise<unknown>>();
+  #forbidden?: string;
 
-  constructor(start: Start) {
-    this.#start = start;
-    this.id = start.id;
-    this.run = start.run;
-    this.name = `${start.id}:${start.run}`;
-    this.service = !start.caller;
-    this.#deadline = performance.now() + start.timeout;
-    this.#timer = setTimeout(() => this.cancel(this.#timedOut()), start.timeout);
+  constructor(options: RequestOptions) {
+    this.id = options.id;
+    this.run = options.run;
+    this.name = `${options.id}:${options.run}`;
+    this.role = options.role;
+    this.lockTimeout = options.lockTimeout;
+    this.expires = options.expires;
+    this.signingKey = options.signingKey;
+    this.isolation = options.isolation;
+
+    this.#timeout = options.timeout;
+    this.#deadline = performance.now() + options.timeout;
+    this.#timer = setTimeout(() => this.cancel(this.#timedOut()), options.timeout);
     setMaxListeners(0, this.signal);
   }
 
@@ -68,25 +99,44 @@ export class Request {
     return this.#deadline - performance.now();
   }
 
-  /** Those of its prepared branches. */
+  /** The receipts of its prepared branches. */
   get ownReceipts(): string[] {
-    return [...this.#branches.values()].filter((branch) => branch.prepared).map((branch) => branch.receipt);
+    return [...this.#branches.values()].filter(({ state }) => state === "prepared").map(({ receipt }) => receipt);
+  }
+
+  /** The innermost scope of each open local transaction. The running code may be inside any of them. */
+  get openScopes(): Scope[] {
+    const scopes: Scope[] = [];
+    for (const { sessions } of this.#branches.values()) {
+      for (const { scope } of sessions) if (scope) scopes.push(scope);
+    }
+    return scopes;
   }
 
   #timedOut(): ConcordatError {
-    const advice = this.service
-      ? "the caller's option timeout, and maxTimeout if this service sets it"
-      : "the option timeout, to at most 60000, and the option deadline";
-    const message = `the run took longer than ${millis(this.#start.timeout)} ms and was rolled back; raise ${advice}`;
+    const advice =
+      this.role === "service"
+        ? "the caller's option timeout, and maxTimeout if this service sets it"
+        : "the option timeout, to at most 60000, and the option deadline";
+    const message = `the run took longer than ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
     return new ConcordatError("timeout", message, { id: this.id });
   }
 
-  /** Throws unless the request accepts more work. */
+  /** Throws unless work that has begun may go on. */
   check(): void {
     if (this.failure) throw this.failure;
-    if (!this.ended) return;
-    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns, or use local()`;
-    throw new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
+    if (this.ended) throw this.#tooLate();
+  }
+
+  /** Throws unless the request accepts new work. */
+  checkOpen(): void {
+    this.check();
+    if (this.responding) throw this.#tooLate();
+  }
+
+  #tooLate(): ConcordatError {
+    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns, or use afterCommit() or local()`;
+    return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 
   /** Records a failure unless the request has one that takes precedence, and returns it. */
@@ -97,174 +147,181 @@ export class Request {
     return failure;
   }
 
-  failConflict(cause?: unknown): ConcordatError {
-    return this.fail("conflict", "a branch lost a lock conflict", { cause });
+  failConflict(lockTimedOut: boolean, cause?: unknown): ConcordatError {
+    this.lockTimedOut ||= lockTimedOut;
+    const what = lockTimedOut ? "a lock timeout" : "a deadlock or a serialization failure";
+    return this.fail("conflict", `a conflict with another transaction ended in ${what}`, { cause });
   }
 
   failSecondCall(participant: string, call?: string): ConcordatError {
-    const message = `the run has a branch in participant ${participant} already, whose work this one could not see; merge the calls, or call independent() in the handler`;
+    const message = `the run has a branch in participant ${participant} already, whose work this one could not see; merge the calls and use one pool for that database, or call independent() in the handler`;
     return this.fail("second-call", call ? `${message} (${call})` : message, { participant });
   }
 
-  /** Counts a call or the begin of a branch, and returns its lock timeout (L5). */
-  #use(): number {
-    if (this.#inFirstCall) this.#start.caller?.onParallelCalls();
-    return (++this.uses === 1 && this.#start.firstWait) || this.shortWait();
+  failSessionLock(): ConcordatError {
+    return this.fail(
+      "rollback-only",
+      "a session lock would be released before the global commit, and so protect nothing; " +
+        "use a row lock (SELECT … FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)",
+    );
   }
 
-  shortWait(): number {
-    const { caller, firstWait } = this.#start;
-    if (!caller && firstWait < LONG_WAIT) return firstWait; // only the caller knows the transaction's age
-    return (10 + (caller ? (performance.now() - caller.begun) * 0.003 : 0)) * (0.5 + Math.random());
+  /** Turns a later success into `rollback-only`. If the application fails by itself, its own error is more useful. */
+  forbidSuccess(reason: string): void {
+    this.#forbidden ??= reason;
+  }
+
+  /** Sets the isolation level of a route, or of a nested transaction function. */
+  setIsolation(level: IsolationLevel): void {
+    if (!this.usedPool) {
+      this.isolation = level;
+    } else if (!this.isolation || isStricter(level, this.isolation)) {
+      throw this.fail(
+        "rollback-only",
+        `the option isolation: "${level}" comes after the request's first statement; ` +
+          "set it on the outermost transaction function, or on the route before any middleware that uses the database",
+      );
+    }
   }
 
   /** Calls work when all earlier work on the request's connections has ended. */
   inTurn<T>(work: () => Promise<T>): Promise<T> {
-    const result = this.#turn.then(() => outside(work));
-    this.#turn = result.catch(() => {});
-    return result;
+    return this.#turn.run(() => outside(work));
   }
 
-  /** Like inTurn, for work of the application. */
-  async statement<T>(work: () => Promise<T>): Promise<T> {
-    this.check();
-    this.#statements++;
-    try {
-      return await this.inTurn(() => {
-        this.check();
-        return work();
-      });
-    } finally {
-      this.#statements--;
-    }
+  /** Makes the end of the request wait for a database operation. */
+  track<T>(operation: Promise<T>): Promise<T> {
+    this.#operations.add(operation);
+    return operation.finally(() => this.#operations.delete(operation));
   }
 
   /** Returns the request's branch in a pool, and takes a connection if there is none. */
-  branch(source: Source): Promise<Branch> {
-    this.taken++;
-    return this.statement(async () => {
-      let branch = this.#branches.get(source);
-      if (!branch) {
-        branch = new Branch(this, source, this.#use());
-        await branch.connect();
-        this.#branches.set(source, branch);
-      }
-      return branch;
-    });
+  async branch(source: Source): Promise<Branch> {
+    this.checkOpen();
+    this.usedPool = true;
+    return this.#branches.get(source) ?? this.track(this.inTurn(() => this.#connect(source)));
   }
 
-  /** Makes a call. send gets the value of the transaction header. */
-  async call(what: string, send: (header: string) => Promise<Response>): Promise<Response> {
+  async #connect(source: Source): Promise<Branch> {
     this.check();
-    const wait = this.#use();
-    const first = this.uses === 1;
-    this.#inFirstCall ||= first;
-    this.#calls++;
-    this.exposed = true;
-    let response: Response | undefined;
-    try {
-      response = await send(`${this.name};timeout=${millis(this.remaining)};lock-timeout=${millis(wait)}`);
-      await this.#receive(response, `${what}: ${response.status}`);
-      return response;
-    } catch (error) {
-      response?.body?.cancel().catch(() => {});
-      throw error;
-    } finally {
-      this.#calls--;
-      if (first) this.#inFirstCall = false;
-    }
+    let branch = this.#branches.get(source);
+    if (branch) return branch;
+
+    const protocol = source.dialect === "postgres" ? PostgresProtocol : MysqlProtocol;
+    branch = new Branch(this, source, this.role === "test" ? TestProtocol : protocol);
+
+    const runMayHoldLocks = this.role === "service" || this.exposed || this.#branches.size > 0;
+    await branch.connect(runMayHoldLocks);
+    this.#branches.set(source, branch);
+    return branch;
   }
 
-  async #receive(response: Response, what: string): Promise<void> {
-    const header = response.headers.get(RECEIPTS_HEADER);
-    const [count, ...words] = header?.split(" ") ?? [];
-    if (header === "failed conflict") {
-      this.failConflict(); // the application gets the response
-    } else if (count === "failed") {
-      const [kind, participant = ""] = words;
-      if (kind === "second-call" && words.length === 2 && isParticipant(participant)) {
-        throw this.failSecondCall(participant, what);
-      }
-      const short = response.status >= 400 && Number(response.headers.get("content-length") ?? Number.NaN) <= 2048;
-      const cause = short ? await response.text().catch(() => "") : "";
-      const failure = header === "failed missing-receipt" ? "missing-receipt" : "rollback-only";
-      throw this.fail(failure, `the service has answered ${failure} (${what})`, { cause: cause || undefined });
-    } else if (
-      response.status >= 400 ||
-      header === "none" ||
-      (header === null && [301, 307, 308].includes(response.status))
-    ) {
-      // The call leaves nothing.
-    } else if (
-      count === String(words.length) &&
-      words.length > 0 &&
-      words.length <= MAX_RECEIPTS &&
-      words.every((receipt) => qualifierOf(receipt, this.name))
-    ) {
-      for (const receipt of words) this.receipts.add(receipt);
-    } else {
-      throw this.fail(
-        "missing-receipt",
-        `the response has no valid Concordat-Receipts, so its work may have been committed alone; add the middleware to the service, or make the call in local() (${what})`,
+  /**
+   * Waits for operations that the application has not awaited, such as the insert of an audit row. Refusing them would
+   * end the process with an unhandled rejection. An ORM needs several ticks to get from one statement to the next.
+   */
+  async drain(signal = this.signal): Promise<void> {
+    do {
+      if (this.#operations.size > 0) await race(Promise.allSettled(this.#operations), signal).catch(() => {});
+      await nextLoopTurn();
+    } while (this.#operations.size > 0 && !signal.aborted && !this.failure);
+  }
+
+  /** Like drain, before a rollback, which must not keep its locks for a slow statement. */
+  async drainBriefly(): Promise<void> {
+    if (!this.failure) await within(GRACE_PERIOD, this.signal, (signal) => this.drain(signal));
+  }
+
+  /** Ends the work and prepares the branches. Call `drain` first. */
+  async prepare(): Promise<void> {
+    if (this.remaining <= 0) this.cancel(this.#timedOut());
+    this.#checkAlive();
+    if (this.calls > 0)
+      throw this.fail("rollback-only", "a call is still in progress; await all calls before you return");
+
+    this.ended = true;
+    clearTimeout(this.#timer);
+    await this.#each((branch) => branch.endWork());
+    this.#checkAlive(); // cancelled branches are rolled back, and would look like ones that only read
+
+    this.#dropUndoneCallbacks();
+    const obstacle = this.#forbidden ?? this.#obstacle();
+    if (obstacle) throw this.fail("rollback-only", obstacle);
+
+    const watched = this.role === "service" && this.callbacks.length > 0;
+    await this.#each((branch, i) => branch.prepare(watched && i === 0), this.remaining);
+    if (this.failure) throw this.failure;
+  }
+
+  #checkAlive(): void {
+    if (this.failure) throw this.failure;
+    this.signal.throwIfAborted();
+  }
+
+  #dropUndoneCallbacks(): void {
+    const undone = this.callbacks.flatMap(({ scopes }) => scopes).filter((scope) => scope.undone);
+    this.callbacks = this.callbacks.filter(({ scopes }) => !scopes.some((scope) => scope.undone));
+
+    if (undone.some((scope) => scope.transaction.overlapped)) {
+      this.forbidSuccess(
+        "a local transaction that overlapped other work was rolled back, and a callback of afterCommit() may belong to either; " +
+          "run them one after the other, or call afterCommit() when no local transaction is open",
       );
     }
   }
 
   /** Returns why the work of a request that has no failure must not commit. */
   #obstacle(): string | undefined {
-    if (this.#calls > 0) return "a call is still in progress; await all calls before you return";
-    if (this.#statements > 0) return "a statement is still in progress; await all statements before you return";
-    if (this.required && this.taken === 0) {
-      return "the route requires a transaction but has used no wrapped pool, so its work may have been committed alone; wrap the pool, and keep the context with AsyncResource.bind";
+    if ([...this.scopesWithRemoteWork].some((scope) => scope.undone)) {
+      return (
+        "a local transaction or savepoint was rolled back, but a call or payload from the time when it was open would commit; " +
+        "let the request fail, or make the call when no such transaction is open"
+      );
     }
-    if (this.service && this.callbacks.length > 0 && this.#branches.size === 0) {
+    if (this.role !== "service") return undefined;
+
+    if (this.callbacks.length > 0 && this.#branches.size === 0) {
       return "afterCommit() needs a statement on a wrapped pool, because a service learns the outcome from its database";
     }
-    if (this.service && this.receipts.size + this.#branches.size > MAX_RECEIPTS) {
+    if (this.receipts.size + this.#branches.size > MAX_RECEIPTS) {
       return `the request has more than ${MAX_RECEIPTS} branches; merge its calls`;
     }
     return undefined;
   }
 
-  /** Ends the work and prepares the branches (L2). */
-  async prepare(): Promise<void> {
-    if (this.remaining <= 0) this.cancel(this.#timedOut());
-    if (this.failure) throw this.failure;
-    this.signal.throwIfAborted();
-    const obstacle = this.#obstacle();
-    if (obstacle) throw this.fail("rollback-only", obstacle);
-    this.ended = true;
-    clearTimeout(this.#timer);
-    await this.#each((branch) => branch.endWork());
-    if (this.failure) throw this.failure;
-    this.signal.throwIfAborted(); // the branches are then rolled back, and would look like ones that only read
-    const watched = this.service && this.callbacks.length > 0;
-    await this.#each((branch, i) => branch.prepare(watched && i === 0), this.remaining);
-  }
-
   /** Interrupts the work, and rolls back what is not prepared. */
   cancel(reason: unknown): void {
     this.#controller.abort(reason);
-    void this.close();
+    // In test mode, even a "prepared" branch is an open transaction, which must not return to the pool.
+    if (!(this.role === "test" && this.ended)) void this.close();
   }
 
-  /** Rolls back what is not prepared, and returns all connections. `settle` still works, on other connections. */
+  /** Rolls back what is not prepared, and returns all connections. `commit` still works, on other connections. */
   async close(): Promise<void> {
-    this.ended = true;
-    clearTimeout(this.#timer);
-    if (this.#calls + this.#statements > 0) {
-      this.#controller.abort(new ConcordatError("no-transaction", "the request has ended", { id: this.id }));
-      for (const branch of this.#branches.values()) branch.interrupt();
-    }
+    this.#stopWork();
     await this.#each((branch) => branch.close());
   }
 
-  /** Commits or rolls back the prepared branches of a caller, and reports whether all of them are settled. */
-  settle(verb: "COMMIT" | "ROLLBACK"): Promise<boolean> {
-    return this.#each((branch) => branch.settle(verb)).then(
-      () => true,
-      () => false,
-    );
+  /** Rolls back all branches of a caller. If that fails for a prepared one, the agent does it. */
+  async rollBack(): Promise<void> {
+    this.#stopWork();
+    const rollBack = (branch: Branch) => (branch.state === "prepared" ? branch.settle("ROLLBACK") : branch.close());
+    await this.#each(rollBack).catch(() => {});
+  }
+
+  /** Commits the prepared branches of a caller. */
+  commit(): Promise<void> {
+    return this.#each((branch) => branch.settle("COMMIT"));
+  }
+
+  #stopWork(): void {
+    const wasWorking = !this.ended && this.calls + this.#operations.size > 0;
+    this.ended = true;
+    clearTimeout(this.#timer);
+    if (!wasWorking) return;
+
+    this.#controller.abort(new ConcordatError("no-transaction", "the request has ended", { id: this.id }));
+    for (const branch of this.#branches.values()) branch.interrupt();
   }
 
   /** Runs a step that no cancellation interrupts in all branches at once. It closes a connection that hangs. */
@@ -278,28 +335,22 @@ export class Request {
   async runCallbacks(): Promise<void> {
     for (const callback of this.callbacks) {
       try {
-        await outside(async () => await callback());
+        await local(callback.run);
       } catch (error) {
         process.emitWarning(`a callback of transaction ${this.id} failed: ${messageOf(error)}`, "ConcordatWarning");
       }
     }
   }
 
-  /**
-   * Ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but its
-   * work cannot commit, it also returns the error that must replace the response.
-   */
-  async respond(succeeded: boolean): Promise<{ header: string; error?: unknown }> {
-    const error = succeeded ? await this.prepare().catch((error: unknown) => this.failure ?? error) : undefined;
-    await this.close();
-    const { failure } = this;
-    if (failure) return { header: `failed ${failure.kind} ${failure.participant ?? ""}`.trim(), error };
-    const receipts = [...this.ownReceipts, ...this.receipts];
-    if (!succeeded || error || receipts.length === 0) return { header: "none", error };
+  /** Runs the callbacks of a service in the background, if and when its watched branch commits. */
+  watchForCommit(): void {
     const [watched] = this.#branches.values();
-    if (this.callbacks.length > 0) {
-      void outside(async () => (await watched?.commits()) && this.runCallbacks());
-    }
-    return { header: `${receipts.length} ${receipts.join(" ")}` };
+    if (!watched || this.callbacks.length === 0) return;
+
+    const pending: Promise<void> = outside(async () => {
+      if (await watched.commits()) await this.runCallbacks();
+      globals.pendingCallbacks.delete(pending);
+    });
+    globals.pendingCallbacks.add(pending);
   }
 }

@@ -12,7 +12,7 @@ import { ConcordatError, type ErrorKind, messageOf } from "./errors.js";
 import { race, within } from "./time.js";
 
 /** How to reach the cluster. */
-export interface ClientOptions {
+export interface ClusterOptions {
   /** The URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES). `http://` works only with `--insecure`. */
   nodes: string[];
   /**
@@ -31,29 +31,30 @@ export class TryError extends Error {
   constructor(
     message: string,
     readonly status = 0,
-    readonly details: { reason?: string; prepared_at?: string; code?: string } = {},
+    readonly details: { reason?: string; action?: string; rejected?: string; code?: string } = {},
     readonly sent = true,
   ) {
     super(message);
   }
 
-  get reason(): string {
-    return this.details.reason ?? "";
+  /** RESEND, RETRY or FAIL. The cluster names it, unless the network or a proxy has failed. */
+  get action(): string {
+    return this.details.action ?? ([0, 429, 502, 503, 504].includes(this.status) ? "RESEND" : "FAIL");
   }
 
+  /** The node says that the try has had no effect. */
   get rejected(): boolean {
-    if (this.reason === "PARTICIPANT_UNAVAILABLE") return true;
-    return this.status >= 400 && this.status <= 498 && !["OUTCOME_UNKNOWN", "MAY_HAVE_COMMITTED"].includes(this.reason);
+    return this.details.rejected === "true";
   }
 
-  get repeatable(): boolean {
-    if (["OUTCOME_UNKNOWN", "WRONG_CLUSTER"].includes(this.reason)) return true;
-    return this.reason !== "PARTICIPANT_UNAVAILABLE" && [0, 429, 502, 503, 504].includes(this.status);
+  get mayHaveCommitted(): boolean {
+    return this.details.reason === "MAY_HAVE_COMMITTED";
   }
 
   /** A failed Status needs another configuration, not more time. */
   get permanent(): boolean {
-    return (this.rejected && !this.repeatable) || /CERT|^ERR_SSL_|^UNABLE_TO_/.test(this.details.code ?? "");
+    const refused = this.status < 500 && this.action !== "RESEND";
+    return refused || /CERT|^ERR_SSL_|^UNABLE_TO_/.test(this.details.code ?? "");
   }
 
   as(kind: ErrorKind, id?: string): ConcordatError {
@@ -62,7 +63,7 @@ export class TryError extends Error {
   }
 }
 
-function tlsOptions({ credentials, token, ca }: ClientOptions): tls.ConnectionOptions {
+function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
   const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
   if (credentials) {
     const files = statSync(credentials).isDirectory() ? ["tls.crt", "tls.key", "ca.crt"] : [""];
@@ -89,9 +90,11 @@ export class Transport {
   readonly #token?: string;
   readonly #agents: Record<string, http.Agent>;
 
-  constructor(options: ClientOptions) {
+  constructor(options: ClusterOptions) {
     if (!options.nodes?.length) {
-      throw new TypeError("no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the option nodes");
+      throw new TypeError(
+        "no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the option nodes; in a test, first call enableTestMode() of concordat/testing",
+      );
     }
     for (const node of options.nodes) {
       if (!/^https?:\/\//.test(node) || !URL.canParse(node))

@@ -1,23 +1,66 @@
-import type { DataSource } from "typeorm";
-import type { PoolOptions } from "./session.js";
+import type { DataSource, QueryRunner } from "typeorm";
+import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
+import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
+import { current } from "./context.js";
+import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
+import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
+import { closeAfterCallbacks, type PoolOptions } from "./drivers/pool.js";
+import { markWrapped } from "./globals.js";
 
 /**
  * Makes a DataSource of the type `postgres`, `mysql` or `mariadb` take part in transactions, and returns it. It may be
  * initialized before or afterwards. If it is strict, initialize it in `local`.
+ *
+ * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. Its event then has a new query
+ * runner, with the `data` of the original one.
  */
 export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSource {
-  const { type } = dataSource.options;
-  if (!["postgres", "mysql", "mariadb"].includes(type) || Object(dataSource.options).replication) {
+  const { type, replication } = dataSource.options as { type: string; replication?: unknown };
+  if (!["postgres", "mysql", "mariadb"].includes(type) || replication) {
     throw new TypeError(`the DataSource must be postgres, mysql or mariadb, without replication; got ${type}`);
   }
-  // The application has only one of the drivers.
-  const adapter = type === "postgres" ? require("./pg.js") : require("./mysql2.js");
-  const { driver } = dataSource;
+
+  const driver = dataSource.driver as PostgresDriver | MysqlDriver;
+  if ("postgres" in driver) instrumentPg(driver.postgres);
+  else instrumentMysql2(driver.mysql);
+  if (!markWrapped(dataSource)) return dataSource;
+
+  // Each initialize() creates a new pool.
   const obtain = driver.obtainMasterConnection.bind(driver);
   driver.obtainMasterConnection = () => {
-    const pool = Reflect.get(driver, type === "postgres" ? "master" : "pool"); // initialize() creates it
-    if (pool) adapter.wrap(pool, options);
+    if ("postgres" in driver && driver.master) wrapPgPool(driver.master, options);
+    if ("mysql" in driver && driver.pool) wrapMysql2Pool(driver.pool, options);
     return obtain();
   };
+
+  const createQueryRunner = dataSource.createQueryRunner.bind(dataSource);
+  dataSource.createQueryRunner = (mode) => {
+    const runner = createQueryRunner(mode);
+    postponeCommitEvent(dataSource, runner);
+    return runner;
+  };
+
+  closeAfterCallbacks(dataSource, "destroy");
   return dataSource;
+}
+
+function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void {
+  const { broadcaster } = runner;
+  const broadcastNow = broadcaster.broadcastAfterTransactionCommitEvent.bind(broadcaster);
+
+  broadcaster.broadcastAfterTransactionCommitEvent = (result) => {
+    const request = current();
+    const hasListener = dataSource.subscribers.some((subscriber) => subscriber.afterTransactionCommit);
+    if (!request || !hasListener) return broadcastNow(result);
+
+    // TypeORM also announces the release of a savepoint, which the transaction around it may still roll back.
+    const scopes = runner.isTransactionActive ? request.openScopes : [];
+    const { data } = runner;
+
+    const run = async () => {
+      const later = Object.assign(dataSource.createQueryRunner(), { data }); // the original is released by now
+      await later.broadcaster.broadcast("AfterTransactionCommit").finally(() => later.release());
+    };
+    request.callbacks.push({ run, scopes });
+  };
 }

@@ -8,13 +8,14 @@ import { type AddressInfo, connect } from "node:net";
 import express from "express";
 import fastify from "fastify";
 import pg from "pg";
+import { signed, summary } from "./support.js";
 
 const CLIENTS = 16;
 const PROCESSES = 3; // of each mode, because two processes with the same code differ by some percent
 const WARM_UP = 2000; // ms
 const SLICE = 50; // ms of one process in one round
 const ROUNDS = 41;
-// Before Node 24, the first use of an AsyncLocalStorage slows down all promises and callbacks of the process.
+// After the first transaction, Express traces every request, so that the middleware learns of errors.
 const MODES = ["without", "with", "with, after a transaction"];
 
 async function serve(web: string, mode: string): Promise<void> {
@@ -43,9 +44,9 @@ async function start(web: string, mode: string) {
   const [{ port }] = (await once(service, "message")) as [AddressInfo];
   for (let i = 0; mode === MODES[2] && i < 100; i++) {
     const response = await fetch(`http://127.0.0.1:${port}`, {
-      headers: { "concordat-transaction": `t${service.pid}-${i}:Run45678` },
+      headers: signed({ id: `t${service.pid}-${i}` }),
     });
-    assert.deepEqual([await response.text(), response.headers.get("concordat-receipts")], ['[{"n":1}]', "none"]);
+    assert.deepEqual(await summary(response), [200, "none", '[{"n":1}]']);
   }
   // The client of node:http needs as much of the processors as the service, which would hide half of the cost.
   const sockets = Array.from({ length: CLIENTS }, () => connect(port, "127.0.0.1").setEncoding("latin1"));

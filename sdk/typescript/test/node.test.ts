@@ -1,13 +1,9 @@
 // The traps of Node, with a stand-in for PostgreSQL. test/sdk checks the rules against real databases.
 
 import assert from "node:assert/strict";
-import { AsyncResource } from "node:async_hooks";
-import { execFile } from "node:child_process";
 import { EventEmitter, once } from "node:events";
-import { createServer, type RequestListener } from "node:http";
-import type { AddressInfo } from "node:net";
 import { PassThrough, Readable } from "node:stream";
-import { type TestContext, test } from "node:test";
+import { test } from "node:test";
 import { promisify } from "node:util";
 import * as concordat from "concordat";
 import { middleware } from "concordat/express";
@@ -19,61 +15,7 @@ import express from "express";
 import fastify from "fastify";
 import mysql from "mysql2";
 import pg from "pg";
-
-const RECEIPT = "shop=id:Run45678:q";
-const headers = { "concordat-transaction": "id:Run45678;timeout=60000;lock-timeout=60000" };
-
-/** Returns a wrapped pool with one connection, the statements that it got, and its options. */
-function database(onStatement = () => {}) {
-  const log: string[] = [];
-  class Client extends EventEmitter {
-    _queryable = true;
-    end() {}
-    // Like a socket, it answers in the context in which it was opened.
-    answer = AsyncResource.bind((callback: () => void) => setImmediate(callback));
-    connect = this.answer;
-    query(config: string | { text: string }, _values?: unknown, callback?: (error: null, result: unknown) => void) {
-      const text = typeof config === "string" ? config : config.text;
-      log.push(text);
-      onStatement();
-      const run = /begin_branch\('(.*?)'/.exec(log.join())?.[1];
-      const result = { rows: text.includes("name_branch") ? [[`shop=${run}:q`]] : [] };
-      return new Promise((resolve) => this.answer(() => (callback ? callback(null, result) : resolve(result))));
-    }
-  }
-  const options = { Client: Client as never, max: 1, idleTimeoutMillis: 0 };
-  return { log, options, pool: wrap(new pg.Pool(options)) };
-}
-
-async function listen(t: TestContext, listener: RequestListener): Promise<string> {
-  const server = createServer(listener).listen(0, "127.0.0.1");
-  t.after(() => server.close().closeAllConnections());
-  await once(server, "listening");
-  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
-}
-
-async function serve(t: TestContext, handler: express.RequestHandler) {
-  const url = await listen(t, express().set("env", "test").use(middleware(), handler));
-  return async (init: RequestInit = { headers }) => summary(await fetch(url, init));
-}
-
-const summary = async (response: Response) => [
-  response.status,
-  response.headers.get("concordat-receipts"),
-  await response.text(),
-];
-
-test("ESM and CommonJS share one copy, and so one context", async () => {
-  assert.equal((await import("concordat")).afterCommit, concordat.afterCommit);
-  assert.equal((await import("concordat/express")).middleware, middleware);
-});
-
-test("a project with moduleResolution node10, which ignores exports, finds the types", () => {
-  const { exports, typesVersions } = require("../package.json");
-  for (const path of Object.keys(exports)) {
-    require.resolve(`../${typesVersions["*"]["*"][0].replace("*", path === "." ? "index" : path)}`);
-  }
-});
+import { database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
 
 test("the events of a request's body keep its context", async (t) => {
   const { pool } = database();
@@ -83,7 +25,7 @@ test("the events of a request's body keep its context", async (t) => {
     req.resume().on("end", () => pool.query("UPDATE t", () => res.end("done")));
     body.end();
   });
-  const response = call({ method: "POST", headers, body, duplex: "half" });
+  const response = call({ method: "POST", headers: signed(), body, duplex: "half" });
   assert.deepEqual(await response, [200, `1 ${RECEIPT}`, "done"]);
 });
 
@@ -105,7 +47,7 @@ test("a branch that has written names itself after the last one, unless a prepar
       throw Object.assign(new Error(), { severity: "ERROR", code: "40001" });
   });
   const call = await serve(t, (req, res) => pool.query(`${req.method} t`, () => res.end()));
-  const receipts = async (method: string) => (await call({ method, headers }))[1];
+  const receipts = async (method: string) => (await call({ method, headers: signed() }))[1];
   assert.equal(await receipts("DELETE"), `1 ${RECEIPT}`);
   assert.match(String(await receipts("DELETE")), /^1 shop=id:Run45678:q:\d{1,5}:[0-9a-f]{12}$/);
   assert.equal(await receipts("GET"), `1 ${RECEIPT}`);
@@ -115,16 +57,38 @@ test("a branch that has written names itself after the last one, unless a prepar
   assert.equal(await receipts("DELETE"), `1 ${RECEIPT}`);
 });
 
-test("a statement that nobody awaits forbids the commit", async (t) => {
+test("a statement that nobody awaits is waited for, and its rollback does not end the process", async (t) => {
+  const cases = [
+    [200, false, `1 ${RECEIPT}`],
+    [404, false, "none"],
+    [200, true, "failed conflict"],
+  ] as const;
+
+  for (const [status, deadlocks, receipts] of cases) {
+    const { pool, log } = database(() => {
+      if (deadlocks && log.at(-1) === "INSERT audit")
+        throw Object.assign(new Error(), { severity: "ERROR", code: "40P01" });
+    });
+    const call = await serve(t, (_req, res) => {
+      void pool.query("INSERT audit"); // the test runner reports an unhandled rejection
+      res.sendStatus(status);
+    });
+    assert.equal((await call())[1], receipts);
+    assert.ok(log.includes("INSERT audit"));
+  }
+});
+
+test("a callback is not dropped silently because another task's transaction rolls back", async (t) => {
   const { pool } = database();
   const call = await serve(t, async (_req, res) => {
+    const other = await pool.connect();
+    await other.query("BEGIN");
     await pool.query("UPDATE t");
-    pool.query("UPDATE u").catch(() => {});
-    res.json({});
+    await concordat.afterCommit(() => {});
+    await other.query("ROLLBACK");
+    res.end();
   });
-  const [status, receipts, text] = await call();
-  assert.deepEqual([status, receipts], [500, "failed rollback-only"]);
-  assert.match(String(text), /await all statements/);
+  assert.match(String(await call()), /^500,failed rollback-only,.*may belong to either/);
 });
 
 test("a transaction that is left open forbids the commit if it has written", async (t) => {
@@ -133,7 +97,7 @@ test("a transaction that is left open forbids the commit if it has written", asy
     [["UPDATE t"], (client) => client.release(), "failed rollback-only"],
     [["UPDATE t", "SAVEPOINT a", "SELECT 1"], () => {}, "failed rollback-only"],
     [["SAVEPOINT a", "UPDATE t", "RELEASE a"], (client) => client.release(), "failed rollback-only"],
-    [["SAVEPOINT a", "UPDATE t", "ROLLBACK TO a"], () => {}, `1 ${RECEIPT}`],
+    [["SAVEPOINT a", "UPDATE t", "ROLLBACK TO a"], () => {}, "failed rollback-only"],
     [["SELECT 1"], (client) => client.release(), `1 ${RECEIPT}`],
     [["UPDATE t"], (client) => client.release(true), `1 ${RECEIPT}`],
   ];
@@ -148,28 +112,12 @@ test("a transaction that is left open forbids the commit if it has written", asy
     const [status, receipts, text] = await call();
     assert.equal(receipts, expected, `${statements} ${end}`);
     assert.match(String(text), status === 200 ? /OK/ : /still open/);
-    assert.deepEqual((await call({ method: "POST", headers })).slice(0, 2), [404, "none"]);
-  }
-});
-
-test("a driver cannot write in a run although the application has wrapped nothing", async () => {
-  for (const [start, connection] of [
-    ["new concordat.Client({ nodes: ['http://a'] })", "new (require('pg').Client)()"],
-    ["middleware()", "require('mysql2').createConnection({ stream: new stream.PassThrough() })"],
-  ]) {
-    const script = `
-      const [concordat, { middleware }] = [require("concordat"), require("concordat/express")];
-      const [{ enter }, { Request }] = [require("./dist/context.js"), require("./dist/request.js")];
-      ${start};
-      const request = new Request({ timeout: 60000 });
-      enter(request, () => ${connection}.query("UPDATE t", () => {}));
-      console.log(request.failure?.kind);
-      process.exit();`;
-    assert.equal((await promisify(execFile)(process.execPath, ["-e", script])).stdout, "rollback-only\n", start);
+    assert.deepEqual((await call({ method: "POST", headers: signed() })).slice(0, 2), [404, "none"]);
   }
 });
 
 test("a pool that is not wrapped serves one who waits in its own context", async (t) => {
+  wrapMysql(mysql.createPool({}));
   const mysqlPool = mysql.createPool({ connectionLimit: 1 });
   const connection = { _pool: mysqlPool, release: () => mysqlPool.releaseConnection(connection as never) };
   Object(mysqlPool)._allConnections.push(connection);
@@ -205,16 +153,11 @@ test("the handler of a cancelled request cannot write through a connection that 
   assert.match(String(refused), /would commit alone/);
 });
 
-test("Prisma refuses a transaction on a pool that is not wrapped", async (t) => {
-  const prisma = wrapPrisma({
-    $extends: () => ({ $transaction: async (work: () => void) => work() }),
-    $transaction: fetch,
-  });
-  const call = await serve(t, async (_req, res) => {
-    await prisma.$transaction(assert.fail as never).catch(() => {});
-    res.end();
-  });
-  assert.match(String(await call()), /^500,failed rollback-only,.*a wrapped pool/);
+test("Prisma is refused at the start without a pool, or without the private parts of version 7", () => {
+  const prisma = { $transaction() {}, _clientVersion: "7.0.0", _requestHandler: { dataloader: { options: {} } } };
+  assert.throws(() => wrapPrisma(prisma), /new pg.Pool/);
+  assert.throws(() => wrapPrisma({ ...prisma, _clientVersion: "6.0.0" }), /this version/);
+  assert.throws(() => wrapPrisma({ ...prisma, _requestHandler: {} }), /this version/);
 });
 
 test("an earlier middleware may use a wrapped pool when the response ends", async (t) => {
@@ -231,7 +174,7 @@ test("an earlier middleware may use a wrapped pool when the response ends", asyn
     t,
     express().use(session, middleware(), (_req, res) => res.end()),
   );
-  assert.deepEqual(await summary(await fetch(url, { headers })), [200, "none", ""]);
+  assert.deepEqual(await summary(await fetch(url, { headers: signed() })), [200, "none", ""]);
   assert.deepEqual(log, ["UPDATE sessions"]);
 });
 
@@ -240,6 +183,7 @@ test("a statement that is interrupted in MariaDB or MySQL is killed from another
   const log = new EventEmitter();
   const connection = () =>
     Object.assign(new EventEmitter(), {
+      constructor: Object(mysql).Connection,
       config: {},
       release() {},
       destroy() {},
@@ -249,16 +193,17 @@ test("a statement that is interrupted in MariaDB or MySQL is killed from another
         else done(null, [[RECEIPT]]);
       },
     });
-  const pool = {
+  const pool = Object.create({
+    _connectionQueue: [],
     getConnection: (done: (...args: unknown[]) => void) => done(null, connection()),
     releaseConnection() {},
-  };
+  });
   const call = await serve(t, () =>
     wrapMysql(pool as unknown as mysql.Pool).getConnection((_, c) => c.query("UPDATE slow", () => {})),
   );
   await Promise.all([
     once(log, "KILL IS_USED_LOCK('q')"),
-    assert.rejects(call({ headers, signal: controller.signal })),
+    assert.rejects(call({ headers: signed(), signal: controller.signal })),
   ]);
 });
 
@@ -278,11 +223,11 @@ test("a short wait ends in a conflict if the pool is exhausted, but not if it op
   await exhausted.pool.connect();
   const call = async (pool: pg.Pool) => {
     const send = await serve(t, (_req, res) => pool.query("UPDATE t", () => res.end()));
-    return (await send({ headers: { "concordat-transaction": "id:Run45678;timeout=60000;lock-timeout=10" } }))[1];
+    return (await send({ headers: signed({ lockTimeout: 10 }) }))[1];
   };
   const slow = call(opening.pool);
   const open = (await opened) as () => void;
-  assert.equal(await call(exhausted.pool), "failed conflict");
+  assert.equal(await call(exhausted.pool), "failed conflict lock-timeout");
   open();
   assert.equal(await slow, `1 ${RECEIPT}`);
 });
@@ -332,18 +277,15 @@ test("Fastify sends streams of any size, and one reply of an async handler", asy
   await app.ready();
   const url = await listen(t, app.routing);
   for (const n of [0, 2, 40]) {
-    const [status, receipts, text] = await summary(await fetch(`${url}/${n}`, { headers }));
+    const [status, receipts, text] = await summary(await fetch(`${url}/${n}`, { headers: signed() }));
     assert.deepEqual([status, receipts, String(text).length], [200, `1 ${RECEIPT}`, n << 16 || 1]);
   }
 });
 
 test("fetch keeps the receipts of a redirect, and no credentials for another origin", async (t) => {
-  const target = await listen(t, (req, res) => {
-    res.setHeader("concordat-receipts", "none").end(`${req.method} ${req.headers.authorization}`);
-  });
-  const service = await listen(t, (_req, res) => {
-    res.writeHead(303, { location: target, "concordat-receipts": `1 ${RECEIPT}` }).end();
-  });
+  const { pool } = database();
+  const target = await listenAsService(t, (req, res) => res.end(`${req.method} ${req.headers.authorization}`));
+  const service = await listenAsService(t, (_req, res) => pool.query("UPDATE t", () => res.redirect(303, target)));
   const call = await serve(t, async (_req, res) => {
     const response = await concordat.fetch(service, {
       method: "POST",
@@ -378,7 +320,7 @@ test("a Release arrives although it needs more than the second for which the cal
   const events = new EventEmitter();
   const node = await listen(t, (req, res) => {
     if (req.method === "POST") events.emit("release", res);
-    else res.setHeader("concordat-receipts", "none").end('{"ready": true}');
+    else res.writeHead(req.url === "/" ? 404 : 200).end('{"ready": true}');
   });
   const release = once(events, "release");
   await new concordat.Client({ nodes: [node] }).transaction(() => concordat.fetch(node));
@@ -393,6 +335,10 @@ test("wrong options are refused by name", async () => {
   assert.throws(() => new concordat.Client({ nodes: ["http://a"], token: "t" }), /without encryption/);
   assert.throws(() => wrap(new pg.Client() as never), /needs a pool/);
   assert.throws(() => wrapMysql(new EventEmitter() as never), /needs a pool/);
+  assert.throws(() => wrap(Object.assign(new pg.Pool(), { connect() {} })), /before you replace it/);
+  assert.throws(() => middleware({ signingKeys: ["short"] }), /signingKeys must have at least 32/);
+  assert.throws(() => middleware({ incoming: "refused" as never }), /incoming must be/);
+  assert.throws(() => middleware({ isolation: "'" as never }), /isolation must be/);
   assert.throws(() => middleware({ maxTimeout: 0 }), /maxTimeout must be 1 to 60000/);
   assert.throws(() => wrap(new pg.Pool(), { participant: "a'" }), /participant must be/);
   await assert.rejects(

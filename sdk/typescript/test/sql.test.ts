@@ -1,6 +1,31 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { isPlainRead, parseControl, refusal } from "../dist/sql.js";
+import { Statement, type Trait } from "../dist/sql/statement.js";
+
+test("statements have the traits that all libraries share", () => {
+  const refused: Trait[] = ["control", "notify", "session-lock"];
+
+  for (const { on, sql, traits, local = [], session = [] } of require("../../testdata/statements.json").cases) {
+    for (const dialect of on) {
+      const found = new Statement(sql, dialect);
+      const refusal = refused.find((trait) => found.traits.has(trait));
+      const actual = refusal
+        ? [new Set([refusal]), [], []]
+        : [found.traits, found.localSettings, found.sessionSettings];
+      assert.deepEqual(actual, [new Set(traits), local, session], `${dialect}: ${sql}`);
+    }
+  }
+});
+
+test("set_config may take its name and scope from parameters, which cannot inject SQL", () => {
+  const settings = (...parameters: unknown[]) => {
+    const statement = new Statement("SELECT set_config($1::text, 'a', $2)", "postgres", parameters);
+    return [statement.localSettings, statement.sessionSettings];
+  };
+  assert.deepEqual(settings("App.Tenant", true), [["app.tenant"], []]);
+  assert.deepEqual(settings("role", false), [[], ["role"]]);
+  assert.deepEqual(settings("a'); --", true), [["?"], []]);
+});
 
 test("the statements of ORMs that control a transaction are recognized", () => {
   const cases = {
@@ -9,49 +34,19 @@ test("the statements of ORMs that control a transaction are recognized", () => {
     "begin isolation level repeatable read read write not deferrable": [
       "BEGIN",
       undefined,
-      { level: "REPEATABLE READ", readOnly: false },
+      { isolation: "repeatable read", readOnly: false },
     ],
-    "SET TRANSACTION ISOLATION LEVEL Serializable;": ["SET", undefined, { level: "SERIALIZABLE" }],
+    "SET TRANSACTION ISOLATION LEVEL Serializable;": ["SET", undefined, { isolation: "serializable" }],
     "COMMIT /* traceparent='00' */": ["COMMIT", undefined, {}],
     "rollback work": ["ROLLBACK", undefined, {}],
-    "SAVEPOINT trx7;": ["SAVEPOINT", "TRX7", {}],
-    'release savepoint "sp1"': ["RELEASE", "SP1", {}],
-    "ROLLBACK TO SAVEPOINT `typeorm_1`": ["ROLLBACK", "TYPEORM_1", {}],
+    "SAVEPOINT Trx7;": ["SAVEPOINT", "trx7", {}],
+    'release savepoint "a-sp-1"': ["RELEASE", "a-sp-1", {}],
+    "ROLLBACK TO SAVEPOINT `typeorm_1`": ["ROLLBACK", "typeorm_1", {}],
   };
-  for (const [text, [command, name, mode]] of Object.entries(cases)) {
-    assert.deepEqual(parseControl(text), { command, name, mode }, text);
+  for (const [text, [command, savepoint, mode]] of Object.entries(cases)) {
+    assert.deepEqual(new Statement(text, "mysql").control, { command, savepoint, mode }, text);
   }
   for (const text of ["COMMIT AND CHAIN", "BEGIN; SELECT 1", "SET x = 1", "ROLLBACK PREPARED 'a'", "SELECT 'COMMIT'"]) {
-    assert.equal(parseControl(text), undefined, text);
-  }
-});
-
-test("no statement of a text may end the branch or notify", () => {
-  for (const text of [
-    "commit and chain",
-    "UPDATE t SET a = ';'; -- x\n END",
-    "DO $a$ BEGIN END $a$; COMMIT; DO $a$ BEGIN END $a$",
-    "PREPARE TRANSACTION 'a'",
-    "SELECT 1; notify orders",
-    "SELECT pg_notify('a', 'b')",
-  ]) {
-    assert.ok(refusal(text, true), text);
-  }
-  for (const text of [
-    "SELECT '; COMMIT'",
-    "DO $$ BEGIN NULL; END $$",
-    "SELECT E'\\'; COMMIT'",
-    "PREPARE p AS SELECT 1",
-  ]) {
-    assert.equal(refusal(text, true), undefined, text);
-  }
-  assert.ok(refusal("XA END 'a'", false));
-  assert.equal(refusal("BEGIN NOT ATOMIC SELECT 1; END", false), undefined);
-});
-
-test("a plain read neither writes nor locks", () => {
-  for (const text of ["/* a */ (select updated_at from t)", "# a\nSHOW TABLES"]) assert.ok(isPlainRead(text), text);
-  for (const text of ["SELECT 1 FOR SHARE", "WITH a AS (DELETE FROM t) SELECT 1", "/*! CALL p() */ SELECT 1"]) {
-    assert.ok(!isPlainRead(text), text);
+    assert.equal(new Statement(text, "postgres").control, undefined, text);
   }
 });

@@ -1,6 +1,7 @@
 // The database accesses. Each is written as its own documentation shows it, apart from `wrap`.
 
-import { local, type PoolOptions } from "concordat";
+import { promisify } from "node:util";
+import { local, type PoolOptions, waitForCallbacks } from "concordat";
 import { wrap as wrapMysql } from "concordat/mysql2";
 import { wrap as wrapPg } from "concordat/pg";
 import newKnex from "knex"; // every variant needs it, and loading it later would stall the other requests
@@ -28,10 +29,15 @@ export interface Db {
   query(sql: string): PromiseLike<unknown[]>;
   /** Commits unless work throws. */
   begin(serializable: boolean, work: (tx: Db) => Promise<void>): PromiseLike<unknown>;
+  /** The ORM's own hook, in a transaction. */
+  afterCommit?(callback: () => Promise<void>): void;
 }
 
 export interface Access {
   db: Db;
+  /** Calls work with one connection, outside a transaction. */
+  hold(work: (connection: Db) => Promise<void>): Promise<void>;
+  close(): Promise<unknown>;
   inUse(): number;
   /** The step `special`: what only this access can do. */
   special?(sql: string, row: number): PromiseLike<unknown>;
@@ -90,6 +96,33 @@ function byHand(postgres: boolean, send: Send, take: Take, depth = 0): Db {
   };
 }
 
+type Connection = { query(sql: string, values: unknown, done: (error: unknown, result: unknown) => void): void };
+
+/** Returns `hold` for a pool with connections of pg or mysql2. */
+function holder<C>(postgres: boolean, acquire: () => Promise<C>, release: (connection: C) => void): Access["hold"] {
+  return async (work) => {
+    const connection = await acquire();
+    const send: Send = (sql, values) => promisify((connection as Connection).query).call(connection, sql, values);
+    try {
+      await work(byHand(postgres, send, async () => ({ send, release() {} })));
+    } finally {
+      release(connection);
+    }
+  };
+}
+
+export function holdFrom(pool: pg.Pool | mysql.Pool): Access["hold"] {
+  const postgres = pool instanceof pg.Pool;
+  const acquire = () => (postgres ? pool.connect() : promisify(pool.getConnection).call(pool));
+  return holder<{ release(): void }>(postgres, acquire, (connection) => connection.release());
+}
+
+const common = (pool: pg.Pool | mysql.Pool) => ({
+  hold: holdFrom(pool),
+  inUse: () => taken(pool),
+  close: () => new Promise<void>((resolve) => pool.end(() => resolve())),
+});
+
 const promises: Open = async (config, options) => {
   if (config.kind === "postgres") {
     const pool = wrapPg(pgPool(config), options);
@@ -97,7 +130,7 @@ const promises: Open = async (config, options) => {
       const client = await pool.connect();
       return { send: (sql, values) => client.query(sql, values), release: () => client.release() };
     };
-    return { db: byHand(true, (sql, values) => pool.query(sql, values), take), inUse: () => taken(pool) };
+    return { db: byHand(true, (sql, values) => pool.query(sql, values), take), ...common(pool) };
   }
   const core = mysqlPool(config);
   const pool = wrapMysql(core.promise(), options);
@@ -109,7 +142,7 @@ const promises: Open = async (config, options) => {
     const connection = await pool.getConnection();
     return { send: on(connection), release: () => connection.release() };
   };
-  return { db: byHand(false, on(pool), take), inUse: () => taken(core) };
+  return { db: byHand(false, on(pool), take), ...common(core) };
 };
 
 /** Starts each statement in the callback of another, which must have the context of its own request. */
@@ -133,7 +166,7 @@ const callbacks: Open = async (config, options) => {
       );
     });
   const special = async (sql: string) => column(await (pool as mysql.Pool).query(sql).stream().toArray()).join();
-  return { db: byHand(postgres, on(pool), take), inUse: () => taken(pool), special };
+  return { db: byHand(postgres, on(pool), take), ...common(pool), special };
 };
 
 const drizzle: Open = async (config, options) => {
@@ -162,7 +195,7 @@ const drizzle: Open = async (config, options) => {
       query: (text) => db.execute(sql.raw(text)).then(column),
       begin: (serializable, work) => db.transaction((tx) => work(on(tx)), level(serializable)),
     });
-    return { db: on(root), inUse: () => taken(pool) };
+    return { db: on(root), ...common(pool) };
   }
   const [{ drizzle }, { bigint, mysqlTable }] = [
     await import("drizzle-orm/mysql2"),
@@ -186,7 +219,7 @@ const drizzle: Open = async (config, options) => {
     query: async (text) => column((await db.execute(sql.raw(text)))[0]),
     begin: (serializable, work) => db.transaction((tx) => work(on(tx)), level(serializable)),
   });
-  return { db: on(root), inUse: () => taken(pool) };
+  return { db: on(root), ...common(pool) };
 };
 
 const knex: Open = async (config, options) => {
@@ -212,7 +245,13 @@ const knex: Open = async (config, options) => {
         db.transaction((tx) => work(on(tx)), serializable ? { isolationLevel: "serializable" } : {}),
     };
   };
-  return { db: on(root), inUse: () => root.client.pool.numUsed() };
+  const { client } = root;
+  const hold = holder(
+    postgres,
+    () => client.acquireConnection(),
+    (connection) => client.releaseConnection(connection),
+  );
+  return { db: on(root), hold, inUse: () => client.pool.numUsed(), close: () => root.destroy() };
 };
 
 const typeorm: Open = async (config, options) => {
@@ -224,6 +263,19 @@ const typeorm: Open = async (config, options) => {
   const settings = { ...address(config), username: config.user, poolSize: config.size, entities: [Account] };
   const dataSource = wrap(new DataSource({ ...settings, type: config.kind as "postgres" }), options);
   await local(() => dataSource.initialize());
+
+  // A subscriber gives every transaction a callback, and so a receipt. Only the cases that ask for it get one.
+  if (process.env.TYPEORM_SUBSCRIBER) {
+    dataSource.subscribers.push({
+      async afterTransactionCommit({ manager, queryRunner }) {
+        await manager.query("SELECT 1");
+        await queryRunner.data.callback?.();
+      },
+    });
+  }
+  const hook = (data?: object) =>
+    data && dataSource.subscribers.length > 0 ? (callback: unknown) => Object.assign(data, { callback }) : undefined;
+
   const on = (db: typeof dataSource.manager): Db => ({
     add: (id, n) => db.increment(Account, { id }, "balance", n),
     insert: (id, balance) => db.insert(Account, { id, balance }),
@@ -238,11 +290,58 @@ const typeorm: Open = async (config, options) => {
       }
     },
     query: (sql) => db.query(sql).then(column),
+    afterCommit: hook(db.queryRunner?.data),
     begin: (serializable, work) =>
       serializable ? db.transaction("SERIALIZABLE", (tx) => work(on(tx))) : db.transaction((tx) => work(on(tx))),
   });
   const driver = Object(dataSource.driver);
-  return { db: on(dataSource.manager), inUse: () => taken(driver.master ?? driver.pool) };
+  const hold: Access["hold"] = (work) => {
+    const runner = dataSource.createQueryRunner();
+    return runner
+      .connect()
+      .then(() => work(on(runner.manager)))
+      .finally(() => runner.release());
+  };
+  return {
+    db: on(dataSource.manager),
+    hold,
+    inUse: () => taken(driver.master ?? driver.pool),
+    close: () => dataSource.destroy(),
+  };
+};
+
+const sequelize: Open = async (config, options) => {
+  const [{ DataTypes, Sequelize, Transaction }, { wrap }] = [await import("sequelize"), await import("./sequelize.js")];
+  const postgres = config.kind === "postgres";
+  const settings = { ...address(config), username: config.user, pool: { max: config.size }, logging: false };
+  const root = wrap(new Sequelize({ ...settings, dialect: postgres ? "postgres" : "mysql" }), options);
+  const columns = { id: { type: DataTypes.BIGINT, primaryKey: true }, balance: DataTypes.BIGINT };
+  const Account = root.define("account", columns, { timestamps: false });
+
+  const on = (transaction?: InstanceType<typeof Transaction>): Db => ({
+    add: (id, by) => Account.increment("balance", { by, where: { id }, transaction }),
+    insert: (id, balance) => Account.create({ id, balance }, { transaction }),
+    read: async (id, lock) => (await Account.findByPk(id, { lock, transaction }))?.get("balance"),
+    exec: async (sql) => (await root.query(sql, { type: "BULKUPDATE", transaction })) || 0,
+    query: async (sql) => column((await root.query(sql, { transaction }))[0]),
+    afterCommit: transaction?.afterCommit.bind(transaction),
+    begin(serializable, work) {
+      const isolationLevel = serializable ? Transaction.ISOLATION_LEVELS.SERIALIZABLE : undefined;
+      return root.transaction({ isolationLevel, transaction }, (tx) => work(on(tx)));
+    },
+  });
+
+  const manager = root.connectionManager;
+  return {
+    db: on(),
+    hold: holder(
+      postgres,
+      () => manager.getConnection({ type: "write" }),
+      (connection) => manager.releaseConnection(connection),
+    ),
+    inUse: () => Object(manager).pool.using,
+    close: () => waitForCallbacks().then(() => root.close()),
+  };
 };
 
 /** Only some installations have Prisma, so the compiler must not follow this import. */
@@ -254,4 +353,4 @@ export async function unwrapped(config: Config, sql: string): Promise<void> {
   await db.raw(sql).finally(() => db.destroy());
 }
 
-export const accesses: Record<string, Open> = { promises, callbacks, drizzle, knex, typeorm, prisma };
+export const accesses: Record<string, Open> = { promises, callbacks, drizzle, knex, typeorm, sequelize, prisma };

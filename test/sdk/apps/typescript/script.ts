@@ -3,7 +3,10 @@
 import { AsyncResource } from "node:async_hooks";
 import type { ServerResponse } from "node:http";
 import { setTimeout as sleep } from "node:timers/promises";
+import axios from "axios";
 import * as concordat from "concordat";
+import { wrap } from "concordat/axios";
+import { enableTestMode } from "concordat/testing";
 import { type Access, type Config, type Db, unwrapped } from "./access.js";
 
 export interface Step extends concordat.Payload {
@@ -18,7 +21,12 @@ export interface Step extends concordat.Payload {
   id?: string;
   timeout?: number;
   deadline?: number;
-  isolation?: string;
+  name?: string;
+  max_retries?: number;
+  isolation?: concordat.IsolationLevel | "";
+  schema?: string;
+  separate?: boolean;
+  framework?: boolean;
   end?: string;
   lock?: boolean;
   direct?: boolean;
@@ -41,6 +49,8 @@ interface Scope {
   report: Report;
   response: ServerResponse;
   open: Record<string, Db>;
+  /** What was open around the innermost separate transaction. */
+  outer?: Scope;
   signal?: AbortSignal;
   cancel?: AbortController;
 }
@@ -52,6 +62,8 @@ class Failure extends Error {
 }
 
 class Panic extends Error {}
+
+if (process.env.TEST_MODE) enableTestMode({ forceRetry: true });
 
 const ROLL_BACK = new Error("roll the transaction back");
 const withoutContext = AsyncResource.bind((work: () => Promise<void>) => work());
@@ -88,7 +100,7 @@ async function run(steps: Step[] | undefined, scope: Scope): Promise<void> {
 }
 
 async function database(step: Step, scope: Scope): Promise<unknown> {
-  const db = (!step.direct && scope.open[step.db]) || pools[step.db].db;
+  const db = (!step.direct && !step.separate && scope.open[step.db]) || pools[step.db].db;
   const yields = (value: unknown) => scope.report.results.push(value == null ? null : String(value));
   const { row = 0, n = 0 } = step;
   switch (step.op) {
@@ -110,10 +122,22 @@ async function database(step: Step, scope: Scope): Promise<unknown> {
       return yields(await pools[step.db].special?.(step.sql, row));
     case "unwrapped":
       return unwrapped(configs[step.db], step.sql);
+    case "outer":
+      return run(step.steps, { ...scope, open: scope.outer?.open ?? {}, outer: scope.outer?.outer });
+    case "connection":
+      return pools[step.db].hold(async (connection) => {
+        if (step.schema) await connection.exec(`SET search_path TO ${step.schema}`);
+        try {
+          await run(step.steps, { ...scope, open: { ...scope.open, [step.db]: connection } });
+        } finally {
+          if (step.schema) await connection.exec("SET search_path TO public");
+        }
+      });
     case "begin":
       return new Promise((resolve, reject) => {
         db.begin(step.isolation === "serializable", async (tx) => {
-          await run(step.steps, { ...scope, open: { ...scope.open, [step.db]: tx } });
+          const outer = step.separate ? scope : scope.outer;
+          await run(step.steps, { ...scope, outer, open: { ...scope.open, [step.db]: tx } });
           if (step.end === "nothing") await new Promise(() => resolve(null)); // an ORM ends it when this function returns
           if (step.end === "rollback") throw ROLL_BACK;
         }).then(resolve, (error) => (error === ROLL_BACK ? resolve(null) : reject(error)));
@@ -127,6 +151,17 @@ const post = (body: unknown) => ({
   headers: { "content-type": "application/json" },
   body: JSON.stringify(body),
 });
+
+const http = wrap(axios.create({ proxy: false, responseType: "text" }));
+
+async function call({ url, steps }: Step, signal?: AbortSignal): Promise<{ status: number; data: string }> {
+  if (process.env.VARIANT?.endsWith("+fastify")) {
+    return http.post(url, { steps }, { signal }).catch((error) => error.response ?? Promise.reject(error));
+  }
+
+  const response = await concordat.fetch(url, { ...post({ steps }), signal });
+  return { status: response.status, data: await response.text() };
+}
 
 async function control(step: Step, scope: Scope): Promise<unknown> {
   const { report, signal } = scope;
@@ -148,10 +183,9 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
     case "ask":
       return run(((await (await fetch(step.url, post(report))).json()) as Step).steps, scope);
     case "call": {
-      const response = await concordat.fetch(step.url, { ...post({ steps }), signal });
-      const body = await response.text();
+      const { status, data: body } = await call(step, signal);
       if (body.trimStart().startsWith("{")) report.results.push(...(JSON.parse(body).results ?? []));
-      if (response.status >= 400) throw new Error(`${response.status}: ${body}`);
+      if (status >= 400) throw new Error(`${status}: ${body}`);
       return;
     }
     case "write":
@@ -172,8 +206,14 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
       return scope.cancel?.abort();
     case "payload":
       return concordat.addBranch(step);
-    case "after_commit":
-      return concordat.afterCommit(() => run(steps, { ...scope, open: {}, signal: undefined }));
+    case "after_commit": {
+      const hook = step.framework && Object.values(scope.open).at(-1)?.afterCommit;
+      return (hook || concordat.afterCommit)(() => run(steps, { ...scope, open: {}, signal: undefined }));
+    }
+    case "set_rollback_only":
+      return concordat.setRollbackOnly();
+    case "active":
+      return report.results.push(String(concordat.isActive()));
     case "local":
       return concordat.local(() => run(steps, { ...scope, open: {} }));
     case "independent":
@@ -192,6 +232,9 @@ async function cluster(step: Step, scope: Scope): Promise<unknown> {
     id: step.id || undefined,
     timeout: step.timeout || undefined,
     deadline: step.deadline || undefined,
+    name: step.name,
+    maxRetries: step.max_retries,
+    isolation: step.isolation || undefined,
     signal: cancel.signal,
   };
   const finish = ({ id, pending, results }: concordat.Result) =>

@@ -1,0 +1,405 @@
+import type { EventEmitter } from "node:events";
+import { setTimeout as delay } from "node:timers/promises";
+import { messageOf } from "../errors.js";
+import { MAX_TIMEOUT, millis, qualifierOf } from "../names.js";
+import type { Request } from "../request.js";
+import { codes, isConflict, isLockTimeout } from "../sql/codes.js";
+import { ISOLATION_LEVELS, type IsolationLevel, isStricter } from "../sql/control.js";
+import type { Statement } from "../sql/statement.js";
+import type { Dialect } from "../sql/tokens.js";
+import { race, within } from "../time.js";
+import { Scheduler } from "./scheduler.js";
+import type { Session } from "./session.js";
+
+/** A wrapped pool, as a branch needs it. */
+export interface Source<Connection extends EventEmitter = EventEmitter> {
+  dialect: Dialect;
+  participant?: string;
+  acquire(): Promise<Connection>;
+  release(connection: Connection, discard: boolean): void;
+  /** Reports whether somebody waits because all connections are in use. */
+  exhausted(): boolean;
+  /** Returns the last column of each row. NULL is "". */
+  query(connection: Connection, sql: string): Promise<string[]>;
+}
+
+/** The statements that differ between PostgreSQL, MariaDB and MySQL, and test mode. */
+export interface Protocol {
+  begin(isolation?: IsolationLevel): Promise<void>;
+  /** Sees each statement of the application, in the running branch, before it is sent. */
+  beforeStatement?(statement: Statement): Promise<void>;
+  /** Prepares the branch and returns true. If it only read and is not watched, it ends it and returns false. */
+  prepare(watched: boolean): Promise<boolean>;
+  rollBack(): Promise<void>;
+  /** Makes the session fit for the pool's next user, after the prepare or the rollback. */
+  cleanUp?(): Promise<void>;
+  /** Commits or rolls back after the prepare. */
+  settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
+  /** Returns "prepared", "committed" or "absent". */
+  outcome?(): Promise<string>;
+  /** Only in PostgreSQL. */
+  savepoints?: PostgresSavepoints;
+}
+
+/** What it takes to make a savepoint of PostgreSQL behave like a transaction. */
+export interface PostgresSavepoints {
+  /** The settings that stored functions may change with SET LOCAL. */
+  readonly hiddenSettings: string[];
+  /** Reports whether anything has written or locked a row since the outermost savepoint. */
+  hasWritten(): Promise<boolean>;
+  /** Remembers the values of the local settings, and forgets those of the session settings. */
+  saveSettings(local: string[], session: string[]): Promise<void>;
+  /** Returns to the remembered values, at the latest before the next statement. */
+  restoreSettings(): void;
+  /** Like restoreSettings, and returns the replaced values for resumeSettings. */
+  suspendSettings(): Promise<string>;
+  resumeSettings(state: string): void;
+}
+
+/** How long one of the library's own steps may take before its connection counts as dead, in ms. */
+const STEP_TIMEOUT = 5000;
+
+/** The one database transaction of a request in one pool. Methods that send SQL need the request's turn. */
+export class Branch {
+  readonly protocol: Protocol;
+  readonly scheduler = new Scheduler(this);
+  /** The connections that the application holds. All of them share the one below. */
+  readonly sessions = new Set<Session>();
+  connection?: EventEmitter;
+  state: "new" | "running" | "prepared" | "ended" = "new";
+  receipt = "";
+  qualifier = "";
+  /** An INSERT, UPDATE or DELETE has succeeded. */
+  modifiedRows = false;
+  /** Why the branch cannot go on. */
+  lost?: Error;
+
+  #isolation?: IsolationLevel;
+  /** The first local transaction has chosen the level, which may be weaker than the session's default. */
+  #isolationIsLocal = false;
+  /** The session may have state that the application did not mean to leave in the pool. */
+  #dirtySession = false;
+  /** The application has set a lock timeout of its own, and so expects that error. */
+  #ownLockTimeout = false;
+  #deferred: string[] = [];
+  #rejectQuery?: (error: unknown) => void;
+  #inStatement = false;
+
+  constructor(
+    readonly request: Request,
+    readonly source: Source,
+    protocol: new (branch: Branch) => Protocol,
+  ) {
+    this.protocol = new protocol(this);
+  }
+
+  /**
+   * Takes a connection. Pools can deadlock as locks do, so a run that may hold something waits for a busy pool only as
+   * long as for a lock. Opening a new connection is no such wait.
+   */
+  async connect(mayDeadlock: boolean): Promise<void> {
+    const { request, source } = this;
+    const limit = Math.max(millis(request.lockTimeout), 1000);
+    const conflict = new AbortController();
+    const timer = setInterval(() => mayDeadlock && source.exhausted() && conflict.abort(), limit);
+
+    try {
+      await this.#acquire(MAX_TIMEOUT, AbortSignal.any([request.signal, conflict.signal]));
+    } catch (error) {
+      if (!conflict.signal.aborted) throw error;
+      throw request.failConflict(true, new Error(`the pool had no free connection for ${limit} ms`));
+    } finally {
+      clearInterval(timer);
+    }
+  }
+
+  async #acquire(timeout: number, signal?: AbortSignal): Promise<void> {
+    const acquired = this.source.acquire();
+    try {
+      this.connection = await within(timeout, signal, (signal) => race(acquired, signal));
+      this.connection.on("error", this.#sever);
+    } catch (error) {
+      // A pool cannot cancel a wait, so the connection may still come.
+      acquired.then((connection) => this.source.release(connection, false)).catch(() => {});
+      throw error;
+    }
+  }
+
+  #release(broken = false): void {
+    const { connection } = this;
+    const discard = broken || this.#dirtySession;
+    this.connection = undefined;
+    this.#dirtySession = false;
+    this.#deferred = [];
+
+    if (!discard) connection?.off("error", this.#sever);
+    if (connection) this.source.release(connection, discard);
+  }
+
+  /** Closes the connection, which rolls back a running branch. */
+  readonly #sever = (cause: unknown): void => {
+    this.lost ??= new Error(`the connection of the branch was lost: ${messageOf(cause)}`, { cause });
+    this.#rejectQuery?.(cause);
+    this.#release(true);
+  };
+
+  /** Closes the connection if work of the application does not end soon. It needs no turn. */
+  interrupt(): void {
+    setTimeout(() => {
+      if (!this.#inStatement) return;
+      this.#sever(this.request.signal.reason);
+
+      // MariaDB and MySQL would go on with the statement, and keep its locks.
+      if (this.source.dialect === "mysql" && this.qualifier) void this.#kill().catch(() => {});
+    }, 100).unref();
+  }
+
+  async #kill(): Promise<void> {
+    const { source } = this;
+    const connection = await source.acquire();
+    const killed = source.query(connection, `KILL IS_USED_LOCK('${this.qualifier}')`);
+    await within(1000, undefined, (signal) => race(killed, signal)).then(
+      () => source.release(connection, false),
+      (error) => source.release(connection, !codes(error).state),
+    );
+  }
+
+  /** Runs work of the application, which `interrupt` may cut short. */
+  async interruptible<T>(work: () => Promise<T>): Promise<T> {
+    this.#inStatement = true;
+    try {
+      return await work();
+    } finally {
+      this.#inStatement = false;
+    }
+  }
+
+  /** Closes the connection if a step hangs. */
+  limit<T>(timeout: number, step: () => Promise<T>): Promise<T> {
+    const hang = () => this.#sever(new Error("the database did not answer"));
+    const timer = setTimeout(hang, Math.max(timeout, STEP_TIMEOUT));
+    return step().finally(() => clearTimeout(timer));
+  }
+
+  /** Rejects when the connection is closed, after which a driver may never answer. */
+  send<T>(query: (connection: EventEmitter) => Promise<T>): Promise<T> {
+    return new Promise((resolve, reject) => {
+      if (!this.connection) throw this.lost;
+      this.#rejectQuery = reject;
+      query(this.connection).then(resolve, reject);
+    });
+  }
+
+  /** Sends statements before the next one. In PostgreSQL that saves round trips. */
+  defer(...statements: string[]): void {
+    this.#deferred.push(...statements);
+  }
+
+  /** Runs statements of the library until one fails, and returns the rows of the last, separated by spaces. */
+  async sql(...statements: string[]): Promise<string> {
+    const all = [...this.#deferred.splice(0), ...statements];
+    const texts = this.source.dialect === "postgres" && all.length > 1 ? [all.join("; ")] : all;
+
+    let rows: string[] = [];
+    for (const text of texts) rows = await this.send((connection) => this.source.query(connection, text));
+    return rows.join(" ");
+  }
+
+  /** Like sql, between the application's statements. After an error the branch's state is unknown, so it is lost. */
+  async step(...statements: string[]): Promise<string> {
+    if (this.lost) throw this.lost;
+    try {
+      return await this.sql(...statements);
+    } catch (cause) {
+      this.lost ??= this.#explain(cause, "use");
+      throw this.lost;
+    }
+  }
+
+  /** Turns the error of one of the library's own statements into one for the application, and records a failure. */
+  #explain(cause: unknown, step: "use" | "prepare"): Error {
+    const { request, source } = this;
+    const { state = "", errno } = codes(cause);
+
+    const noSlotToPrepare = state === "53200" && step === "prepare";
+    if (isConflict(cause) || noSlotToPrepare) return request.failConflict(isLockTimeout(cause), cause);
+    if (state === "YC001") return request.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
+    if (step === "prepare" && ["YC003", "25P02", ""].includes(state)) {
+      return request.fail("rollback-only", "the branch was lost before it was prepared", { cause });
+    }
+
+    const isMissing = state === "3F000" || state === "42883" || errno === 1305;
+    const advice =
+      isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
+        ? `no agent has run for this database; start 'concordat agent ${source.dialect}'`
+        : `cannot ${step} the branch`;
+    return new Error(`${advice}: ${messageOf(cause)}`, { cause });
+  }
+
+  /** The arguments of the routine that begins a branch. */
+  get beginArguments(): string {
+    const { name, remaining, lockTimeout, independent } = this.request;
+    const participant = this.source.participant ? `'${this.source.participant}'` : "NULL";
+    return `'${name}', ${millis(remaining)}, ${millis(lockTimeout)}, ${independent}, ${participant}`;
+  }
+
+  setReceipt(receipt: string): void {
+    const qualifier = qualifierOf(receipt, this.request.name);
+    if (!qualifier) throw new Error(`the database returned the malformed receipt "${receipt}"`);
+    this.receipt = receipt;
+    this.qualifier = qualifier;
+  }
+
+  /** Begins the branch if necessary. It fails the run if the branch has a weaker isolation level than wanted. */
+  async ensureRunning(wanted?: IsolationLevel | "default"): Promise<void> {
+    if (this.lost) throw this.lost;
+    const { request } = this;
+    let level = wanted === "default" ? undefined : wanted;
+
+    if (this.state === "new") {
+      if (!level || (request.isolation && isStricter(request.isolation, level))) level = request.isolation;
+      this.#isolation = level;
+      this.#isolationIsLocal = level !== undefined && !request.isolation;
+      this.state = "running";
+      return this.protocol.begin(level).catch((error: Error) => {
+        this.lost ??= error; // outside a transaction, later statements would commit by themselves
+        throw error;
+      });
+    }
+
+    if (wanted === "default" && this.#isolationIsLocal) {
+      this.#isolationIsLocal = false;
+      level = await this.#defaultIsolation();
+    }
+    if (!level) return;
+
+    this.#isolation ??= await this.#defaultIsolation();
+    if (isStricter(level, this.#isolation)) {
+      throw request.fail(
+        "rollback-only",
+        `a local transaction needs the isolation level ${level}, but the request's first statement has fixed it at ${this.#isolation}; ` +
+          `give the route or the transaction function the option isolation: "${level}"`,
+      );
+    }
+  }
+
+  async #defaultIsolation(): Promise<IsolationLevel> {
+    const shown = await this.step(
+      this.source.dialect === "postgres"
+        ? "SHOW default_transaction_isolation"
+        : "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')",
+    );
+    const words = shown.toLowerCase().replaceAll("-", " ");
+    return ISOLATION_LEVELS.find((level) => words.startsWith(level)) ?? "read uncommitted";
+  }
+
+  /** Returns a value that changes whenever a session of MariaDB or MySQL writes a row. */
+  writeCounters(): Promise<string> {
+    return this.step(
+      "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
+    );
+  }
+
+  /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
+  async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
+    const { traits, localSettings } = statement;
+    await this.step();
+
+    this.#dirtySession ||= traits.has("session");
+    this.#ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
+
+    try {
+      const result = await this.send(query);
+      this.modifiedRows ||= statement.modifiesRows;
+      return result;
+    } catch (cause) {
+      const expected = isLockTimeout(cause) && (traits.has("own-wait") || this.#ownLockTimeout);
+      if (isConflict(cause) && !expected) this.request.failConflict(isLockTimeout(cause), cause);
+
+      const { state, errno } = codes(cause);
+      if (state === "YC003" || errno === 1399) {
+        const message = "a statement would have committed the branch; run it outside the transaction, or in local()";
+        this.lost = this.request.fail("rollback-only", message, { cause });
+      }
+      throw cause;
+    }
+  }
+
+  /** Ends the local transactions that are still open, and records a failure if the branch must not commit. */
+  async endWork(): Promise<void> {
+    for (const session of this.sessions) await session.abandonTransaction().catch(() => {}); // sets `lost`
+
+    if (this.lost && !this.request.failure) {
+      this.request.fail("rollback-only", "a branch cannot commit", { cause: this.lost });
+    }
+  }
+
+  /** Prepares the branch, or ends it if it only read. A watched branch is prepared in any case. */
+  async prepare(watched: boolean): Promise<void> {
+    if (watched) await this.ensureRunning();
+    if (this.state !== "running") return this.close();
+
+    try {
+      this.state = (await this.protocol.prepare(watched)) ? "prepared" : "ended";
+    } catch (error) {
+      throw this.#explain(error, "prepare");
+    }
+
+    // Whoever has released a connection has left it as intended. Whoever still holds one can no longer reset it.
+    this.#dirtySession = [...this.sessions].some((session) => session.changedState);
+    await this.#cleanUp();
+
+    // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
+    if (this.state === "ended") this.#release();
+  }
+
+  async #cleanUp(): Promise<void> {
+    try {
+      await this.protocol.cleanUp?.();
+    } catch (cause) {
+      if (codes(cause).state === "YC004") this.request.failSessionLock();
+      this.#sever(cause);
+    }
+  }
+
+  /** Rolls back unless the branch is prepared, and returns the connection. */
+  async close(): Promise<void> {
+    if (this.state === "running") {
+      this.state = "ended";
+      this.#deferred = [];
+      await this.protocol.rollBack().then(() => this.#cleanUp(), this.#sever);
+    }
+    this.#release();
+  }
+
+  /** Commits or rolls back a prepared branch. After an error, the agent does it. */
+  async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
+    if (this.state !== "prepared") return;
+    if (!this.connection) await this.#acquire(1000);
+
+    try {
+      await this.protocol.settle(verb);
+    } catch (error) {
+      const { state, errno } = codes(error);
+      const settledByAgent = state === "42704" || errno === 1397;
+      if (!settledByAgent || (await this.protocol.outcome?.()) !== "committed") throw error;
+    } finally {
+      this.#release();
+    }
+  }
+
+  /** Waits until the prepared branch of a service is decided, and reports whether it has committed. It needs no turn. */
+  async commits(): Promise<boolean> {
+    // The database keeps the outcome for a minute after the run's timeout.
+    for (let pause = 10; this.request.remaining > -60_000; pause = Math.min(pause * 1.5, 1000)) {
+      await delay(pause);
+      const outcome = await this.#acquire(STEP_TIMEOUT)
+        .then(() => this.limit(0, async () => this.protocol.outcome?.()))
+        .catch(() => "unknown");
+      this.#release();
+
+      if (outcome === "committed" || outcome === "absent") return outcome === "committed";
+    }
+    return false;
+  }
+}

@@ -1,0 +1,133 @@
+import { randomBytes } from "node:crypto";
+import { millis } from "../names.js";
+import type { IsolationLevel } from "../sql/control.js";
+import type { Statement } from "../sql/statement.js";
+import type { Branch, PostgresSavepoints, Protocol, Source } from "./branch.js";
+
+/** For how long a pool relies on what it has learned about the stored functions, in ms. */
+const FUNCTION_TRAITS_AGE = 10_000;
+
+const functionTraits = new WeakMap<Source, { words: string[]; at: number }>();
+/** The last receipt that the database has named. Later branches copy its participant and owner. */
+const lastReceipts = new WeakMap<Source, string>();
+
+/** A branch as a prepared transaction of PostgreSQL. The agent creates the routines in the schema concordat. */
+export class PostgresProtocol implements Protocol, PostgresSavepoints {
+  readonly savepoints = this;
+  hiddenSettings: string[] = [];
+
+  #lockingFunctions: string[] = [];
+  #notifyingFunctions: string[] = [];
+  #mayHaveNotified = false;
+
+  constructor(private readonly branch: Branch) {}
+
+  get #name(): string {
+    return `'${this.branch.request.name}:${this.branch.qualifier}'`;
+  }
+
+  async begin(isolation?: IsolationLevel): Promise<void> {
+    await this.#loadFunctionTraits();
+    this.branch.defer(
+      isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN",
+      `CALL concordat.begin_branch(${this.branch.beginArguments})`,
+    );
+  }
+
+  /** Learns what stored functions do that the text of a calling statement does not show. */
+  async #loadFunctionTraits(): Promise<void> {
+    const { branch } = this;
+    let known = functionTraits.get(branch.source);
+    if (!known || performance.now() - known.at > FUNCTION_TRAITS_AGE) {
+      known = { at: performance.now(), words: (await branch.step("SELECT concordat.function_traits()")).split(" ") };
+      functionTraits.set(branch.source, known);
+    }
+
+    const names = (prefix: string) =>
+      known.words.filter((word) => word.startsWith(prefix)).map((word) => word.slice(prefix.length));
+    this.hiddenSettings = names("local-setting:");
+    this.#lockingFunctions = names("session-lock:");
+    this.#notifyingFunctions = names("notify:");
+  }
+
+  async beforeStatement({ functions, traits }: Statement): Promise<void> {
+    if (this.#lockingFunctions.some((name) => functions.has(name))) throw this.branch.request.failSessionLock();
+
+    if (this.#notifyingFunctions.some((name) => functions.has(name))) {
+      this.#mayHaveNotified = true;
+      traits.add("write"); // a read beside a writer is rolled back, which would drop the notification
+    }
+  }
+
+  async prepare(hasCallbacks: boolean): Promise<boolean> {
+    const { branch } = this;
+    // The COMMIT of a branch that only read would deliver a notification before the decision. PREPARE refuses it.
+    const watched = hasCallbacks || this.#mayHaveNotified;
+
+    try {
+      const receipt = this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched})`));
+      if (!receipt) {
+        // ROLLBACK would undo the application's changes to the session, such as the reset of a tenant's schema.
+        await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
+        return false;
+      }
+
+      branch.setReceipt(receipt);
+      branch.request.exposed = true;
+      await branch.sql(`CALL concordat.mark_branch('${receipt}', ${watched})`, `PREPARE TRANSACTION ${this.#name}`);
+      lastReceipts.set(branch.source, receipt);
+      return true;
+    } catch (error) {
+      lastReceipts.delete(branch.source);
+      throw error;
+    }
+  }
+
+  /** Saves a round trip for a branch that has written. mark_branch refuses the receipt if it is outdated. */
+  #deriveReceipt(): string | undefined {
+    const { request, source, modifiedRows } = this.branch;
+    const last = lastReceipts.get(source);
+    if (!modifiedRows || !last) return undefined;
+
+    const [participant, , , owner] = last.split(/[=:]/);
+    return `${participant}=${request.name}:${owner}:${millis(request.remaining)}:${randomBytes(6).toString("hex")}`;
+  }
+
+  async rollBack(): Promise<void> {
+    await this.branch.sql("ROLLBACK");
+  }
+
+  async cleanUp(): Promise<void> {
+    // A trigger may have taken a session lock, which no statement's text has shown.
+    if (this.#lockingFunctions.length > 0) await this.branch.sql("SELECT pg_advisory_unlock_all()");
+  }
+
+  async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
+    await this.branch.sql(`${verb} PREPARED ${this.#name}`);
+  }
+
+  outcome(): Promise<string> {
+    return this.branch.sql(`SELECT concordat.branch_outcome(${this.#name})`);
+  }
+
+  async hasWritten(): Promise<boolean> {
+    // As text, because the application may have its own parser for booleans.
+    return (await this.branch.step("SELECT concordat.savepoint_has_written()::text")) === "true";
+  }
+
+  async saveSettings(local: string[], session: string[]): Promise<void> {
+    this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
+  }
+
+  restoreSettings(): void {
+    this.branch.defer("SELECT concordat.restore_settings()");
+  }
+
+  suspendSettings(): Promise<string> {
+    return this.branch.step("SELECT concordat.restore_settings()");
+  }
+
+  resumeSettings(state: string): void {
+    this.branch.defer(`CALL concordat.resume_settings('${state}')`);
+  }
+}

@@ -1,0 +1,376 @@
+// Runs the application's local transactions as savepoints on the one connection of a branch.
+//
+// Two transactions on one connection do not lock each other out, and the rollback of one would undo the other. So only
+// one of them, the current one, has savepoints, and the statements of the others wait until it ends.
+//
+// But the current one may itself be awaiting such a statement, and JavaScript cannot tell which task awaits what. So a
+// statement waits only while the request makes progress. Then a current transaction that has only read is suspended.
+// Beside one that has written, only a read can run; anything else fails the run.
+
+import { Mutex } from "../mutex.js";
+import { codes } from "../sql/codes.js";
+import { isStricter } from "../sql/control.js";
+import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
+import type { Branch } from "./branch.js";
+import type { LocalTransaction, Scope } from "./local-transaction.js";
+
+/** For how long the request must make no progress until a statement stops waiting, in ms. */
+const PATIENCE = {
+  /** One turn of the event loop, within which an ORM sends the next statement of a transaction. */
+  minimum: 1,
+  /** For a single read beside a writer. That is common, and the writer holds locks meanwhile. */
+  read: 100,
+  /** For any other statement beside a writer. */
+  maximum: 1000,
+};
+/** How often a waiting statement looks whether a call is still in progress, in ms. */
+const CALL_POLL_INTERVAL = 20;
+
+export function overlapMessage(problem: string): string {
+  return (
+    `local transactions of one request overlap: ${problem}. They share one connection, ` +
+    "so run them one after the other, or do all the work in one of them"
+  );
+}
+
+/** A statement of the application on its way to the database. */
+export interface Job<T = unknown> {
+  scope: Scope;
+  statement: Statement;
+  /** Is called when the statement's turn has come, and may refuse it. */
+  admit(): void;
+  query(): Promise<T>;
+}
+
+export class Scheduler {
+  #current?: LocalTransaction;
+  /** The scopes of the current transaction that have a savepoint. Each is named after its index. */
+  #savepoints: Scope[] = [];
+  /** The transactions that have run a statement and have not ended. */
+  readonly #started = new Set<LocalTransaction>();
+  #statements = 0;
+  /** A transaction that has changed a setting which the library cannot restore. */
+  #withUnknownSetting?: LocalTransaction;
+  /** A read has run beside a writer. The request's code works that way, so later reads wait as little as possible. */
+  #readsBesideWriters = false;
+
+  // Single reads have their own queue. The current transaction may await one, which must then overtake the others.
+  readonly #singleReads = new Mutex();
+  readonly #otherStatements = new Mutex();
+  readonly #sleepers = new Set<() => void>();
+
+  constructor(private readonly branch: Branch) {}
+
+  get #postgres() {
+    return this.branch.protocol.savepoints;
+  }
+
+  /** Runs a statement when its transaction may use the connection. It takes the request's turn itself. */
+  run<T>(job: Job<T>): Promise<T> {
+    const { transaction } = job.scope;
+    if (transaction === this.#current) return this.#runWhenPossible(job);
+
+    const queue = transaction.singleStatement && canRunBeside(job) ? this.#singleReads : this.#otherStatements;
+    return queue.run(() => this.#runWhenPossible(job));
+  }
+
+  async #runWhenPossible<T>(job: Job<T>): Promise<T> {
+    const { branch } = this;
+    const { request } = branch;
+    let waited = 0;
+    let progress = request.progress;
+
+    // Progress is counted and not timed, so that a slow machine does not make a busy transaction look idle.
+    const attempt = () => {
+      const idleFor = progress === request.progress && request.calls === 0 ? waited : 0;
+      progress = request.progress;
+      return branch.interruptible(() => this.#attempt(job, idleFor));
+    };
+
+    for (;;) {
+      const outcome = await request.inTurn(attempt);
+      if ("result" in outcome) return outcome.result;
+
+      waited = outcome.wait;
+      if (progress === request.progress) await this.#sleep(request.calls > 0 ? CALL_POLL_INTERVAL : waited);
+    }
+  }
+
+  /** Waits for ms, or until the current transaction ends. */
+  #sleep(ms: number): Promise<void> {
+    return new Promise((resolve) => {
+      const wake = () => {
+        clearTimeout(timer);
+        this.#sleepers.delete(wake);
+        resolve();
+      };
+      const timer = setTimeout(wake, ms);
+      this.#sleepers.add(wake);
+    });
+  }
+
+  /** Runs the statement, or returns for how long the request must be idle first. */
+  async #attempt<T>(job: Job<T>, idleFor: number): Promise<{ result: T } | { wait: number }> {
+    const { branch } = this;
+    const { transaction } = job.scope;
+    branch.request.check();
+
+    const isolation = job.statement.isolation ?? transaction.mode.isolation;
+    await branch.ensureRunning(isolation ?? (transaction.singleStatement ? undefined : "default"));
+    await branch.protocol.beforeStatement?.(job.statement);
+
+    let other = this.#current === transaction ? undefined : this.#current;
+    if (other && idleFor < PATIENCE.minimum) return { wait: PATIENCE.minimum };
+    if (other && (await this.#suspend(other))) other = undefined;
+    if (other && idleFor < this.#patience(job)) return { wait: this.#patience(job) };
+
+    job.admit();
+    this.#start(transaction);
+    try {
+      return { result: await (other ? this.#runBeside(other, job) : this.#runAsCurrent(job)) };
+    } finally {
+      branch.request.progress++;
+      if (transaction.singleStatement) await this.commit(job.scope);
+    }
+  }
+
+  #patience(job: Job): number {
+    if (!canRunBeside(job)) return PATIENCE.maximum;
+    if (this.#readsBesideWriters) return PATIENCE.minimum;
+
+    // A transaction that reads now may write later, which is safe only if it has waited.
+    const { singleStatement, mode } = job.scope.transaction;
+    return singleStatement || mode.readOnly ? PATIENCE.read : PATIENCE.maximum;
+  }
+
+  /** Records a statement of a transaction, unless it would see what it must not. */
+  #start(transaction: LocalTransaction): void {
+    if (this.#withUnknownSetting && this.#withUnknownSetting !== transaction) {
+      throw this.branch.request.fail(
+        "rollback-only",
+        "another local transaction has changed a setting that cannot be restored, so this statement would inherit it; " +
+          "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each statement",
+      );
+    }
+
+    const { isolation } = transaction.mode;
+    if (transaction.stale && isolation && isStricter(isolation, "read committed")) {
+      throw this.#failOverlap(`one at the level ${isolation} would see what another has written since its first read`);
+    }
+
+    transaction.lastStatement = ++this.#statements;
+    transaction.firstStatement ||= this.#statements;
+    this.#started.add(transaction);
+  }
+
+  async #runAsCurrent<T>({ scope, statement, query }: Job<T>): Promise<T> {
+    const { branch } = this;
+    const { transaction } = scope;
+    const { singleStatement, mode } = transaction;
+    this.#current = transaction;
+
+    // In PostgreSQL an error aborts the whole transaction, so even a single statement needs a savepoint.
+    if (this.#postgres || !singleStatement) this.#setSavepoints(scope);
+    transaction.written ||= statement.traits.has("write") && !mode.readOnly;
+
+    if (this.#postgres) {
+      transaction.changedSession ||= statement.traits.has("session");
+      if (mode.readOnly) branch.defer("SET LOCAL transaction_read_only = on");
+      await this.#saveSettings(transaction, statement);
+    } else if (!transaction.written) {
+      const mayBeAsked = !singleStatement || mode.readOnly || this.#started.size > 1;
+      if (mayBeAsked) transaction.counters ??= await branch.writeCounters();
+    }
+
+    try {
+      return await branch.execute(statement, query);
+    } catch (error) {
+      // PostgreSQL has discarded the scope's work. Rolling back now lets other transactions use the connection.
+      if (this.#postgres && codes(error).state) await this.#undo(scope).catch(() => {}); // the branch is then lost
+      throw error;
+    }
+  }
+
+  #setSavepoints(innermost: Scope): void {
+    for (const scope of innermost.path.slice(this.#savepoints.length)) {
+      this.branch.defer(`SAVEPOINT concordat_${this.#savepoints.length}`);
+      this.#savepoints.push(scope);
+      this.#resumeSettings(scope.transaction);
+    }
+  }
+
+  #releaseSavepoints(from: number): void {
+    // In MariaDB and MySQL, the next savepoint with that name replaces it.
+    if (this.#postgres) this.branch.defer(`RELEASE SAVEPOINT concordat_${from}`);
+    this.#savepoints.length = from;
+  }
+
+  /** SET LOCAL outlives the release of a savepoint, so the next local transaction would inherit a tenant or a role. */
+  async #saveSettings(transaction: LocalTransaction, { localSettings, sessionSettings }: Statement): Promise<void> {
+    const local = [...localSettings, ...(this.#postgres?.hiddenSettings ?? [])];
+    transaction.savedSettings ||= local.length > 0;
+    if (!transaction.savedSettings || local.length + sessionSettings.length === 0) return;
+
+    const isKnown = (name: string) => name !== UNKNOWN_SETTING;
+    const hasBothScopes = localSettings.some((name) => sessionSettings.includes(name));
+    if (hasBothScopes || ![...local, ...sessionSettings].every(isKnown)) this.#withUnknownSetting = transaction;
+
+    await this.#postgres?.saveSettings(local.filter(isKnown), sessionSettings.filter(isKnown));
+  }
+
+  #resumeSettings(transaction: LocalTransaction): void {
+    if (transaction.suspendedSettings) this.#postgres?.resumeSettings(transaction.suspendedSettings);
+    transaction.suspendedSettings = undefined;
+  }
+
+  /** Asks the database if necessary, because a statement that looks like a read may have written. */
+  async hasWritten(transaction: LocalTransaction): Promise<boolean> {
+    if (transaction !== this.#current) return false;
+
+    transaction.written ||= this.#postgres
+      ? await this.#postgres.hasWritten()
+      : transaction.counters !== (await this.branch.writeCounters());
+    return transaction.written;
+  }
+
+  /** Releases the savepoints of the current transaction, unless its rollback would need them. */
+  async #suspend(transaction: LocalTransaction): Promise<boolean> {
+    const hasNestedSettings = transaction.savedSettings && this.#savepoints.length > 1;
+    if (transaction.changedSession || hasNestedSettings || (await this.hasWritten(transaction))) return false;
+
+    if (transaction.savedSettings) transaction.suspendedSettings = await this.#postgres?.suspendSettings();
+    transaction.counters = undefined;
+    this.#vacate();
+    return true;
+  }
+
+  /** Frees the connection for the next transaction. */
+  #vacate(): void {
+    if (this.#savepoints.length > 0) this.#releaseSavepoints(0);
+    this.#current = undefined;
+    this.branch.request.progress++;
+    for (const wake of this.#sleepers) wake();
+  }
+
+  /** Runs a read inside the savepoints of a writer. It must not write, because the writer's rollback would undo that. */
+  async #runBeside<T>(writer: LocalTransaction, job: Job<T>): Promise<T> {
+    if (!canRunBeside(job)) {
+      throw this.#failOverlap("one has written and is still open, while another or a statement on the pool must write");
+    }
+
+    this.#readsBesideWriters = true;
+    for (const scope of this.#savepoints) scope.seenByReader ||= writer.written;
+    return this.#postgres ? this.#readInSavepoint(writer, job) : this.#readWithCounters(job);
+  }
+
+  async #readInSavepoint<T>(writer: LocalTransaction, { scope, statement, query }: Job<T>): Promise<T> {
+    const { branch } = this;
+    const reader = scope.transaction;
+
+    branch.defer("SAVEPOINT concordat_read", "SET LOCAL transaction_read_only = on");
+    if (writer.savedSettings) this.#postgres?.restoreSettings();
+    if (reader.suspendedSettings) this.#postgres?.resumeSettings(reader.suspendedSettings);
+    await this.#saveSettings(reader, statement);
+
+    try {
+      const result = await branch.execute(statement, query);
+      const continues = reader.savedSettings && !reader.singleStatement;
+      if (continues) reader.suspendedSettings = await this.#postgres?.suspendSettings();
+      return result;
+    } catch (error) {
+      throw codes(error).state === "25006" && !reader.mode.readOnly ? this.#failHiddenWrite() : error;
+    } finally {
+      branch.defer("ROLLBACK TO SAVEPOINT concordat_read", "RELEASE SAVEPOINT concordat_read");
+    }
+  }
+
+  async #readWithCounters<T>({ statement, query }: Job<T>): Promise<T> {
+    const { branch } = this;
+    const before = await branch.writeCounters();
+
+    return branch.execute(statement, query).finally(async () => {
+      if (before !== (await branch.writeCounters())) throw this.#failHiddenWrite();
+    });
+  }
+
+  #failHiddenWrite(): Error {
+    return this.#failOverlap("one has written and is still open, while a query outside it writes too");
+  }
+
+  #failOverlap(problem: string): Error {
+    return this.branch.request.fail("rollback-only", overlapMessage(problem));
+  }
+
+  /** The whole branch will be rolled back, and its connection may accept no statement. */
+  get #doomed(): boolean {
+    return Boolean(this.branch.lost || this.branch.request.failure) || this.branch.state !== "running";
+  }
+
+  /** Ends a scope and keeps its work. It needs the request's turn. */
+  async commit(scope: Scope): Promise<void> {
+    const { transaction } = scope;
+    if (scope.parent) {
+      if (this.#savepoints.includes(scope)) this.#releaseSavepoints(this.#savepoints.indexOf(scope));
+      return;
+    }
+
+    this.#started.delete(transaction);
+    if (transaction !== this.#current) return;
+
+    try {
+      if (!this.#doomed) await this.#checkCommit(transaction);
+      if (transaction.savedSettings) this.#postgres?.restoreSettings();
+    } finally {
+      this.#vacate();
+    }
+  }
+
+  async #checkCommit(transaction: LocalTransaction): Promise<void> {
+    const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);
+    const mustNotWrite = transaction.mode.readOnly && !this.#postgres; // PostgreSQL enforces that itself
+    const matters = transaction.stale || mustNotWrite || earlierReaders.length > 0;
+    if (!matters || !(await this.hasWritten(transaction))) return;
+
+    if (mustNotWrite) {
+      throw this.branch.request.fail("rollback-only", "a read-only local transaction has written; remove READ ONLY");
+    }
+    if (transaction.stale) {
+      throw this.#failOverlap(
+        "one has read, another has written since, and now the first writes, which could lose an update",
+      );
+    }
+    for (const reader of earlierReaders) reader.stale = true;
+  }
+
+  /** Ends a scope and undoes its work. It needs the request's turn. */
+  async rollBack(scope: Scope): Promise<void> {
+    scope.rolledBack = true;
+    await this.#undo(scope);
+  }
+
+  async #undo(scope: Scope): Promise<void> {
+    const { branch } = this;
+    if (!scope.parent) {
+      this.#started.delete(scope.transaction);
+      if (this.#withUnknownSetting === scope.transaction) this.#withUnknownSetting = undefined;
+    }
+
+    const index = this.#savepoints.indexOf(scope);
+    if (index < 0) return;
+
+    if (scope.seenByReader) {
+      branch.request.forbidSuccess(overlapMessage("one was rolled back after another could read its writes"));
+    }
+    try {
+      if (!this.#doomed) await branch.step(`ROLLBACK TO SAVEPOINT concordat_${index}`);
+    } finally {
+      this.#releaseSavepoints(index);
+      if (!scope.parent) this.#vacate();
+    }
+  }
+}
+
+/** A read beside a writer keeps no savepoint, so it cannot leave anything that the application may roll back in part. */
+function canRunBeside({ scope, statement: { traits, localSettings } }: Job): boolean {
+  return !traits.has("write") && !traits.has("session") && !(scope.parent && localSettings.length > 0);
+}

@@ -1,0 +1,223 @@
+import { current } from "../context.js";
+import { Mutex } from "../mutex.js";
+import { codes, databaseError } from "../sql/codes.js";
+import type { Control, Mode } from "../sql/control.js";
+import { Statement } from "../sql/statement.js";
+import type { Branch } from "./branch.js";
+import { LocalTransaction, Scope } from "./local-transaction.js";
+
+/** A statement as a driver passes it on. */
+export interface Query<T> {
+  text: string;
+  parameters?: unknown[];
+  /** Sends it on the branch's connection. */
+  send(): Promise<T>;
+  /** Returns the driver's result for a command such as BEGIN, which is not sent. */
+  reply(command: string): T;
+}
+
+/** A connection as the application sees it inside a run. It follows the transactions that the application sends. */
+export class Session {
+  /** The innermost open transaction or savepoint. */
+  scope?: Scope;
+  /** It has changed the state of the database session, such as the schema or the role. */
+  changedState = false;
+  /** Another connection has done that while this one was held, so this one would work with foreign state. */
+  hasForeignState: boolean;
+
+  /** In MariaDB and MySQL, SET TRANSACTION applies to the next transaction. */
+  #nextMode: Mode = {};
+  /** An application may send several statements without awaiting each. */
+  readonly #order = new Mutex();
+  readonly #postgres: boolean;
+  #released = false;
+
+  constructor(private readonly branch: Branch) {
+    this.#postgres = branch.source.dialect === "postgres";
+    this.hasForeignState = [...branch.sessions].some((other) => other.changedState);
+    branch.sessions.add(this);
+  }
+
+  async execute<T>(query: Query<T>): Promise<T> {
+    const { request, source } = this.branch;
+    const caller = current();
+    if (caller && caller !== request) {
+      const message = "a statement used a connection of another request; take the connection inside this request";
+      throw caller.fail("rollback-only", message);
+    }
+
+    const statement = new Statement(query.text, source.dialect, query.parameters);
+    const { control } = statement;
+
+    return this.#inOrder(async () => {
+      // The whole branch is rolled back anyway, and an error here would hide the cause.
+      if (control?.command === "ROLLBACK" && (request.failure || request.ended)) return query.reply("ROLLBACK");
+      request.check();
+      this.branch.sessions.add(this); // the drivers allow statements after the release
+
+      if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
+        const message = "current transaction is aborted, commands ignored until end of transaction block";
+        throw databaseError(message, { code: "25P02", severity: "ERROR" });
+      }
+      return control ? query.reply(await this.#control(control, query.text)) : this.#run(statement, query);
+    });
+  }
+
+  #inOrder<T>(work: () => Promise<T>): Promise<T> {
+    return this.branch.request.track(this.#order.run(work));
+  }
+
+  async #run<T>(statement: Statement, { send }: Query<T>): Promise<T> {
+    const { branch } = this;
+    const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
+    this.#checkAllowed(statement, scope);
+
+    // Knex asks this before its first transaction, which must still be able to choose the isolation level.
+    if (statement.text === "select version();" && branch.state === "new") {
+      return branch.request.inTurn(() => branch.interruptible(() => branch.send(send)));
+    }
+
+    const query = async () => {
+      const result = await send();
+      if (statement.traits.has("session")) this.#noteChangedState();
+      return result;
+    };
+    try {
+      return await branch.scheduler.run({ scope, statement, query, admit: () => this.#admit() });
+    } catch (error) {
+      if (this.#postgres && codes(error).state) scope.failed = true;
+      throw error;
+    }
+  }
+
+  #checkAllowed({ text, traits, modifiesRows }: Statement, scope: Scope): void {
+    const { request } = this.branch;
+    if (traits.has("control")) throw this.#failControl(text);
+    if (traits.has("session-lock")) throw request.failSessionLock();
+    if (traits.has("notify")) {
+      const message = "PostgreSQL cannot prepare NOTIFY or LISTEN; send it from a callback of afterCommit()";
+      throw request.fail("rollback-only", message);
+    }
+
+    // MariaDB and MySQL have no read-only savepoints.
+    if (!this.#postgres && scope.transaction.mode.readOnly && modifiesRows) {
+      const fields = { code: "ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION", errno: 1792, sqlState: "25006" };
+      throw databaseError("Cannot execute statement in a READ ONLY transaction", fields);
+    }
+  }
+
+  #failControl(text: string): Error {
+    return this.branch.request.fail(
+      "rollback-only",
+      `"${text.slice(0, 60)}" was not sent, because it would begin or end a transaction inside the branch, or remove its guards; ` +
+        "take a connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a statement of its own; reset settings and close cursors by name",
+    );
+  }
+
+  #admit(): void {
+    if (this.hasForeignState) {
+      throw this.branch.request.fail(
+        "rollback-only",
+        "connections of one request overlap: they share a session, and another one has changed its state, such as the schema or the role; " +
+          "use them one after the other, and reset the state before you release each, or use only one",
+      );
+    }
+    this.#noteOverlap();
+  }
+
+  #noteOverlap(): void {
+    for (const other of this.branch.request.openScopes) {
+      if (other === this.scope) continue;
+      other.transaction.overlapped = true;
+      if (this.scope) this.scope.transaction.overlapped = true;
+    }
+  }
+
+  #noteChangedState(): void {
+    this.changedState = true;
+    for (const other of this.branch.sessions) other.hasForeignState ||= other !== this;
+  }
+
+  #takeNextMode(): Mode {
+    const mode = this.#nextMode;
+    this.#nextMode = {};
+    return mode;
+  }
+
+  /** Does what the database would do, and returns the command tag. */
+  async #control({ command, savepoint, mode }: Control, text: string): Promise<string> {
+    const { scope } = this;
+    this.branch.request.progress++;
+
+    if (command === "BEGIN") {
+      // Inside a transaction, PostgreSQL ignores BEGIN. MariaDB and MySQL commit first.
+      if (scope && !this.#postgres) await this.#end(scope.transaction.root, "commit");
+      this.scope ??= new LocalTransaction(this.#takeNextMode()).root;
+      this.#noteOverlap();
+    }
+    if (command === "BEGIN" || command === "SET") {
+      if (this.scope) Object.assign(this.scope.transaction.mode, mode);
+      else if (!this.#postgres) Object.assign(this.#nextMode, mode);
+      return command;
+    }
+
+    if (!scope) throw this.#failControl(text);
+    if (command === "SAVEPOINT") {
+      this.scope = new Scope(scope.transaction, scope, savepoint);
+      return command;
+    }
+
+    const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
+    if (!target) {
+      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
+      throw this.branch.request.fail("rollback-only", message);
+    }
+
+    // PostgreSQL turns the COMMIT of a failed transaction into a rollback. A savepoint survives a rollback to it.
+    const rollsBack = command === "ROLLBACK" || scope.failed;
+    await this.#end(target, rollsBack ? "rollBack" : "commit");
+    if (rollsBack && savepoint) this.scope = new Scope(scope.transaction, target.parent, savepoint);
+    return rollsBack ? "ROLLBACK" : command;
+  }
+
+  #end(scope: Scope, how: "commit" | "rollBack"): Promise<void> {
+    const { branch } = this;
+    this.scope = scope.parent;
+    return branch.request.inTurn(() => branch.interruptible(() => branch.scheduler[how](scope)));
+  }
+
+  /** Rolls back a transaction that the application has left open. It needs the request's turn. */
+  async abandonTransaction(): Promise<void> {
+    const { request, scheduler } = this.branch;
+    const transaction = this.scope?.transaction;
+    this.scope = undefined;
+    if (!transaction || request.failure) return;
+
+    if (transaction.written || (await scheduler.hasWritten(transaction))) {
+      request.forbidSuccess(
+        "a transaction of the application was still open when the request ended, so its work would be lost; " +
+          "commit it or roll it back before you release its connection, send the response or return from the transaction function",
+      );
+    }
+    await scheduler.rollBack(transaction.root);
+  }
+
+  /** With discard, the application expects an open transaction and the session's state to vanish. */
+  release(discard = false): void {
+    const { branch } = this;
+    if (this.#released) return;
+    this.#released = true;
+
+    // The shared session cannot be closed yet. Its state stays foreign to later connections, and is kept from the pool.
+    const leave = () => (discard && this.changedState) || branch.sessions.delete(this);
+    if (!this.scope && !branch.request.ended) leave();
+
+    this.#inOrder(async () => {
+      if (branch.request.ended) return;
+
+      if (this.scope && discard) await this.#end(this.scope.transaction.root, "rollBack");
+      if (this.scope) await branch.request.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
+      leave();
+    }).catch(() => {}); // the branch is then lost, which fails the request
+  }
+}

@@ -1,0 +1,50 @@
+// pg and mysql2 call back in the context of whichever request has opened the socket or released the connection. The
+// callback's statements would then join a stranger's transaction. The drivers have no hook against that, so wrapping a
+// pool instruments its driver's classes, as tracing libraries do.
+
+import { bind, current, outside } from "../context.js";
+import { Statement } from "../sql/statement.js";
+import type { Dialect } from "../sql/tokens.js";
+import type { Callback } from "./pool.js";
+
+/** Makes a method call back in the context in which it was called. */
+export function keepContext(prototype: object, method: string): void {
+  const original = Reflect.get(prototype, method);
+
+  Reflect.set(prototype, method, function (this: unknown, ...args: unknown[]) {
+    const bound = args.map((arg) => (typeof arg === "function" ? bind(arg as Callback) : arg));
+    return outside(() => original.apply(this, bound));
+  });
+}
+
+/**
+ * Makes a method refuse a write that is sent inside a run, on a connection that takes no part. The statements of a
+ * branch pass, because the library sends them outside the run's context.
+ */
+export function refuseEscapes(
+  prototype: object,
+  method: string,
+  dialect: Dialect,
+  refuse: (error: Error, args: unknown[]) => unknown,
+): void {
+  const original = Reflect.get(prototype, method);
+
+  Reflect.set(prototype, method, function (this: unknown, ...args: unknown[]) {
+    const request = current();
+    // The handler of a cancelled request goes on, although its caller has been told that it left nothing.
+    const inRun = request && (!request.ended || request.signal.aborted);
+    if (!inRun || !new Statement(textOf(args[0]), dialect).traits.has("write")) return original.apply(this, args);
+
+    const message =
+      "a statement would commit alone, because its pool is not wrapped or its connection was taken outside the run; " +
+      "wrap the pool or the ORM (for Sequelize and others, see joinPool of concordat/adapter) and take the connection inside the run, or use local()";
+    return refuse(request.fail("rollback-only", message), args);
+  });
+}
+
+export function textOf(query: unknown): string {
+  if (typeof query === "string") return query;
+
+  const { text, sql } = (query ?? {}) as { text?: string; sql?: string };
+  return text ?? sql ?? "";
+}

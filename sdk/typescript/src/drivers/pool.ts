@@ -1,0 +1,131 @@
+// What the wrappers of all pools share.
+
+import { EventEmitter } from "node:events";
+import { context, current, outside, waitForCallbacks } from "../context.js";
+import type { Branch, Source } from "../database/branch.js";
+import { Session } from "../database/session.js";
+import { ConcordatError } from "../errors.js";
+import { globals } from "../globals.js";
+import { isParticipant } from "../names.js";
+
+export interface PoolOptions {
+  /** The participant, if the database has several. */
+  participant?: string;
+  /**
+   * Refuses work that has lost its context, which would commit alone. The pool then works only in a transaction, in a
+   * request that has passed the middleware, and in `local`.
+   */
+  strict?: boolean;
+}
+
+/** What the library needs of a driver. */
+export interface Driver<Connection extends EventEmitter> extends Pick<Source<Connection>, "dialect" | "query"> {
+  /** Returns the methods that a connection has inside a run. */
+  methods(session: Session, connection: Connection): object;
+}
+
+/** Goes in front of a pool's own methods. */
+export interface JoinedPool<Connection> {
+  /**
+   * Returns a stand-in for the connection of the request's branch. Outside a transaction it returns undefined: use the
+   * pool as usual then. It rejects if the request has ended, or if the pool is strict and the context is lost.
+   */
+  acquire(): Promise<Connection> | undefined;
+  /** Releases a stand-in, with discard as if it were closed. For any other connection it returns false. */
+  release(connection: Connection, discard?: boolean): boolean;
+}
+
+export type Callback = (error: unknown, ...results: unknown[]) => void;
+
+export function join<Connection extends EventEmitter>(
+  driver: Driver<Connection>,
+  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted">,
+  { participant, strict }: PoolOptions,
+): JoinedPool<Connection> {
+  if (participant !== undefined && !isParticipant(participant)) {
+    throw new TypeError(`participant must be 1 to 64 of [a-z0-9-], got "${participant}"`);
+  }
+
+  const source: Source<Connection> = {
+    ...driver,
+    participant,
+    acquire: () => outside(() => pool.acquire()),
+    release: (connection, discard) => outside(() => pool.release(connection, discard)),
+    exhausted: () => pool.exhausted(),
+  };
+  const sessions = new WeakMap<Connection, Session>();
+
+  const createStandIn = (branch: Branch): Connection => {
+    branch.request.check();
+    if (!branch.connection) throw branch.lost;
+
+    const connection = branch.connection as Connection;
+    const session = new Session(branch);
+    const standIn = Object.assign(Object.create(connection), driver.methods(session, connection));
+    Reflect.apply(EventEmitter, standIn, []); // its listeners must not stay on the connection
+    sessions.set(standIn, session);
+    return standIn;
+  };
+
+  return {
+    acquire() {
+      const store = context();
+      if (typeof store === "object") return store.branch(source).then(createStandIn);
+      if (store === "local" || !strict) return undefined;
+
+      const message =
+        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use local()";
+      return Promise.reject(new ConcordatError("no-transaction", message));
+    },
+
+    release(connection, discard) {
+      sessions.get(connection)?.release(discard);
+      return sessions.has(connection);
+    },
+  };
+}
+
+/** A branch asks its pool only once. So the application's own logic, such as the choice of a tenant, must come on top. */
+export function checkNotReplaced(pool: object, method: string): void {
+  if (!Object.hasOwn(pool, method)) return;
+  throw new TypeError(
+    `the pool's ${method}() has been replaced, and a transaction would call the replacement only once; call wrap() before you replace it`,
+  );
+}
+
+/** Makes the method that closes a pool wait for the afterCommit callbacks, which need it to learn their outcome. */
+export function closeAfterCallbacks(pool: object, method: string): void {
+  const close = Reflect.get(pool, method);
+  Reflect.set(pool, method, function (this: unknown, ...args: unknown[]) {
+    if (globals.pendingCallbacks.size === 0) return close.apply(this, args);
+    return waitForCallbacks().then(() => close.apply(this, args));
+  });
+}
+
+/**
+ * Keeps a query that nobody awaits from ending the process, as an unhandled rejection, when its run is rolled back.
+ * The caller learns of that anyway, and whoever awaits the query still gets the error.
+ */
+export function tolerateRollback(target: object, method: string): void {
+  const own = Object.hasOwn(target, method) ? Reflect.get(target, method) : undefined;
+
+  Reflect.set(target, method, function (this: unknown, ...args: unknown[]) {
+    const request = current();
+    const result = (own ?? Object.getPrototypeOf(target)[method]).apply(this, args);
+    if (!request || !(result instanceof Promise)) return result;
+
+    const observed: Promise<unknown> = result.catch((error) => {
+      if (request.failure || request.signal.aborted) observed.catch(() => {});
+      throw error;
+    });
+    return observed;
+  });
+}
+
+/** Calls back in the present context, and outside the promise, so that an exception stays an uncaught one. */
+export function callBack<T>(promise: Promise<T>, callback: Callback, results: (value: T) => unknown[]): void {
+  promise.then(
+    (value) => process.nextTick(callback, null, ...results(value)),
+    (error) => process.nextTick(callback, error),
+  );
+}

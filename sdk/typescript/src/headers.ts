@@ -1,0 +1,123 @@
+// The two signed headers. The sender of a transaction header decides whether a request's writes commit, and a receipts
+// header decides what the caller commits. So neither is believed without a signature.
+
+import { createHmac, timingSafeEqual } from "node:crypto";
+import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
+
+export const TRANSACTION_HEADER = "concordat-transaction";
+export const RECEIPTS_HEADER = "concordat-receipts";
+
+/** By how much the clocks of a caller and a service may differ, in ms. */
+const CLOCK_SKEW = 30_000;
+
+/** The content of a transaction header. Times are in ms. */
+export interface RunParameters {
+  id: string;
+  run: string;
+  timeout: number;
+  lockTimeout: number;
+  /** The end of the run by the caller's clock, since 1970. */
+  expires: number;
+}
+
+/** Ties a response to one call, so that it cannot be replayed for another. */
+export interface CallSignature {
+  key: string;
+  signature: string;
+}
+
+/** Returns the keys of the option, or else those of the environment. There may be none. */
+export function loadSigningKeys(option?: readonly string[]): readonly string[] {
+  const variable = process.env.CONCORDAT_SIGNING_KEYS?.trim();
+  const keys = option ?? (variable ? variable.split(",").map((key) => key.trim()) : []);
+
+  if (!keys.every((key) => /^[ -~]{32,}$/.test(key))) {
+    throw new TypeError(
+      `each key in ${option ? "signingKeys" : "CONCORDAT_SIGNING_KEYS"} must have at least 32 printable ASCII characters; ` +
+        "create one with 'openssl rand -hex 32'",
+    );
+  }
+  return keys;
+}
+
+function hmac(key: string, ...lines: string[]): string {
+  return createHmac("sha256", key).update(lines.join("\n")).digest("hex");
+}
+
+function matches(signature: string, expected: string): boolean {
+  return signature.length === expected.length && timingSafeEqual(Buffer.from(signature), Buffer.from(expected));
+}
+
+function splitSignature(header: string): [value: string, signature: string] {
+  const [, value = "", signature = ""] = /^(.*);sig=([0-9a-f]{64})$/.exec(header) ?? [];
+  return [value, signature];
+}
+
+export function signRequest(key: string, parameters: RunParameters): CallSignature & { header: string } {
+  const { id, run, timeout, lockTimeout, expires } = parameters;
+  const value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockTimeout)};expires=${expires};call=${randomName(16)}`;
+  const signature = hmac(key, "concordat-request", value);
+  return { key, signature, header: `${value};sig=${signature}` };
+}
+
+/** Returns the content of a transaction header, or the reason to refuse it. */
+export function verifyRequest(
+  keys: readonly string[],
+  header: string,
+  now = Date.now(),
+): { parameters: RunParameters; call: CallSignature } | { refusal: string } {
+  if (keys.length === 0) {
+    return {
+      refusal: "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers have",
+    };
+  }
+
+  const [value, signature] = splitSignature(header);
+  const key = keys.find((key) => matches(signature, hmac(key, "concordat-request", value)));
+  if (!key) {
+    return {
+      refusal:
+        "it is repeated or has no valid signature; send it once, and give caller and service the same CONCORDAT_SIGNING_KEYS",
+    };
+  }
+
+  const parameters = parseRequest(value);
+  if (!parameters) return { refusal: "it is malformed; send it with one of Concordat's libraries" };
+
+  const validFor = parameters.expires + CLOCK_SKEW - now;
+  if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
+    return {
+      refusal:
+        "it has expired or is not valid yet; check that the clocks of caller and service differ by less than 30 s",
+    };
+  }
+  return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };
+}
+
+function parseRequest(value: string): RunParameters | undefined {
+  const [name = "", ...pairs] = value.split(";");
+  const [, id = "", run = ""] = /^(.*):([A-Za-z0-9]{8,15})$/.exec(name) ?? [];
+
+  const named = (key: string) => pairs.filter((pair) => pair.split("=")[0] === key);
+  const single = (key: string, form: RegExp) => {
+    const [pair = "", repeated] = named(key);
+    return repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
+  };
+  const timeout = Number(single("timeout", /^\d+$/));
+  const lockTimeout = Number(single("lock-timeout", /^\d+$/));
+  const expires = Number(single("expires", /^\d+$/));
+
+  const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && named("sig").length === 0;
+  const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
+  return validNames && validTimes ? { id, run, timeout, lockTimeout, expires } : undefined;
+}
+
+export function signResponse(call: CallSignature, value: string): string {
+  return `${value};sig=${hmac(call.key, "concordat-response", call.signature, value)}`;
+}
+
+/** Returns the value of a receipts header, or undefined if it was not signed for this call. */
+export function verifyResponse(call: CallSignature, header: string): string | undefined {
+  const [value, signature] = splitSignature(header);
+  return matches(signature, hmac(call.key, "concordat-response", call.signature, value)) ? value : undefined;
+}

@@ -1,0 +1,152 @@
+import { type Control, type IsolationLevel, isolationIn, parseControl } from "./control.js";
+import { argumentsAt, type Dialect, keyword, outline, splitCommands, type Token, tokenize } from "./tokens.js";
+
+/** sdk/README.md explains the traits, and sdk/testdata/statements.json defines them for all libraries. */
+export type Trait = "control" | "notify" | "session-lock" | "write" | "session" | "own-wait";
+
+/** Stands for a setting whose name or scope the text does not show. */
+export const UNKNOWN_SETTING = "?";
+
+const CONTROL: Record<Dialect, RegExp> = {
+  postgres:
+    /^(begin|commit|end|abort|(start|prepare) transaction|rollback(?!( \w+)? to )|(close|reset|discard) all)( |$)/,
+  mysql: /^(begin(?! not atomic)|commit|xa|start transaction|rollback(?!( \w+)? to ))( |$)/,
+};
+const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
+const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
+const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
+const SETTING_ALIASES = {
+  schema: "search_path",
+  names: "client_encoding",
+  "time zone": "timezone",
+  "session authorization": "session_authorization",
+};
+
+/**
+ * What the text of a statement shows. It can make the library more careful, but it never proves that a statement is
+ * harmless: `SELECT debit(1)` looks like a read.
+ */
+export class Statement {
+  readonly traits = new Set<Trait>();
+  /** Set if the whole text is one BEGIN, COMMIT, SAVEPOINT or the like. */
+  readonly control?: Control;
+  /** It starts with INSERT, UPDATE, DELETE or REPLACE. */
+  readonly modifiesRows: boolean;
+  /** The names before an opening parenthesis, which include the functions that it calls. */
+  readonly functions = new Set<string>();
+  /** The PostgreSQL settings that it changes until the end of the transaction. */
+  readonly localSettings: string[] = [];
+  /** The PostgreSQL settings that it changes for the session. */
+  readonly sessionSettings: string[] = [];
+  /** The isolation level that it sets for later transactions. */
+  isolation?: IsolationLevel;
+
+  constructor(
+    readonly text: string,
+    dialect: Dialect,
+    private readonly parameters: unknown[] = [],
+  ) {
+    const commands = splitCommands(tokenize(text, dialect));
+    const [first = []] = commands;
+    this.control = commands.length === 1 ? parseControl(first) : undefined;
+    this.modifiesRows = ["insert", "update", "delete", "replace"].includes(keyword(first[0]));
+
+    for (const command of commands) {
+      const words = outline(command);
+      if (CONTROL[dialect].test(words)) this.traits.add("control");
+      if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
+
+      if (SETTING.test(words)) this.isolation ??= isolationIn(words);
+      else if (!READ.test(words) || WRITING_CLAUSE.test(words)) this.traits.add("write");
+
+      if (dialect === "postgres") this.#readPostgres(command);
+      else this.#readMysql(words);
+    }
+  }
+
+  #readMysql(words: string): void {
+    if (/^lock tables? |\bget_lock \(/.test(words)) this.traits.add("session-lock");
+    if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
+    if (/^set .*lock_wait_timeout\b/.test(words)) this.traits.add("own-wait");
+  }
+
+  /** Reads a command, or the body of a DO block. */
+  #readPostgres(tokens: Token[]): void {
+    const isBlock = keyword(tokens[0]) === "do";
+
+    for (const [i, token] of tokens.entries()) {
+      if (isBlock && token.kind === "string") this.#readBlock(tokenize(token.text, "postgres"));
+
+      const isName = token.kind === "word" || token.kind === "name";
+      if (isName && keyword(tokens[i + 1]) === "(") this.#readCall(token.text.toLowerCase(), tokens, i + 1);
+    }
+    this.#readUtility(tokens);
+  }
+
+  /** In PL/pgSQL, a command can also start after a keyword. */
+  #readBlock(tokens: Token[]): void {
+    for (const command of splitCommands(tokens)) {
+      this.#readPostgres(command);
+      for (const [i, token] of command.entries()) {
+        if (["begin", "then", "else", "loop"].includes(keyword(token))) this.#readUtility(command.slice(i + 1));
+      }
+    }
+  }
+
+  #readUtility(tokens: Token[]): void {
+    const start = outline(tokens.slice(0, 4));
+    if (/^(notify|listen|unlisten) /.test(start)) this.traits.add("notify");
+    if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
+
+    const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
+    this.#addSetting(settingName(tokens.slice(scope ? 2 : 1)), scope === "local");
+  }
+
+  #readCall(name: string, tokens: Token[], open: number): void {
+    this.functions.add(name);
+    if (name === "pg_notify") this.traits.add("notify");
+    if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("session-lock");
+    if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
+    if (name !== "set_config") return;
+
+    const [setting = "", , isLocal = ""] = argumentsAt(tokens, open).map((argument) => this.#constant(argument));
+    if (/^(t|true|on|y|yes|1)$/.test(isLocal)) {
+      this.#addSetting(setting, true);
+    } else if (/^(f|false|off|n|no|0)$/.test(isLocal)) {
+      this.#addSetting(setting, false);
+    } else {
+      this.traits.add("session");
+      this.localSettings.push(UNKNOWN_SETTING);
+    }
+  }
+
+  /** Returns the value of a literal or a parameter in lower case, ignoring a cast. */
+  #constant([token, ...rest]: Token[]): string | undefined {
+    if (!token || !/^(:: \w+)?$/.test(outline(rest))) return undefined;
+
+    if (token.kind === "parameter") return this.parameters[Number(token.text) - 1]?.toString().toLowerCase();
+    return token.kind === "string" || /^(true|false)$/.test(keyword(token)) ? token.text.toLowerCase() : undefined;
+  }
+
+  #addSetting(name: string, isLocal: boolean): void {
+    // The library puts these names into literals, and a parameter may come from anybody.
+    const safeName = /^[a-z0-9_.$]+$/.test(name) ? name : UNKNOWN_SETTING;
+    (isLocal ? this.localSettings : this.sessionSettings).push(safeName);
+
+    if (!isLocal) this.traits.add("session");
+    if (name === "lock_timeout") this.traits.add("own-wait");
+  }
+}
+
+/** Returns the name at the start of the tokens, such as app.tenant. */
+function settingName(tokens: Token[]): string {
+  let end = 1;
+  while (keyword(tokens[end]) === ".") end += 2;
+
+  const words = `${outline(tokens)} `;
+  const alias = Object.entries(SETTING_ALIASES).find(([phrase]) => words.startsWith(`${phrase} `));
+  if (alias && end === 1) return alias[1];
+
+  const parts = tokens.slice(0, end).map((token) => token.text);
+  return parts.join("").toLowerCase();
+}

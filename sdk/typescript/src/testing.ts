@@ -1,0 +1,36 @@
+import type { Payload } from "./context.js";
+import { globals } from "./globals.js";
+import { TestCluster } from "./test-cluster.js";
+
+export interface TestModeOptions {
+  /**
+   * Rolls back the first run of every transaction that may retry, after its function has returned, and runs it again.
+   * That exposes side effects which belong in `afterCommit`.
+   */
+  forceRetry?: boolean;
+}
+
+export interface TestMode {
+  /** The payloads of the transactions that have committed, in order. */
+  readonly payloads: Payload[];
+  disable(): void;
+}
+
+/**
+ * Lets all clients of this process work without a cluster, an agent or a key. Call it before `new Client()`.
+ *
+ * A run is then an ordinary transaction in each database, or a savepoint if the pool's connection is in the test's own
+ * transaction. Calls carry no header and need no receipts, so what a service does is not rolled back.
+ */
+export function enableTestMode({ forceRetry = false }: TestModeOptions = {}): TestMode {
+  const previous = globals.testCluster;
+  const cluster = new TestCluster(forceRetry);
+  globals.testCluster = cluster;
+
+  return {
+    payloads: cluster.payloads,
+    disable() {
+      if (globals.testCluster === cluster) globals.testCluster = previous;
+    },
+  };
+}

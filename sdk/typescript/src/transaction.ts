@@ -1,0 +1,239 @@
+// The caller's side of a transaction: running its function, and retrying it.
+
+import { enter } from "./context.js";
+import { ConcordatError } from "./errors.js";
+import type { LockTimeouts } from "./lock-timeouts.js";
+import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT, participantOf, randomName } from "./names.js";
+import { Request } from "./request.js";
+import type { IsolationLevel } from "./sql/control.js";
+import { duration, race, sleep, within } from "./time.js";
+
+export interface CallOptions {
+  /** The time for all runs and tries, in ms. The default is 30000, or 5000 more than the timeout. */
+  deadline?: number;
+  /** Cancels the transaction. Once its commit is sent, it only ends the waiting, and the outcome may be unknown. */
+  signal?: AbortSignal;
+}
+
+export interface SubmitOptions extends CallOptions {
+  /**
+   * Makes the transaction commit at most once however often it is called, for as long as the cluster remembers the id
+   * (an hour by default). 1 to 48 of `[A-Za-z0-9._-]`, starting with the prefix of the client's grant. An abort that
+   * the cluster has logged uses up the id; an error of the function does not.
+   */
+  id?: string;
+  /**
+   * Limits each run, and with it how long a caller that dies can keep locks: 1 to 60000 ms, 10000 by default.
+   * For `submit` it limits the time for voting: 50 to 60000 ms, 5000 by default.
+   */
+  timeout?: number;
+}
+
+export interface TransactionOptions extends SubmitOptions {
+  /** How often the function may run again, for any reason; 0 means one run. By default only the deadline limits it. */
+  maxRetries?: number;
+  /**
+   * After a lock timeout, transactions with the same name wait only briefly for locks for 10 s, because they probably
+   * deadlock. The default is the name of the function, or the source text of an anonymous one.
+   */
+  name?: string;
+  /** The isolation level in the caller's own databases. By default, the first statement in each fixes it. */
+  isolation?: IsolationLevel;
+}
+
+/** What the function of a transaction gets. The signal aborts at the timeout and when the transaction is cancelled. */
+export interface Run {
+  id: string;
+  signal: AbortSignal;
+}
+
+export interface Result {
+  id: string;
+  /** The participants that have not applied the commit yet, so that a read there may not see it. They will apply it. */
+  pending: string[];
+  /** The result of each payload that returned one, by participant. One that is not JSON is a string in base64. */
+  results: Record<string, unknown>;
+}
+
+export interface Outcome extends Result {
+  outcome: "COMMIT" | "ABORT" | "UNDECIDED";
+  /** Why it was aborted. */
+  reason?: { code?: string; participant?: string; message?: string };
+}
+
+export type Work<T> = (run: Run) => T | PromiseLike<T>;
+
+export interface RunPlan extends SubmitOptions {
+  /** It comes from `submit`, which has no function of the application. */
+  onlyPayloads: boolean;
+}
+
+/** What decides transactions: the cluster, or its stand-in in test mode. Signals abort at the deadline. */
+export interface Coordinator {
+  readonly role: "caller" | "test";
+  readonly forceRetry?: boolean;
+  /** Waits until a run may start. It throws if the chosen id is used up. */
+  begin(plan: RunPlan, signal: AbortSignal): Promise<Decision>;
+  get(id: string, signal: AbortSignal): Promise<Outcome>;
+}
+
+/** The two ways to end one run. */
+export interface Decision {
+  readonly id: string;
+  /** Commits a prepared run. It throws Retry if the run has failed but another may succeed. */
+  commit(request: Request): Promise<Result>;
+  rollBack(request: Request): Promise<void>;
+}
+
+/** The error of a run that is rolled back, and after which another run may succeed. */
+export class Retry {
+  constructor(readonly error: ConcordatError) {}
+}
+
+export const DEFAULT_DEADLINE = 30_000;
+export const MAX_DEADLINE = 2 ** 31 - 1;
+/** The time that the default deadline leaves for the commit of a run that has used its whole timeout, in ms. */
+const COMMIT_ALLOWANCE = 5000;
+/** How many runs are retried because a proxy may have repeated a call. */
+const MAX_REPEATED_CALLS = 3;
+
+/** One call of `transaction` or `submit`. */
+export class Transaction<T> {
+  readonly #begun = performance.now();
+  readonly #timeout: number;
+  readonly #deadline: number;
+  readonly #maxRetries: number;
+  #retries = 0;
+  #repeatedCalls = 0;
+
+  constructor(
+    private readonly client: { coordinator: Coordinator; lockTimeouts: LockTimeouts; signingKey?: string },
+    private readonly work: Work<T>,
+    private readonly options: TransactionOptions & RunPlan,
+  ) {
+    const { id, timeout = DEFAULT_TIMEOUT, maxRetries = Number.POSITIVE_INFINITY } = options;
+    const { deadline = Math.max(DEFAULT_DEADLINE, timeout + COMMIT_ALLOWANCE) } = options;
+    if (id !== undefined) checkId(id);
+    if (!(maxRetries >= 0)) throw new RangeError(`maxRetries must be 0 or more, got ${maxRetries}`);
+
+    this.#timeout = duration("timeout", timeout, MAX_TIMEOUT);
+    this.#deadline = duration("deadline", deadline, MAX_DEADLINE);
+    this.#maxRetries = maxRetries;
+  }
+
+  get #remaining(): number {
+    return this.#begun + this.#deadline - performance.now();
+  }
+
+  get #mayRetry(): boolean {
+    return this.#retries < this.#maxRetries;
+  }
+
+  /** Runs the function until a run has an outcome that another run would not change. */
+  execute(): Promise<Result & { value: T }> {
+    return within(this.#deadline, this.options.signal, async (signal) => {
+      let cause: ConcordatError | undefined; // of the last run that ended by itself
+
+      for (;;) {
+        try {
+          return await this.#run(signal);
+        } catch (error) {
+          if (!(error instanceof Retry)) {
+            const atDeadline = signal.aborted || this.#remaining < 10; // timers may fire early
+            const cutShort =
+              atDeadline && error instanceof ConcordatError && ["timeout", "cluster"].includes(error.kind);
+            throw cause && cutShort ? cause : error;
+          }
+          cause = error.error;
+        }
+        await this.#backOff(cause, signal);
+      }
+    });
+  }
+
+  /** Waits before a retry, or throws if none is left. */
+  async #backOff(cause: ConcordatError, signal: AbortSignal): Promise<void> {
+    if (!this.#mayRetry) {
+      const advice = `no retry is left; if the function can safely run again, raise the option maxRetries (${this.#maxRetries})`;
+      throw new ConcordatError(cause.kind, `${cause.message}; ${advice}`, cause);
+    }
+
+    this.#retries++;
+    if (await sleep(Math.random() * Math.min(125 * 2 ** this.#retries, 2000), signal)) return;
+
+    this.options.signal?.throwIfAborted();
+    throw cause;
+  }
+
+  async #run(signal: AbortSignal): Promise<Result & { value: T }> {
+    const { options, work } = this;
+    const { coordinator, lockTimeouts, signingKey } = this.client;
+    const decision = await coordinator.begin(options, signal);
+    options.signal?.throwIfAborted();
+
+    const timeout = Math.max(Math.min(this.#timeout, this.#remaining), 1);
+    const lockTimeout = lockTimeouts.choose({
+      name: options.name || work.name || String(work),
+      timeout,
+      age: performance.now() - this.#begun,
+      mayRetry: this.#mayRetry,
+    });
+    const request = new Request({
+      id: decision.id,
+      run: randomName(15),
+      timeout,
+      lockTimeout: lockTimeout.ms,
+      expires: Math.ceil(Date.now() + timeout),
+      role: coordinator.role,
+      signingKey,
+      isolation: options.isolation,
+    });
+
+    const value = await this.#prepare(request).catch(async (error: unknown) => {
+      const reported = this.#explain(request, error);
+      if (request.failure?.kind === "conflict" && request.lockTimedOut) lockTimeout.exceeded?.();
+
+      await request.drainBriefly();
+      await decision.rollBack(request);
+      throw reported;
+    });
+
+    const result = await decision.commit(request).finally(() => request.close());
+    await request.runCallbacks();
+    return { ...result, value };
+  }
+
+  /** Calls the function and prepares. After a timeout or a cancellation it does not wait for the function. */
+  async #prepare(request: Request): Promise<T> {
+    const { options, work } = this;
+    const { id, signal } = request;
+    const cancel = () => request.cancel(options.signal?.reason);
+    options.signal?.addEventListener("abort", cancel);
+
+    try {
+      const running = enter(request, async () => await work({ id, signal }));
+      const value = await race(running, signal);
+      await request.drain();
+      await request.prepare();
+
+      const forcesRetry = this.client.coordinator.forceRetry && this.#retries === 0 && this.#mayRetry;
+      if (forcesRetry) throw request.fail("conflict", "test mode forces one retry");
+      return value;
+    } finally {
+      options.signal?.removeEventListener("abort", cancel);
+    }
+  }
+
+  /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */
+  #explain({ failure, receipts }: Request, error: unknown): unknown {
+    if (!failure) return error;
+
+    const { id, kind, message, participant } = failure;
+    const reported = error === failure ? failure : new ConcordatError(kind, message, { id, participant, cause: error });
+    if (kind === "conflict") return new Retry(reported);
+
+    // If the run has no receipt of that participant, the first call was probably a proxy's copy of the second.
+    const repeatedByProxy = kind === "second-call" && ![...receipts].map(participantOf).includes(participant ?? "");
+    return repeatedByProxy && this.#repeatedCalls++ < MAX_REPEATED_CALLS ? new Retry(reported) : reported;
+  }
+}

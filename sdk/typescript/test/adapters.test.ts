@@ -1,0 +1,177 @@
+// Web frameworks and HTTP clients, with a stand-in for PostgreSQL.
+
+import assert from "node:assert/strict";
+import { PassThrough } from "node:stream";
+import { test } from "node:test";
+import * as concordat from "concordat";
+import { makeCall, Service } from "concordat/adapter";
+import { wrap as wrapAxios } from "concordat/axios";
+import { middleware, reportErrors } from "concordat/express";
+import { plugin } from "concordat/fastify";
+import { serve as serveHttp } from "concordat/http";
+import { enableTestMode } from "concordat/testing";
+import express from "express";
+import fastify from "fastify";
+import { Hono } from "hono";
+import Koa from "koa";
+import { middleware as honoMiddleware } from "./hono.js";
+import { database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
+
+type Send = (init: RequestInit) => Response | Promise<Response>;
+
+const at =
+  (url: string): Send =>
+  (init) =>
+    fetch(url, init);
+
+/** Each runs work in a handler, and has an error handler that answers 200. */
+const frameworks: Record<string, (t: test.TestContext, work: () => Promise<string>) => Promise<Send>> = {
+  async Express(t, work) {
+    const hide: express.ErrorRequestHandler = (_error, _req, res, _next) => res.send("sorry");
+    return at(
+      await listen(
+        t,
+        express()
+          .use(middleware())
+          .post("/", async (_req, res) => res.send(await work()))
+          .use(hide),
+      ),
+    );
+  },
+
+  async "Express without its diagnostics channel"(t, work) {
+    const url = await listenAsService(t, (req, res) =>
+      work().then(
+        (body) => res.send(body),
+        (error) => reportErrors(error, req, res, () => res.send("sorry")),
+      ),
+    );
+    return at(url);
+  },
+
+  async Fastify(t, work) {
+    const app = fastify().register(plugin);
+    await app
+      .setErrorHandler((_error, _request, reply) => reply.code(200).send("sorry"))
+      .post("/", work)
+      .ready();
+    return at(await listen(t, app.routing));
+  },
+
+  async Koa(t, work) {
+    const service = new Service();
+    const app = new Koa()
+      .use((ctx, next) => next().catch(() => Object.assign(ctx, { body: "sorry" })))
+      .use((ctx, next) => serveHttp(service, ctx.req, ctx.res, next))
+      .use(async (ctx) => Object.assign(ctx, { body: await work() }));
+    return at(await listen(t, app.callback()));
+  },
+
+  async Hono(_t, work) {
+    const app = new Hono().use(honoMiddleware()).onError((_error, c) => c.text("sorry"));
+    app.post("/", async (c) => c.text(await work()));
+    return (init) => app.request("/", init);
+  },
+};
+
+for (const [name, start] of Object.entries(frameworks)) {
+  test(`${name} joins only verified transactions, and never commits a failed handler`, async (t) => {
+    const { pool, log } = database();
+    let fails = false;
+    const send = await start(t, async () => {
+      await pool.query("UPDATE t");
+      if (fails) throw new Error("on purpose");
+      return "done";
+    });
+    const post = async (headers = {}) => summary(await send({ method: "POST", headers }));
+
+    assert.match(String(await post({ "concordat-transaction": "id:Run45678" })), /^403,refused,.*SIGNING_KEYS/);
+    assert.deepEqual(await post(), [200, null, "done"]);
+    assert.deepEqual(log, ["UPDATE t"]);
+    assert.deepEqual(await post(signed()), [200, `1 ${RECEIPT}`, "done"]);
+
+    fails = true;
+    assert.deepEqual(await post(), [200, null, "sorry"]);
+    assert.match(String(await post(signed())), /^500,failed rollback-only,the handler has failed/);
+    assert.equal(log.at(-1), "ROLLBACK");
+  });
+}
+
+test("glue that loses the context between the middleware and the handler is noticed", async (t) => {
+  const { pool } = database();
+  const url = await listen(t, async (req, res) => {
+    await new Promise((next) => middleware()(req, res, next));
+    pool.query("UPDATE t", () => res.end());
+  });
+  const answer = await summary(await fetch(url, { method: "POST", headers: signed() }));
+  assert.match(String(answer), /^500,failed rollback-only,.*may have committed already.*allowNoWork/);
+});
+
+test("a handler can read its request's body inside its own transaction", async (t) => {
+  t.after(enableTestMode().disable);
+  const body = new PassThrough();
+  body.write("the rest follows when the transaction has started");
+
+  const call = await serve(t, async (req, res) => {
+    const { value } = await new concordat.Client().transaction(() => {
+      body.end();
+      return new Promise((resolve) => req.resume().on("end", () => resolve(concordat.isActive())));
+    });
+    res.json(value);
+  });
+  assert.deepEqual(await call({ method: "POST", body, duplex: "half" }), [200, null, "true"]);
+});
+
+test("the global fetch can be replaced by the library's, also below a tracer", async (t) => {
+  const { pool } = database();
+  const service = await listenAsService(t, (_req, res) => pool.query("CALL p()", () => res.end()));
+  const call = await serve(t, (_req, res) => fetch(service).then(() => res.end()));
+
+  const original = fetch;
+  t.after(() => Object.assign(globalThis, { fetch: original }));
+  const traced: typeof fetch = (...args) => Promise.resolve().then(() => concordat.fetch(...args));
+
+  for (const replacement of [concordat.fetch, traced]) {
+    globalThis.fetch = replacement;
+    assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, ""]);
+    assert.deepEqual(await call({}), [200, null, ""]);
+  }
+});
+
+for (const adapter of ["http", "fetch"]) {
+  test(`axios with the adapter ${adapter} keeps its errors, its retries and the receipts of a redirect`, async (t) => {
+    const { default: axios, AxiosError } = await import("axios");
+    const { pool } = database();
+    const seen: string[] = [];
+    const baseURL = await listenAsService(t, (req, res) => {
+      seen.push(`${req.method} ${req.url} ${req.headers["content-length"] ?? 0}`);
+      if (seen.length === 1) res.status(503).json({ busy: true });
+      else if (req.method === "POST") pool.query("CALL p()", () => res.redirect(303, "/done"));
+      else res.end();
+    });
+
+    const http = wrapAxios(
+      wrapAxios(axios.create({ baseURL, adapter, proxy: false, validateStatus: (status) => status < 400 })),
+    );
+    http.interceptors.response.use(null, (error) => {
+      assert.ok(error instanceof AxiosError && error.config && error.response?.data.busy);
+      assert.ok(!error.config.headers.has("concordat-transaction"));
+      return http.request(error.config);
+    });
+
+    const call = await serve(t, async (_req, res) =>
+      res.json((await http.post("/", { a: 1 }, { params: { b: 2 } })).status),
+    );
+    assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, adapter === "http" ? "200" : "303"]);
+    assert.deepEqual(seen.splice(0).slice(0, 2), ["POST /?b=2 7", "POST /?b=2 7"]);
+    assert.deepEqual(await call({}), [200, null, "200"]);
+  });
+}
+
+test("an adapter that forgets the receipts fails the run", async (t) => {
+  const call = await serve(t, async (_req, res) => {
+    await makeCall(async (outgoing) => outgoing.sign("POST /"))?.catch(() => {});
+    res.end();
+  });
+  assert.deepEqual((await call()).slice(0, 2), [500, "failed missing-receipt"]);
+});

@@ -1,0 +1,51 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import * as concordat from "concordat";
+import { enableTestMode } from "concordat/testing";
+import { database, listen } from "./support.js";
+
+test("only an explicit call turns test mode on, and it needs no routines", async (t) => {
+  assert.throws(() => new concordat.Client({ nodes: [] }), /enableTestMode/);
+  const mode = enableTestMode({ forceRetry: true });
+  t.after(mode.disable);
+
+  const client = new concordat.Client({ nodes: [] });
+  const { pool, log } = database();
+  const events: string[] = [];
+  const work = async () => {
+    await pool.query("UPDATE t");
+    concordat.addBranch({ participant: "cache", payload: events.push("run") });
+    await concordat.afterCommit(() => events.push("callback"));
+  };
+
+  await client.transaction(work, { id: "once" });
+  await assert.rejects(client.transaction(work, { id: "once" }), { kind: "already-committed" });
+  await client.transaction(work, { maxRetries: 0 });
+  assert.deepEqual(events, ["run", "run", "callback", "run", "callback"]);
+  assert.deepEqual(
+    mode.payloads.map(({ payload }) => payload),
+    [2, 4],
+  );
+  assert.doesNotMatch(log.join(), /concordat\./);
+
+  mode.disable();
+  await assert.rejects(client.transaction(work), /no nodes/);
+});
+
+test("a lock timeout shortens the waits only of the same function", async (t) => {
+  const client = new concordat.Client({
+    nodes: [await listen(t, (_req, res) => res.end('{"ready": true, "outcome": "COMMIT"}'))],
+  });
+  let locked = true;
+  const { pool, log } = database(() => {
+    if (!locked || log.at(-1) !== "UPDATE t") return;
+    locked = false;
+    throw Object.assign(new Error(), { severity: "ERROR", code: "55P03" });
+  });
+
+  for (let i = 0; i < 2; i++) await client.transaction(() => pool.query("UPDATE t"));
+  await client.transaction(() => pool.query("UPDATE u"));
+
+  const waitsLong = [...log.join().matchAll(/begin_branch\('.*?', \d+, (\d+)/g)].map(([, ms]) => Number(ms) >= 1000);
+  assert.deepEqual(waitsLong, [true, false, false, true]);
+});

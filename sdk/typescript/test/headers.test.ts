@@ -1,0 +1,23 @@
+import assert from "node:assert/strict";
+import { test } from "node:test";
+import { signResponse, verifyRequest, verifyResponse } from "../dist/headers.js";
+
+const { keys, requests, responses } = require("../../testdata/headers.json");
+
+test("requests are verified as in all libraries", () => {
+  for (const { name, now, header, valid } of requests) {
+    assert.equal("call" in verifyRequest(keys, header, now), valid, name);
+    assert.ok("refusal" in verifyRequest([], header, now), name);
+  }
+});
+
+test("responses are signed and verified as in all libraries", () => {
+  for (const { name, request, header, valid } of responses) {
+    const verified = verifyRequest(keys, request, requests[0].now);
+    assert.ok("call" in verified, name);
+
+    const [value] = header.split(";");
+    assert.equal(verifyResponse(verified.call, header), valid ? value : undefined, name);
+    assert.equal(signResponse(verified.call, value) === header, valid, name);
+  }
+});

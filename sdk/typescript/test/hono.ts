@@ -1,0 +1,34 @@
+// An example of an adapter for a framework with the Fetch standard's Request and Response: Hono.
+
+import { type Reply, Service, type ServiceOptions, TRANSACTION_HEADER } from "concordat/adapter";
+import type { MiddlewareHandler } from "hono";
+
+const toResponse = ({ body, status, headers }: Reply) => new Response(body, { status, headers });
+
+/** Register it before any middleware that changes the status of a response. */
+export function middleware(options?: ServiceOptions): MiddlewareHandler {
+  const service = new Service(options);
+
+  return async (c, next) => {
+    const incoming = service.receive(c.req.method, c.req.header(TRANSACTION_HEADER));
+    if (incoming.rejection) return toResponse(incoming.rejection);
+
+    const { signal } = c.req.raw;
+    signal.addEventListener("abort", () => incoming.cancel(signal.reason));
+
+    try {
+      await incoming.run(next);
+    } catch (error) {
+      incoming.cancel(error);
+      throw error;
+    }
+    if (c.error) incoming.fail(); // Hono's error handler has answered already
+
+    const { headers, replacement } = await incoming.finish(c.res.status);
+    if (replacement) {
+      c.res = undefined; // or Hono would keep the handler's headers
+      c.res = toResponse(replacement);
+    }
+    for (const [name, value] of Object.entries(headers)) c.header(name, value);
+  };
+}

@@ -1,0 +1,68 @@
+// A stand-in for PostgreSQL, and services to call. test/sdk checks the rules against real databases.
+
+import { AsyncResource } from "node:async_hooks";
+import { EventEmitter, once } from "node:events";
+import { createServer, type RequestListener } from "node:http";
+import type { AddressInfo } from "node:net";
+import type { TestContext } from "node:test";
+import { middleware } from "concordat/express";
+import { wrap } from "concordat/pg";
+import express from "express";
+import pg from "pg";
+import { signRequest } from "../dist/headers.js";
+
+const KEY = "a-key-for-the-unit-tests-0123456789";
+process.env.CONCORDAT_SIGNING_KEYS = KEY;
+
+export const RECEIPT = "shop=id:Run45678:q";
+
+/** Returns the headers of a call in a transaction. */
+export function signed({ id = "id", lockTimeout = 60_000 } = {}) {
+  const run = { id, run: "Run45678", timeout: 60_000, lockTimeout, expires: Date.now() + 60_000 };
+  return { "concordat-transaction": signRequest(KEY, run).header };
+}
+
+/** Returns a wrapped pool with one connection, the statements that it got, and its options. */
+export function database(onStatement = () => {}) {
+  const log: string[] = [];
+  class Client extends EventEmitter {
+    _queryable = true;
+    end() {}
+    // Like a socket, it answers in the context in which it was opened.
+    answer = AsyncResource.bind((callback: () => void) => setImmediate(callback));
+    connect = this.answer;
+    query(config: string | { text: string }, _values?: unknown, callback?: (error: null, result: unknown) => void) {
+      const text = typeof config === "string" ? config : config.text;
+      log.push(text);
+      onStatement();
+      const run = /.*begin_branch\('(.*?)'/.exec(log.join())?.[1];
+      const result = { rows: text.includes("name_branch") ? [[`shop=${run}:q`]] : [] };
+      return new Promise((resolve) => this.answer(() => (callback ? callback(null, result) : resolve(result))));
+    }
+  }
+  const options = { Client: Client as never, max: 1, idleTimeoutMillis: 0 };
+  return { log, options, pool: wrap(new pg.Pool(options)) };
+}
+
+export async function listen(t: TestContext, listener: RequestListener): Promise<string> {
+  const server = createServer(listener).listen(0, "127.0.0.1");
+  t.after(() => server.close().closeAllConnections());
+  await once(server, "listening");
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+}
+
+export function listenAsService(t: TestContext, handler: express.RequestHandler): Promise<string> {
+  return listen(t, express().set("env", "test").use(middleware(), handler));
+}
+
+/** Returns a function that calls the handler, by default in a transaction. */
+export async function serve(t: TestContext, handler: express.RequestHandler) {
+  const url = await listenAsService(t, handler);
+  return async (init: RequestInit = { headers: signed() }) => summary(await fetch(url, init));
+}
+
+export const summary = async (response: Response) => [
+  response.status,
+  response.headers.get("concordat-receipts")?.split(";")[0] ?? null,
+  await response.text(),
+];
