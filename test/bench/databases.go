@@ -169,3 +169,11 @@ func both(f func(i int) error) error {
 	go func() { second <- f(1) }()
 	return errors.Join(f(0), <-second)
 }
+
+// inOrder calls f for one database after the other.
+func inOrder(f func(i int) error) error {
+	if err := f(0); err != nil {
+		return err
+	}
+	return f(1)
+}

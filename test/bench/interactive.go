@@ -33,12 +33,10 @@ func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) 
 // interactive returns transfers over the caller's own pools, and through two services with the same pools.
 func (c *cluster) interactive(db *server, dsns [2]string) (pools [2]*sql.DB, own, services *system) {
 	b, client := c.bed, c.library(c.Nodes...)
+	pools = b.openPools(db, dsns)
 	var updates, calls [2]step
-	for i, dsn := range dsns {
-		pools[i] = must(sql.Open(db.driver, dsn))
-		b.atEnd(pools[i].Close)
-		pools[i].SetMaxIdleConns(sessions)
-		wrapped := concordat.WrapDB(pools[i])
+	for i, pool := range pools {
+		wrapped := concordat.WrapDB(pool)
 		updates[i] = func(ctx context.Context, account uint64) error {
 			_, err := wrapped.ExecContext(ctx, work[i]+db.parameter, account)
 			return err
@@ -59,6 +57,16 @@ func (c *cluster) interactive(db *server, dsns [2]string) (pools [2]*sql.DB, own
 		return s
 	}
 	return pools, transfer(ownDatabases, updates), transfer(twoServices, calls)
+}
+
+// openPools returns pools that keep a connection for each caller.
+func (b *bench) openPools(db *server, dsns [2]string) (pools [2]*sql.DB) {
+	for i, dsn := range dsns {
+		pools[i] = must(sql.Open(db.driver, dsn))
+		b.atEnd(pools[i].Close)
+		pools[i].SetMaxIdleConns(sessions)
+	}
+	return pools
 }
 
 // transferred returns the number of transfers. It checks that there are some, and that both databases have the same number.
@@ -115,31 +123,43 @@ func (b *bench) serve(work step) step {
 // byHandInSteps returns a system that sends each statement by itself, as an application does. It does the work in one
 // database after the other, and then prepares and commits in both concurrently. It has no crash recovery.
 func (db *server) byHandInSteps(pools [2]*sql.DB) *system {
-	return &system{name: db.name + inSteps, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) (err error) {
-		var conns [2]*sql.Conn
-		send := func(i int, formats ...string) error {
-			for _, format := range formats {
-				if _, err := conns[i].ExecContext(ctx, named(format, number, i)); err != nil {
-					return err
-				}
-			}
-			return nil
-		}
-		for i, pool := range pools {
-			if conns[i], err = pool.Conn(ctx); err != nil {
-				return err
-			}
-			defer conns[i].Close()
-			if err := send(i, db.begin); err != nil {
-				return err
-			}
-			if _, err := conns[i].ExecContext(ctx, work[i]+db.parameter, number%accounts); err != nil {
+	return &system{name: db.name + inSteps, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
+		return db.commitByHand(ctx, pools, number, both, func(i int, conn *sql.Conn) error {
+			_, err := conn.ExecContext(ctx, work[i]+db.parameter, number%accounts)
+			return err
+		})
+	}}
+}
+
+// commitByHand runs one transaction with a unique number. phase, which is both or inOrder, prepares and then commits it.
+func (db *server) commitByHand(ctx context.Context, pools [2]*sql.DB, number uint64,
+	phase func(func(i int) error) error, update func(i int, conn *sql.Conn) error,
+) (err error) {
+	var conns [2]*sql.Conn
+	send := func(i int, formats ...string) error {
+		for _, format := range formats {
+			if _, err := conns[i].ExecContext(ctx, named(format, number, i)); err != nil {
 				return err
 			}
 		}
-		if err := both(func(i int) error { return send(i, db.prepare...) }); err != nil {
+		return nil
+	}
+
+	for i, pool := range pools {
+		if conns[i], err = pool.Conn(ctx); err != nil {
 			return err
 		}
-		return both(func(i int) error { return send(i, db.commit) })
-	}}
+		defer conns[i].Close()
+		if err := send(i, db.begin); err != nil {
+			return err
+		}
+		if err := update(i, conns[i]); err != nil {
+			return err
+		}
+	}
+
+	if err := phase(func(i int) error { return send(i, db.prepare...) }); err != nil {
+		return err
+	}
+	return phase(func(i int) error { return send(i, db.commit) })
 }

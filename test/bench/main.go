@@ -40,6 +40,8 @@ var experiments = []experiment{
 	{"postgres", postgresCost, true}, {"mariadb", mariaDBCost, true},
 	{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres(), 1, 16, 64) }, true},
 	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
+	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
+	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
 	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
 	{"retention", retention, false}, // only by name
 }

@@ -100,6 +100,33 @@ func (r *results) goals() (list []goal) {
 	atMost(150, "failover time, ms", r.values("concordat", afterKill, untilAnswer))
 	atMost(0.35, "failover time / etcd's failover time", ratio(r.values("concordat", afterKill, untilAnswer), r.values("etcd", afterKill, untilAnswer)))
 	atMost(300, "leader killed until all transactions are finished, "+callersWait+", ms", r.only(here, untilSettled))
+	atLeast(10, "opposite on postgres, commits a second", r.values(interactive, "opposite", commitRate))
+	atMost(0, "opposite on postgres, failures", r.values(interactive, "opposite", failedTransactions))
+	return append(list, r.contentionGoals()...)
+}
+
+// contentionGoals are those of the loads whose measured transactions cannot deadlock.
+func (r *results) contentionGoals() (list []goal) {
+	for _, db := range []string{"postgres", "mariadb"} {
+		for _, load := range contendedLoads {
+			if load.orders == 0 {
+				continue
+			}
+			what := load.name + " on " + db
+			toByHand := func(name string) []float64 {
+				return ratio(r.values(db+ownDatabases, load.name, name), r.values(db+byHandInOrder, load.name, name))
+			}
+			if load.transfers == 0 {
+				list = append(list, goal{what + " / by hand", "≥", 0.7, toByHand(commitRate)}, goal{what + ", p99 / that by hand", "≤", 2, toByHand(p99)})
+			}
+
+			failed := r.values(db+ownDatabases, load.name, failedTransactions)
+			if len(failed) > 0 {
+				failed = []float64{slices.Max(failed)} // a median would hide a round with failures
+			}
+			list = append(list, goal{what + ", failures in the worst round", "≤", 0, failed})
+		}
+	}
 	return list
 }
 
@@ -123,7 +150,7 @@ func (r *results) loops() string {
 
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.loops(), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained),
+	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained),
 		r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.goalTable(measured), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }

@@ -40,6 +40,9 @@ const (
 	untilUnlocked  = "s until no row is locked"
 	stillLocked    = "rows that stay locked"
 
+	commitRate         = "commits a second" // under contention
+	failedTransactions = "failed"
+
 	apart                = "1 ms apart"
 	afterKill            = "leader killed"
 	callersWait          = "256 callers wait at the kill"
@@ -160,7 +163,7 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, p50, nodeCPU, idleCPU, untilAnswer, untilSettled, untilDrained) {
+	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, idleCPU, untilAnswer, untilSettled, untilDrained) {
 		if f.Tree == here || f.Name == p50 && f.Condition != clients(1) {
 			continue
 		}
@@ -168,7 +171,7 @@ func (r *results) comparison() (table string) {
 		ratios := ratio(now, base)
 		low, high := confidence(ratios)
 		gain := median(ratios)
-		if f.Name != perSecond {
+		if f.Name != perSecond && f.Name != commitRate {
 			gain = 1 / gain
 		}
 		verdict := "within noise"

@@ -3,6 +3,7 @@ package main
 import (
 	"bytes"
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -127,7 +128,8 @@ func runWorker(ctx context.Context, _ []string) error {
 	return b.experiment(func() {
 		check(b.in.Decode(&b.settings))
 		check(os.Mkdir(b.Dir, 0o700))
-		defer b.turn(0) // hands the last figures over, and stops no process while another tree is measured
+		check(os.Setenv("CONCORDAT_SIGNING_KEYS", rand.Text()+rand.Text())) // for all callers and services
+		defer b.turn(0)                                                     // hands the last figures over, and stops no process while another tree is measured
 		experiments[slices.IndexFunc(experiments, func(e experiment) bool { return e.name == b.Experiment })].run(ctx, b)
 	})
 }

@@ -68,23 +68,15 @@ func TestContention(t *testing.T) {
 		return target, [2]*App{in.StartApp(t, "go", "sql+http", pools), in.StartApp(t, "go", "sql+http", pools)}
 	}
 	for _, engine := range engines {
-		for _, where := range []string{"own databases", "two services"} {
-			t.Run(fmt.Sprint("opposite order/", engine, "/", where), func(t *testing.T) {
-				target, services := start(t, in.databases[engine][0], in.databases[engine][1])
-				target.Run(t, Case{Run: func(c *C) {
-					x, y := c.Rows()
-					steps := []Step{x.Add(1), y.Add(1)}
-					if where == "two services" {
-						steps = []Step{services[0].Call(steps[0]), services[1].Call(steps[1])}
-					}
-					r := contend(c, clients, length, x, y, func(i int) []Step { return []Step{steps[i%2], steps[1-i%2]} })
-					c.Log(r)
-					if *bars && engine == Postgres && where == "own databases" {
-						c.Check(r.conflicts == 0 && r.slowest <= 30*time.Second && r.rate() >= 10, "want all to commit within 30 s, and 10 a second")
-					}
-				}}, false)
-			})
-		}
+		// For a caller's own databases, test/bench measures this as the load "opposite".
+		t.Run(fmt.Sprint("opposite order in two services/", engine), func(t *testing.T) {
+			target, services := start(t, in.databases[engine][0], in.databases[engine][1])
+			target.Run(t, Case{Run: func(c *C) {
+				x, y := c.Rows()
+				steps := []Step{services[0].Call(x.Add(1)), services[1].Call(y.Add(1))}
+				c.Log(contend(c, clients, length, x, y, func(i int) []Step { return []Step{steps[i%2], steps[1-i%2]} }))
+			}}, false)
+		})
 	}
 	// With errgroup.WithContext, a conflict of one call cancels the other, whose receipt the caller may never get.
 	t.Run("parallel calls", func(t *testing.T) {
