@@ -106,7 +106,8 @@ func (b *bookings) service(name, env string) *local.Process {
 	address := cluster.Network(b.t) + "1:7501"
 	b.services = append(b.services, "-"+name, "http://"+address)
 	// The services do not call local.ExitWithParent, so setpriv kills them when the test exits.
-	return cluster.Run(b.t, name, "setpriv", []string{"--pdeathsig", "KILL", cluster.Program(name), "-listen", address}, env)
+	return cluster.Run(b.t, name, "setpriv", []string{"--pdeathsig", "KILL", cluster.Program(name), "-listen", address},
+		env, "CONCORDAT_SIGNING_KEYS="+b.dev.Env["CONCORDAT_SIGNING_KEYS"])
 }
 
 // book makes one booking, and repeats the command while the outcome is unknown.

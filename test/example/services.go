@@ -203,6 +203,12 @@ func (s *system) startServices(ctx context.Context) error {
 
 // run starts a service in its directory. setpriv kills it when this process exits.
 func (s *system) run(v *service, command string, env ...string) error {
+	keys, err := s.cluster.Credentials.SigningKeys()
+	if err != nil {
+		return err
+	}
+	env = append(env, "CONCORDAT_SIGNING_KEYS="+keys)
+
 	v.Process = local.NewProcess(v.name+"-service", "setpriv", s.dir, strings.Fields("--pdeathsig KILL "+command), env)
 	v.Configure = func(cmd *exec.Cmd) { cmd.Dir = filepath.Join(example, v.name) }
 	s.processes = append(s.processes, v.Process)
