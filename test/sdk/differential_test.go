@@ -87,7 +87,7 @@ func (l *lane) test(t *testing.T) {
 
 	const enoughFailures = 3
 	for seed, failures := 0, 0; seed < *handlers && failures < enoughFailures; seed++ {
-		g := &generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), lane: l}
+		g := &generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), lane: l, seed: seed}
 		handler, inService := l.generate(g), seed%2 == 1
 		if !t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) { l.Run(t, Case{Run: func(c *C) { l.check(c, handler) }}, inService) }) {
 			failures++
@@ -128,10 +128,18 @@ func (l *lane) compare(c *C, handler []part) string {
 	}
 
 	references := referencesOf(handler)
+	overlaps := len(references) > 1
 	for _, reference := range references {
-		want := outcome{c.Script(reference...).Response, l.inspectAndReset(c)}
+		response := c.Script(reference...).Response
+		same := sameResponse(got.Response, response, overlaps)
+		if overlaps && !same { // most serial orders end here, and need no costly look at the connections
+			difference += fmt.Sprintf("\nwithout: %v\n    rows: %s", response.Message, l.readAndResetRows(c))
+			continue
+		}
+
 		// The writes before an error status stay only without a global transaction.
-		if sameResponse(got.Response, want.Response, len(references) > 1) && (failed || got.state == want.state) {
+		want := outcome{response, l.inspectAndReset(c)}
+		if same && (failed || got.state == want.state) {
 			return ""
 		}
 		difference += fmt.Sprint("\nwithout: ", want)
@@ -188,12 +196,19 @@ func referencesOf(handler []part) (scripts [][]Step) {
 
 // inspectAndReset returns the lane's state, and restores the initial one for the next request.
 func (l *lane) inspectAndReset(c *C) state {
+	return state{l.readAndResetRows(c), l.readAndResetConnections(c)}
+}
+
+func (l *lane) readAndResetRows(c *C) string {
 	// The locking read waits for a branch that has yet to be settled.
 	inLane := fmt.Sprintf(" WHERE id BETWEEN %d AND %d", l.firstID+firstRow, l.firstID+absentRow)
 	rows := l.db.Column(c, "SELECT balance FROM accounts"+inLane+" ORDER BY id FOR UPDATE")
 	l.db.Do(c, fmt.Sprint("DELETE FROM accounts WHERE id = ", l.firstID+absentRow))
 	l.db.Do(c, "UPDATE accounts SET balance = 100"+inLane+" AND balance <> 100")
+	return strings.Join(rows, " ")
+}
 
+func (l *lane) readAndResetConnections(c *C) string {
 	// Each request holds its connection until all have one, so that together they see the whole pool.
 	var arrived atomic.Int64
 	all := c.Event("every connection is in use")
@@ -213,7 +228,7 @@ func (l *lane) inspectAndReset(c *C) state {
 	})
 
 	slices.Sort(connections)
-	return state{strings.Join(rows, " "), strings.Join(slices.Compact(connections), "; ")}
+	return strings.Join(slices.Compact(connections), "; ")
 }
 
 // setTenant changes a setting of the session.

@@ -249,6 +249,12 @@ var chosenIDCases = []Case{
 		c.Script(chosen(id, x.Add(1), overtake, AfterCommit(c.Never("the loser's callback runs")))).Fails("already-committed")
 		y.Is(101)
 	}},
+	{Name: "L10/of two callers with one id and only payloads, one commits", Once: true, Run: func(c *C) {
+		k, id := counter(Unique("key")), Unique(IDPrefix)
+		overtake := c.Then(func() { c.Script(chosen(id, k.add())).OK() })
+		c.Script(chosen(id, k.add(), overtake, AfterCommit(c.Never("the loser's callback runs")))).Fails("already-committed")
+		k.is(c, "1")
+	}},
 	{Name: "L10/the id is looked up before each run", Once: true, Run: func(c *C) {
 		x, id := c.Row("a"), Unique(IDPrefix)
 		overtake := c.Then(func() { c.Script(chosen(id, x.Add(1))).OK() })

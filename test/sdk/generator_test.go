@@ -20,6 +20,7 @@ type part struct {
 type generator struct {
 	*rand.Rand
 	*lane
+	seed     int
 	readOnly bool // such a branch is not prepared, and so ends in another way
 	labels   int
 }
@@ -51,8 +52,9 @@ func (g *generator) sequentialHandler() (parts []part) {
 		next := oneOf(g, g.statement, g.connection, g.transaction, g.transaction)
 		parts = append(parts, part{steps: []Step{next(), g.settings()}})
 	}
-	if g.oneIn(5) {
-		parts = slices.Insert(parts, g.IntN(len(parts)), g.refusable())
+	if g.seed%5 == 0 { // the features take turns, so that a short run has them all
+		refusable := g.refusable()
+		parts = slices.Insert(parts, g.IntN(len(parts)), refusable[g.seed/5%len(refusable)])
 	}
 
 	switch g.IntN(6) {
@@ -204,8 +206,8 @@ func (g *generator) mayFail(steps ...Step) Step {
 	return Try(g.ended(steps...))
 }
 
-// refusable returns a part that has a feature other than overlap.
-func (g *generator) refusable() part {
+// refusable returns a part for each feature other than overlap.
+func (g *generator) refusable() []part {
 	lock := func(postgres, mySQL string) Step {
 		return g.labelled(fmt.Sprintf(g.Dialect(postgres, mySQL), g.firstID), "")
 	}
@@ -220,7 +222,7 @@ func (g *generator) refusable() part {
 			part{feature: notification, steps: []Step{Try(Exec(g.pool, "NOTIFY orders"))}},
 			part{feature: deferredViolation, steps: []Step{Try(Begin(g.pool, g.write(), duplicates))}})
 	}
-	return oneOf(g, parts...)
+	return parts
 }
 
 // Overlap
