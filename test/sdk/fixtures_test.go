@@ -16,7 +16,7 @@ func defineFixtures(t testing.TB, a, b *Database) {
 		for _, d := range []*Database{a, b} {
 			d.Define(t, "CREATE FUNCTION credit(account bigint, amount bigint) RETURNS int MODIFIES SQL DATA BEGIN "+credit+"; RETURN 1; END")
 		}
-		b.Define(t, "CREATE FUNCTION take_lock(name bigint) RETURNS int READS SQL DATA RETURN GET_LOCK(name, 0)")
+		b.Define(t, "CREATE FUNCTION take_lock(name varchar(64)) RETURNS int READS SQL DATA RETURN GET_LOCK(name, 0)")
 		return
 	}
 

@@ -159,7 +159,7 @@ var sessionLockCases = []Case{
 		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT take_lock(%s) AS taken", view, lock))
 		take := Query("b", "SELECT taken FROM "+view)
 
-		c.Request(take, Fail(500)).Fails(Any)
+		c.Request(take, c.Then(func() {}), Fail(500)).Fails(Any) // Then shows that the lock was taken
 		sessionLockIsFreed(c, lock)
 
 		x := c.Row("b")
