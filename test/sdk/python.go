@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"fmt"
 	"maps"
 	"net/http"
 	"path/filepath"
@@ -31,9 +32,9 @@ func init() {
 			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: sqlalchemy},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
 			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MariaDB, MySQL}, Skip: skip(sqlalchemy, wsgi, blocking)},
-			{Name: "sqlalchemy-psycopg2+fastapi+httpx", On: []Engine{Postgres}, Skip: skip(sqlalchemy, blocking)},
-			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx", On: []Engine{Postgres, MariaDB}, Skip: sqlalchemy},
-			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: django},
+			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, blocking)},
+			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: sqlalchemy},
+			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, blocking, withoutPool)},
 		},
 		Cases: pythonCases,
@@ -62,7 +63,34 @@ func buildPython(dir string) ([]string, error) {
 
 func firstRunLoses(c *C) Step { return c.InRun(1, c.Replies(409, "failed conflict")) }
 
+// The pool "tenants" reaches database a, in the schema that the application has chosen.
+func chooseSchema(schema string) Step { return Op("tenant").With("schema", schema) }
+
+var chosenSchema = Query("tenants", "SELECT concat(current_schema())")
+
 var pythonCases = []Case{
+	{Name: "Python/each use has the tenant that the application has chosen", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		c.Request(chooseSchema("tenant"), chosenSchema, chooseSchema("public"), chosenSchema).OK("tenant", "public")
+	}},
+	{Name: "Python/a tenant from before the run applies in it, in local work, in a retry and afterwards", On: []Engine{Postgres}, Run: func(c *C) {
+		run := Transaction(chosenSchema, Op("local_here", chosenSchema), firstRunLoses(c))
+		c.Script(chooseSchema("tenant"), run, chosenSchema).OK("tenant", "tenant", "tenant", "tenant", "tenant")
+	}},
+	{Name: "Python/two pools for one database are named as the cause of a second call", BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		c.Request(c.Row("a").Add(1), c.Row("strict").Exec(1)).Fails("second-call", "two engines")
+	}},
+	{Name: "Python/a job queue whose trigger notifies is refused with advice", On: onPostgres, Run: func(c *C) {
+		jobs := Unique("jobs")
+		c.A.Define(c, fmt.Sprintf(`CREATE TABLE %[1]s (n int);
+			CREATE FUNCTION %[1]s_added() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NOTIFY jobs; RETURN NULL; END $$;
+			CREATE TRIGGER added AFTER INSERT ON %[1]s EXECUTE FUNCTION %[1]s_added()`, jobs))
+		enqueue := Exec("a", "INSERT INTO "+jobs+" VALUES (1)")
+
+		c.Transaction(enqueue).Fails("rollback-only", "after_commit")
+		c.Transaction(AfterCommit(enqueue)).OK()
+		c.Check(len(c.A.Column(c, "SELECT n FROM "+jobs)) == 1, "the advice does not work")
+	}},
 	{Name: "Python/a connection that takes no part is refused, unless it is local", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		bypass := Op("unwrapped").With("sql", x.Update(1))
@@ -139,6 +167,17 @@ var pythonCases = []Case{
 		c.Request(Op("reader", x.Add(1), Begin("a", x.Add(2))).With("db", "a").With("sql", x.Select())).OK("100")
 		x.Is(103)
 	}},
+	{Name: "SQLAlchemy/closing after reads keeps the calls made meanwhile, and a rollback does not", Run: func(c *C) {
+		x, y := c.Rows()
+		call := c.Call(y.Add(1))
+		for _, reader := range []Step{Op("shared", x.Read(), call), Op("reader", call).With("db", "a").With("sql", x.Select())} {
+			c.Transaction(reader.With("end", "close")).OK()
+			c.Transaction(reader.With("end", "rollback")).Fails("rollback-only", "rolled back")
+			y.Unlocked()
+		}
+		c.Transaction(Op("shared", x.Add(1), call).With("end", "close")).Fails("rollback-only", "rolled back")
+		y.Is(102)
+	}},
 	{Name: "FastAPI/a dependency that commits after the response is part of the request", Run: func(c *C) {
 		x := c.AbsentRow("a")
 		c.Transaction(c.Call(x.Insert(7).With("op", "dependency")), c.Then(func() { x.Is(Absent) })).OK()
@@ -151,12 +190,51 @@ var pythonCases = []Case{
 			c.Transaction(c.Call(insert, Op("write").With("n", 1).With("flush", true))).Fails(Any)
 		}
 	}},
-	{Name: "FastAPI/a background task is part of the request", Run: func(c *C) {
-		x := c.Row("a")
-		c.Transaction(c.Call(Op("background_task", x.Add(1))), Fail(500)).Fails("other", "failed on purpose")
-		x.Becomes(100)
-		c.Transaction(c.Call(Op("background_task", x.Add(1)))).OK()
+	{Name: "FastAPI/a background task waits for the decision, and cannot fail the request", Run: func(c *C) {
+		waitsForDecision(c, c.Row("a").Read(), func(callback Step) Step { return Op("background_task", callback, Fail(500)) })
+	}},
+	{Name: "Django/the branch takes over the thread's connection, and gives it back", On: []Engine{Postgres}, Run: func(c *C) {
+		c.UseStrict() // its pool has no second connection
+		x, tenant := c.Row("strict"), Query("strict", "SELECT current_setting('app.tenant')")
+		run := Transaction(x.Exec(1), tenant, firstRunLoses(c))
+		c.Script(Exec("strict", "SET app.tenant = 'alice'"), run, tenant, Exec("strict", "RESET app.tenant")).OK("alice", "1", "alice", "alice", Any)
 		x.Is(101)
+	}},
+	{Name: "Django/a branch goes on when its thread's connections are closed", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Request(x.Add(1), Op("local_here", Op("close_all"), x.Read()), x.Add(2), x.Read()).OK("100", "103")
+		x.Is(103)
+	}},
+	{Name: "Django/close_all leaves no connection for a forked process to inherit", On: []Engine{Postgres}, Run: func(c *C) {
+		run := Transaction(Query("persistent", "SELECT pg_backend_pid()"))
+		r := c.Script(run, run, Op("close_all"), run, Op("close_all")).OK(Any, Any, Any)
+		c.Check(r.Results[0] == r.Results[1] && r.Results[1] != r.Results[2], "the sessions: %q", r.Results)
+	}},
+	{Name: "Django/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
+		x, lock := c.Row("b"), Unique("")
+		c.Script(Exec("b", "SELECT pg_advisory_lock("+lock+")"), Transaction(x.Add(1)), Query("b", "SELECT pg_advisory_unlock("+lock+")::text")).OK("true")
+		x.Is(101)
+	}},
+	{Name: "Django/a transaction inside an atomic block is refused at once", Run: func(c *C) {
+		x := c.Row("a")
+		c.Script(Begin("a", x.Add(1), Transaction(x.Add(1)))).Fails("rollback-only", "non_atomic_requests").Ran(1)
+	}},
+	{Name: "Django/a durable block is refused, unless it is local", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		durable := Begin("a", x.Add(1)).With("durable", true)
+		c.Request(Try(durable)).Fails("rollback-only", "durable")
+		c.Request(Begin("a", Op("local_here", durable))).OK()
+		x.Is(101)
+	}},
+	{Name: "Django/on_commit keeps the tenant of its request", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		ran := c.Event("the callback has run")
+		check := c.Ask(func(_ int, soFar Report) []Step {
+			defer ran.Set()
+			c.Check(soFar.Last() == "tenant", "the callback has the schema %q", soFar.Last())
+			return nil
+		})
+		c.Request(chooseSchema("tenant"), chosenSchema, Op("on_commit_here", chosenSchema, check).With("db", "tenants")).OK()
+		ran.Wait()
 	}},
 	{Name: "Django/an open iterator does not hinder the commit", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")

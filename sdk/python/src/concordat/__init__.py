@@ -1,10 +1,11 @@
 """Transactions across services and databases, with the application's own connections and ORM.
 
 The modules ``sqlalchemy``, ``django``, ``asgi``, ``wsgi``, ``httpx`` and ``requests`` connect the frameworks of these
-names. Rules such as L5 are those of the specification for libraries, ``sdk/README.md``.
+names, and ``adapters`` has the interface for others. ``testing`` needs no cluster.
+Rules such as L5 are those of the specification for libraries, ``sdk/README.md``.
 """
 
-from ._client import Client, Outcome, Result, default_client, transaction
+from ._client import Client, default_client, transaction
 from ._errors import (
     AbortedError,
     AlreadyCommittedError,
@@ -18,7 +19,8 @@ from ._errors import (
     SecondCallError,
     UnknownOutcomeError,
 )
-from ._request import add_payload, after_commit, independent, local
+from ._request import add_payload, after_commit, in_transaction, independent, local, set_rollback_only
+from ._transaction import Outcome, Result
 
 __all__ = [
     "AbortedError",
@@ -38,7 +40,9 @@ __all__ = [
     "add_payload",
     "after_commit",
     "default_client",
+    "in_transaction",
     "independent",
     "local",
+    "set_rollback_only",
     "transaction",
 ]

@@ -31,13 +31,11 @@ class _TryError(Exception):
         super().__init__(message)
         self.sent = sent
         self.details = details or {}
-        reason = self.details.get("reason")
-        rejected = 400 <= status <= 498 and reason not in ("OUTCOME_UNKNOWN", "MAY_HAVE_COMMITTED")
-        repeatable = status in (0, 429, 502, 503, 504) or reason in ("OUTCOME_UNKNOWN", "WRONG_CLUSTER")
-        agent_down = reason == "PARTICIPANT_UNAVAILABLE"  # repeating it would stop all runs of the client (L8)
-        self.overloaded = status == 429 or agent_down
-        self.unanswered = sent and not rejected and not agent_down
-        self.repeatable = repeatable and not agent_down
+        self.unanswered = sent and self.details.get("rejected") != "true"
+
+        # An error without an action comes from the network or a proxy.
+        action = self.details.get("action")
+        self.repeatable = action == "RESEND" if action else status in (0, 429, 502, 503, 504)
 
 
 @dataclass
@@ -47,7 +45,6 @@ class Tries:
     stop_runs: bool = False  # while the call is unanswered (L8)
     sent: bool = False
     unanswered: bool = False
-    overloaded: bool = False
 
 
 @dataclass(frozen=True)
@@ -161,7 +158,7 @@ class Cluster:
         self._status: Status | None = None
         self._doubted = 0.0  # a Status that was asked for before this time is of no use
         self._failed: Node | None = None
-        self._search = threading.Lock()
+        self._search_locks: dict[int, threading.Lock] = {}  # by process
         self._last_miss: tuple[float, _TryError] | None = None
         self._unanswered: set[object] = set()  # the Submits that are being repeated
 
@@ -170,6 +167,12 @@ class Cluster:
 
     async def admit(self, runtime: Runtime, deadline: float) -> Status:
         """Wait until a run may start (L8)."""
+        if not self.nodes:
+            raise ClusterError(
+                "the client has no nodes: set CONCORDAT_HTTP_NODES, or pass their URLs to Client; "
+                "in a test, use concordat.testing.enable()"
+            )
+
         backoff, problem = Backoff(runtime, deadline), "an earlier Submit of this client is still unanswered"
         while True:
             try:
@@ -186,7 +189,7 @@ class Cluster:
         self, runtime: Runtime, id: str, path: str, body: Json | None, deadline: float, tries: Tries | None = None
     ) -> Json:
         """Repeat a request until it has an answer, after ``admit``."""
-        content = json.dumps(body).encode() if body else None
+        content = json.dumps(body).encode() if body is not None else None
         status, backoff, last, token = self._status, Backoff(runtime, deadline), None, object()
         try:
             while True:
@@ -201,8 +204,7 @@ class Cluster:
                 if status and tries:
                     tries.sent |= last.sent
                     tries.unanswered |= last.unanswered
-                    tries.overloaded |= last.overloaded
-                    if last.unanswered and tries.stop_runs:
+                    if last.unanswered and last.repeatable and tries.stop_runs:
                         self._unanswered.add(token)
                 if status and (last.repeatable or last.unanswered):
                     self.doubt(status.node)
@@ -218,8 +220,12 @@ class Cluster:
 
     def _find(self, deadline: float) -> Status:
         """Search for a node, or take the result of the search that is under way."""
+        # A lock from before a fork may be held by a thread that is gone. One from before gevent has patched the worker
+        # would block all its greenlets.
+        search = self._search_locks.setdefault(os.getpid(), threading.Lock())
+
         arrived = time.monotonic()
-        if not self._search.acquire(timeout=max(0, deadline - arrived)):
+        if not search.acquire(timeout=max(0, deadline - arrived)):
             raise _TryError("no node has answered", sent=False)
         try:
             if status := self._fresh():
@@ -233,7 +239,7 @@ class Cluster:
                 raise
             return self._status
         finally:
-            self._search.release()
+            search.release()
 
     def _ask(self, deadline: float) -> Status:
         last, failed = self._status and self._status.node, self._failed

@@ -4,23 +4,30 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from ._branch import LEAD, Branch, Owner, is_plain_read
+from ._branch import SESSION_LOCK, Branch
 from ._errors import Error
-from ._request import context
+from ._isolation import Isolation, parse_level
+from ._request import Scope, context
+from ._savepoints import Checkout, LocalTransaction
+from ._statements import Statement, Trait, analyze
 
-_SAVEPOINT = re.compile(
-    LEAD + r"(?P<verb>SAVEPOINT|RELEASE|ROLLBACK\s+TO)(\s+SAVEPOINT)?\s+[\"`]?(?P<name>\w+)[\"`]?" + LEAD, re.IGNORECASE
-)
 _UNBUFFERED = ("SSCursor", "CursorUseResultMixIn")  # of PyMySQL and mysqlclient
-_ISOLATION = re.compile(
-    r"\s*SET TRANSACTION ISOLATION LEVEL (READ (UN)?COMMITTED|REPEATABLE READ|SERIALIZABLE)[\s;]*", re.IGNORECASE
+_SET_TRANSACTION = re.compile(
+    r"set transaction (isolation level (?P<level>serializable|\w+ \w+) |read (?P<access>only|write) |, )+"
 )
-_END = re.compile(LEAD + r"(COMMIT|ROLLBACK|END|ABORT|XA|PREPARE\s+TRANSACTION)\b", re.IGNORECASE)
-# A branch that only notifies looks like one that only read, so its notification would be lost.
-_NOTIFY = re.compile(rf"^{LEAD}(NOTIFY|LISTEN|UNLISTEN)\b|\bpg_notify\b", re.IGNORECASE)
+_UNSEEN = Statement({"write"})  # what the application sends through a method of the driver that takes no SQL
+
+_REFUSALS: dict[Trait, str] = {
+    "control": (
+        "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would end or unguard the transaction's branch, so "
+        "the text was not sent: begin and end local transactions through the ORM, and reset settings by name"
+    ),
+    "notify": "PostgreSQL cannot prepare NOTIFY or LISTEN: send it in concordat.after_commit",
+    "session-lock": SESSION_LOCK,
+}
 
 
 def _is_buffered(kind: object) -> bool:
@@ -31,29 +38,41 @@ def _is_buffered(kind: object) -> bool:
 class Connection:
     def __init__(self, branch: Branch, autocommit: bool) -> None:
         self.branch = branch
-        self.autocommit = autocommit
-        self.isolation: str | None = None
-        self.refuses_writes = False
         self._driver = branch.lease.connection
-        self._owner: Owner = (object(),)
-        self._savepoints: list[str] = []  # the names of the rest of the owner
-        self._next_isolation: str | None = None
-        self._used = self._wrote = False  # in the current transaction
+        self._transaction: LocalTransaction | None = None
+        self._checkout = Checkout()
+        branch.scheduler.checkouts.add(self._checkout)
+
+        # As in psycopg, these apply to the next transaction.
+        self.autocommit = autocommit
+        self.isolation_level: object = None
+        self.read_only = False
+
+        # In MariaDB and MySQL, so does SET TRANSACTION outside a transaction.
+        self._next_isolation: Isolation | None = None
 
     def __getattr__(self, name: str) -> Any:
-        if name.startswith("tpc_") or name == "transaction":
+        attribute = getattr(self._driver, name)
+        if name.startswith("tpc_") or name in ("transaction", "pipeline", "executescript"):
             raise Error(f"the driver's {name} cannot be part of a run: use an ordinary transaction of the ORM")
+
         if name in ("run_async", "query"):
             self.lend()
-        return getattr(self._driver, name)
+        elif name in ("select_db", "set_character_set"):
+            self.lend(Statement({"session"}))
+        return attribute
 
-    def lend(self) -> None:
+    def lend(self, statement: Statement = _UNSEEN) -> None:
         """Begin the transaction before the application gets the driver, whose statements would commit alone."""
         # asyncpg has no transaction until SQLAlchemy sends a statement, so the application will not commit.
-        with self.statement("unknown", alone=not self._used and "asyncpg" in type(self._driver).__name__):
+        is_unused = not (self._transaction and self._transaction.last_statement)
+        with self.statement(statement, alone=is_unused and "asyncpg" in type(self._driver).__name__):
             pass
 
     def cursor(self, *args: Any, **options: Any) -> Cursor:
+        if not self.branch.connected:  # the driver's connection may have another user by now
+            self.branch.request.check()
+
         # An unbuffered or server-side cursor would block the other statements of the request, or the prepare.
         args = tuple(arg for arg in args if self.branch.database.blocks and _is_buffered(arg))
         options = {key: value for key, value in options.items() if key not in ("name", "server_side")}
@@ -64,75 +83,106 @@ class Connection:
         cursor.execute(*args, **options)
         return cursor
 
+    def begin(self) -> LocalTransaction:
+        """Return the open local transaction, or a new one. It sends nothing before its first statement."""
+        self._transaction = self._transaction or self._new_transaction(Scope(self.branch.request))
+        return self._transaction
+
     def commit(self) -> None:
-        if self._wrote:
-            self.branch.check()
-        self._end(keep=True)
+        self._end(commit=True)
 
     def rollback(self) -> None:
-        self._end(keep=False)
+        self._end(commit=False)
 
     def close(self) -> None:
+        self.branch.scheduler.checkouts.discard(self._checkout)
         self.rollback()
 
-    def _end(self, keep: bool) -> None:
-        owner, self._owner = self._owner[:1], (object(),)
-        self._savepoints, self._next_isolation, self._used, self._wrote = [], None, False, False
-        self.branch.end(owner, keep=keep)
+    def _new_transaction(self, scope: Scope | None) -> LocalTransaction:
+        isolation, self._next_isolation = self._next_isolation or parse_level(self.isolation_level), None
+        return LocalTransaction(self._checkout, scope, isolation, self.read_only)
 
-    def statement(self, sql: str, alone: bool = False) -> AbstractContextManager[None]:
-        request, alone = self.branch.request, alone or self.autocommit
+    def _end(self, commit: bool) -> None:
+        transaction, self._transaction = self._transaction, None
+        if transaction:
+            self.branch.scheduler.end(transaction, commit)
+
+    @property
+    def _commits_each_statement(self) -> bool:
+        return self.autocommit and not self._transaction
+
+    def statement(self, statement: Statement, alone: bool = False) -> AbstractContextManager[None]:
+        """Return a context in which the driver may run a statement."""
+        request = self.branch.request
         request.check()
         if context.get() not in (request, None):
             raise Error("this session or connection takes part in a run: open another for other work", request.id)
-        if _END.match(sql) and not _SAVEPOINT.fullmatch(sql):
-            raise request.forbid(f"the application has sent {sql.strip()!r}: end local transactions through the ORM")
-        if _NOTIFY.search(sql):
-            raise request.forbid("PostgreSQL cannot prepare NOTIFY or LISTEN: send it in concordat.after_commit")
-        if not is_plain_read(sql):
-            if self.refuses_writes:
-                raise Error("this connection is read-only, and the statement is not a plain read", request.id)
-            self._wrote = not alone
-        self._used = not alone
-        return self.branch.statement(None if alone else self._owner, sql, self._next_isolation or self.isolation)
+        for trait, refusal in _REFUSALS.items():
+            if trait in statement.traits:
+                raise request.forbid(refusal)
 
-    def controls(self, sql: str) -> bool:
-        """Carry out a statement that controls the local transaction. Return False for any other."""
-        if level := _ISOLATION.fullmatch(sql):
-            self._next_isolation = level[1].upper()
-            return True
-        savepoint = _SAVEPOINT.fullmatch(sql)
-        if not savepoint or self.autocommit:
+        transaction = self._new_transaction(None) if alone or self._commits_each_statement else self.begin()
+        if transaction.scope:
+            transaction.scope.enter()
+        return self.branch.scheduler.statement(transaction, statement)
+
+    def control(self, statement: Statement) -> bool:
+        """Carry out a statement that controls the local transaction. Return False if the database must see it."""
+        if modes := _SET_TRANSACTION.fullmatch(statement.outline):
+            return self._set_transaction(parse_level(modes["level"]), modes["access"])
+        if self._commits_each_statement:
             return False
-        verb, name = savepoint["verb"].upper(), savepoint["name"].lower()
-        if not verb.startswith("ROLLBACK") and self.branch.has_failed(self._owner[:1]):
+        if statement.outline == "begin ":  # as SQLAlchemy's recipe for SQLite sends it
+            return not self.begin().last_statement
+        return statement.savepoint is not None and self._savepoint(*statement.savepoint)
+
+    def _set_transaction(self, isolation: Isolation | None, access: str | None) -> bool:
+        if self._commits_each_statement:
+            if self.branch.database.dialect != "mysql":
+                return True  # PostgreSQL ignores it there
+            self._next_isolation = isolation
+            return not access
+
+        transaction = self.begin()
+        transaction.isolation = isolation or transaction.isolation
+        if access and transaction.last_statement:
+            return False
+        if access:
+            transaction.read_only = access == "only"
+        return True
+
+    def _savepoint(self, verb: str, name: str) -> bool:
+        scheduler, transaction = self.branch.scheduler, self.begin()
+        if transaction.aborted and verb != "rollback":
             return False  # PostgreSQL refuses it
-        if verb != "SAVEPOINT":
-            if name not in self._savepoints:
-                return False  # the database refuses it
-            depth = len(self._savepoints) - self._savepoints[::-1].index(name)
-            self.branch.end(self._owner[: depth + 1], keep=verb == "RELEASE")
-            self._owner, self._savepoints = self._owner[:depth], self._savepoints[: depth - 1]
-        if verb != "RELEASE":
-            self._owner += (object(),)
-            self._savepoints.append(name)
+        if verb == "savepoint":
+            scheduler.set_savepoint(transaction, name)
+            return True
+
+        indexes = [i for i, savepoint in enumerate(transaction.savepoints) if savepoint.name == name]
+        if not indexes:
+            return False  # the database refuses it
+        (scheduler.release_savepoint if verb == "release" else scheduler.roll_back_to)(transaction, indexes[-1])
         return True
 
 
 class Cursor:
+    concordat_joined = True  # visible through the ORM's own wrappers
     _connection: Connection
     _cursor: Any
-    _more_results: bool
+    _last: Statement | None
 
     def __init__(self, connection: Connection, cursor: Any) -> None:
-        vars(self).update(_connection=connection, _cursor=cursor, _more_results=False)
+        vars(self).update(_connection=connection, _cursor=cursor, _last=None)
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._cursor, name)
-        if name == "connection" and not self._connection.branch.begun:
+        if name == "connection" and not self._last:  # after a statement, the ORM itself looks there for notices
             self._connection.lend()
-        if name in ("callproc", "copy_expert", "copy_from", "copy_to"):
-            return lambda *args, **options: self._run(name, attribute, *args, **options)
+        if name in ("copy_expert", "copy_from", "copy_to"):
+            return lambda *args, **options: self._run(_UNSEEN, attribute, *args, **options)
+        if name == "callproc":
+            return lambda procedure, *args: self._run(self._analyze(f"CALL {procedure}()"), attribute, procedure, *args)
         return attribute
 
     def __setattr__(self, name: str, value: object) -> None:
@@ -148,35 +198,46 @@ class Cursor:
         self.close()
 
     def execute(self, query: Any, *args: Any, **options: Any) -> Any:
-        sql = self._text(query)
-        return None if self._connection.controls(sql) else self._run(sql, self._cursor.execute, query, *args, **options)
+        statement = vars(self)["_last"] = self._analyze(query, args[0] if args else options.get("params"))
+        if self._connection.control(statement):
+            return None
+        return self._run(statement, self._cursor.execute, query, *args, **options)
 
     def executemany(self, query: Any, *args: Any, **options: Any) -> Any:
-        return self._run(self._text(query), self._cursor.executemany, query, *args, **options)
+        return self._run(self._analyze(query), self._cursor.executemany, query, *args, **options)
 
     def stream(self, query: Any, *args: Any, **options: Any) -> Iterator[Any]:
-        with self._connection.statement(self._text(query)):
+        with self._connection.statement(self._analyze(query)):
             return iter(list(self._cursor.stream(query, *args, **options)))
 
     @contextmanager
     def copy(self, *args: Any, **options: Any) -> Iterator[Any]:
-        with self._connection.statement("COPY"), self._cursor.copy(*args, **options) as copy:
+        with self._connection.statement(_UNSEEN), self._cursor.copy(*args, **options) as copy:
             yield copy
 
     def close(self) -> None:
-        if self._more_results:
-            with self._connection.branch.unseen():
-                self._cursor.close()
-        else:
+        branch = self._connection.branch
+        may_have_more_results = branch.database.dialect == "mysql" and self._last and "write" in self._last.traits
+        if not may_have_more_results:
             self._cursor.close()
+            return
 
-    def _text(self, query: Any) -> str:
+        # The driver reads them now, and the ORM would hide an error among them.
+        with branch.lock if branch.database.blocks else nullcontext():  # SQLAlchemy also closes outside its greenlet
+            try:
+                self._cursor.close()
+            except Exception as error:
+                branch.notice(error)
+                raise branch.request.forbid(f"a statement has failed after its first result: {error}", error) from error
+
+    def _analyze(self, query: Any, parameters: object = None) -> Statement:
         if hasattr(query, "as_string"):  # composed with psycopg's module sql
-            return str(query.as_string(self._cursor))
-        return query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+            query = query.as_string(self._cursor)
+        sql = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
+        return analyze(sql, self._connection.branch.database.dialect != "mysql", parameters)
 
-    def _run(self, sql: str, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
-        vars(self)["_more_results"] = not self._connection.branch.database.postgres and not is_plain_read(sql)
-        with self._connection.statement(sql):
+    def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
+        vars(self)["_last"] = statement
+        with self._connection.statement(statement):
             result = method(*args, **options)
         return self if result is self._cursor else result

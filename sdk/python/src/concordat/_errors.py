@@ -10,7 +10,7 @@ class Error(Exception):
 
 
 class ConflictError(Error):
-    """The run lost a lock conflict. A caller gets this only if every run until the deadline did."""
+    """A lock timeout, a deadlock or a serialization failure. A caller gets this when no retry is left."""
 
 
 class SecondCallError(Error):
@@ -30,7 +30,7 @@ class RunTimeoutError(Error, TimeoutError):
 
 
 class NoTransactionError(Error):
-    """A strict pool or a route requires a run, or the request has ended."""
+    """The work requires a transaction and has none, or the request has ended."""
 
 
 class AlreadyCommittedError(Error):

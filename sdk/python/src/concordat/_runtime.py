@@ -10,6 +10,7 @@ import asyncio
 import contextvars
 import functools
 import inspect
+import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
@@ -18,14 +19,22 @@ from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
+Callback = Callable[[], object]
 
 # Each is called after the application's callbacks have run in a thread of this library.
 thread_cleanups: list[Callable[[], object]] = []
 
-# The steps that run here free connections and locks. They must not queue behind work that waits for those, as they
-# could in the loop's default executor. Threads start on demand.
-_executor = ThreadPoolExecutor(max_workers=4096, thread_name_prefix="concordat")
 _tasks: set[asyncio.Task[Any]] = set()  # the loop keeps only weak references
+
+
+@functools.cache
+def _executor(process: int) -> ThreadPoolExecutor:
+    """Return the threads of a process, which start on demand. Those of its parent do not survive a fork.
+
+    The steps that run here free connections and locks. They must not queue behind work that waits for those, as they
+    could in the loop's default executor.
+    """
+    return ThreadPoolExecutor(max_workers=4096, thread_name_prefix="concordat")
 
 
 def drive(step: Step[T]) -> T:
@@ -64,9 +73,9 @@ class Threads:
             raise TypeError("the transaction function is async: use Client.arun")
         return value
 
-    async def call_back(self, callback: Callable[[], object]) -> None:
-        if inspect.isawaitable(value := callback()):
-            asyncio.run(wait_for(value))
+    async def call_back(self, callback: Callback, variables: contextvars.Context) -> None:
+        if inspect.isawaitable(value := variables.run(callback)):
+            variables.run(asyncio.run, wait_for(value))
 
     async def shield(self, step: Step[T]) -> T:
         """Run a step to its end. A cancellation ends only the waiting."""
@@ -81,7 +90,8 @@ class Threads:
         return results[0] if results else None
 
     def spawn(self, step: Step[None]) -> None:
-        threading.Thread(target=_then_clean_up, args=[lambda: drive(step)], name="concordat", daemon=True).start()
+        """Run a step in the background. The interpreter waits for it before it exits."""
+        threading.Thread(target=_then_clean_up, args=[lambda: drive(step)], name="concordat", daemon=False).start()
 
     def later(self, seconds: float, step: Callable[[], Step[None]]) -> threading.Timer:
         timer = threading.Timer(seconds, lambda: drive(step()))
@@ -98,7 +108,7 @@ class Asyncio:
         await asyncio.sleep(seconds)
 
     async def block(self, function: Callable[[], T]) -> T:
-        return await self.loop.run_in_executor(_executor, contextvars.copy_context().run, function)
+        return await self.loop.run_in_executor(_executor(os.getpid()), contextvars.copy_context().run, function)
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:
         # asyncio.wait_for can lose a cancellation before Python 3.12, and the run would then commit.
@@ -112,11 +122,13 @@ class Asyncio:
             raise TimeoutError("the transaction function was cancelled at the timeout")
         return task.result()
 
-    async def call_back(self, callback: Callable[[], object]) -> None:
+    async def call_back(self, callback: Callback, variables: contextvars.Context) -> None:
         if inspect.iscoroutinefunction(callback):
-            await callback()
-        elif inspect.isawaitable(value := await self.block(functools.partial(_then_clean_up, callback))):
-            await value
+            value: object = callback()
+        else:
+            value = await self.block(lambda: variables.run(_then_clean_up, callback))
+        if inspect.isawaitable(value):
+            await variables.run(self.spawn, wait_for(value))
 
     async def shield(self, step: Step[T]) -> T:
         return await asyncio.shield(self.spawn(step))

@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from typing import Any
+from concurrent.futures import Future
+from typing import TYPE_CHECKING, Any
 
-from ._errors import RollbackOnlyError
-from ._request import MAX_TIMEOUT, RECEIPTS_HEADER, Failure, bound
-from ._runtime import Asyncio
-from ._service import MAX_HELD, REQUIRED, Handling, Reply, accept, check_limit, require
+from . import local
+from .adapters import RECEIPTS_HEADER, IncomingRequest, Reply, Service, ServiceOptions, must_send
 
-__all__ = ["Middleware", "require_transaction"]
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
+
+__all__ = ["Middleware"]
 
 Message = MutableMapping[str, Any]
 Headers = Iterable[tuple[str, str]]
@@ -21,37 +24,57 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 
 
 class Middleware:
-    """Run each request that has a transaction header as a part of that transaction.
+    """Run each request that has a verified transaction header as a part of that transaction.
 
-    The header lets its sender hold locks and undo the request's writes, so a public entrance must remove it.
-    The response is held until the application returns, so the request includes the end of its dependencies and its
-    background tasks. Only a streaming response is sent earlier, and its statements fail from then on.
+    Its response is held until the application returns, so the request includes the end of its dependencies. One of
+    more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
+    Starlette's background tasks become after_commit callbacks, and the shutdown of the lifespan waits for those.
 
     Args:
         app: The application.
-        max_timeout: How long a request may hold locks, in seconds.
+        options: See ``concordat.adapters.ServiceOptions``.
     """
 
-    def __init__(self, app: Application, *, max_timeout: float = MAX_TIMEOUT) -> None:
+    def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
-        self._max_timeout = check_limit(max_timeout)
+        self._service = Service(**options)
+        self._callbacks: set[Future[None]] = set()
+        if "starlette" in sys.modules:
+            from . import _starlette
+
+            _starlette.install()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        values = [value for name, value in scope.get("headers", ()) if name == b"concordat-transaction"]
-        if not values or scope["type"] != "http":
-            return await self.app(scope, receive, send)
-        handling = accept(Asyncio(), b",".join(values).decode("latin-1"), self._max_timeout)
-        if isinstance(handling, Reply):
-            return await _send_reply(send, handling)
-        return await _Exchange(handling, scope, receive, send).run(self.app)
+        if scope["type"] == "lifespan":
+            await self.app(scope, lambda: self._delay_shutdown(receive), send)
+            return
 
+        request = self._begin(scope) if scope["type"] == "http" else None
+        if isinstance(request, Reply):
+            await _send_reply(send, request)
+        elif request is None:
+            with local():  # asyncio can pass on the context of the connection's previous request
+                await self.app(scope, receive, send)
+        else:
+            try:
+                await _Exchange(request, scope, receive, send).run(self.app)
+            finally:
+                if done := request.callbacks_done:
+                    self._callbacks.add(done)
+                    done.add_done_callback(self._callbacks.discard)
 
-async def require_transaction() -> None:
-    """A dependency of FastAPI: the route answers 400 outside a transaction, and fails if it uses no database."""
-    if not require():
-        from starlette.exceptions import HTTPException
+    def _begin(self, scope: Message) -> IncomingRequest | Reply | None:
+        values = [value for name, value in scope["headers"] if name == b"concordat-transaction"]
+        header = b",".join(values).decode("latin-1") if values else None
+        path = f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
+        return self._service.begin(scope["method"], path, header, asynchronous=True)
 
-        raise HTTPException(400, REQUIRED)
+    async def _delay_shutdown(self, receive: Receive) -> Message:
+        """The callbacks come first, because the application closes its pools at the shutdown."""
+        message = await receive()
+        if message["type"] == "lifespan.shutdown":
+            await asyncio.gather(*map(asyncio.wrap_future, list(self._callbacks)))
+        return message
 
 
 def _encode(headers: Headers) -> list[tuple[bytes, bytes]]:
@@ -64,11 +87,11 @@ async def _send_reply(send: Send, reply: Reply, headers: Headers = ()) -> None:
 
 
 class _Exchange:
-    def __init__(self, handling: Handling, scope: Message, receive: Receive, send: Send) -> None:
+    def __init__(self, request: IncomingRequest, scope: Message, receive: Receive, send: Send) -> None:
         self._scope = scope
         # A server closes the connection after an exception. The caller must not use it for its next call.
         self._closing = [("Connection", "close")] if scope.get("http_version") == "1.1" else []
-        self._handling = handling
+        self._request = request
         self._receive = receive
         self._send = send
         self._held: list[Message] = []
@@ -79,15 +102,15 @@ class _Exchange:
 
     async def run(self, app: Application) -> None:
         try:
-            with bound(self._handling):
+            with self._request.context():
                 await app(self._scope, self.receive, self.send)
         except BaseException as error:
             if self._started:
                 raise  # the server breaks the connection, so that the caller does not take the response as complete
-            failure = self._handling.failure
+
             status = self._held[0]["status"] if self._held else 0
             # The caller deals with a failure of the run. A cancellation then is that of an interrupted statement.
-            handled = failure and isinstance(error, Exception | asyncio.CancelledError)
+            handled = self._request.failed and isinstance(error, Exception | asyncio.CancelledError)
             await self._start(status if status >= 400 else None, () if handled else self._closing)
             await self._flush()
             if not handled:
@@ -111,32 +134,36 @@ class _Exchange:
     async def _await_disconnect(self) -> Message:
         message = await self._receive()
         if message["type"] == "http.disconnect":
-            failure = Failure(RollbackOnlyError, "the caller has closed the connection")
-            self._handling.runtime.spawn(self._handling.abandon(failure))
+            self._request.cancel()
         return message
 
     async def send(self, message: Message) -> None:
         if not self._held and not self._started and message["type"] != "http.response.start":
             return await self._send(message)  # such as early hints
+
         self._held.append(message)
         self._size += len(message.get("body", b""))
         if not message.get("more_body"):
             return None
         if not self._started:
-            # Starlette's BaseHTTPMiddleware sends every response in parts, but a stream has no length.
-            start = self._held[0]
-            if self._size <= MAX_HELD and any(name == b"content-length" for name, _ in start.get("headers", ())):
+            if not must_send(self._held_headers(), self._size):
                 return None
-            await self._start(start["status"], streaming=True)
+            await self._start(self._held[0]["status"], streaming=True)
         return await self._flush()
+
+    def _held_headers(self) -> Headers:
+        """Return the response's headers, and its trailers if they have come."""
+        pairs = [*self._held[0].get("headers", ()), *self._held[-1].get("headers", ())] if self._held else []
+        return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:
         self._started = True
-        if reply := await self._handling.end(status):
+        if reply := await self._request.aend(status, self._held_headers()):
             self._replaced = True
             await _send_reply(self._send, reply, self._closing if streaming else headers)
             return
-        own = dict(_encode([(RECEIPTS_HEADER, self._handling.header), *headers]))
+
+        own = dict(_encode([(RECEIPTS_HEADER, self._request.receipts), *headers]))
         others = [header for header in self._held[0].get("headers", ()) if header[0] not in own]  # as of a proxied call
         self._held[0] = {**self._held[0], "headers": [*others, *own.items()]}
 

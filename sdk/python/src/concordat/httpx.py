@@ -1,89 +1,78 @@
-"""httpx, sync and async."""
+"""httpx and httpx2, sync and async. They have the same interface, so this module imports neither."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import aclosing, closing, contextmanager, suppress
 from typing import Any, TypeVar
 
-import httpx
-
-from ._request import TRANSACTION_HEADER, Request, current
+from . import in_transaction
+from .adapters import RECEIPTS_HEADER, OutgoingCall
 
 __all__ = ["wrap"]
 
-ClientT = TypeVar("ClientT", bound="httpx.Client | httpx.AsyncClient")
+ClientT = TypeVar("ClientT")
 
 
 def wrap(client: ClientT) -> ClientT:
-    """Make a client's calls during a run a part of it, and return the client. Its settings stay.
+    """Make the calls of a Client or AsyncClient during a run a part of it, and return the client. Its settings stay.
 
     A call then waits at most until the run's timeout, and raises MissingReceiptError if its service takes no part.
+
+    Raises:
+        TypeError: It is no client of a known version of httpx or httpx2.
     """
-    # Passing a transport to the constructor instead would silently discard verify, limits and proxies.
-    joining: Any = _Transport if isinstance(client, httpx.Client) else _AsyncTransport
-    if not isinstance(client._transport, joining):
-        client._transport = joining(client._transport)
-        mounts: dict[Any, Any] = client._mounts
-        mounts.update({pattern: joining(transport) for pattern, transport in mounts.items() if transport})
+    # The public ways do not suffice. Event hooks do not see a call that fails, and a transport that is passed to the
+    # constructor silently discards verify, limits and proxies.
+    select = getattr(client, "_transport_for_url", None)
+    if select is None:
+        raise TypeError(f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x")
+
+    def select_joining(url: object) -> object:
+        transport = select(url)
+        return _Transport(transport) if in_transaction() and not isinstance(transport, _Transport) else transport
+
+    vars(client)["_transport_for_url"] = select_joining
     return client
 
 
 @contextmanager
-def _call(run: Request, request: httpx.Request) -> Iterator[None]:
+def _call(request: Any) -> Iterator[OutgoingCall]:
     headers, extensions = request.headers, request.extensions
-    with run.call() as header:
-        left = max(0.001, run.remaining())
+    with OutgoingCall(str(request.url)) as call:
+        left = call.timeout
         timeouts = {step: min(left if t is None else t, left) for step, t in extensions.get("timeout", {}).items()}
         request.headers, request.extensions = headers.copy(), {**extensions, "timeout": timeouts}
-        request.headers[TRANSACTION_HEADER] = header
+        request.headers.update(call.headers)
         try:
-            yield
+            yield call
         finally:  # the application may send the request again outside the run
             request.headers, request.extensions = headers, extensions
 
 
-class _Transport(httpx.BaseTransport):
-    def __init__(self, transport: httpx.BaseTransport) -> None:
+class _Transport:
+    def __init__(self, transport: Any) -> None:
         self._transport = transport
 
-    def handle_request(self, request: httpx.Request) -> httpx.Response:
-        if not (run := current()):
-            return self._transport.handle_request(request)
-        with _call(run, request):
+    def handle_request(self, request: Any) -> Any:
+        with _call(request) as call:
             response = self._transport.handle_request(request)
-            try:
-                if failure := run.receive(str(request.url), response.status_code, response.headers):
-                    with suppress(httpx.HTTPError):
-                        failure.explain(response.read())
-                    raise failure.error(run.id)
-            except BaseException:
-                response.close()
-                raise
-        return response
+            if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
+                return response
 
-    def close(self) -> None:
-        self._transport.close()
+        body = b""
+        with closing(response), suppress(Exception):  # the body only explains the error
+            body = response.read() if response.is_error else b""
+        raise call.error(body)
 
-
-class _AsyncTransport(httpx.AsyncBaseTransport):
-    def __init__(self, transport: httpx.AsyncBaseTransport) -> None:
-        self._transport = transport
-
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        if not (run := current()):
-            return await self._transport.handle_async_request(request)
-        with _call(run, request):
+    async def handle_async_request(self, request: Any) -> Any:
+        with _call(request) as call:
             response = await self._transport.handle_async_request(request)
-            try:
-                if failure := run.receive(str(request.url), response.status_code, response.headers):
-                    with suppress(httpx.HTTPError):
-                        failure.explain(await response.aread())
-                    raise failure.error(run.id)
-            except BaseException:
-                await response.aclose()
-                raise
-        return response
+            if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
+                return response
 
-    async def aclose(self) -> None:
-        await self._transport.aclose()
+        body = b""
+        async with aclosing(response):
+            with suppress(Exception):
+                body = await response.aread() if response.is_error else b""
+        raise call.error(body)

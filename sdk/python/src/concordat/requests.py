@@ -8,7 +8,8 @@ from typing import Any, TypeVar
 import requests
 from requests.adapters import BaseAdapter
 
-from ._request import TRANSACTION_HEADER, Request, current
+from . import in_transaction
+from .adapters import RECEIPTS_HEADER, OutgoingCall
 
 __all__ = ["wrap"]
 
@@ -23,37 +24,35 @@ def wrap(session: SessionT) -> SessionT:
     get_adapter = session.get_adapter
 
     def get_joining_adapter(url: str) -> Any:
-        adapter, run = get_adapter(url), current()
-        return _Adapter(adapter, run) if run and not isinstance(adapter, _Adapter) else adapter
+        adapter = get_adapter(url)
+        return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     vars(session)["get_adapter"] = get_joining_adapter
     return session
 
 
 class _Adapter:
-    def __init__(self, adapter: BaseAdapter, run: Request) -> None:
+    def __init__(self, adapter: BaseAdapter) -> None:
         self._adapter = adapter
-        self._run = run
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._adapter, name)
 
     def send(self, request: requests.PreparedRequest, timeout: Any = None, **options: Any) -> requests.Response:
-        with self._run.call() as header:
-            left = max(0.001, self._run.remaining())
+        with OutgoingCall(str(request.url)) as call:
+            left = call.timeout
             if timeout is None or isinstance(timeout, int | float | tuple):
                 pair = timeout if isinstance(timeout, tuple) else (timeout, timeout)
                 timeout = tuple(min(left if t is None else t, left) for t in pair)
+
             sent = request.copy()  # the application may send the request again outside the run
-            sent.headers[TRANSACTION_HEADER] = header
+            sent.headers.update(call.headers)
             response = self._adapter.send(sent, timeout=timeout, **options)
             response.request = request
-            try:
-                if failure := self._run.receive(str(request.url), response.status_code, response.headers):
-                    with suppress(requests.RequestException):
-                        failure.explain(response.content)
-                    raise failure.error(self._run.id)
-            except BaseException:
-                response.close()
-                raise
-        return response
+            if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
+                return response
+
+        body = b""
+        with response, suppress(requests.RequestException):  # the body only explains the error
+            body = b"" if response.ok else response.content
+        raise call.error(body)

@@ -2,61 +2,77 @@
 
 from __future__ import annotations
 
-import contextvars
 import functools
-from collections.abc import Callable, Iterable, Iterator
+import itertools
+import sys
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import AbstractContextManager
 from http import HTTPStatus
-from typing import Any, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any
 
-from ._request import MAX_TIMEOUT, RECEIPTS_HEADER, context
-from ._runtime import Threads, drive
-from ._service import MAX_HELD, REQUIRED, Handling, Reply, accept, check_limit, require
+from . import local
+from .adapters import RECEIPTS_HEADER, IncomingRequest, Reply, Service, ServiceOptions, must_send, report_exception
 
-__all__ = ["Middleware", "require_transaction"]
+if TYPE_CHECKING:
+    from typing_extensions import Unpack
 
-P = ParamSpec("P")
-T = TypeVar("T")
+__all__ = ["Middleware"]
+
 StartResponse = Callable[..., Any]
 Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 
 class Middleware:
-    """Run each request that has a transaction header as a part of that transaction.
+    """Run each request that has a verified transaction header as a part of that transaction.
 
-    The header lets its sender hold locks and undo the request's writes, so a public entrance must remove it.
-    A response without a length, or of more than 1 MiB, is a stream: statements fail after its first part.
+    Its response is held until it is complete. One of more than 1 MiB or of the type text/event-stream is sent earlier,
+    and its statements fail from then on. A process that exits normally waits for its after_commit callbacks.
 
     Args:
         app: The application. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app)``.
-        max_timeout: How long a request may hold locks, in seconds.
+        options: See ``concordat.adapters.ServiceOptions``.
     """
 
-    def __init__(self, app: Application, *, max_timeout: float = MAX_TIMEOUT) -> None:
+    def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
-        self._max_timeout = check_limit(max_timeout)
+        self._service = Service(**options)
+        if "flask" in sys.modules:
+            _watch_flask()
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
-        header = environ.get("HTTP_CONCORDAT_TRANSACTION")
-        if header is None:
-            return self.app(environ, start_response)
-        handling = accept(Threads(), header, self._max_timeout)
-        if isinstance(handling, Reply):
-            return _reply(start_response, handling)
-        return _Response(handling).run(self.app, environ, start_response)
+        path = environ.get("PATH_INFO", "").encode("latin-1", "replace").decode(errors="replace")
+        request = self._service.begin(environ["REQUEST_METHOD"], path, environ.get("HTTP_CONCORDAT_TRANSACTION"))
+        if isinstance(request, Reply):
+            return _reply(start_response, request)
+        if request:
+            return _Exchange(request).run(self.app, environ, start_response)
+
+        with local():
+            body = self.app(environ, start_response)
+        return _Body(body, local) if _is_computed(body, environ) else body
 
 
-def require_transaction(view: Callable[P, T]) -> Callable[P, T]:
-    """Decorate a view of Flask so that it answers 400 outside a transaction, and fails if it uses no database."""
+@functools.cache
+def _watch_flask() -> None:
+    """Notice the exceptions that an error handler turns into a response. Flask has a signal only for the others."""
+    from flask import Flask
+    from werkzeug.exceptions import HTTPException
 
-    @functools.wraps(view)
-    def checked(*args: P.args, **kwargs: P.kwargs) -> T:
-        if not require():
-            from werkzeug.exceptions import BadRequest
+    original = Flask.handle_user_exception
 
-            raise BadRequest(REQUIRED)
-        return view(*args, **kwargs)
+    @functools.wraps(original)
+    def handle(self: Flask, e: Exception) -> Any:
+        is_response = isinstance(e, HTTPException) and (e.code is None or e.code < 400)  # as in abort(redirect(url))
+        if not is_response:
+            report_exception(e)
+        return original(self, e)
 
-    return checked
+    Flask.handle_user_exception = handle  # type: ignore[method-assign]
+
+
+def _is_computed(body: Iterable[bytes], environ: dict[str, Any]) -> bool:
+    """Return False for a list or a file, which a server sends better if it recognizes them."""
+    return not (isinstance(body, Sized) or hasattr(body, "read") or type(body) is environ.get("wsgi.file_wrapper"))
 
 
 def _reply(start_response: StartResponse, reply: Reply) -> list[bytes]:
@@ -64,39 +80,67 @@ def _reply(start_response: StartResponse, reply: Reply) -> list[bytes]:
     return [reply.body]
 
 
-class _Response:
-    def __init__(self, handling: Handling) -> None:
-        self._handling = handling
-        # The server iterates and closes the response later. Without the context, statements would then commit alone.
-        self._context = contextvars.copy_context()
-        self._context.run(context.set, handling)
+class _Body:
+    """The server reads and closes a body after the middleware has returned. That code needs the request's context."""
+
+    def __init__(self, body: Iterable[bytes], context: Callable[[], AbstractContextManager[None]]) -> None:
+        self._body = body
+        self._context = context
+        self._chunks: Iterator[bytes] | None = None
+
+    def __iter__(self) -> Iterator[bytes]:
+        return self
+
+    def __next__(self) -> bytes:
+        with self._context():
+            if self._chunks is None:
+                self._chunks = iter(self._body)
+            return next(self._chunks)
+
+    def close(self) -> None:
+        if close := getattr(self._body, "close", None):
+            with self._context():
+                close()
+
+
+class _Exchange:
+    def __init__(self, request: IncomingRequest) -> None:
+        self._request = request
         self._status = "500 Internal Server Error"
         self._headers: list[tuple[str, str]] = []
         self._held: list[bytes] = []
-        self._body: Iterable[bytes] = ()
+        self._body = _Body((), request.context)
+        self._started = False
 
     def run(self, app: Application, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
+        request = self._request
         try:
-            self._body = self._context.run(app, environ, self._start)
-            self._chunks = self._context.run(iter, self._body)
+            with request.context():
+                self._body = _Body(app(environ, self._start), request.context)
             self._hold()
         except BaseException as error:
-            failure = self._handling.failure
-            reply = drive(self._handling.end(None))
+            handled = request.failed and isinstance(error, Exception)  # by the caller
+            reply = request.end(None)
             self.close()
-            if reply and failure and isinstance(error, Exception):  # the caller deals with it
+            if reply and handled:
                 return _reply(start_response, reply)
             raise
-        if reply := drive(self._handling.end(int(self._status[:3]))):
+
+        self._started = True
+        if reply := request.end(int(self._status[:3]), self._headers):
             self.close()
             return _reply(start_response, reply)
+
         others = [header for header in self._headers if header[0].lower() != RECEIPTS_HEADER.lower()]
-        start_response(self._status, [*others, (RECEIPTS_HEADER, self._handling.header)])
+        start_response(self._status, [*others, (RECEIPTS_HEADER, request.receipts)])
         return self
 
     def _start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], None]:
-        if exc_info and self._handling.ended:
+        if exc_info and self._started:
             raise exc_info[1]
+        if exc_info:
+            report_exception(exc_info[1])
+
         self._status, self._headers = status, headers
         self._held.clear()
         return self._held.append
@@ -104,16 +148,14 @@ class _Response:
     def _hold(self) -> None:
         """Read the response until it ends or must be sent."""
         size = 0
-        while (chunk := self._context.run(next, self._chunks, None)) is not None:
+        for chunk in self._body:
             self._held.append(chunk)
             size += len(chunk)
-            if size > MAX_HELD or (chunk and not any(name.lower() == "content-length" for name, _ in self._headers)):
+            if must_send(self._headers, size):
                 return
 
     def __iter__(self) -> Iterator[bytes]:
-        yield from self._held
-        yield from iter(lambda: self._context.run(next, self._chunks, None), None)
+        return itertools.chain(self._held, self._body)
 
     def close(self) -> None:
-        if close := getattr(self._body, "close", None):
-            self._context.run(close)
+        self._body.close()

@@ -2,6 +2,8 @@
 
 import json
 import os
+import signal
+import sys
 
 import script
 
@@ -33,11 +35,12 @@ def main() -> None:
     if web in ("flask", "wsgi"):
         import waitress
 
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())  # gunicorn does this itself
         waitress.serve(app, host="127.0.0.1", port=port, threads=256, connection_limit=900, channel_timeout=3600)
     else:
         import uvicorn
 
-        uvicorn.run(app, port=port, log_level="warning", timeout_keep_alive=3600, timeout_graceful_shutdown=1)
+        uvicorn.run(app, port=port, log_level="warning", timeout_keep_alive=3600, timeout_graceful_shutdown=30)
 
 
 main()

@@ -8,13 +8,12 @@ import contextlib
 import contextvars
 import dataclasses
 import functools
+import importlib
 import inspect
 import json
 import threading
 import time
 from concurrent import futures
-
-import httpx
 
 import concordat
 import concordat.httpx
@@ -31,12 +30,26 @@ KINDS = {
     concordat.ClusterError: "cluster",
 }
 
+SERVICE = {
+    "max_timeout": 30,
+    "routes": {
+        "POST /run": {"allow_no_work": True},
+        "/refused": {"incoming": "refuse"},
+        "/required": {"incoming": "require"},
+        "/serializable": {"isolation": "SERIALIZABLE"},
+    },
+}
+PATHS = ["run", "default", "refused", "required", "serializable"]
+METHODS = ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"]
+STREAM = "text/event-stream"  # the middleware holds other responses up to 1 MiB
+
 tasks = set()
 
 
 def configure(access, client, asynchronous):
     global database, ASYNC, plain, joining
     database, ASYNC = access, asynchronous
+    httpx = importlib.import_module("httpx2" if client == "httpx2" else "httpx")
     limits = httpx.Limits(max_connections=None, max_keepalive_connections=16)
     new = functools.partial(
         httpx.AsyncClient if ASYNC else httpx.Client, timeout=None, limits=limits, follow_redirects=True, verify=False
@@ -106,7 +119,7 @@ class Script:
     """The steps of a request, up to its response."""
 
     def __init__(self, body, **extras):
-        self.steps = list(body["steps"])
+        self.steps = list(body["steps"]) if body else []
         self.report = {"results": [], "runs": 0}
         self.scope = Scope(self.report, extras)
         self.status = 200
@@ -159,6 +172,8 @@ class Scope:
     report: dict
     extras: dict  # of the web framework
     begun: dict = dataclasses.field(default_factory=dict)  # the open local transaction of each pool
+    outer: dict = dataclasses.field(default_factory=dict)  # the scope around each pool's separate transaction
+    held: dict = dataclasses.field(default_factory=dict)  # the connection of each pool that a step has taken
     task: asyncio.Task | None = None  # of the enclosing transaction
     worker: object = None  # the thread for Django's ORM
 
@@ -175,11 +190,25 @@ class Scope:
             else:
                 await getattr(database, step["op"])(self, step)
 
+    async def in_schema(self, step):
+        """Run the steps of a connection step, in its schema if it has one."""
+
+        async def switch(schema):
+            if step.get("schema"):
+                unreported = self.but(report={"results": []})
+                await database.exec(unreported, {"db": step["db"], "sql": f"SET search_path = {schema}"})
+
+        await switch(step.get("schema"))
+        try:
+            await self.run(step.get("steps"))
+        finally:
+            await switch("public")
+
     def start(self, steps, context=None):
         """Run steps in a task or thread of their own, and return a future."""
 
         async def work():
-            scope = self.but(begun={})
+            scope = self.but(begun={}, held={})
             async with database.apart(scope):
                 await scope.run(steps)
 
@@ -265,7 +294,9 @@ class Scope:
             self.report["runs"] += 1
             await scope.run(step.get("steps"))
 
-        call = self.call_client(step, "run", function(work), id=step.get("id"))
+        options = {name: step.get(name) for name in ("id", "name", "max_retries")}
+        options["isolation"] = step.get("isolation", "").upper() or None
+        call = self.call_client(step, "run", function(work), **options)
         if ASYNC:
             call = scope.task = asyncio.create_task(call)
         try:
@@ -295,6 +326,17 @@ class Scope:
     async def do_local(self, step):
         with concordat.local():
             await self.wait([self.start(step.get("steps"))])
+
+    async def do_local_here(self, step):
+        """Like local, but in this thread."""
+        with concordat.local():
+            await self.but(begun={}).run(step["steps"])
+
+    async def do_set_rollback_only(self, step):
+        concordat.set_rollback_only()
+
+    async def do_active(self, step):
+        self.give(str(concordat.in_transaction()).lower())
 
     async def do_independent(self, step):
         concordat.independent()

@@ -17,6 +17,8 @@ from django.db import connections, models, transaction
 from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
 
+import concordat
+
 urlpatterns = []
 
 
@@ -43,13 +45,18 @@ class Database:
         if not importlib.util.find_spec("MySQLdb"):  # mysqlclient has no wheel
             pymysql.install_as_MySQLdb()
         self.pooled = [name for name, pool in pools.items() if pool["kind"] == "postgres"]
+        databases = {name: entry(name, pool) for name, pool in pools.items()}
+        databases["persistent"] = databases["a"] | {"OPTIONS": {}, "CONN_MAX_AGE": 600}
+        if "a" in self.pooled:
+            databases["tenants"] = databases["a"] | {"OPTIONS": {}, "ENGINE": "tenants"}
+
         settings.configure(
             ALLOWED_HOSTS=["*"],
             ROOT_URLCONF=__name__,
             INSTALLED_APPS=["concordat.django"],
             MIDDLEWARE=["concordat.django.Middleware"],
-            CONCORDAT_MAX_TIMEOUT=30,
-            DATABASES={"default": {}} | {name: entry(name, pool) for name, pool in pools.items()},
+            CONCORDAT_SERVICE=script.SERVICE,
+            DATABASES={"default": {}} | databases,
             LOGGING={"version": 1, "loggers": {"django.request": {"level": "CRITICAL"}}},  # scripts fail on purpose
         )
         django.setup()
@@ -82,6 +89,25 @@ class Database:
             else:
                 contextvars.Context().run(connections.close_all)
 
+    @contextlib.asynccontextmanager
+    async def using(self, scope, alias, wrapper):
+        """Let the thread use another connection for an alias."""
+        previous = await orm(scope, connections.__getitem__, alias)
+        await orm(scope, connections.__setitem__, alias, wrapper)
+        try:
+            yield previous
+        finally:
+            await orm(scope, connections.__setitem__, alias, previous)
+
+    @contextlib.asynccontextmanager
+    async def second_connection(self, scope, alias):
+        wrapper = await orm(scope, connections.create_connection, alias)
+        try:
+            async with self.using(scope, alias, wrapper) as previous:
+                yield scope.but(begun={}, held={}, outer={**scope.outer, alias: (scope, previous)})
+        finally:
+            await orm(scope, wrapper.close)
+
     def account(self, step):
         return self.accounts.using(step["db"]).filter(id=step["row"])
 
@@ -96,8 +122,9 @@ class Database:
         scope.give(await orm(scope, query.values_list("balance", flat=True).first))
 
     async def exec(self, scope, step):
-        if step.get("direct"):  # only another thread has another connection
-            return await scope.wait([scope.start([step | {"direct": False}])])
+        if step.get("direct"):
+            async with self.second_connection(scope, step["db"]) as inner:
+                return await self.exec(inner, step | {"direct": False})
 
         def execute():
             with connections[step["db"]].cursor() as cursor:
@@ -122,7 +149,12 @@ class Database:
             await orm(scope, result.close)
 
     async def begin(self, scope, step):
-        atomic = transaction.atomic(step["db"], durable=step["db"] not in scope.begun)
+        if step.get("separate"):
+            async with self.second_connection(scope, step["db"]) as inner:
+                await self.begin(inner, step | {"separate": False})
+            return
+
+        atomic = transaction.atomic(step["db"], durable=bool(step.get("durable")))
         await orm(scope, atomic.__enter__)
         try:
             if step.get("isolation"):
@@ -140,11 +172,35 @@ class Database:
     async def on_commit(self, scope, callback):
         await orm(scope, transaction.on_commit, callback, list(scope.begun)[-1])
 
+    async def outer(self, scope, step):
+        around, wrapper = scope.outer[step["db"]]
+        async with self.using(scope, step["db"], wrapper):
+            await around.run(step["steps"])
+
+    async def connection(self, scope, step):
+        alias = step["db"]
+        in_use = alias in scope.held or alias in scope.begun
+        async with self.second_connection(scope, alias) if in_use else contextlib.nullcontext(scope) as inner:
+            await inner.but(held={**inner.held, alias: True}).in_schema(step)
+
+    async def tenant(self, scope, step):
+        """Choose the schema of the alias tenants."""
+        await orm(scope, lambda: setattr(connections["tenants"], "schema", step["schema"]))
+
+    async def close_all(self, scope, step):
+        await orm(scope, connections.close_all)
+
+    async def on_commit_here(self, scope, step):
+        """Register a callback that runs its steps in whichever thread calls it."""
+        transaction.on_commit(lambda: script.finish(scope.run(step["steps"])), step["db"])
+
     async def unwrapped(self, scope, step):
-        """Run SQL on a connection that is not that of the run."""
+        """Run SQL on a cursor that was opened outside the run."""
 
         def execute():
-            with contextlib.closing(connections.create_connection("a")) as connection, connection.cursor() as cursor:
+            with concordat.local():
+                cursor = connections["a"].cursor()
+            with cursor:
                 cursor.execute(step["sql"])
 
         await orm(scope, execute)
@@ -160,21 +216,14 @@ class Database:
 
 
 async def respond(request):
-    steps = script.Script(json.loads(request.body))
+    steps = script.Script(json.loads(request.body or "null"))
     return (
         StreamingHttpResponse(steps.stream()) if await steps.run() else HttpResponse(steps.body(), status=steps.status)
     )
 
 
 def application(web):
-    from concordat.django import require_transaction
-
     run = respond if script.ASYNC else lambda request: script.finish(respond(request))
-    urlpatterns.extend(
-        [
-            path("run", run),
-            path("required", require_transaction(run)),
-            path("pools", lambda request: JsonResponse({"in_use": script.database.in_use()})),
-        ]
-    )
+    urlpatterns.extend(path(name, run) for name in script.PATHS)
+    urlpatterns.append(path("pools", lambda request: JsonResponse({"in_use": script.database.in_use()})))
     return get_wsgi_application() if web == "wsgi" else get_asgi_application()

@@ -6,6 +6,7 @@ from typing import Annotated
 import anyio.to_thread
 import script
 from fastapi import BackgroundTasks, Depends, FastAPI, Response
+from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.responses import StreamingResponse
 
 import concordat.asgi
@@ -19,7 +20,9 @@ async def lifespan(app):
 
 async def respond(body, **extras):
     steps = script.Script(body, **extras)
-    return StreamingResponse(steps.stream()) if await steps.run() else Response(steps.body(), steps.status)
+    if await steps.run():
+        return StreamingResponse(steps.stream(), media_type=script.STREAM)
+    return Response(steps.body(), steps.status)
 
 
 def application(database):
@@ -31,7 +34,9 @@ def application(database):
             async with database.Session(database.engines["a"]) as session, session.begin():
                 yield session
 
-        async def run(body: dict, session: Annotated[object, Depends(get_session)], tasks: BackgroundTasks):
+        async def run(
+            session: Annotated[object, Depends(get_session)], tasks: BackgroundTasks, body: dict | None = None
+        ):
             return await respond(body, session=session, tasks=tasks)
 
     else:
@@ -40,17 +45,19 @@ def application(database):
             with database.Session(database.engines["a"]) as session, session.begin():
                 yield session
 
-        def run(body: dict, session: Annotated[object, Depends(get_session)], tasks: BackgroundTasks):
+        def run(session: Annotated[object, Depends(get_session)], tasks: BackgroundTasks, body: dict | None = None):
             return script.finish(respond(body, session=session, tasks=tasks))
 
         @app.middleware("http")  # it runs the handler in another task, and sends every response in parts
         async def between(request, call_next):
             return await call_next(request)
 
+        app.add_middleware(GZipMiddleware)  # it removes the length from a response that comes in parts
+
     # uvicorn closes the connection after an exception, without saying so.
     app.add_exception_handler(Exception, lambda request, error: Response(None, 500, {"Connection": "close"}))
-    app.add_middleware(concordat.asgi.Middleware, max_timeout=30)
-    app.post("/run")(run)
-    app.post("/required", dependencies=[Depends(concordat.asgi.require_transaction)])(run)
+    app.add_middleware(concordat.asgi.Middleware, **script.SERVICE)
+    for path in script.PATHS:
+        app.add_api_route(f"/{path}", run, methods=script.METHODS)
     app.get("/pools")(lambda: {"in_use": database.in_use()})
     return app

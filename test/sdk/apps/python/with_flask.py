@@ -6,19 +6,18 @@ from flask import Flask, request
 import concordat.wsgi
 
 app = Flask(__name__)
-app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app, max_timeout=30)
+app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app, **script.SERVICE)
 
 
-@app.post("/run")
 def run():
-    steps = script.Script(request.get_json(force=True))
-    return steps.stream() if script.finish(steps.run()) else (steps.body(), steps.status)
+    steps = script.Script(request.get_json(force=True, silent=True))
+    if script.finish(steps.run()):
+        return steps.stream(), {"Content-Type": script.STREAM}
+    return steps.body(), steps.status
 
 
-@app.post("/required")
-@concordat.wsgi.require_transaction
-def required():
-    return run()
+for path in script.PATHS:
+    app.add_url_rule(f"/{path}", view_func=run, methods=script.METHODS)
 
 
 @app.get("/pools")

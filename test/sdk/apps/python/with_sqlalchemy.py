@@ -1,9 +1,10 @@
 """SQLAlchemy. A session and an asyncio session have the same methods."""
 
 import contextlib
+import contextvars
 
 from script import done
-from sqlalchemy import URL, BigInteger, create_engine, select, text, update
+from sqlalchemy import URL, BigInteger, create_engine, event, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
@@ -17,6 +18,8 @@ DRIVERS = {
     "sqlalchemy-asyncio-psycopg": ("psycopg", "asyncmy"),
 }
 
+schema = contextvars.ContextVar("schema", default="public")
+
 
 class Base(DeclarativeBase):
     pass
@@ -26,6 +29,12 @@ class Account(Base):
     __tablename__ = "accounts"
     id = mapped_column(BigInteger, primary_key=True, autoincrement=False)
     balance = mapped_column(BigInteger)
+
+
+def set_schema(connection, record, proxy):
+    cursor = connection.cursor()
+    cursor.execute(f"SET search_path = {schema.get()}")
+    cursor.close()
 
 
 def raw(step):
@@ -58,6 +67,12 @@ class Database:
         }
         self.other = self.create(pools["a"], *DRIVERS[access])
 
+        # For PostgreSQL: a listener chooses the schema of each checkout.
+        tenants = self.engines["tenants"] = concordat.sqlalchemy.wrap(
+            self.create(pools["a"], *DRIVERS[access]), participant=pools["a"].get("participant") or None
+        )
+        event.listen(tenants.pool, "checkout", set_schema)
+
     def create(self, pool, postgres, mysql):
         driver = f"postgresql+{postgres}" if pool["kind"] == "postgres" else f"mysql+{mysql}"
         url = URL.create(driver, pool["user"], pool["password"], pool["host"], pool["port"], pool["database"])
@@ -83,9 +98,12 @@ class Database:
                 await done(session.commit())
 
     @contextlib.asynccontextmanager
-    async def connection(self, scope, step):
+    async def connect(self, scope, step):
         if step["db"] in scope.begun and not step.get("direct"):
             yield await done(scope.begun[step["db"]].connection())
+        elif step["db"] in scope.held and not step.get("direct"):
+            async with entered(scope.held[step["db"]].begin()):
+                yield scope.held[step["db"]]
         else:
             async with entered(self.engines[step["db"]].begin()) as connection:
                 yield connection
@@ -107,12 +125,12 @@ class Database:
         scope.give(balance)
 
     async def exec(self, scope, step):
-        async with self.connection(scope, step) as connection:
+        async with self.connect(scope, step) as connection:
             count = (await done(connection.execute(raw(step)))).rowcount
         scope.give(count)
 
     async def query(self, scope, step):
-        async with self.connection(scope, step) as connection:
+        async with self.connect(scope, step) as connection:
             if not step.get("steps"):
                 result = await done(connection.execute(raw(step)))
             elif self.asynchronous:
@@ -124,7 +142,9 @@ class Database:
                 await scope.run(step.get("steps"))
 
     async def begin(self, scope, step):
-        nested = step["db"] in scope.begun
+        nested = step["db"] in scope.begun and not step.get("separate")
+        if step.get("separate"):
+            scope = scope.but(outer={**scope.outer, step["db"]: scope})
         session = scope.begun[step["db"]] if nested else self.Session(self.engines[step["db"]])
         transaction = await done(session.begin_nested() if nested else session.begin())
         end = "rollback"
@@ -137,6 +157,17 @@ class Database:
             if end != "nothing":
                 async with contextlib.nullcontext() if nested else entered(session):
                     await done(getattr(transaction, end)())
+
+    async def outer(self, scope, step):
+        await scope.outer[step["db"]].run(step["steps"])
+
+    async def connection(self, scope, step):
+        async with entered(self.engines[step["db"]].connect()) as connection:
+            await scope.but(begun={}, held={**scope.held, step["db"]: connection}).in_schema(step)
+
+    async def tenant(self, scope, step):
+        """Choose the schema of the pool tenants."""
+        schema.set(step["schema"])
 
     async def unwrapped(self, scope, step):
         """Run SQL on an engine that is not wrapped."""
@@ -159,7 +190,7 @@ class Database:
         """Run steps with one session, and commit it after them, as a dependency does."""
         async with entered(self.Session(self.engines["a"], expire_on_commit=False)) as session:
             await scope.but(begun={"a": session}).run(step["steps"])
-            await done(session.commit())
+            await done(getattr(session, step.get("end", "commit"))())
 
     async def change(self, scope, step):
         """Add n to an object of the shared session, or add a new one. The script keeps it over all runs."""
@@ -177,3 +208,5 @@ class Database:
         async with entered(self.engines[step["db"]].connect()) as connection:
             scope.give(await done(connection.scalar(raw(step))))
             await scope.run(step["steps"])
+            if step.get("end") == "rollback":
+                await done(connection.rollback())

@@ -1,0 +1,54 @@
+"""A connection of a DB-API driver, as the library uses it for its own statements.
+
+Everything that uses one blocks. SQLAlchemy's asyncio drivers offer the same interface inside a greenlet.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any
+
+
+class PoolTimeoutError(Exception):
+    """No connection became free. The cause is the pool's own error."""
+
+
+def error_code(error: BaseException) -> object:
+    """Return the error number of MariaDB and MySQL, or the SQLSTATE of PostgreSQL."""
+    if error.args and isinstance(error.args[0], int):
+        return error.args[0]
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
+def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
+    cursor = connection.cursor()
+    cursor.execute(sql)
+    rows = list(cursor.fetchall()) if cursor.description else []
+    cursor.close()
+    return [tuple(row.values() if isinstance(row, dict) else row) for row in rows]
+
+
+@dataclass
+class Lease:
+    """A connection that a branch has for itself. Any thread may use and return it."""
+
+    connection: Any
+    release: Callable[[], object]
+    discard: Callable[[], object]
+    pooled: Any = None  # what the ORM's module has got from the pool
+    borrowed: bool = False  # the caller had it before the run, and may hold session locks around the transaction
+    in_transaction: bool = False  # that of a test
+
+    def setting(self, name: str) -> object:
+        """Return a setting of the connection, or of the asyncio driver behind it."""
+        return getattr(self.connection, name, None) or getattr(self._driver, name, None)
+
+    @property
+    def takes_batches(self) -> bool:
+        """Whether one text may have several statements. It may not if the driver prepares each, as asyncpg does."""
+        return "psycopg" in type(self._driver).__module__ and getattr(self._driver, "prepare_threshold", None) != 0
+
+    @property
+    def _driver(self) -> Any:
+        return getattr(self.connection, "driver_connection", self.connection)

@@ -1,0 +1,146 @@
+"""The two signed headers. Whoever sends the first decides whether a request's writes commit, so both are verified."""
+
+from __future__ import annotations
+
+import hmac
+import os
+import re
+import secrets
+import string
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+TRANSACTION_HEADER: Final = "Concordat-Transaction"
+RECEIPTS_HEADER: Final = "Concordat-Receipts"
+KEYS_VARIABLE: Final = "CONCORDAT_SIGNING_KEYS"
+
+# A name of one of these forms is safe in a SQL literal.
+ID: Final = r"(?!\.+(?::|$))[A-Za-z0-9._-]{1,48}"
+PARTICIPANT: Final = r"[a-z0-9-]{1,64}"
+
+MAX_TIMEOUT: Final = 60.0
+CLOCK_SKEW: Final = 30.0
+
+_PARAMETERS = {
+    "timeout": "[0-9]{1,5}",
+    "lock-timeout": "[0-9]{1,5}",
+    "expires": "[0-9]{1,15}",
+    "call": "[A-Za-z0-9]{16}",
+}
+
+
+def random_name(length: int, alphabet: str = string.ascii_letters + string.digits) -> str:
+    return "".join(secrets.choice(alphabet) for _ in range(length))
+
+
+def load_keys(keys: Sequence[str] | None) -> list[str]:
+    """Check the keys of an option. Without the option, they come from the environment."""
+    if isinstance(keys, str):
+        raise TypeError("signing_keys is a list of keys, not a string")
+    if keys is None:
+        variable = os.environ.get(KEYS_VARIABLE, "").strip()
+        keys = [key.strip() for key in variable.split(",")] if variable else []
+
+    if not all(re.fullmatch("[ -~]{32,}", key) for key in keys):
+        raise ValueError(f"each key in {KEYS_VARIABLE} or signing_keys must be at least 32 printable ASCII characters")
+    return list(keys)
+
+
+def _sign(key: str, *lines: str) -> str:
+    return hmac.new(key.encode(), "\n".join(lines).encode(), "sha256").hexdigest()
+
+
+def _split(header: str) -> tuple[str, str] | None:
+    """Return the signed part of a header and its signature."""
+    match = re.fullmatch("([ -~]*);sig=([0-9a-f]{64})", header)
+    return (match[1], match[2]) if match else None
+
+
+@dataclass(frozen=True)
+class Signature:
+    """The signature of one request. That of the response covers it, so no response can be replayed for another call."""
+
+    key: str = field(repr=False)
+    digest: str
+
+    def sign_response(self, value: str) -> str:
+        return f"{value};sig={_sign(self.key, 'concordat-response', self.digest, value)}"
+
+    def verify_response(self, header: str) -> str | None:
+        """Return the value without its signature, or None if that is missing or wrong."""
+        parts = _split(header)
+        return parts[0] if parts and hmac.compare_digest(self.sign_response(parts[0]), header) else None
+
+
+@dataclass(frozen=True)
+class TransactionHeader:
+    id: str
+    run: str
+    timeout_ms: int
+    lock_timeout_ms: int
+    expires_ms: int  # since 1970, by the caller's clock
+
+    def sign(self, key: str) -> tuple[str, Signature]:
+        """Return the header's value for a new call."""
+        value = (
+            f"{self.id}:{self.run};timeout={self.timeout_ms};lock-timeout={self.lock_timeout_ms}"
+            f";expires={self.expires_ms};call={random_name(16)}"
+        )
+        digest = _sign(key, "concordat-request", value)
+        return f"{value};sig={digest}", Signature(key, digest)
+
+    def valid_for(self, now_ms: int) -> float:
+        """Return the seconds until services refuse the header."""
+        return (self.expires_ms - now_ms) / 1000 + CLOCK_SKEW
+
+
+def verify_request(value: str, keys: Sequence[str], now_ms: int) -> tuple[TransactionHeader, Signature]:
+    """Parse a transaction header, or raise a ValueError that tells its sender what to do."""
+    advice = f"give the caller and this service the same {KEYS_VARIABLE}"
+    if not keys:
+        raise ValueError(f"this service has no key with which to verify a transaction: {advice}")
+
+    parts = _split(value)
+    if not parts:
+        raise ValueError(f"the header {TRANSACTION_HEADER} is malformed or unsigned: {advice}")
+    signed, digest = parts
+
+    # Repeated headers arrive joined by commas, which no signature covers.
+    key = next((key for key in keys if hmac.compare_digest(_sign(key, "concordat-request", signed), digest)), None)
+    if key is None:
+        raise ValueError(
+            f"the header {TRANSACTION_HEADER} has a wrong signature: send it once and unchanged, and {advice}"
+        )
+
+    header = _parse(signed)
+    if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
+        raise ValueError(
+            f"the header {TRANSACTION_HEADER} has expired or is from the future: "
+            f"the clocks of the caller and this service must agree within {CLOCK_SKEW:g} s"
+        )
+    return header, Signature(key, digest)
+
+
+def _parse(signed: str) -> TransactionHeader:
+    malformed = ValueError(
+        f"the header {TRANSACTION_HEADER} is malformed: send "
+        "ID:RUN;timeout=MS;lock-timeout=MS;expires=MS;call=CALL;sig=SIGNATURE, with timeouts of 1 to 60000 ms"
+    )
+    name, *parameters = signed.split(";")
+
+    values: dict[str, str] = {}
+    for parameter in parameters:
+        key, _, value = parameter.partition("=")
+        if key == "sig" or (key in _PARAMETERS and key in values):
+            raise malformed
+        values[key] = value
+
+    names = re.fullmatch(f"({ID}):([A-Za-z0-9]{{8,15}})", name)
+    if not names or not all(re.fullmatch(form, values.get(key, "")) for key, form in _PARAMETERS.items()):
+        raise malformed
+
+    timeouts = int(values["timeout"]), int(values["lock-timeout"])
+    if not all(0 < timeout <= MAX_TIMEOUT * 1000 for timeout in timeouts):
+        raise malformed
+    return TransactionHeader(names[1], names[2], *timeouts, int(values["expires"]))

@@ -1,0 +1,26 @@
+"""Isolation levels."""
+
+from __future__ import annotations
+
+import re
+from typing import Literal, get_args
+
+Isolation = Literal["READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"]
+LEVELS: tuple[Isolation, ...] = get_args(Isolation)  # the strictest is last
+
+
+def check_level(option: object) -> None:
+    if option is not None and option not in LEVELS:
+        raise ValueError(f"isolation is {option!r}, and must be one of {LEVELS}")
+
+
+def parse_level(value: object) -> Isolation | None:
+    """Return a level of a driver or a database as SQL spells it."""
+    if type(value) is int:  # psycopg2
+        return LEVELS[value % 4]
+    name = re.sub("[_-]", " ", str(getattr(value, "name", value)).upper())
+    return next((level for level in LEVELS if level == name), None)
+
+
+def strictest(*levels: Isolation | None) -> Isolation | None:
+    return next((level for level in reversed(LEVELS) if level in levels), None)

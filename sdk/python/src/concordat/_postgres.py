@@ -1,0 +1,127 @@
+"""A branch in PostgreSQL."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from ._branch import SESSION_LOCK, Branch
+from ._driver import error_code
+from ._errors import ConflictError
+from ._isolation import Isolation, parse_level
+from ._request import Failure, milliseconds
+from ._statements import Statement
+
+_TRAITS_LIFETIME = 10.0
+
+
+class FunctionTraits:
+    """What the database's stored functions do that the text of a calling statement does not show."""
+
+    def __init__(self, words: str = "", expires: float = -math.inf) -> None:
+        pairs = [word.partition(":") for word in words.split()]
+        self.locking = {name for trait, _, name in pairs if trait == "session-lock"}
+        self.notifying = {name for trait, _, name in pairs if trait == "notify"}
+        self.settings = [name for trait, _, name in pairs if trait == "local-setting"]
+        self.expires = expires
+
+
+class PostgresBranch(Branch):
+    saves_settings = True
+    _had_autocommit = True
+    _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
+
+    @contextmanager
+    def executing(self, statement: Statement) -> Iterator[None]:
+        traits = self.database.function_traits
+        if locking := statement.functions & traits.locking:
+            raise self.request.forbid(f"the function {min(locking)} is refused, because {SESSION_LOCK}")
+
+        # A branch that has only notified looks like one that only read. Its prepare fails, where a COMMIT would not.
+        self.watched |= bool(statement.functions & traits.notifying)
+
+        with super().executing(statement):
+            yield
+        self._changed_rows |= statement.outline.startswith(("insert ", "update ", "delete "))
+
+    def has_written(self, counters: object) -> bool:
+        return bool(self.query("SELECT concordat.savepoint_has_written()")[0][0])
+
+    def _take_connection(self) -> None:
+        # The driver must not begin a transaction by itself: it would not notice PREPARE TRANSACTION.
+        connection = self.lease.connection
+        self._had_autocommit = connection.autocommit
+        if not self._had_autocommit:
+            connection.commit()  # what the pool's listeners have done
+            connection.autocommit = True
+
+    def _restore_connection(self) -> bool:
+        # Settings need nothing: every statement of the request was in the branch, so a rollback has restored them.
+        if self.database.function_traits.locking and not self.lease.borrowed:
+            self.query("SELECT pg_advisory_unlock_all()")  # a trigger may have taken one
+        if not self._had_autocommit:
+            self.lease.connection.autocommit = False
+        return True
+
+    def _begin(self, isolation: Isolation | None) -> None:
+        if self.database.function_traits.expires < time.monotonic():
+            words = self.query("SELECT concordat.function_traits()")[0][0]
+            self.database.function_traits = FunctionTraits(words, time.monotonic() + _TRAITS_LIFETIME)
+        self.hidden_settings = self.database.function_traits.settings
+
+        begin = "BEGIN"
+        if level := isolation or parse_level(self.lease.setting("isolation_level")):
+            begin += f" ISOLATION LEVEL {level}"
+        if self.lease.setting("read_only") or self.lease.setting("readonly"):
+            begin += " READ ONLY"
+
+        self._open = True
+        self._batch(begin, f"CALL concordat.begin_branch({self._begin_arguments()})")
+
+    def _prepare(self) -> None:
+        watched = str(self.watched).lower()
+        try:
+            if receipt := self._receipt(watched):
+                self.receipt, self.name = receipt, receipt.partition("=")[2]
+                ending = f"CALL concordat.mark_branch('{receipt}', {watched})", f"PREPARE TRANSACTION '{self.name}'"
+            else:  # ROLLBACK would undo the application's changes to the session's settings
+                ending = "CALL concordat.end_read_only_branch()", "COMMIT"
+
+            deferred, self._deferred = self._deferred, []
+            self._batch(*deferred, *ending)
+        except Exception as error:
+            self.database.last_receipt = None
+            self._explain(error)
+            raise
+        self._open = False
+
+    def _explain(self, error: Exception) -> None:
+        if error_code(error) == "53200":
+            self.request.fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
+        elif error_code(error) == "0A000" and "NOTIFY" in str(error):
+            self.request.forbid(
+                "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare. Job queues such as "
+                "Procrastinate do so: move that statement to concordat.after_commit",
+                error,
+            )
+
+    def _receipt(self, watched: str) -> str | None:
+        """Return None if the branch only read."""
+        request, last = self.request, self.database.last_receipt
+        if last and self._changed_rows:  # this saves a round trip, and mark_branch checks the result
+            participant, owner = last.partition("=")[0], last.split(":")[2]
+            qualifier = f"{owner}:{milliseconds(request.remaining())}:{secrets.token_hex(6)}"
+            return f"{participant}={request.id}:{request.run}:{qualifier}"
+
+        receipt: str | None = self.query(f"SELECT concordat.name_branch({watched})")[0][0]
+        self.database.last_receipt = receipt or last
+        return receipt
+
+    def _roll_back(self) -> None:
+        self.query("ROLLBACK")
+
+    def _end_prepared(self, verb: str) -> None:
+        self.query(f"{verb} PREPARED '{self.name}'")

@@ -1,0 +1,415 @@
+"""The application's own transactions, which become savepoints of a branch (L1 and L6).
+
+Two transactions on one connection do not lock each other out, and the rollback of one would undo the other. So only
+one, the *current* one, has savepoints. When another sends a statement, it depends on the current one what happens:
+
+- If it has not written, it is suspended: its savepoints are released, and set again if it continues.
+- If it has written and can end meanwhile, the statement waits for that.
+- Otherwise a read runs *beside* it, and anything else fails the run.
+"""
+
+from __future__ import annotations
+
+import itertools
+import time
+from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from ._driver import error_code
+from ._errors import Error
+from ._isolation import Isolation
+from ._request import LEFT_OPEN, Scope
+from ._statements import UNKNOWN, Statement
+
+if TYPE_CHECKING:
+    from ._branch import Branch
+
+_IDLE_LIMIT = 1.0  # a writer that is idle for so many seconds is probably waiting for those who wait for it
+_RECHECK = 0.1  # how often they look at that, and for a failure of the run
+_READ_ONLY = "SET LOCAL transaction_read_only = on"
+_RESTORE_SETTINGS = "SELECT concordat.restore_settings()"
+
+
+@dataclass(eq=False)
+class Checkout:
+    """A connection that the application believes it has for itself. All of a request share one session."""
+
+    changed_session: bool = False
+    disturbed: bool = False  # another has changed the session
+
+
+@dataclass
+class Savepoint:
+    name: str
+    scope: Scope
+    changed_settings: bool = False
+    lost_settings: bool = False  # it was set again after those changes, so a rollback would keep them
+
+
+@dataclass(eq=False)
+class LocalTransaction:
+    """Its own savepoint is concordat_0, and the application's nth is concordat_n."""
+
+    checkout: Checkout
+    scope: Scope | None  # None for a single statement that commits by itself
+    isolation: Isolation | None = None
+    read_only: bool = False
+    savepoints: list[Savepoint] = field(default_factory=list)
+
+    wrote: bool = False  # if not, only the database knows
+    counters: object = None  # for that question
+    aborted: bool = False  # PostgreSQL refuses statements until a rollback
+
+    # The numbers of statements in the branch; 0 is none.
+    first_read: int = 0
+    last_statement: int = 0
+    stale: bool = False  # another has written since its first read
+    read_beside: bool = False  # another has seen its uncommitted writes
+
+    worker: object = None  # the thread or task of its last statement
+    idle_since: float = 0.0
+    stalled: bool = False  # it has reached the idle limit
+    ended: Future[None] | None = None  # set by those who wait for it
+
+    saved_settings: bool = False
+    suspended_settings: str = ""
+    unknown_settings: bool = False  # it has changed one that cannot be restored
+
+
+class Scheduler:
+    """Decides which local transaction may use a branch's connection."""
+
+    def __init__(self, branch: Branch) -> None:
+        self._branch = branch
+        self._request = branch.request
+        self._database = branch.database
+        self._postgres = branch.database.dialect == "postgres"
+
+        self.checkouts: set[Checkout] = set()  # that the application has not closed
+        self._open: set[LocalTransaction] = set()  # that have sent a statement
+        self._current: LocalTransaction | None = None
+        self._numbers = itertools.count(1)
+        self._unknown_settings = False  # a committed transaction has left one behind
+        self._finished = False
+
+    @contextmanager
+    def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+        """Surround a statement of the application."""
+        with self._turn(transaction):
+            if self._finished or not self._branch.connected:
+                self._request.check()
+            self._check_settings(transaction)
+            if transaction.aborted and transaction is not self._current:  # its read beside a writer has failed
+                raise Error("the current transaction is aborted: roll it back first", self._request.id)
+
+            writer = self._current if self._current is not transaction else None
+            if writer and (writer.aborted or "write" in statement.traits or "session" in statement.traits):
+                problem = "has failed and is not yet rolled back" if writer.aborted else "has written and is still open"
+                raise self._overlap(f"one {problem}, and cannot end while the other waits")
+            if not transaction.aborted:
+                self._branch.begin(transaction.isolation)
+
+            self._count(transaction, statement)
+            try:
+                with self._beside(writer, transaction, statement) if writer else self._inside(transaction, statement):
+                    yield
+            finally:
+                transaction.idle_since = time.monotonic()
+                if not transaction.scope:
+                    self._end(transaction, commit=True)
+
+    def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
+        with self._branch.lock:
+            transaction.savepoints.append(Savepoint(name, Scope(self._request)))
+            if self._has_savepoints(transaction):
+                self._branch.defer(f"SAVEPOINT concordat_{len(transaction.savepoints)}")
+
+    def release_savepoint(self, transaction: LocalTransaction, index: int) -> None:
+        with self._branch.lock:
+            self._close_savepoints(transaction, index, rolled_back=False)
+            if self._has_savepoints(transaction):
+                self._branch.defer(f"RELEASE SAVEPOINT concordat_{index + 1}")
+
+    def roll_back_to(self, transaction: LocalTransaction, index: int) -> None:
+        with self._branch.lock:
+            savepoint = transaction.savepoints[index]
+            self._close_savepoints(transaction, index, rolled_back=not transaction.read_only)
+            transaction.savepoints.append(Savepoint(savepoint.name, Scope(self._request)))
+            transaction.aborted = False
+
+            if savepoint.lost_settings:
+                self._overlap("one has run while the other had a SET LOCAL in a savepoint, which cannot be undone now")
+            if self._has_savepoints(transaction):
+                self._undo(transaction, index + 1)
+
+    def end(self, transaction: LocalTransaction, commit: bool) -> None:
+        """Commit or roll back. A commit raises an error if the transaction's writes are lost."""
+        committed = commit and not transaction.aborted  # PostgreSQL's COMMIT rolls back after an error
+        if transaction.scope:
+            transaction.scope.rolled_back |= not committed and not transaction.read_only
+            transaction.scope.close()
+        self._close_savepoints(transaction, 0, rolled_back=False)
+
+        if self._branch.connected and transaction.last_statement:
+            with self._branch.lock:
+                self._end(transaction, commit)
+
+        if commit and transaction.wrote:
+            if self._finished or not self._branch.connected:
+                self._request.check()
+            self._branch.check()
+
+    @contextmanager
+    def last_turn(self) -> Iterator[None]:
+        """Surround the prepare. Like a statement, it waits for a writer that is at work in another thread or task."""
+        with self._turn(None):
+            self._finished = True
+            if left_open := self._current:
+                if left_open.wrote:
+                    raise self._request.forbid(LEFT_OPEN)
+                self._end(left_open, commit=False)
+            yield
+
+    # Taking turns.
+
+    @contextmanager
+    def _turn(self, transaction: LocalTransaction | None) -> Iterator[None]:
+        """Hold the branch's lock, once no writer is left to wait for."""
+        while True:
+            with self._branch.lock:
+                self._branch.check()
+                other = self._current if self._current is not transaction and self._branch.running else None
+                if other and not self._has_written(other):
+                    if transaction:
+                        self._suspend(other)
+                    other = None
+
+                if not other or not self._can_end(other):
+                    yield
+                    return
+                ended = other.ended = other.ended or Future()
+            self._database.wait(ended, _RECHECK)
+
+    def _can_end(self, writer: LocalTransaction) -> bool:
+        """Return whether a writer is likely to end while this thread or task waits."""
+        if writer.worker is self._database.worker():
+            return False
+        if not self._request.calls_in_progress:
+            writer.stalled |= time.monotonic() - max(writer.idle_since, self._request.last_call_ended) >= _IDLE_LIMIT
+        return not writer.stalled
+
+    def _has_written(self, current: LocalTransaction) -> bool:
+        if not current.wrote:
+            with self._branch.fragile():
+                current.wrote = self._branch.has_written(current.counters)
+        return current.wrote
+
+    def _has_savepoints(self, transaction: LocalTransaction) -> bool:
+        return transaction is self._current and self._branch.running
+
+    def _needs_savepoint(self, transaction: LocalTransaction) -> bool:
+        """The other databases undo a single statement that fails, but PostgreSQL would abort the whole branch."""
+        return self._postgres or transaction.scope is not None
+
+    def _count(self, transaction: LocalTransaction, statement: Statement) -> None:
+        self._open.add(transaction)
+        transaction.worker = self._database.worker()
+        transaction.last_statement = next(self._numbers)
+
+        only_sets = self._postgres and statement.outline.startswith("set ")
+        if not transaction.first_read and not only_sets:
+            transaction.first_read = transaction.last_statement
+
+    def _overlap(self, problem: str) -> Error:
+        return self._request.forbid(
+            f"two local transactions or connections of this request overlap: {problem}. They share one connection to "
+            "the database, so run them one after the other, or use one for both"
+        )
+
+    # The current transaction.
+
+    @contextmanager
+    def _inside(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+        transaction.wrote |= "write" in statement.traits
+        if transaction is not self._current:
+            self._resume(transaction)
+
+        session = None
+        if not transaction.aborted:
+            self._before_change(transaction, statement)
+            session = self._session_values(statement)
+
+        try:
+            with self._branch.executing(statement):
+                yield
+        except Exception:
+            transaction.wrote = True  # the database cannot be asked now
+            transaction.aborted = self._postgres
+            raise
+
+        if "session" in statement.traits:
+            self._save_settings(transaction, self._branch.hidden_settings)
+            if session is None or session != self._session_values(statement):
+                self._note_session_change(transaction.checkout)
+
+    def _resume(self, transaction: LocalTransaction) -> None:
+        may_be_asked = transaction.scope or transaction.read_only or len(self._open) > 1
+        if may_be_asked and not transaction.wrote:
+            transaction.counters = self._branch.write_counters()
+
+        self._current = transaction
+        if self._needs_savepoint(transaction):
+            self._branch.defer("SAVEPOINT concordat_0")
+        if transaction.read_only and self._postgres:
+            self._branch.defer(_READ_ONLY)
+        self._resume_settings(transaction)
+        self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
+
+    def _suspend(self, transaction: LocalTransaction) -> None:
+        self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        self._suspend_settings(transaction)
+        self._current = None
+
+    def _end(self, transaction: LocalTransaction, commit: bool) -> None:
+        self._open.discard(transaction)
+        try:
+            if not self._has_savepoints(transaction):
+                return  # it is suspended, or the whole branch is rolled back
+            if commit and not transaction.aborted:
+                self._commit(transaction)
+            else:
+                self._roll_back(transaction)
+        finally:
+            if transaction is self._current:
+                self._current = None
+            if transaction.ended and not transaction.ended.done():
+                transaction.ended.set_result(None)
+
+    def _commit(self, transaction: LocalTransaction) -> None:
+        if transaction.stale and self._has_written(transaction):
+            raise self._overlap("one has read, the other has written since, and the first could now lose that update")
+        if transaction.read_only and not self._postgres and self._has_written(transaction):
+            raise self._request.forbid("a read-only transaction has written: do not declare it read-only")
+
+        readers = [other for other in self._open if 0 < other.first_read < transaction.last_statement]
+        if not all(reader.stale for reader in readers) and self._has_written(transaction):
+            for reader in readers:
+                reader.stale = True
+
+        if self._needs_savepoint(transaction):
+            self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        if transaction.saved_settings:
+            self._branch.defer(_RESTORE_SETTINGS)
+        self._unknown_settings |= transaction.unknown_settings
+
+    def _roll_back(self, transaction: LocalTransaction) -> None:
+        if transaction.scope and transaction.scope.has_branches:
+            with suppress(Exception):  # the branch is then broken
+                self._has_written(transaction)  # closing a session that only read does not affect its calls
+        self._undo(transaction, 0)
+        self._branch.defer("RELEASE SAVEPOINT concordat_0")
+
+    def _undo(self, transaction: LocalTransaction, depth: int) -> None:
+        if transaction.read_beside:
+            # A request that fails anyway keeps its own error.
+            self._request.before_vote.append(lambda: self._overlap("one has read what the other then rolled back"))
+
+        self._branch.defer(f"ROLLBACK TO SAVEPOINT concordat_{depth}")
+        with suppress(Exception):  # the branch is then broken, which rolls back too
+            self._branch.flush()
+
+    def _close_savepoints(self, transaction: LocalTransaction, index: int, rolled_back: bool) -> None:
+        for savepoint in transaction.savepoints[index:]:
+            savepoint.scope.rolled_back = rolled_back
+            savepoint.scope.close()
+        del transaction.savepoints[index:]
+
+    # A read beside a writer.
+
+    @contextmanager
+    def _beside(self, writer: LocalTransaction, reader: LocalTransaction, statement: Statement) -> Iterator[None]:
+        """The writer's rollback would undo this statement too, so the database must confirm that it only reads."""
+        branch = self._branch
+        hidden_write = "one has written and is still open, and the other calls a function that writes"
+        writer.read_beside = True
+
+        counters = branch.write_counters()
+        if self._postgres:
+            branch.defer("SAVEPOINT concordat_read", _READ_ONLY)
+            if writer.saved_settings:
+                branch.defer(_RESTORE_SETTINGS)
+            self._resume_settings(reader)
+            self._before_change(reader, statement)
+
+        try:
+            with branch.executing(statement):
+                yield
+            self._suspend_settings(reader)
+        except Exception as error:
+            reader.aborted = self._postgres
+            if error_code(error) == "25006" and not reader.read_only:
+                raise self._overlap(hidden_write) from error
+            raise
+        finally:
+            if branch.running and self._postgres:
+                branch.defer("ROLLBACK TO SAVEPOINT concordat_read", "RELEASE SAVEPOINT concordat_read")
+                branch.flush()
+            elif branch.running and branch.has_written(counters):
+                raise self._overlap(hidden_write)
+
+    # Settings. PostgreSQL keeps a SET LOCAL when its savepoint is released, so the next transaction would inherit it.
+
+    def _check_settings(self, transaction: LocalTransaction) -> None:
+        own = transaction.checkout
+        if own.disturbed or any(other.changed_session for other in self.checkouts - {own}):
+            raise self._overlap("one has changed a setting of the session, which would also apply to the other")
+
+        if self._unknown_settings or any(other.unknown_settings for other in self._open - {transaction}):
+            raise self._request.forbid(
+                "an earlier local transaction has changed a setting whose name or scope is not clear from its text, so "
+                "it cannot be restored: give set_config a literal name and scope, and use one scope in each text"
+            )
+
+    def _before_change(self, transaction: LocalTransaction, statement: Statement) -> None:
+        if not self._branch.saves_settings or not statement.changes_settings:
+            return
+
+        local, session = set(statement.local), set(statement.session)
+        if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
+            transaction.unknown_settings = True
+        for savepoint in transaction.savepoints:
+            savepoint.changed_settings = True
+        self._save_settings(transaction, sorted(local - {UNKNOWN}), sorted(session - {UNKNOWN}))
+
+    def _save_settings(self, transaction: LocalTransaction, local: Sequence[str], session: Sequence[str] = ()) -> None:
+        if local or (session and transaction.saved_settings):
+            self._branch.defer(f"CALL concordat.save_settings('{' '.join(local)}', '{' '.join(session)}')")
+            transaction.saved_settings = True
+
+    def _suspend_settings(self, transaction: LocalTransaction) -> None:
+        if transaction.saved_settings:
+            with self._branch.fragile():
+                transaction.suspended_settings = self._branch.query(_RESTORE_SETTINGS)[0][0]
+        for savepoint in transaction.savepoints:
+            savepoint.lost_settings = savepoint.changed_settings
+
+    def _resume_settings(self, transaction: LocalTransaction) -> None:
+        if transaction.suspended_settings:
+            self._branch.defer(f"CALL concordat.resume_settings('{transaction.suspended_settings}')")
+        self._save_settings(transaction, self._branch.hidden_settings)
+
+    def _session_values(self, statement: Statement) -> object:
+        """Return the settings that a statement sets, if another checkout cares: the same value disturbs nobody."""
+        if len(self.checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
+            return None
+        with self._branch.fragile():
+            values = ", ".join(f"current_setting('{name}', true)" for name in statement.session)
+            return self._branch.query(f"SELECT ARRAY[{values}]::text")
+
+    def _note_session_change(self, checkout: Checkout) -> None:
+        checkout.changed_session = True
+        for other in self.checkouts - {checkout}:
+            other.disturbed = True

@@ -1,0 +1,73 @@
+"""What ASGI does not show of Starlette and FastAPI: handled exceptions, and background tasks.
+
+Starlette has no hook for either. So this wraps ``__call__`` of public classes, with no effect outside a transaction.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import sys
+from typing import Any
+
+from starlette.exceptions import HTTPException
+from starlette.middleware.exceptions import ExceptionMiddleware
+from starlette.responses import Response
+from starlette.types import Receive, Scope, Send
+
+from . import after_commit, in_transaction
+from .adapters import report_exception
+
+
+def install() -> None:
+    _watch_exceptions()
+
+    classes = [Response]
+    while classes:
+        response_class = classes.pop()
+        classes += response_class.__subclasses__()
+        if "__call__" in vars(response_class):
+            _watch_responses(response_class)
+
+
+@functools.cache
+def _watch_exceptions() -> None:
+    """Notice an exception on its way to the application's middleware, which may answer with a success."""
+    original = ExceptionMiddleware.__call__
+
+    @functools.wraps(original)
+    async def call(self: ExceptionMiddleware, scope: Scope, receive: Receive, send: Send) -> None:
+        try:
+            await original(self, scope, receive, send)
+        except Exception as error:
+            report_exception(error)
+            raise
+
+    ExceptionMiddleware.__call__ = call  # type: ignore[method-assign]
+
+
+@functools.cache
+def _watch_responses(response_class: Any) -> None:
+    original = response_class.__call__
+
+    @functools.wraps(original)
+    async def call(self: Response, scope: Scope, receive: Receive, send: Send) -> None:
+        await original(_join(self) if in_transaction() else self, scope, receive, send)
+
+    response_class.__call__ = call
+
+
+def _join(response: Response) -> Response:
+    # Starlette sends the response of an exception handler from within its except block.
+    error = sys.exc_info()[1]
+    is_redirect = isinstance(error, HTTPException) and error.status_code < 400
+    if error and not is_redirect:
+        report_exception(error)
+
+    # A background task expects the handler's work to be committed. FastAPI also passes empty lists of them.
+    background = getattr(response, "background", None)
+    if background is not None and getattr(background, "tasks", None) != []:
+        after_commit(background.__call__)
+        response = copy.copy(response)  # the application may use it again
+        response.background = None
+    return response

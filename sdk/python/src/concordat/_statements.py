@@ -1,0 +1,241 @@
+"""What the text of a statement tells, as sdk/testdata/statements.json defines it.
+
+``SELECT debit(1)`` looks like a read, and writes. So the text may make the library more careful, but it never justifies
+undoing a statement.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from dataclasses import dataclass, field
+from typing import Any, Final, Literal
+
+from ._tokens import Token, split, tokenize
+
+Trait = Literal["control", "notify", "session-lock", "write", "session", "own-wait"]
+
+UNKNOWN: Final = "?"  # a setting whose name or scope the text does not show
+
+# These patterns match the outline of one statement: its keywords and symbols, each followed by a space.
+_SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?\S+ $")
+_CONTROL = re.compile(r"(begin(?! not atomic)|start transaction|commit|rollback) ")
+_POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|discard) all) ")
+_READ = re.compile(r"(\( )*(select|show|with|values|table) ")
+_WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?share|in share mode) ")
+_OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
+
+_SESSION_LOCK = re.compile(r"pg_(try_)?advisory_lock(_shared)?")
+_TRANSACTION_LOCK = re.compile(r"pg_(try_)?advisory_xact_lock(_shared)?")
+
+# The forms of SET that do not spell the name of their setting.
+_SETTING_PHRASES = {
+    "schema": "search_path",
+    "names": "client_encoding",
+    "time zone": "timezone",
+    "xml option": "xmloption",
+    "session authorization": "session_authorization",
+    "characteristics as": UNKNOWN,
+}
+_LONGEST_CACHED_TEXT = 10_000
+
+
+@dataclass
+class Statement:
+    """All that is sent to the database as one text. Instances are cached, so do not change them."""
+
+    traits: set[Trait] = field(default_factory=set)
+    local: list[str] = field(default_factory=list)  # PostgreSQL's settings that it changes for the transaction
+    session: list[str] = field(default_factory=list)  # and those that it changes for the session
+    functions: set[str] = field(default_factory=set)  # the names before a parenthesis
+    mentions_isolation: bool = False
+
+    # These are set only if the text is a single statement.
+    outline: str = ""
+    savepoint: tuple[str, str] | None = None  # the verb (savepoint, release or rollback) and the name
+
+    @property
+    def changes_settings(self) -> bool:
+        return bool(self.local) or "session" in self.traits
+
+
+def analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
+    statement = _cached(sql, postgres) if len(sql) <= _LONGEST_CACHED_TEXT else _analyze(sql, postgres)
+    if parameters and UNKNOWN in statement.local + statement.session:
+        return _analyze(sql, postgres, parameters)
+    return statement
+
+
+def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
+    result = Statement(mentions_isolation="isolation" in sql.lower())
+    statements = split(sql, postgres)
+
+    for tokens in statements:
+        outline = "".join(f"{token.keyword or '?'} " for token in tokens)
+        savepoint = _SAVEPOINT.match(outline)
+        if len(statements) == 1:
+            result.outline = outline
+            result.savepoint = (tokens[0].text, tokens[-1].text) if savepoint else None
+        if savepoint:
+            continue
+
+        if _CONTROL.match(outline):
+            result.traits.add("control")
+        if _OWN_WAIT.search(outline):
+            result.traits.add("own-wait")
+
+        if postgres:
+            _read_postgres(result, [_bind(token, sql, parameters) for token in tokens], outline)
+        else:
+            _read_mysql(result, tokens, outline)
+    return result
+
+
+_cached = functools.lru_cache(maxsize=1024)(_analyze)
+
+
+def _looks_like_read(outline: str) -> bool:
+    return bool(_READ.match(outline)) and not _WRITING_CLAUSE.search(outline)
+
+
+def _calls(tokens: list[Token]) -> list[tuple[str, int]]:
+    """Return the name of each function that is called, and the index of its first argument."""
+    return [
+        (token.text.lower(), i + 2)
+        for i, token in enumerate(tokens[:-1])
+        if token.kind in ("word", "name") and tokens[i + 1].keyword == "("
+    ]
+
+
+def _read_mysql(result: Statement, tokens: list[Token], outline: str) -> None:
+    if outline.startswith("xa "):
+        result.traits.add("control")
+    if outline.startswith("lock ") or any(name == "get_lock" for name, _ in _calls(tokens)):
+        result.traits.add("session-lock")
+    if outline.startswith("set ") and "lock_wait_timeout " in outline:
+        result.traits.add("own-wait")
+
+    only_sets = outline.startswith(("set ", "use ")) and not outline.startswith("set statement ")
+    if only_sets or " := " in outline or " into @ " in outline:
+        result.traits.add("session")
+    if not only_sets and not _looks_like_read(outline):
+        result.traits.add("write")
+
+
+def _read_postgres(result: Statement, tokens: list[Token], outline: str) -> None:
+    if _POSTGRES_CONTROL.match(outline):
+        result.traits.add("control")
+    elif not _read_command(result, tokens) and not _looks_like_read(outline):
+        result.traits.add("write")
+    _read_calls(result, tokens)
+
+    if outline.startswith("do "):
+        for literal in (token for token in tokens if token.kind == "literal"):
+            body = list(tokenize(literal.text, postgres=True))
+            _read_calls(result, body)
+            for i, token in enumerate(body[:-1]):
+                if token.keyword in (";", "begin", "then", "else", "loop"):
+                    _read_command(result, body[i + 1 :])
+
+
+def _read_command(result: Statement, tokens: list[Token]) -> bool:
+    """Note a command for settings or notifications, and return whether the tokens start with one."""
+    verb = tokens[0].keyword
+    if verb in ("notify", "listen", "unlisten"):
+        result.traits.add("notify")
+        return True
+    if verb not in ("set", "reset") or len(tokens) < 2 or tokens[1].keyword in ("constraints", "transaction"):
+        return False
+
+    words = [token.text.lower() for token in tokens[1:]] + ["", ""]
+    has_scope = words[0] in ("local", "session") and words[1] not in ("authorization", ".")
+    scope = words.pop(0) if has_scope else "session"
+
+    length = 1
+    while words[length : length + 1] == ["."]:
+        length += 2
+    name = "".join(words[:length])
+    _note_setting(
+        result, _SETTING_PHRASES.get(" ".join(words[:2])) or _SETTING_PHRASES.get(name, name), scope == "local"
+    )
+    return True
+
+
+def _read_calls(result: Statement, tokens: list[Token]) -> None:
+    for name, start in _calls(tokens):
+        result.functions.add(name)
+        if name == "pg_notify":
+            result.traits.add("notify")
+        elif _SESSION_LOCK.fullmatch(name):
+            result.traits.add("session-lock")
+        elif _TRANSACTION_LOCK.fullmatch(name):
+            result.traits.add("write")
+        elif name == "set_config":
+            _read_set_config(result, _arguments(tokens[start:]))
+
+
+def _read_set_config(result: Statement, arguments: list[list[Token]]) -> None:
+    name, is_local = _constant(arguments[0]), _constant(arguments[-1])
+    if is_local in ("true", "t", "on", "yes", "y", "1"):
+        _note_setting(result, name, local=True)
+    elif is_local in ("false", "f", "off", "no", "n", "0"):
+        _note_setting(result, name, local=False)
+    else:
+        result.traits.add("session")
+        _note_setting(result, UNKNOWN, local=True)
+
+
+def _note_setting(result: Statement, name: str, local: bool) -> None:
+    if not re.fullmatch(r"[a-z0-9_.$]+", name):  # the name goes into a literal
+        name = UNKNOWN
+
+    names = result.local if local else result.session
+    if name not in names:
+        names.append(name)
+    if not local:
+        result.traits.add("session")
+    if name == "lock_timeout":
+        result.traits.add("own-wait")
+
+
+def _arguments(tokens: list[Token]) -> list[list[Token]]:
+    """Split the tokens up to the closing parenthesis at their outermost commas."""
+    arguments: list[list[Token]] = [[]]
+    depth = 0
+    for token in tokens:
+        depth += (token.keyword in ("(", "[")) - (token.keyword in (")", "]"))
+        if depth < 0:
+            break
+        if depth == 0 and token.keyword == ",":
+            arguments.append([])
+        else:
+            arguments[-1].append(token)
+    return arguments
+
+
+def _constant(argument: list[Token]) -> str:
+    """Return the value of a literal, which may have a cast, in lower case."""
+    is_simple = len(argument) == 1 or (len(argument) == 3 and argument[1].keyword == "::")
+    if is_simple and (argument[0].kind == "literal" or argument[0].keyword in ("true", "false")):
+        return argument[0].text.lower()
+    return UNKNOWN
+
+
+def _bind(token: Token, sql: str, parameters: Any) -> Token:
+    """Replace a placeholder, in the style of psycopg or of asyncpg, by its value."""
+    if token.kind != "parameter" or not parameters:
+        return token
+
+    key: int | str
+    if token.text.startswith("$"):
+        key = int(token.text[1:]) - 1
+    elif token.text.startswith("%("):
+        key = token.text[2:-2]
+    else:
+        key = sql[: token.position].replace("%%", "").count("%")
+
+    try:
+        value = parameters[key]
+    except (LookupError, TypeError):  # the driver reports it
+        return token
+    return Token("literal", str(value), token.position) if type(value) in (str, bool) else token

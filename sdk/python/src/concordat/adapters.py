@@ -1,0 +1,22 @@
+"""The interface with which to connect another web framework or HTTP client. This library's own adapters use only this.
+
+A framework's middleware calls ``Service.begin`` for every request. A client's adapter makes an ``OutgoingCall`` for
+every request while ``concordat.in_transaction()`` is true; examples/aiohttp_client.py is a complete one.
+"""
+
+from ._calls import OutgoingCall
+from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
+from ._service import IncomingRequest, Reply, Route, Service, ServiceOptions, must_send, report_exception
+
+__all__ = [
+    "RECEIPTS_HEADER",
+    "TRANSACTION_HEADER",
+    "IncomingRequest",
+    "OutgoingCall",
+    "Reply",
+    "Route",
+    "Service",
+    "ServiceOptions",
+    "must_send",
+    "report_exception",
+]

@@ -1,0 +1,14 @@
+"""Django. Add this package to INSTALLED_APPS, and in a service ``Middleware`` to the top of MIDDLEWARE.
+
+Every PostgreSQL, MariaDB and MySQL database then takes part. An entry of DATABASES may have a dictionary "CONCORDAT":
+"PARTICIPANT" names the participant if the database has several, "STRICT" refuses work outside a run unless it is local,
+and "LOCAL" keeps the database out of all runs.
+"""
+
+from . import _connections
+from ._middleware import Middleware
+
+__all__ = ["Middleware"]
+
+# This happens on import, so that the middleware cannot be active without it.
+_connections.install()

@@ -1,0 +1,423 @@
+"""The branch takes over the connection of Django's thread.
+
+``django.db.connections`` gives each thread a DatabaseWrapper, on which extensions keep a tenant or a schema. So a run
+uses that same object. Only its driver connection and the state of its transaction are exchanged:
+
+- The wrapper *lends* its driver connection, with the session's settings, to the branch, and gets it back afterwards.
+- In the context of a run, it has a second transaction state, whose connection turns transactions into savepoints.
+- Other work of the thread, as in ``concordat.local()``, sees the first state, and opens a connection if it needs one.
+
+A lent connection belongs to no thread. If the wrapper is closed meanwhile, the loan is *detached*: the branch goes on,
+and closes the connection when it ends.
+
+Django has no hook for this other than ENGINE, which extensions need for themselves. So each wrapper gets a mixin.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import threading
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext, suppress
+from typing import Any
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.db import close_old_connections, connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from .._database import Database, Dialect, check_strict
+from .._dbapi import Connection
+from .._driver import Lease, PoolTimeoutError
+from .._request import LOCAL, Bound, Request, callback_decorators, context, current
+from .._runtime import Callback, thread_cleanups
+
+_DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql"}
+
+
+def install() -> None:
+    create = connections.create_connection
+    vars(connections)["create_connection"] = lambda alias: _extend(create(alias))
+    for wrapper in connections.all(initialized_only=True) if settings.configured else ():
+        _extend(wrapper)
+
+    callback_decorators.append(_with_wrappers_of_this_thread)
+    thread_cleanups.append(close_old_connections)
+
+
+def _extend(wrapper: Any) -> Any:
+    options = wrapper.settings_dict.get("CONCORDAT", {})
+    if unknown := options.keys() - {"PARTICIPANT", "STRICT", "LOCAL"}:
+        raise ImproperlyConfigured(f"database {wrapper.alias!r}: CONCORDAT has the unknown keys {sorted(unknown)}")
+    if options.get("LOCAL"):
+        return wrapper
+
+    if missing := [name for name in (*_blank_state(), "_close", "_set_autocommit") if not hasattr(wrapper, name)]:
+        raise ImproperlyConfigured(f"concordat needs Django 5.2 to 6.1: this DatabaseWrapper lacks {missing}")
+    wrapper.__class__ = _with_mixin(wrapper.__class__)
+    wrapper._init_mixin()
+    return wrapper
+
+
+@functools.cache
+def _with_mixin(backend: Any) -> Any:
+    members = {name: _state_property(name) for name in _blank_state()}
+    return type(backend.__name__, (_Mixin, backend), {**members, "__module__": backend.__module__})
+
+
+def _blank_state() -> dict[str, Any]:
+    """Return the attributes of a wrapper that describe its connection and its transaction."""
+    return {
+        "connection": None,
+        "autocommit": False,
+        "in_atomic_block": False,
+        "atomic_blocks": [],
+        "savepoint_ids": [],
+        "commit_on_exit": True,
+        "needs_rollback": False,
+        "rollback_exc": None,
+        "closed_in_transaction": False,
+        "run_on_commit": [],
+        "run_commit_hooks_on_set_autocommit_on": False,
+    }
+
+
+def _state(wrapper: object) -> dict[str, Any]:
+    request = context.get()
+    if not isinstance(request, Request):
+        return wrapper.__dict__
+    state: dict[str, Any] = request.storage.get(wrapper) or request.storage.setdefault(wrapper, _blank_state())
+    return state
+
+
+def _state_property(name: str) -> property:
+    return property(lambda self: _state(self)[name], lambda self, value: _state(self).update({name: value}))
+
+
+_Backend: Any = object
+
+
+class _Mixin(_Backend):  # type: ignore[misc]
+    """Outside a run, each method does what the backend's does."""
+
+    connection: Any
+
+    def __init__(self, *args: Any, **options: Any) -> None:  # as in DatabaseWrapper.copy
+        with Bound(LOCAL):
+            super().__init__(*args, **options)
+        self._init_mixin()
+
+    def _init_mixin(self) -> None:
+        self._loan: _Loan | None = None
+        self._loan_lock = threading.RLock()  # another thread may return the loan
+        self._last_run: str | None = None
+        self._pool_wait: float | None = None
+        self.execute_wrappers.insert(0, _guard)
+
+    def ensure_connection(self) -> None:
+        with self._loan_lock if self._loan and not current() else nullcontext():
+            super().ensure_connection()
+
+    def connect(self) -> None:
+        request = current()
+        if not request:
+            super().connect()
+            return
+
+        request.check()
+        with Bound(LOCAL):
+            _refuse_open_transaction(self, request)
+            autocommit = self.settings_dict["AUTOCOMMIT"]
+            if self.connection is not None and not self.in_atomic_block:
+                autocommit = self.autocommit
+            database = _database(self)
+
+        branch = database.join(request, lambda wait: _Loan(self, database, request, wait).lease)
+        _state(self).update(_blank_state(), connection=Connection(branch, autocommit), autocommit=autocommit)
+
+    def close(self) -> None:
+        if not current():
+            self._detach()
+            super().close()
+            return
+
+        super().close()
+        with Bound(LOCAL):  # a thread that ends closes its connection only once
+            if not self.in_atomic_block:
+                self.close()
+
+    def close_if_unusable_or_obsolete(self) -> None:
+        if not current():  # Django calls this between requests
+            self._detach()
+            super().close_if_unusable_or_obsolete()
+
+    def _detach(self) -> None:
+        with self._loan_lock:
+            self._loan = None
+
+    def close_if_health_check_failed(self) -> None:
+        if not current():
+            super().close_if_health_check_failed()
+
+    def _close(self) -> None:
+        if current():
+            self.connection.close()
+        else:
+            super()._close()
+
+    def temporary_connection(self) -> Any:
+        if current():  # Django would close a connection that it believes it has just opened
+            self.ensure_connection()
+        return super().temporary_connection()
+
+    def set_autocommit(self, autocommit: bool, *args: Any, **options: Any) -> None:
+        if current():  # without the option that makes SQLite send BEGIN
+            super().set_autocommit(autocommit)
+        else:
+            super().set_autocommit(autocommit, *args, **options)
+
+    def _set_autocommit(self, autocommit: bool) -> None:
+        if not current():
+            super()._set_autocommit(autocommit)
+            return
+
+        self.connection.autocommit = autocommit
+        if not autocommit:
+            self.connection.begin()
+
+    def cursor(self, *args: Any, **options: Any) -> Any:
+        self._notice_other_session()
+        return super().cursor(*args, **options)
+
+    def chunked_cursor(self) -> Any:
+        if current():  # a cursor WITH HOLD could not be prepared
+            return self.cursor()
+        self._notice_other_session()
+        return super().chunked_cursor()
+
+    def _notice_other_session(self) -> None:
+        """Make the backend forget what it has set in the session, as django-tenants remembers the search path.
+
+        Between a run and other work, the session may have been exchanged or rolled back. A backend must forget in
+        ``close``, so call that on a state without a connection.
+        """
+        request = current()
+        run = request.run if request else None
+        if run == self._last_run:
+            return
+        self._last_run = run
+
+        with self._loan_lock:
+            state, blank = _state(self), _blank_state()
+            saved = {name: state[name] for name in blank}
+            state.update(blank)
+            try:
+                super().close()
+            finally:
+                state.update(saved)
+
+    def on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
+        if (request := current()) and callable(func):
+            super().on_commit(lambda: request.add_callback(func))  # Django drops it if its block rolls back
+        else:
+            super().on_commit(func, robust)
+
+    @property
+    def pool(self) -> Any:
+        pool = super().pool
+        return _ImpatientPool(pool, self._pool_wait) if pool and self._pool_wait else pool
+
+    def _connect_within(self, seconds: float) -> None:
+        self._pool_wait = seconds
+        try:
+            self.close_if_health_check_failed()
+            self.ensure_connection()
+        finally:
+            self._pool_wait = None
+
+
+def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
+    """The run could not see that transaction's work, would wait for its locks, and would not roll back with it."""
+    is_open = wrapper.in_atomic_block
+    if wrapper.vendor == "postgresql" and wrapper.connection is not None and not wrapper.connection.closed:
+        is_open = is_open or bool(wrapper.connection.info.transaction_status)
+
+    if request.in_test_mode:
+        # A test may have one. But a block inside those of a TestCase is the application's, and fails in production.
+        of_test_case = [getattr(block, "_from_testcase", False) for block in wrapper.atomic_blocks]
+        is_open = any(of_test_case) and not of_test_case[-1]
+
+    if is_open:
+        raise request.forbid(
+            f"an atomic block on {wrapper.alias!r} is older than the transaction, which cannot commit inside it: move "
+            "the block into the transaction function. With ATOMIC_REQUESTS, mark the view with non_atomic_requests"
+        )
+
+
+def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, details: dict[str, Any]) -> Any:
+    wrapper, request = details["connection"], current()
+    if not request:
+        if wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT"):
+            check_strict()
+    elif not hasattr(details["cursor"], "concordat_joined"):
+        raise request.forbid(
+            f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit apart from it: "
+            "open a cursor inside the transaction, or both open and use it in concordat.local()"
+        )
+    elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
+        raise request.forbid(
+            "atomic(durable=True) promises a commit at its end, but the transaction commits later: remove durable and "
+            "move what relies on the commit to on_commit, or do the work in concordat.local()"
+        )
+    return execute(sql, params, many, details)
+
+
+class _Loan:
+    """A wrapper's driver connection while a branch has it. The branch calls this as local work."""
+
+    def __init__(self, wrapper: _Mixin, database: _Alias, request: Request, wait: float) -> None:
+        self._wrapper, self._database, self._request = wrapper, database, request
+        self._thread = threading.current_thread()
+
+        borrowed = request.is_caller and wrapper.connection is not None
+        wrapper._connect_within(wait)
+        connection = wrapper.connection
+
+        if request.in_test_mode and (wrapper.in_atomic_block or database.dialect == "other"):
+            # Another connection would not see the test's transaction, or its database in memory.
+            self.lease = Lease(connection, lambda: None, lambda: None, in_transaction=wrapper.in_atomic_block)
+            return
+
+        self.lease = Lease(connection, self._give_back, self._discard, borrowed=borrowed)
+        with wrapper._loan_lock:
+            wrapper.connection, wrapper._loan = None, self
+
+    def _give_back(self) -> None:
+        wrapper, spare = self._wrapper, self.lease.connection
+
+        # A wrapper that has the lock is getting another connection, and may be waiting for the pool to have this one.
+        if wrapper._loan_lock.acquire(blocking=False):
+            try:
+                # Local work may have opened a second connection. Only the wrapper's thread knows that it is unused.
+                is_idle = threading.current_thread() is self._thread and wrapper.autocommit
+                if wrapper._loan is self and (wrapper.connection is None or is_idle):
+                    wrapper.connection, spare = spare, wrapper.connection
+                    wrapper._loan = None
+            finally:
+                wrapper._loan_lock.release()
+
+        if spare is self.lease.connection:
+            self._note_loss()
+        if spare is not None:
+            self._database.close(spare)
+
+    def _discard(self) -> None:
+        self._note_loss()
+        self._database.discard(self.lease.connection)
+
+    def _note_loss(self) -> None:
+        if self.lease.borrowed:
+            self._request.retry_obstacle = "the thread's connection was closed, and its session's settings are lost"
+
+
+class _Alias(Database):
+    """An entry of DATABASES."""
+
+    def __init__(self, wrapper: _Mixin) -> None:
+        super().__init__(
+            _DIALECTS.get(wrapper.vendor, "other"),
+            wrapper.settings_dict.get("CONCORDAT", {}).get("PARTICIPANT"),
+            f"the database {wrapper.alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of "
+            'those, or keep it out with "CONCORDAT": {"LOCAL": True} in DATABASES',
+        )
+        self._backend, self._alias = type(wrapper), wrapper.alias
+        self.settings = dict(wrapper.settings_dict)
+
+    def lease(self, wait: float) -> Lease:
+        wrapper = self._new_wrapper()
+        wrapper._connect_within(wait)
+        return Lease(wrapper.connection, wrapper.close, functools.partial(self.discard, wrapper.connection))
+
+    def close(self, connection: Any) -> None:
+        """Close a connection as the backend does, which may return it to a pool."""
+        wrapper = self._new_wrapper()
+        wrapper.connection = connection
+        wrapper.close()
+
+    def discard(self, connection: Any) -> None:
+        with suppress(Exception):
+            connection.close()
+        with suppress(Exception):  # a pool must learn of it, but a driver may refuse to close twice
+            self.close(connection)
+
+    def _new_wrapper(self) -> _Mixin:
+        return self._backend(dict(self.settings), self._alias)
+
+
+_aliases: dict[object, _Alias] = {}
+
+
+def _database(wrapper: _Mixin) -> _Alias:
+    # Some applications point an alias at the database of each tenant in turn. Each gets a branch of its own.
+    key = wrapper.alias, *(wrapper.settings_dict[name] for name in ("HOST", "PORT", "NAME", "USER"))
+    database = _aliases.get(key) or _aliases.setdefault(key, _Alias(wrapper))
+    database.settings = dict(wrapper.settings_dict)  # a password may have been renewed
+    return database
+
+
+class _ImpatientPool:
+    """psycopg's pool with a shorter timeout."""
+
+    def __init__(self, pool: Any, wait: float) -> None:
+        self._pool = pool
+        self._wait = wait
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._pool, name)
+
+    def getconn(self) -> Any:
+        from psycopg_pool import PoolTimeout
+
+        try:
+            return self._pool.getconn(timeout=min(self._wait, self._pool.timeout))
+        except PoolTimeout as error:
+            raise PoolTimeoutError from error
+
+
+def _with_wrappers_of_this_thread(callback: Callback) -> Callback:
+    """Let a callback that runs in another thread use this thread's tenant, on connections of its own."""
+    thread, request = threading.current_thread(), current()
+    if not settings.configured or (request and request.in_test_mode):
+        return callback
+    snapshots = [
+        (type(wrapper), {**vars(wrapper), "settings_dict": dict(wrapper.settings_dict)})
+        for wrapper in connections.all(initialized_only=True)
+    ]
+
+    def call() -> object:
+        if threading.current_thread() is thread:
+            return callback()
+
+        with ExitStack() as stack:
+            for backend, attributes in snapshots:
+                wrapper = _copy(backend, attributes)
+                stack.callback(connections.__setitem__, wrapper.alias, connections[wrapper.alias])
+                stack.callback(wrapper.close)
+                connections[wrapper.alias] = wrapper
+            return callback()
+
+    return call
+
+
+def _copy(backend: Any, attributes: dict[str, Any]) -> Any:
+    """Return a wrapper without a connection that has what a backend or an extension has added to another."""
+    wrapper = backend.__new__(backend)
+    vars(wrapper).update({name: value for name, value in attributes.items() if not inspect.isroutine(value)})
+    vars(wrapper).pop("wrap_database_errors", None)  # like those routines, it refers to the other wrapper
+
+    BaseDatabaseWrapper.__init__(wrapper, attributes["settings_dict"], attributes["alias"])
+    if isinstance(wrapper, _Mixin):
+        wrapper._init_mixin()
+    wrapper.close()  # the backend forgets what it has set in the other's session
+    return wrapper

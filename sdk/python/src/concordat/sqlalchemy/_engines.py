@@ -1,0 +1,252 @@
+"""In a run, the pool of a wrapped engine hands out the branch's connection.
+
+SQLAlchemy's events can watch a checkout, but not replace it. So the pool gets a subclass, which needs private parts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+from collections.abc import Callable
+from concurrent.futures import Future
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import sqlalchemy.pool
+from sqlalchemy import Engine, Pool, QueuePool, exc, util
+
+from .._branch import Branch
+from .._database import Database, Dialect, check_strict
+from .._dbapi import Connection
+from .._driver import Lease, PoolTimeoutError
+from .._errors import Error
+from .._request import Request, Scope, current
+from .._runtime import Asyncio, Runtime
+from .._savepoints import LocalTransaction
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncEngine
+
+T = TypeVar("T")
+EngineT = TypeVar("EngineT", "Engine", "AsyncEngine")
+
+# The library must know a driver's errors and transactions.
+_DRIVERS: dict[str, Dialect] = {
+    "psycopg": "postgres",
+    "psycopg2": "postgres",
+    "asyncpg": "postgres",
+    "mysqldb": "mysql",
+    "pymysql": "mysql",
+    "aiomysql": "mysql",
+    "asyncmy": "mysql",
+}
+
+_pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
+
+
+def wrap(engine: EngineT, *, participant: str | None = None, strict: bool = False) -> EngineT:
+    """Make an engine take part in transactions, and return it. Outside a run it works as before.
+
+    Args:
+        engine: An engine for PostgreSQL, MariaDB or MySQL. Another is refused in a transaction, except in test mode.
+        participant: The participant's name. It is needed only if the database has several.
+        strict: Refuse work outside a run unless it is local, so that a lost context cannot commit alone.
+    """
+    sync = engine if isinstance(engine, Engine) else engine.sync_engine
+    if wrapped_database(sync):
+        raise ValueError("the engine or its pool is wrapped already")
+    _check_private_parts(sync)
+
+    dialect: Any = sync.dialect
+    database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant)
+    sync.pool.__class__ = _joining(type(sync.pool), database, strict)  # Engine.dispose creates the next pool from it
+
+    dialect.do_begin = _intercept(dialect.do_begin, _begin)
+    dialect.set_isolation_level = _intercept(dialect.set_isolation_level, _set_isolation_level)
+    if database.dialect == "postgres":
+        dialect.set_readonly = _intercept(dialect.set_readonly, _set_readonly)
+    return engine
+
+
+def wrapped_database(engine: Engine) -> Database | None:
+    return getattr(engine.pool, "_concordat", None)
+
+
+def _check_private_parts(engine: Engine) -> None:
+    fairy = getattr(sqlalchemy.pool, "_ConnectionFairy", None)
+    parts = [(engine.dialect, "_on_connect_isolation_level"), (fairy, "_close_special"), (fairy, "_connection_record")]
+    if isinstance(engine.pool, QueuePool):
+        parts.append((engine.pool, "_timeout"))
+
+    if missing := [name for owner, name in parts if not hasattr(owner, name)]:
+        raise RuntimeError(f"concordat needs SQLAlchemy 2.0 or 2.1: version {sqlalchemy.__version__} lacks {missing}")
+
+
+class _Engine(Database):
+    def __init__(self, engine: Engine, participant: str | None) -> None:
+        super().__init__(
+            _DRIVERS.get(engine.driver, "other"),
+            participant,
+            f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
+            f"{', '.join(_DRIVERS)}, or use this engine in concordat.local()",
+        )
+        self.engine = engine
+
+    def lease(self, wait: float) -> Lease:
+        token = _pool_wait.set(wait)
+        try:
+            pooled = self.engine.pool.connect()
+        except exc.TimeoutError as error:
+            raise PoolTimeoutError from error
+        finally:
+            _pool_wait.reset(token)
+        return Lease(pooled.dbapi_connection, pooled.close, pooled.invalidate, pooled)
+
+
+class _AsyncEngine(_Engine):
+    blocks = False
+
+    def new_lock(self, request: Request) -> AbstractContextManager[object]:
+        if not isinstance(request.runtime, Asyncio) or request.runtime.loop is not asyncio.get_running_loop():
+            raise request.forbid(
+                "an asyncio engine needs the ASGI middleware or an async transaction function on its loop"
+            )
+        return _GreenletLock()
+
+    def worker(self) -> object:
+        return asyncio.current_task()
+
+    def wait(self, future: Future[None], seconds: float) -> None:
+        util.await_only(asyncio.wait([asyncio.wrap_future(future)], timeout=seconds))
+
+    def interrupter(self, connection: Any) -> Callable[[], object] | None:
+        task = asyncio.current_task()
+        return task.cancel if task else None
+
+    async def run(self, runtime: Runtime, function: Callable[[], T]) -> T:
+        return await util.greenlet_spawn(function)
+
+
+class _GreenletLock(AbstractContextManager[None]):
+    def __init__(self) -> None:
+        self._lock = asyncio.Lock()
+
+    def __enter__(self) -> None:
+        util.await_only(self._lock.acquire())
+
+    def __exit__(self, *exception: object) -> None:
+        self._lock.release()
+
+
+def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
+    def connect(pool: Pool) -> Any:
+        if request := current():
+            return _check_out(pool, database, request)
+        if strict:
+            check_strict()
+        return base.connect(pool)
+
+    members = {"connect": connect, "_concordat": database, "__module__": base.__module__}
+    if issubclass(base, QueuePool):  # it has no timeout for a single checkout
+        members["_timeout"] = property(
+            lambda pool: None if (t := vars(pool)["_timeout"]) is None else min(t, _pool_wait.get()),
+            lambda pool, timeout: vars(pool).update(_timeout=timeout),
+        )
+    return type(base.__name__, (base,), members)
+
+
+def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
+    branch = database.join(request, database.lease)
+    connection = PooledConnection(branch, autocommit=True)
+
+    # The pool's listeners may set a tenant for each checkout, but the pool has seen only the request's first. So tell
+    # them that the connection has come back and is taken again.
+    is_first = request.storage.setdefault(branch, connection) is connection
+    if not is_first:
+        record = branch.lease.pooled._connection_record
+        try:
+            pool.dispatch.checkin(connection, record)
+            pool.dispatch.checkout(connection, record, connection)
+        except BaseException:
+            connection.close()
+            raise
+
+    # As with create_engine(isolation_level="AUTOCOMMIT").
+    connection.autocommit = getattr(database.engine.dialect, "_on_connect_isolation_level", None) == "AUTOCOMMIT"
+    return connection
+
+
+class PooledConnection(Connection):
+    """It has the interface of PoolProxiedConnection too."""
+
+    is_detached = False
+
+    def __init__(self, branch: Branch, autocommit: bool) -> None:
+        super().__init__(branch, autocommit)
+        self.is_valid = True
+        self.session_scope: Scope | None = None  # of the session that has opened this connection
+        self._rolled_back: LocalTransaction | None = None
+
+        self._pooled = pooled = branch.lease.pooled
+        self.info, self.record_info = pooled.info, pooled.record_info
+        # The callbacks reset options, which end with this object anyway.
+        self._connection_record = SimpleNamespace(finalize_callback=[], starttime=pooled._connection_record.starttime)
+
+    @property
+    def dbapi_connection(self) -> Connection:
+        return self
+
+    @property
+    def driver_connection(self) -> Any:
+        self.lend()
+        return self._pooled.driver_connection
+
+    def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
+        if not soft:
+            self.is_valid = False
+            self.close()
+
+    def rollback(self) -> None:
+        transaction = self._rolled_back = self._transaction
+        if not (transaction and transaction.scope and self.session_scope):
+            super().rollback()
+            return
+
+        # A session begins before its connection, and knows better whether the application has asked for a rollback.
+        transaction.scope.has_branches |= self.session_scope.has_branches
+        super().rollback()
+        transaction.scope.rolled_back &= transaction.wrote
+        self.session_scope.rolled_back |= transaction.scope.rolled_back
+
+    def _close_special(self, transaction_reset: bool = False) -> None:
+        """SQLAlchemy calls this if closing a Connection has caused a rollback. After mere reads, that is no failure."""
+        if transaction_reset and self._rolled_back and self._rolled_back.scope:
+            self._rolled_back.scope.rolled_back &= self._rolled_back.wrote
+        self.close()
+
+    def detach(self) -> None:
+        raise Error("a connection that takes part in a run cannot be detached: use concordat.local()")
+
+
+def _intercept(original: Callable[..., None], in_run: Callable[..., None]) -> Callable[..., None]:
+    @functools.wraps(original)
+    def method(connection: Any, *args: Any) -> None:
+        (in_run if isinstance(connection, Connection) else original)(connection, *args)
+
+    return method
+
+
+def _begin(connection: Connection) -> None:
+    if not connection.autocommit:
+        connection.begin()
+
+
+def _set_isolation_level(connection: Connection, level: str) -> None:
+    connection.autocommit = level == "AUTOCOMMIT"
+    connection.isolation_level = level
+
+
+def _set_readonly(connection: Connection, value: bool) -> None:
+    connection.read_only = value

@@ -1,0 +1,176 @@
+"""Listeners that watch all connections and sessions during a run."""
+
+from __future__ import annotations
+
+import weakref
+from typing import Any
+
+from sqlalchemy import Connection, Engine, event, inspect, util
+from sqlalchemy.orm import InstanceState, Session, SessionTransaction, SessionTransactionOrigin
+
+from .._dbapi import Cursor
+from .._driver import query
+from .._request import LEFT_OPEN, Request, Scope, current, logger
+from ._engines import PooledConnection, wrapped_database
+
+_OLDER = "commit or close the session before the transaction function, or open one inside the transaction"
+
+_undone: weakref.WeakSet[InstanceState[Any]] = weakref.WeakSet()  # objects that a failed run has written
+
+
+class _Sessions:
+    """The sessions of a request. Those of a FastAPI dependency and of Flask-SQLAlchemy outlive a caller's run."""
+
+    def __init__(self, request: Request) -> None:
+        self.request = request
+        self.begun: set[Session] = set()
+        self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()  # if inserted
+        self.scopes: dict[SessionTransaction | None, Scope] = {}  # of the transactions that have not committed
+        self._test_connections: set[Connection] = set()
+        request.before_vote.append(self.check)
+        request.after_run.append(self.end)
+
+    def join_test(self, connection: Connection) -> bool:
+        """Make the run a savepoint, if this is the connection to which a test has bound a session."""
+        if connection not in self._test_connections and any(session.bind is connection for session in list(self.begun)):
+            query(connection.connection, "SAVEPOINT concordat_run")
+            self._test_connections.add(connection)
+        return connection in self._test_connections
+
+    def check(self) -> None:
+        """Changes that no statement has sent yet would commit alone later."""
+        try:
+            if any(s.new or s.deleted or any(map(s.is_modified, s.dirty)) for s in list(self.begun)):
+                self.request.forbid(LEFT_OPEN)
+        except Exception as error:
+            self.request.forbid(f"a session was still in use when the request ended: {error!r}", error)
+
+    async def end(self, committed: bool) -> None:
+        def reset() -> None:
+            self._reset(committed)
+            for connection in self._test_connections:
+                if not committed:
+                    query(connection.connection, "ROLLBACK TO SAVEPOINT concordat_run")
+                query(connection.connection, "RELEASE SAVEPOINT concordat_run")
+
+        # Only a test's connections still do I/O. Those of the branches have been returned.
+        if any(connection.dialect.is_async for connection in self._test_connections):
+            await util.greenlet_spawn(reset)
+        else:
+            reset()
+
+    def _reset(self, committed: bool) -> None:
+        """Make the sessions fit for the next run, or for work after it."""
+        try:
+            for session in list(self.begun):
+                if not committed:
+                    session.rollback()
+                    session.expire_all()
+                elif session.in_transaction():  # it has only read, and what it has loaded stays
+                    expire, session.expire_on_commit = session.expire_on_commit, False
+                    try:
+                        session.commit()
+                    finally:
+                        session.expire_on_commit = expire
+            for state, inserted in () if committed else list(self.written.items()):
+                _undone.add(state)
+                if inserted and state.session:
+                    state.session.expunge(state.obj())
+        except Exception:
+            logger.warning("transaction %s: a session is still in use", self.request.id, exc_info=True)
+
+
+def _sessions(request: Request) -> _Sessions:
+    with request.mutex:
+        sessions: _Sessions = request.storage.get(Session) or request.storage.setdefault(Session, _Sessions(request))
+    return sessions
+
+
+def _innermost(session: Session) -> SessionTransaction | None:
+    return session.get_nested_transaction() or session.get_transaction()
+
+
+@event.listens_for(Session, "after_transaction_create")
+def _note_begin(session: Session, transaction: SessionTransaction) -> None:
+    if (request := current()) and transaction.origin is not SessionTransactionOrigin.SUBTRANSACTION:
+        _sessions(request).scopes[transaction] = Scope(request)
+        if not transaction.parent:
+            _sessions(request).begun.add(session)
+
+
+@event.listens_for(Session, "after_commit")
+def _note_commit(session: Session) -> None:
+    if (request := current()) and (scope := _sessions(request).scopes.pop(_innermost(session), None)):
+        scope.close()
+
+
+@event.listens_for(Session, "after_rollback")
+def _note_rollback(session: Session) -> None:
+    if (request := current()) and (scope := _sessions(request).scopes.get(_innermost(session))):
+        scope.rolled_back = True
+
+
+@event.listens_for(Session, "after_transaction_end")
+def _note_end(session: Session, transaction: SessionTransaction) -> None:
+    if (request := current()) and (scope := _sessions(request).scopes.pop(transaction, None)):
+        # Closing is the usual end of a session that began by itself. Its connection tells if it has written.
+        scope.rolled_back |= transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
+        scope.close()
+
+
+def _refuse_older(request: Request, session: Session) -> _Sessions:
+    # Its connection is not the branch's. Ending its transaction here would silently end a SET LOCAL or a snapshot.
+    sessions = _sessions(request)
+    if session not in sessions.begun:
+        raise request.forbid(f"this session's transaction is older than the run: {_OLDER}")
+    return sessions
+
+
+@event.listens_for(Session, "before_flush")
+def _note_writes(session: Session, *flush: object) -> None:
+    if request := current():
+        written = _refuse_older(request, session).written
+        written.update(dict.fromkeys(map(inspect, session.new), True))
+        for instance in session.dirty:
+            if session.is_modified(instance, include_collections=False):
+                written.setdefault(inspect(instance), False)
+
+
+@event.listens_for(Session, "after_begin")
+def _note_connection(session: Session, transaction: SessionTransaction, connection: Connection) -> None:
+    if request := current():
+        scope = _refuse_older(request, session).scopes.get(transaction)
+        pooled: object = connection.connection
+        if isinstance(pooled, PooledConnection) and not transaction.nested and session.bind is not connection:
+            pooled.session_scope = scope
+
+
+@event.listens_for(Session, "after_attach", raw=True)
+def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
+    if request := current():
+        _refuse_older(request, session)
+        if state.has_identity and state in _undone:
+            raise request.forbid(
+                f"a run that has failed has written this {state.class_.__name__}, so SQLAlchemy would not write it "
+                "again: create or load it inside the transaction function"
+            )
+
+
+@event.listens_for(Engine, "do_execute")
+@event.listens_for(Engine, "do_executemany")
+@event.listens_for(Engine, "do_execute_no_params")
+def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
+    request = current()
+    if not request or isinstance(cursor, Cursor):
+        return
+
+    connection: Connection = statement_and_context[-1].root_connection
+    if not wrapped_database(connection.engine):
+        advice = "pass its engine to concordat.sqlalchemy.wrap"
+    elif request.in_test_mode and _sessions(request).join_test(connection):
+        return
+    else:
+        advice = _OLDER
+    raise request.forbid(
+        f"this connection would commit apart from the run: {advice}; or do the work in concordat.local()"
+    )

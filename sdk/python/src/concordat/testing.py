@@ -1,0 +1,31 @@
+"""Tests of code that uses transactions, without a cluster, an agent or a key."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from . import _testmode
+from ._testmode import Mode
+
+__all__ = ["Mode", "enable"]
+
+
+@contextmanager
+def enable(*, force_retry: bool = False) -> Iterator[Mode]:
+    """Turn test mode on, in the whole process, for a ``with`` block or a decorated function that is not async.
+
+    A run is then an ordinary transaction in each database, which may be SQLite, or a savepoint in the test's own
+    transaction. It commits if the function returns, and then runs its callbacks. Calls carry no header and need no
+    receipts, and a route that requires a transaction answers without one.
+
+    Args:
+        force_retry: Roll back the first run of every transaction that may retry, after its function has returned.
+            That exposes effects that belong in ``after_commit``.
+    """
+    previous = _testmode.active
+    _testmode.active = mode = Mode(force_retry)
+    try:
+        yield mode
+    finally:
+        _testmode.active = previous
