@@ -75,6 +75,9 @@ var pythonCases = []Case{
 	{Name: "Python/a tenant from before the run applies in it, in local work, in a retry and afterwards", On: []Engine{Postgres}, Run: func(c *C) {
 		run := Transaction(chosenSchema, Op("local_here", chosenSchema), firstRunLoses(c))
 		c.Script(chooseSchema("tenant"), run, chosenSchema).OK("tenant", "tenant", "tenant", "tenant", "tenant")
+
+		rolledBack := Transaction(chosenSchema, Op("local_here", chosenSchema), Fail(500))
+		c.Script(chooseSchema("tenant"), Try(rolledBack), chosenSchema).OK("tenant", "tenant", "other", "tenant")
 	}},
 	{Name: "Python/two pools for one database are named as the cause of a second call", BothRoles: true, Run: func(c *C) {
 		c.UseStrict()

@@ -4,17 +4,18 @@ import random
 import sqlite3
 import threading
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from typing import Any
 
 import pytest
 
 import concordat
-from concordat._branch import Database, Lease
+from concordat._database import Database
 from concordat._dbapi import Connection
+from concordat._driver import Lease
+from concordat._headers import TransactionHeader
 from concordat._request import Request
 from concordat._runtime import Threads, drive
-from concordat._service import Handling
 
 
 class Driver:
@@ -36,7 +37,9 @@ class Driver:
         if sql.startswith("PREPARE"):
             self.prepared = {n for (n,) in self.connection.execute("SELECT n FROM t")}
             return
-        cursor = self.connection.execute("SELECT 'p=id:Run45678:owner:1:q'" if "concordat." in sql else sql)
+        if "concordat." in sql:  # no function has a trait, and no read writes
+            sql = "SELECT 'p=id:Run45678:owner:1:q'" if "name_branch" in sql else "SELECT ''"
+        cursor = self.connection.execute("" if sql.startswith("SET LOCAL") else sql)
         self.description, self.fetchall = cursor.description, cursor.fetchall
 
     def close(self) -> None:
@@ -45,7 +48,7 @@ class Driver:
 
 class Pool(Database):
     def __init__(self, driver: Driver) -> None:
-        super().__init__(postgres=True, participant=None, strict=False)
+        super().__init__("postgres", participant=None, refusal="")
         self.driver = driver
 
     def lease(self, wait: float) -> Lease:
@@ -64,8 +67,10 @@ class Timeless(Threads):
 def sessions(count: int) -> Iterator[tuple[Request, Driver, list[Connection]]]:
     with closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.execute("CREATE TABLE t (n int)")
-        driver, request = Driver(connection), Handling(Timeless(), "id", "Run45678", 60, 60)
-        branch = Pool(driver).join(request)
+        request = Request(Timeless(), TransactionHeader("id", "Run45678", 60_000, 1000, 0), [], None, "its timeout")
+        driver = Driver(connection)
+        pool = Pool(driver)
+        branch = pool.join(request, pool.lease)
         yield request, driver, [Connection(branch, autocommit=i == 2) for i in range(count)]
 
 
@@ -74,41 +79,44 @@ def interleave(seed: int, count: int) -> str:
     choose = random.Random(seed)
     committed: set[int] = set()
     levels: list[list[set[int]]] = [[set()] for _ in range(count)]  # the writes since each open savepoint
+    unfinished: set[int] = set()  # the sessions whose open transaction has sent a write
     with sessions(count) as (request, driver, connections):
-        for n in range(14):
-            i = choose.randrange(count)
-            session, own = connections[i], levels[i]
-            action = choose.choice(["read", "write", "write", "commit", "rollback", "savepoint", "release", "back"])
-            if request.failure:
-                break
-            if action == "read":
-                session.execute("SELECT n FROM t")
-            elif action == "write":
-                session.execute(f"INSERT INTO t VALUES ({n})")
-                (committed if session.autocommit else own[-1]).add(n)
-            elif action in ("commit", "rollback"):
-                getattr(session, action)()
-                committed.update(*own if action == "commit" else ())
-                own[:] = [set()]
-            elif action == "savepoint" and not session.autocommit:
-                session.execute(f"SAVEPOINT s{len(own)}")  # the sessions use the same names
-                own.append(set())
-            elif len(own) > 1:
-                depth = choose.randrange(1, len(own))
-                session.execute(f"{'RELEASE' if action == 'release' else 'ROLLBACK TO'} SAVEPOINT s{depth}")
-                if action == "release":
-                    own[depth - 1 :] = [set().union(*own[depth - 1 :])]
-                else:
-                    own[depth:] = [set()]
-        if not request.failure and any(writes for own in levels for writes in own):
-            assert not drive(request.vote(succeeded=True))
-            assert request.failure
-            assert "still open" in request.failure.message
-            return "left open"
+        with suppress(concordat.RollbackOnlyError):
+            for n in range(14):
+                i = choose.randrange(count)
+                session, own = connections[i], levels[i]
+                action = choose.choice(["read", "write", "write", "commit", "rollback", "savepoint", "release", "back"])
+                if action == "read":
+                    session.execute("SELECT n FROM t")
+                elif action == "write":
+                    session.execute(f"INSERT INTO t VALUES ({n})")
+                    (committed if session.autocommit else own[-1]).add(n)
+                    unfinished |= set() if session.autocommit else {i}
+                elif action in ("commit", "rollback"):
+                    getattr(session, action)()
+                    committed.update(*own if action == "commit" else ())
+                    own[:] = [set()]
+                    unfinished.discard(i)
+                elif action == "savepoint" and not session.autocommit:
+                    session.execute(f"SAVEPOINT s{len(own)}")  # the sessions use the same names
+                    own.append(set())
+                elif len(own) > 1:
+                    depth = choose.randrange(1, len(own))
+                    session.execute(f"{'RELEASE' if action == 'release' else 'ROLLBACK TO'} SAVEPOINT s{depth}")
+                    if action == "release":
+                        own[depth - 1 :] = [set().union(*own[depth - 1 :])]
+                    else:
+                        own[depth:] = [set()]
+
+        left_open = any(writes for own in levels for writes in own)
         if not drive(request.vote(succeeded=True)):
             assert request.failure
-            assert "would also undo" in request.failure.message
-            return "entangled"
+            if "overlap" in request.failure.message:
+                return "overlap"
+            assert "still open" in request.failure.message
+            assert unfinished
+            return "left open"
+        assert not left_open
         assert (driver.prepared or set()) == committed, f"seed {seed}"
         return "committed"
 
@@ -118,7 +126,7 @@ def test_one_session_commits_unless_it_leaves_writes_open() -> None:
 
 
 def test_sessions_never_undo_each_other_silently() -> None:
-    assert {interleave(seed, 3) for seed in range(1500)} == {"committed", "left open", "entangled"}
+    assert {interleave(seed, 3) for seed in range(1500)} == {"committed", "left open", "overlap"}
 
 
 def test_a_reader_neither_hinders_writers_nor_piles_up_savepoints() -> None:

@@ -111,7 +111,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
     def _init_mixin(self) -> None:
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
-        self._last_run: str | None = None
+        self._last_run: str | None = None  # that has used the session last
         self._pool_wait: float | None = None
         self.execute_wrappers.insert(0, _guard)
 
@@ -135,6 +135,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
 
         branch = database.join(request, lambda wait: _Loan(self, database, request, wait).lease)
         _state(self).update(_blank_state(), connection=Connection(branch, autocommit), autocommit=autocommit)
+        self._notice_other_session()  # connecting may have run statements as local work
 
     def close(self) -> None:
         if not current():
@@ -303,7 +304,7 @@ class _Loan:
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
-                    wrapper._loan = None
+                    wrapper._loan, wrapper._last_run = None, self._request.run
             finally:
                 wrapper._loan_lock.release()
 

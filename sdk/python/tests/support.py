@@ -1,0 +1,45 @@
+"""Signed requests to a service in this process."""
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+import httpx
+
+import concordat.wsgi
+from concordat._headers import TransactionHeader, verify_request
+
+KEY = "a-key-for-tests-0123456789abcdefgh"
+
+
+def signed() -> dict[str, str]:
+    header = TransactionHeader("id", "Run45678", 60_000, 1000, int(time.time() * 1000) + 60_000)
+    return {"Concordat-Transaction": header.sign(KEY)[0]}
+
+
+def answer(request_header: str, value: str) -> dict[str, str]:
+    """Return the headers with which a service reports a value."""
+    _, signature = verify_request(request_header, [KEY], int(time.time() * 1000))
+    return {"Concordat-Receipts": signature.sign_response(value)}
+
+
+def receipts(response: Any) -> str:
+    return str(response.headers["Concordat-Receipts"].partition(";")[0])
+
+
+def wsgi_client(app: Any, **options: Any) -> httpx.Client:
+    transport = httpx.WSGITransport(concordat.wsgi.Middleware(app, **options))
+    return httpx.Client(transport=transport, base_url="http://service")
+
+
+def application(handler: Callable[[], object]) -> Any:
+    def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterable[bytes]:
+        handler()
+        start("200 OK", [])
+        return [b"done"]
+
+    return app
+
+
+def handle(handler: Callable[[], object]) -> httpx.Response:
+    return wsgi_client(application(handler)).get("/", headers=signed())

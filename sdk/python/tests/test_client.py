@@ -1,0 +1,84 @@
+"""The caller, as far as the suite for libraries cannot see it from outside."""
+
+import asyncio
+import functools
+import pickle
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support import handle
+
+import concordat
+import concordat.testing
+from concordat._client import _name
+
+
+def test_a_decorated_function_joins_without_a_client() -> None:
+    @concordat.transaction
+    def double(n: int) -> int:
+        return 2 * n
+
+    @concordat.transaction(timeout=1)
+    async def triple(n: int) -> int:
+        return 3 * n
+
+    results: list[int] = []
+    handle(lambda: results.extend([double(1), asyncio.run(triple(1))]))
+    assert results == [2, 3]
+
+
+def test_work_that_would_happen_apart_from_the_run_is_refused() -> None:
+    def generator() -> Iterator[None]:
+        yield
+
+    client = concordat.Client(["http://node"])
+    with pytest.raises(TypeError, match="generator"):
+        concordat.transaction(generator)
+    with pytest.raises(concordat.Error, match="add_payload"):
+        handle(lambda: client.submit({"p": None}))
+    with pytest.raises(concordat.Error, match="cannot choose the id"):
+        handle(lambda: client.run(int, id="chosen"))
+    assert "use Client.arun" in handle(lambda: client.run(lambda: asyncio.sleep(0))).text
+
+
+def test_errors_survive_pickling() -> None:
+    error = pickle.loads(pickle.dumps(concordat.AbortedError("no", "id", "CONFLICT")))
+    assert (str(error), error.id, error.code) == ("no", "id", "CONFLICT")
+
+
+@concordat.testing.enable(force_retry=True)
+def test_only_the_closure_form_retries_by_default() -> None:
+    runs: list[str] = []
+    concordat.transaction(runs.append)("decorator")
+    concordat.Client().run(lambda: runs.append("closure"))
+    assert runs == ["decorator", "closure", "closure"]
+
+
+def test_a_transaction_is_named_after_its_function_or_its_place() -> None:
+    assert _name(functools.partial(handle, int)) == "support.handle"
+    same_place = {_name(lambda: None) for _ in range(2)}
+    assert len(same_place) == 1
+    assert _name(lambda: None) not in same_place
+
+
+def test_a_client_from_before_the_patches_of_gevent_does_not_block_its_greenlets() -> None:
+    """That is the order under gunicorn --preload."""
+    program = """
+import socket, concordat
+with socket.create_server(("127.0.0.1", 0)) as listener:
+    client = concordat.Client([f"http://127.0.0.1:{listener.getsockname()[1]}"])
+
+    import gevent.monkey, gevent.pywsgi
+    gevent.monkey.patch_all(ssl=False)
+
+    def node(environ, start):
+        start("200 OK", [])
+        return [b'{"ready": true, "index": "1"}']
+
+    gevent.pywsgi.WSGIServer(socket.socket(fileno=listener.detach()), node, log=None).start()
+    gevent.joinall([gevent.spawn(client.run, int) for _ in range(2)], raise_error=True)
+"""
+    subprocess.check_call([sys.executable, "-c", program], cwd=Path(concordat.__file__).parents[1])

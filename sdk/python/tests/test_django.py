@@ -1,0 +1,98 @@
+"""Django on SQLite, which conftest.py configures. This module is also the URLconf."""
+
+from collections.abc import Iterator
+
+import pytest
+from django.db import connection, connections, transaction
+from django.http import HttpRequest, HttpResponse
+from django.test import Client, TestCase
+from django.urls import path
+from django.utils.deprecation import MiddlewareMixin
+from support import receipts, signed
+
+import concordat
+import concordat.testing
+
+
+class Forgiving(MiddlewareMixin):
+    def process_exception(self, request: HttpRequest, exception: Exception) -> HttpResponse | None:
+        return HttpResponse("sorry") if isinstance(exception, ValueError) else None
+
+
+urlpatterns = [
+    path("fail", lambda request: HttpResponse(int("no number"))),
+    path("query/<alias>", lambda request, alias: HttpResponse(connections[alias].cursor().execute("SELECT 1"))),
+]
+
+
+def insert(n: int) -> None:
+    connection.cursor().execute("INSERT INTO t VALUES (%s)", [n])
+
+
+def rows() -> list[int]:
+    return [n for (n,) in connection.cursor().execute("SELECT n FROM t ORDER BY n")]
+
+
+@pytest.fixture(scope="module", autouse=True)
+def table() -> Iterator[None]:
+    connection.cursor().execute("CREATE TABLE t (n int)")
+    yield
+    assert rows() == []
+
+
+def test_a_middleware_cannot_turn_an_exception_into_a_success() -> None:
+    assert receipts(Client().get("/fail", headers=signed())) == "failed rollback-only"
+    assert Client().get("/fail").content == b"sorry"
+
+
+def test_the_advice_for_the_default_database_reaches_the_caller_and_works() -> None:
+    client = Client(raise_request_exception=False, headers=signed())
+    assert b'{"LOCAL": True}' in client.get("/query/default").content
+    assert client.get("/query/apart").status_code == 200
+
+
+@concordat.testing.enable(force_retry=True)
+def test_test_mode_commits_without_a_test_case() -> None:
+    concordat.Client().run(transaction.atomic(lambda: insert(1)))
+    assert not connection.connection.in_transaction
+    assert connection.cursor().execute("DELETE FROM t").rowcount == 1
+
+
+class InTestCase(TestCase):
+    @classmethod
+    def setUpTestData(cls) -> None:
+        insert(1)
+
+    @concordat.testing.enable(force_retry=True)
+    def test_a_run_sees_fixtures_and_calls_back_once(self) -> None:
+        events: list[object] = []
+
+        @concordat.transaction(max_retries=1)
+        def work() -> None:
+            with transaction.atomic():
+                insert(2)
+                transaction.on_commit(lambda: events.append("committed"))
+                with transaction.atomic():
+                    insert(3)
+                    transaction.set_rollback(True)
+            events.append(rows())
+
+        work()
+        assert events == [[1, 2], [1, 2], "committed"]
+        assert rows() == [1, 2]
+
+    @concordat.testing.enable()
+    def test_a_failed_run_keeps_the_fixtures(self) -> None:
+        @concordat.transaction
+        def work() -> None:
+            insert(2)
+            raise KeyError
+
+        with pytest.raises(KeyError):
+            work()
+        assert rows() == [1]
+
+    @concordat.testing.enable()
+    def test_a_block_of_the_application_is_refused_as_in_production(self) -> None:
+        with pytest.raises(concordat.RollbackOnlyError, match="non_atomic_requests"), transaction.atomic():
+            concordat.transaction(rows)()

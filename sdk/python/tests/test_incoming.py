@@ -1,0 +1,177 @@
+"""What the middleware must learn from the frameworks, and keep of them."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import fastapi
+import flask
+import httpx
+import pytest
+import sqlalchemy
+from fastapi.middleware.gzip import GZipMiddleware
+from support import application, handle, receipts, signed, wsgi_client
+
+import concordat
+import concordat.asgi
+import concordat.sqlalchemy
+import concordat.wsgi
+
+
+def get_asgi(app: Any, headers: dict[str, str], path: str = "/", root_path: str = "", **options: Any) -> httpx.Response:
+    transport = httpx.ASGITransport(concordat.asgi.Middleware(app, **options), root_path=root_path)
+    return asyncio.run(httpx.AsyncClient(transport=transport).get(f"http://service{path}", headers=headers))
+
+
+def takes_work() -> bool:
+    try:
+        return concordat.transaction(lambda: True)()
+    except concordat.NoTransactionError:
+        return False
+
+
+@pytest.mark.parametrize(
+    ("kind", "size", "held"), [("text/plain", 1, True), ("text/event-stream", 1, False), ("text/plain", 1 << 21, False)]
+)
+def test_a_response_is_held_unless_it_is_a_stream(kind: str, size: int, held: bool) -> None:
+    headers, seen = [("content-type", kind), ("concordat-receipts", "of a proxied call")], []
+
+    def wsgi(environ: dict[str, Any], start: Callable[..., Any]) -> Iterator[bytes]:
+        start("200 OK", headers)
+        yield b"a" * size
+        seen.append(takes_work())
+        yield b"b" * size
+
+    async def asgi(scope: Any, receive: Any, send: Any) -> None:
+        encoded = [(name.encode(), value.encode()) for name, value in headers]
+        await send({"type": "http.response.start", "status": 200, "headers": encoded})
+        await send({"type": "http.response.body", "body": b"a" * size, "more_body": True})
+        seen.append(takes_work())
+        await send({"type": "http.response.body", "body": b"b" * size})
+
+    for response in wsgi_client(wsgi).get("/", headers=signed()), get_asgi(asgi, signed()):
+        assert receipts(response) == "none"
+        assert response.content == b"a" * size + b"b" * size
+    assert seen == [held, held]
+
+
+def test_compression_does_not_end_a_request_before_its_dependencies() -> None:
+    app, seen = fastapi.FastAPI(), []
+    app.middleware("http")(lambda request, call_next: call_next(request))
+    app.add_middleware(GZipMiddleware)
+
+    def session() -> Iterator[None]:
+        yield
+        seen.append(takes_work())
+
+    app.get("/", dependencies=[fastapi.Depends(session)])(lambda: "done")
+    assert get_asgi(app, signed()).headers["Content-Encoding"] == "gzip"
+    assert seen == [True]
+
+
+def test_an_ordinary_request_ignores_the_context_that_it_inherits() -> None:
+    app, seen = fastapi.FastAPI(), []
+    app.get("/")(concordat.in_transaction)
+    handle(lambda: seen.append(get_asgi(app, {}).json()))
+    handle(lambda: wsgi_client(application(lambda: seen.append(concordat.in_transaction()))).get("/"))
+    assert seen == [False, False]
+
+
+def test_the_stream_of_an_ordinary_request_may_use_a_strict_engine() -> None:
+    engine = concordat.sqlalchemy.wrap(
+        sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool), strict=True
+    )
+
+    def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterator[bytes]:
+        start("200 OK", [])
+        with engine.connect():
+            yield b"done"
+
+    assert wsgi_client(app).get("/").text == "done"
+
+
+@pytest.mark.parametrize(
+    ("error", "reported"),
+    [
+        (KeyError(), "failed rollback-only"),
+        (OSError(), "failed rollback-only"),
+        (fastapi.HTTPException(303), "none"),
+        (fastapi.HTTPException(404), "none"),
+    ],
+)
+def test_fastapi_cannot_turn_an_exception_into_a_success(error: Exception, reported: str) -> None:
+    app = fastapi.FastAPI()
+    app.add_exception_handler(KeyError, lambda request, error: fastapi.Response())
+
+    @app.middleware("http")
+    async def forgive(request: fastapi.Request, call_next: Any) -> Any:
+        try:
+            return await call_next(request)
+        except OSError:
+            return fastapi.Response()
+
+    @app.get("/")
+    def fail() -> None:
+        raise error
+
+    assert receipts(get_asgi(app, signed())) == reported
+    assert get_asgi(app, {}).status_code == getattr(error, "status_code", 200)
+
+
+def test_flask_cannot_turn_an_exception_into_a_success() -> None:
+    app = flask.Flask(__name__)
+    app.register_error_handler(ValueError, lambda error: "sorry")
+    app.add_url_rule("/fail", "fail", lambda: str(int("no number")))
+    app.add_url_rule("/redirect", "redirect", lambda: flask.abort(flask.redirect("/")))
+
+    client = wsgi_client(app)
+    assert "has raised ValueError" in client.get("/fail", headers=signed()).text
+    assert receipts(client.get("/redirect", headers=signed())) == "none"
+    assert client.get("/fail").text == "sorry"
+
+
+def test_a_grpc_status_is_a_failure() -> None:
+    def app(environ: dict[str, Any], start: Callable[..., Any]) -> list[bytes]:
+        start("200 OK", [("grpc-status", environ["QUERY_STRING"])])
+        return []
+
+    # Only a success without work fails the run.
+    assert receipts(wsgi_client(app).post("/?0", headers=signed())) == "failed rollback-only"
+    assert receipts(wsgi_client(app).post("/?9", headers=signed())) == "none"
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "status"),
+    [
+        ("GET", "/other", 403),
+        ("GET", "/api/a/b", 200),
+        ("GET", "/api//book/", 403),
+        ("HEAD", "/api/book", 403),
+        ("PUT", "/api/book", 200),
+    ],
+)
+def test_the_first_matching_route_overrides_the_service(method: str, path: str, status: int) -> None:
+    routes = {"GET /api/book": {"incoming": "refuse"}, "/api/*": {"incoming": "accept"}}
+    options: Any = {"incoming": "refuse", "allow_no_work": True, "routes": routes}
+    assert wsgi_client(application(int), **options).request(method, path, headers=signed()).status_code == status
+
+
+def test_routes_do_not_include_the_root_path() -> None:
+    routes = {"/book": {"incoming": "refuse"}}
+    assert get_asgi(fastapi.FastAPI(), signed(), "/shop/book", "/shop", routes=routes).status_code == 403
+
+
+@pytest.mark.parametrize(
+    "options",
+    [{"incoming": "deny"}, {"isolation": "1; DROP"}, {"routes": {"book": {}}}, {"routes": {"/": {"refuse": True}}}],
+)
+def test_a_mistyped_option_is_an_error(options: Any) -> None:
+    with pytest.raises((TypeError, ValueError)):
+        concordat.wsgi.Middleware(application(int), **options)
+
+
+def test_a_second_middleware_cannot_lose_its_receipts() -> None:
+    inner = concordat.wsgi.Middleware(application(lambda: pytest.fail("the handler runs")))
+    response = wsgi_client(inner).get("/", headers=signed())
+    assert receipts(response) == "failed rollback-only"
+    assert "installed twice" in response.text

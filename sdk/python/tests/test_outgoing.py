@@ -1,0 +1,116 @@
+"""The adapters of HTTP clients."""
+
+import asyncio
+import re
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import httpx
+import httpx2
+import pytest
+import requests
+from aiohttp import test_utils, web
+from aiohttp_client import join_transaction
+from support import answer, handle, receipts
+
+import concordat.httpx
+import concordat.requests
+from concordat.adapters import OutgoingCall
+
+RECEIPT = "shop=id:Run45678:qualifier"
+
+
+@pytest.mark.parametrize("package", [httpx, httpx2])
+def test_httpx_keeps_its_mounts_and_leaves_the_request_unchanged(package: Any) -> None:
+    sent = []
+
+    def service(request: Any) -> Any:
+        sent.append((request.headers.get_list("Concordat-Transaction"), request.extensions["timeout"]))
+        header = request.headers.get("Concordat-Transaction")
+        return package.Response(200, headers=header and answer(header, "none"))
+
+    client = package.Client(
+        mounts={"http://other": package.MockTransport(service)}, timeout=package.Timeout(None, connect=1)
+    )
+    client = concordat.httpx.wrap(concordat.httpx.wrap(client))
+    request = client.build_request("GET", "http://other")
+    assert handle(lambda: client.send(request)).status_code == 200
+    client.send(request)
+    (inside, limited), (outside, unlimited) = sent
+    assert (len(inside), limited["connect"]) == (1, 1)
+    assert limited["read"] <= 60
+    assert (outside, unlimited["read"]) == ([], None)
+
+
+def test_requests_covers_later_adapters_and_hides_secrets() -> None:
+    class Adapter(requests.adapters.HTTPAdapter):
+        def send(self, *args: Any, **kwargs: Any) -> requests.Response:
+            response = requests.Response()
+            response.status_code, response._content_consumed = 200, True
+            return response
+
+    session = concordat.requests.wrap(requests.Session())
+    session.mount("http://", Adapter())
+    response = handle(lambda: session.get("http://user:secret@other/orders?key=secret"))
+    assert receipts(response) == "failed missing-receipt"
+    assert "http://other/orders has answered" in response.text
+
+
+@pytest.mark.parametrize("package", [httpx, httpx2])
+def test_an_async_client_takes_part(package: Any) -> None:
+    def service(request: Any) -> Any:
+        return package.Response(200, headers=answer(request.headers["Concordat-Transaction"], f"1 {RECEIPT}"))
+
+    client = concordat.httpx.wrap(package.AsyncClient(transport=package.MockTransport(service)))
+    assert receipts(handle(lambda: asyncio.run(client.post("http://other")))) == f"1 {RECEIPT}"
+
+
+def test_another_kind_of_client_is_refused() -> None:
+    with pytest.raises(TypeError, match="httpx2"):
+        concordat.httpx.wrap(requests.Session())
+
+
+@pytest.mark.parametrize(
+    ("path", "reported", "text"),
+    [
+        ("/create", f"1 {RECEIPT}", "done"),
+        ("/fail", "failed rollback-only", "sold out"),
+        ("/plain", "failed missing-receipt", "/plain"),
+    ],
+)
+def test_the_example_for_aiohttp(path: str, reported: str, text: str) -> None:
+    async def service(request: web.BaseRequest) -> web.Response:
+        header = request.headers["Concordat-Transaction"]
+        return {
+            "/create": web.Response(status=303, headers={"Location": "/show", **answer(header, f"1 {RECEIPT}")}),
+            "/show": web.Response(headers=answer(header, "none")),
+            "/fail": web.Response(status=500, text="sold out", headers=answer(header, "failed rollback-only")),
+            "/plain": web.Response(),
+        }[request.path]
+
+    async def call() -> None:
+        async with (
+            test_utils.RawTestServer(service) as server,
+            aiohttp.ClientSession(middlewares=[join_transaction]) as session,
+            session.post(server.make_url(path)),
+        ):
+            pass
+
+    response = handle(lambda: asyncio.run(call()))
+    assert receipts(response) == reported
+    assert text in response.text
+
+
+def test_an_adapter_that_ignores_the_response_fails_the_run() -> None:
+    def call() -> None:
+        with OutgoingCall("http://other"):
+            pass
+
+    assert "OutgoingCall.receive" in handle(call).text
+
+
+@pytest.mark.parametrize("module", ["asgi", "_starlette", "wsgi", "django/_middleware", "httpx", "requests"])
+def test_the_http_adapters_use_only_the_public_interface(module: str) -> None:
+    source = (Path(concordat.__file__).parent / f"{module}.py").read_text()
+    assert set(re.findall(r"from \.+(\w*) import", source)) == {"", "adapters"}

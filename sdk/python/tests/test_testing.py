@@ -1,0 +1,82 @@
+"""Test mode. test_django.py has it inside a TestCase."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import pytest
+from sqlalchemy import Engine, create_engine, event, text
+from sqlalchemy.orm import Session
+from support import application, wsgi_client
+
+import concordat
+import concordat.httpx
+import concordat.sqlalchemy
+import concordat.testing
+
+INSERT, COUNT = text("INSERT INTO t VALUES (1)"), text("SELECT count(*) FROM t")
+
+
+@pytest.fixture
+def engine(tmp_path: Path) -> Iterator[Engine]:
+    # This is SQLAlchemy's recipe for savepoints in SQLite.
+    engine = create_engine(f"sqlite:///{tmp_path}/db", connect_args={"isolation_level": None})
+    event.listen(engine, "begin", lambda connection: connection.exec_driver_sql("BEGIN"))
+
+    with engine.begin() as connection:
+        connection.exec_driver_sql("CREATE TABLE t (n int)")
+    yield concordat.sqlalchemy.wrap(engine)
+    engine.dispose()
+
+
+def insert_and_count(session: Session) -> object:
+    session.execute(INSERT)
+    session.commit()
+    return session.scalar(COUNT)
+
+
+def test_a_missing_setting_does_not_turn_it_on() -> None:
+    work = concordat.transaction(lambda: 7)
+    with concordat.testing.enable():
+        assert work() == 7
+    with pytest.raises(concordat.ClusterError, match="CONCORDAT_HTTP_NODES"):
+        work()
+
+
+@pytest.mark.parametrize(("max_retries", "runs"), [(0, 1), (5, 2)])
+def test_a_forced_retry_repeats_only_side_effects(engine: Engine, max_retries: int, runs: int) -> None:
+    events = []
+
+    @concordat.transaction(max_retries=max_retries)
+    def work() -> None:
+        with Session(engine) as session:
+            events.append(insert_and_count(session))
+        concordat.add_payload("stock", {"delta": -1})
+        concordat.after_commit(lambda: events.append("committed"))
+
+    with concordat.testing.enable(force_retry=True) as mode:
+        work()
+    assert events == [1] * runs + ["committed"]
+    assert mode.payloads == [("stock", {"delta": -1})]
+    with Session(engine) as session:
+        assert session.scalar(COUNT) == 1
+
+
+@concordat.testing.enable(force_retry=True)
+def test_a_run_is_a_savepoint_in_the_transaction_of_the_test(engine: Engine) -> None:
+    with engine.connect() as connection:
+        connection.execute(INSERT)
+        with Session(connection, join_transaction_mode="create_savepoint") as session:
+            assert concordat.Client().run(lambda: insert_and_count(session)).value == 2
+            assert session.scalar(COUNT) == 2
+
+        connection.rollback()
+        assert connection.scalar(COUNT) == 0
+
+
+@concordat.testing.enable()
+def test_calls_need_no_service_and_routes_no_caller() -> None:
+    echo = httpx.MockTransport(lambda request: httpx.Response(200, json=list(request.headers)))
+    client = concordat.httpx.wrap(httpx.Client(transport=echo))
+    assert "concordat-transaction" not in concordat.transaction(client.post)("http://other").json()
+    assert wsgi_client(application(int), incoming="require").post("/").status_code == 200

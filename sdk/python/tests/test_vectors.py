@@ -1,0 +1,62 @@
+"""The cases that all libraries share."""
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from concordat._headers import load_keys, verify_request
+from concordat._statements import analyze
+
+TESTDATA = Path(__file__).parents[2] / "testdata"
+HEADERS = json.loads((TESTDATA / "headers.json").read_text())
+STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
+
+
+@pytest.mark.parametrize("case", HEADERS["requests"], ids=lambda case: case["name"])
+def test_request(case: dict[str, Any]) -> None:
+    if case["valid"]:
+        header, _ = verify_request(case["header"], HEADERS["keys"], case["now"])
+        assert case["header"].startswith(f"{header.id}:{header.run};timeout={header.timeout_ms};")
+    else:
+        with pytest.raises(ValueError, match="Concordat-Transaction"):
+            verify_request(case["header"], HEADERS["keys"], case["now"])
+
+
+@pytest.mark.parametrize("case", HEADERS["responses"], ids=lambda case: case["name"])
+def test_response(case: dict[str, Any]) -> None:
+    _, signature = verify_request(case["request"], HEADERS["keys"], HEADERS["requests"][0]["now"])
+    assert signature.verify_response(case["header"]) == (case["header"].partition(";")[0] if case["valid"] else None)
+
+
+def test_a_short_key_is_an_error() -> None:
+    with pytest.raises(ValueError, match="32"):
+        load_keys(["x" * 32, "x" * 31])
+
+
+@pytest.mark.parametrize("case", STATEMENTS, ids=lambda case: case["sql"])
+def test_statement(case: dict[str, Any]) -> None:
+    for database in case["on"]:
+        statement = analyze(case["sql"], postgres=database == "postgres")
+        refused = statement.traits & {"control", "notify", "session-lock"}
+        assert (refused or statement.traits) == set(case["traits"])
+        if not refused:
+            assert (statement.local, statement.session) == (case.get("local", []), case.get("session", []))
+
+
+@pytest.mark.parametrize(
+    ("sql", "parameters"),
+    [
+        ("SELECT '%%', %s, set_config(%s, 'a', %s)", [1, "app.tenant", True]),
+        ("SELECT set_config(%(name)s::VARCHAR, 'a', %(local)s)", {"name": "app.tenant", "local": True}),
+        ("SELECT set_config($2::VARCHAR, 'a', $1)", (True, "app.tenant")),
+    ],
+)
+def test_parameters_give_the_name_and_scope_of_a_setting(sql: str, parameters: object) -> None:
+    assert analyze(sql, True, parameters).local == ["app.tenant"]
+    assert analyze(sql, True).local == ["?"]
+
+
+def test_the_name_of_a_setting_cannot_inject_sql() -> None:
+    assert analyze("SELECT set_config(%s, 'a', true)", True, ["a'); DROP TABLE t; --"]).local == ["?"]
