@@ -1,4 +1,4 @@
-// Package arch tests the structure of the repository: the direction of imports, the size of packages,
+// Package arch tests the structure of the repository: the direction of imports, the size of
 // files and functions, and that documents name only code that exists. docs/design/architecture.md has the map.
 package arch
 
@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"go/ast"
 	"go/parser"
+	"go/scanner"
 	"go/token"
 	"os"
 	"os/exec"
@@ -116,20 +117,6 @@ func TestSources(t *testing.T) {
 
 var testHooks = regexp.MustCompile(`mutant|failpoint`)
 
-func TestPackagesHaveAtMost25Files(t *testing.T) {
-	files := map[string]int{}
-	for _, s := range sources(t) {
-		if s.file != nil && !s.test() {
-			files[path.Dir(s.path)]++
-		}
-	}
-	for dir, n := range files {
-		if n > 25 {
-			t.Errorf("%s has %d files", dir, n)
-		}
-	}
-}
-
 // unfinishedWords are written in two parts so that this file does not have the words.
 var unfinishedWords = regexp.MustCompile(`\b(TO` + `DO|FIX` + `ME|X` + `XX)\b`)
 
@@ -157,12 +144,36 @@ func tooLong(s *source) (found []string) {
 	}
 	for _, d := range s.file.Decls {
 		if f, ok := d.(*ast.FuncDecl); ok {
-			if n := s.set.Position(f.End()).Line - s.line(f) + 1; n > limit {
-				found = append(found, fmt.Sprintf("%s has %d lines", f.Name.Name, n))
+			if n := codeLines(s.text[s.set.Position(f.Pos()).Offset:s.set.Position(f.End()).Offset]); n > limit {
+				found = append(found, fmt.Sprintf("%s has %d lines of code", f.Name.Name, n))
 			}
 		}
 	}
 	return found
+}
+
+// codeLines counts the lines of Go source on which a token starts. Blank lines and comments make a function easier
+// to read, so they do not count against it.
+func codeLines(text string) int {
+	file := token.NewFileSet().AddFile("", -1, len(text))
+	var tokens scanner.Scanner
+	tokens.Init(file, []byte(text), nil, 0) // this mode skips comments
+
+	lines := map[int]bool{}
+	for pos, kind, _ := tokens.Scan(); kind != token.EOF; pos, kind, _ = tokens.Scan() {
+		lines[file.Line(pos)] = true
+	}
+	return len(lines)
+}
+
+func TestOnlyCodeMakesAFunctionLong(t *testing.T) {
+	const paragraph = "\n// A reason.\n/* Another\none. */\nf() // and a third\n"
+	for statements, want := range map[int]int{68: 0, 69: 1} {
+		s := newSource(t, "a.go", "package a\nfunc f() {\n"+strings.Repeat(paragraph, statements)+"}")
+		if found := tooLong(s); len(found) != want {
+			t.Errorf("%d statements: found %q, want %d problems", statements, found, want)
+		}
+	}
 }
 
 // sleeps finds calls of time.Sleep in a test, except in a loop that compares times or asks

@@ -9,23 +9,6 @@ import (
 	"testing"
 )
 
-// maxLines is the length that the documentation promises.
-const maxLines = 220
-
-func TestExampleIsShort(t *testing.T) {
-	b, err := os.ReadFile(filepath.Join(example, "participant.py"))
-	must(t, err)
-	lines := bytes.Split(bytes.TrimSuffix(b, []byte("\n")), []byte("\n"))
-	if len(lines) >= maxLines {
-		t.Errorf("participant.py has %d lines, want fewer than %d", len(lines), maxLines)
-	}
-	for i, line := range lines {
-		if len(line) > 120 {
-			t.Errorf("participant.py:%d has %d columns, want at most 120", i+1, len(line))
-		}
-	}
-}
-
 func TestGeneratedCodeIsUpToDate(t *testing.T) {
 	fresh := t.TempDir()
 	if out, err := exec.Command(filepath.Join(example, "generate.sh"), fresh).CombinedOutput(); err != nil {

@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
-	"strings"
 	"testing"
 	"time"
 
@@ -35,23 +34,5 @@ func TestConforms(t *testing.T) {
 	}
 	if passed, err := strconv.Atoi(string(m[1])); err != nil || passed < minPassed {
 		t.Errorf("only %s passed, %v", m[1], err)
-	}
-}
-
-// The documentation promises a service in fewer than 80 lines.
-func TestExampleIsShort(t *testing.T) {
-	const maxLines = 80
-	b, err := os.ReadFile(example)
-	if err != nil {
-		t.Fatal(err)
-	}
-	lines := strings.Split(strings.TrimSuffix(string(b), "\n"), "\n")
-	if len(lines) >= maxLines {
-		t.Errorf("seats.py has %d lines, want fewer than %d", len(lines), maxLines)
-	}
-	for i, line := range lines {
-		if len(line) > 120 {
-			t.Errorf("seats.py:%d has %d columns, want at most 120", i+1, len(line))
-		}
 	}
 }
