@@ -43,7 +43,7 @@ example: build ## book flights over services in Spring, FastAPI, Express and Go;
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,access} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,support/skip}
+QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,security} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,support/skip}
 # The tests whose names extend TestDemo and TestConformance, but not those two.
 VARIANTS := ^Test(Demo|Conformance)[^(]
 # A test that this machine cannot run is listed in SKIPPED: see test/support/skip. With SKIPPED= it fails, as in other targets.

@@ -71,7 +71,7 @@ func (d *description) input(req *http.Request, body string) (*openapi3filter.Req
 		}
 		req = req.Clone(context.Background())
 		req.Body = io.NopCloser(strings.NewReader(body))
-		options := &openapi3filter.Options{AuthenticationFunc: openapi3filter.NoopAuthenticationFunc} // see test/access
+		options := &openapi3filter.Options{AuthenticationFunc: openapi3filter.NoopAuthenticationFunc} // see test/security
 		return &openapi3filter.RequestValidationInput{Request: req, Options: options, PathParams: values, Route: &routers.Route{
 			Spec: d.T, Path: path, PathItem: item, Method: req.Method, Operation: item.GetOperation(req.Method),
 		}}, nil

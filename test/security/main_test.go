@@ -1,5 +1,7 @@
 // Package security attacks clusters of real processes on loopback. An attack that TLS and access control prevent
 // must succeed with --insecure, which proves that the test performs it correctly.
+//
+// The files access*_test.go test roles, grants, tokens, revocation and the audit log.
 package security
 
 import (

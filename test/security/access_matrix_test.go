@@ -1,4 +1,4 @@
-package access
+package security
 
 import (
 	"cmp"
@@ -80,7 +80,7 @@ type matrix struct {
 }
 
 // Every method, route and page of a leader, a follower and a participant, with every kind of credential.
-func TestMatrix(t *testing.T) {
+func TestAccessMatrix(t *testing.T) {
 	metrics := cluster.Network(t) + "1:7401"
 	m := &matrix{table: map[string][]string{}, counts: map[string]int{}, env: newEnv(t, local.Config{
 		Participants: []string{"seats"}, ServerArgs: []string{"--pprof", "--wan"}, ParticipantArgs: []string{"--metrics-listen", metrics},

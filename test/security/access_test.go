@@ -1,4 +1,4 @@
-package access
+package security
 
 import (
 	"fmt"
@@ -25,7 +25,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
-func TestOneCluster(t *testing.T) {
+func TestAccessControl(t *testing.T) {
 	e := newEnv(t, local.Config{Participants: []string{"seats", "payments"}, ServerArgs: []string{"--wan"}})
 	run := func(name string, test func(*testing.T, env)) {
 		t.Run(name, func(t *testing.T) { test(t, env{e.For(t)}) })

@@ -1,4 +1,4 @@
-package tcc
+package e2e
 
 import (
 	"bytes"
@@ -28,8 +28,8 @@ func (s phase) String() string {
 	return "after the service"
 }
 
-// proxy forwards the agent's calls to the service, and replays each one after a random delay.
-type proxy struct {
+// tccProxy forwards the agent's calls to the service, and replays each one after a random delay.
+type tccProxy struct {
 	target  string // base URL of the service
 	server  *httptest.Server
 	replays sync.WaitGroup
@@ -41,30 +41,30 @@ type proxy struct {
 	stopped, resume chan struct{}
 }
 
-func newProxy(t *testing.T, target string) *proxy {
+func newTCCProxy(t *testing.T, target string) *tccProxy {
 	t.Helper()
-	p := &proxy{target: target}
+	p := &tccProxy{target: target}
 	p.server = httptest.NewServer(p)
 	t.Cleanup(p.close)
 	return p
 }
 
 // close waits for calls in flight and for replays.
-func (p *proxy) close() {
+func (p *tccProxy) close() {
 	p.server.CloseClientConnections()
 	p.server.Close()
 	p.replays.Wait()
 }
 
 // pauseNext pauses the next call with the given name.
-func (p *proxy) pauseNext(call string, at phase) (stopped <-chan struct{}, resume func()) {
+func (p *tccProxy) pauseNext(call string, at phase) (stopped <-chan struct{}, resume func()) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.stop, p.at, p.stopped, p.resume = call, at, make(chan struct{}), make(chan struct{})
 	return p.stopped, sync.OnceFunc(func() { close(p.resume) })
 }
 
-func (p *proxy) pause(call string, at phase) {
+func (p *tccProxy) pause(call string, at phase) {
 	p.mu.Lock()
 	if p.stop != call || p.at != at {
 		p.mu.Unlock()
@@ -77,7 +77,7 @@ func (p *proxy) pause(call string, at phase) {
 	<-resume
 }
 
-func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+func (p *tccProxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	body, err := io.ReadAll(r.Body)
 	if err != nil {
 		panic(http.ErrAbortHandler)
@@ -97,7 +97,7 @@ func (p *proxy) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	_, _ = w.Write(answer) // the agent may be gone
 }
 
-func (p *proxy) forward(r *http.Request, body []byte) (*http.Response, []byte, error) {
+func (p *tccProxy) forward(r *http.Request, body []byte) (*http.Response, []byte, error) {
 	req, err := http.NewRequest(r.Method, p.target+r.URL.Path, bytes.NewReader(body))
 	if err != nil {
 		return nil, nil, err

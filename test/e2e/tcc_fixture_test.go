@@ -1,10 +1,6 @@
-// Package tcc tests transactions with a KV branch and a TCC branch, using real processes: a cluster, a KV
-// participant, the agent (concordat agent http) and the service in docs/examples/http. A proxy pauses
-// calls so that the agent or the service can be killed at each step. The service's ledger is then checked.
-package tcc
+package e2e
 
 import (
-	"cmp"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -20,25 +16,23 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-const example = "../../docs/examples/http/seats.py"
+const tccExample = root + "/docs/examples/http/seats.py"
 
-func TestMain(m *testing.M) {
-	os.Exit(cluster.Main(m, func(dir string) error { return cmp.Or(cluster.Build()(dir), debian.Need("python3", "python3")) }))
-}
-
-// service is the example as a process.
-type service struct {
+// tccService is the example as a process.
+type tccService struct {
 	*local.Process
 	url, secretFile string
 }
 
-func startService(t *testing.T) service {
+func startTCCService(t *testing.T) tccService {
 	t.Helper()
+	skip.IfMissing(t, debian.Need("python3", "python3"))
 	dir := t.TempDir()
-	s := service{secretFile: filepath.Join(dir, "secret")}
-	script, err1 := filepath.Abs(example)
+	s := tccService{secretFile: filepath.Join(dir, "secret")}
+	script, err1 := filepath.Abs(tccExample)
 	port, reservation, err2 := local.ReservePort()
 	err3 := os.WriteFile(s.secretFile, []byte("only agent and service know it\n"), 0o600)
 	if err := errors.Join(err1, err2, err3); err != nil {
@@ -54,7 +48,7 @@ func startService(t *testing.T) service {
 }
 
 // flight returns the service's seat counts for a flight, by state.
-func (s service) flight(name string) (map[string]int, error) {
+func (s tccService) flight(name string) (map[string]int, error) {
 	client := http.Client{Timeout: cluster.Patience}
 	resp, err := client.Get(s.url + "/flights/" + name)
 	if err != nil {
@@ -65,17 +59,19 @@ func (s service) flight(name string) (map[string]int, error) {
 	return seats, json.NewDecoder(resp.Body).Decode(&seats)
 }
 
-// fixture is a cluster with the KV participant "payments" and the TCC participant "seats".
-type fixture struct {
+// tccFixture is a cluster with the KV participant "payments" and the TCC participant "seats": an agent
+// (concordat agent http) in front of the example. A proxy between the two pauses calls, so that either can be killed
+// at each step.
+type tccFixture struct {
 	*cluster.Cluster
-	service service
-	proxy   *proxy
+	service tccService
+	proxy   *tccProxy
 }
 
-func newFixture(t *testing.T) *fixture {
+func newTCCFixture(t *testing.T) *tccFixture {
 	t.Helper()
-	f := &fixture{service: startService(t)}
-	f.proxy = newProxy(t, f.service.url)
+	f := &tccFixture{service: startTCCService(t)}
+	f.proxy = newTCCProxy(t, f.service.url)
 	f.Cluster = cluster.Start(t, local.Config{
 		Participants: []string{"payments", "seats"}, ParticipantArgs: []string{"--forget-every", "500ms"},
 		Databases: map[string]local.Database{"seats": {Kind: "http", Args: []string{
@@ -87,14 +83,16 @@ func newFixture(t *testing.T) *fixture {
 }
 
 // forTest returns the fixture for a subtest.
-func (f *fixture) forTest(t *testing.T) *fixture { return &fixture{f.For(t), f.service, f.proxy} }
+func (f *tccFixture) forTest(t *testing.T) *tccFixture {
+	return &tccFixture{f.For(t), f.service, f.proxy}
+}
 
 func seats(flight string, n int) *pb.Branch {
 	return &pb.Branch{Participant: "seats", Payload: fmt.Appendf(nil, `{"flight": %q, "seats": %d}`, flight, n)}
 }
 
 // book reserves n seats and charges 10 to account, whose balance must not fall below low.
-func (f *fixture) book(id, flight string, n int, account string, low int) (*pb.TransactionResponse, error) {
+func (f *tccFixture) book(id, flight string, n int, account string, low int) (*pb.TransactionResponse, error) {
 	pay := cluster.Branch("payments", fmt.Sprintf(`{"op":"add","key":%q,"delta":-10,"min":%d}`, account, low))
 	return f.Client.Submit(cluster.Within(f.T, cluster.Patience), &pb.SubmitRequest{
 		Id: &id, Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(30 * time.Second), Branches: []*pb.Branch{seats(flight, n), pay},
@@ -102,7 +100,7 @@ func (f *fixture) book(id, flight string, n int, account string, low int) (*pb.T
 }
 
 // wantBooked waits until the flight has the confirmed seats and no reserved ones, and checks the payment.
-func (f *fixture) wantBooked(flight, account string, confirmed int) {
+func (f *tccFixture) wantBooked(flight, account string, confirmed int) {
 	f.T.Helper()
 	cluster.Eventually(f.T, cluster.Patience, fmt.Sprintf("flight %s has %d seats confirmed and none reserved", flight, confirmed), func() bool {
 		seats, err := f.service.flight(flight)

@@ -1,4 +1,4 @@
-package tcc
+package e2e
 
 import (
 	"os"
@@ -15,10 +15,10 @@ import (
 // minPassed is the number of checks that must pass. The rest cannot observe the effects of a custom payload.
 const minPassed = 50
 
-// TestConforms runs the conformance suite, which includes crashes, against the agent and the example service.
-func TestConforms(t *testing.T) {
+// TestTCCConforms runs the conformance suite, which includes crashes, against the agent and the example service.
+func TestTCCConforms(t *testing.T) {
 	t.Parallel()
-	s, payload := startService(t), filepath.Join(t.TempDir(), "payload.json")
+	s, payload := startTCCService(t), filepath.Join(t.TempDir(), "payload.json")
 	if err := os.WriteFile(payload, []byte(`{"flight": "{key}", "seats": 1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-package tcc
+package e2e
 
 import (
 	"fmt"
@@ -15,9 +15,9 @@ import (
 const low = -1000000
 
 // A KV branch and a TCC branch always get the same outcome.
-func TestTransactions(t *testing.T) {
+func TestTCCTransactions(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
+	f := newTCCFixture(t)
 	t.Run("outcomes", func(t *testing.T) { f.forTest(t).checkOutcomes() })
 	// Kill the agent or the service while each kind of request or response is in flight.
 	for _, call := range []string{"try", "confirm", "cancel"} {
@@ -31,7 +31,7 @@ func TestTransactions(t *testing.T) {
 	}
 }
 
-func (f *fixture) checkOutcomes() {
+func (f *tccFixture) checkOutcomes() {
 	for _, test := range []struct {
 		id      string
 		seats   int
@@ -67,7 +67,7 @@ func (f *fixture) checkOutcomes() {
 	}
 }
 
-func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
+func (f *tccFixture) killAt(name, call string, at phase, victim *local.Process) {
 	minBalance, payments := low, f.Participants["payments"]
 	if call == "cancel" {
 		minBalance = 0 // payments votes no, but is paused until the seat is reserved
@@ -119,9 +119,9 @@ func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
 }
 
 // HTTP clients that book the same flight from the same account all commit.
-func TestOneRow(t *testing.T) {
+func TestTCCOneRow(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
+	f := newTCCFixture(t)
 	account := cluster.Branch("payments", `{"op":"add","key":"ann","delta":-10}`)
 	f.wantBooked("LH1", "ann", cluster.Contend(t, f.Nodes, 50, 0, seats("LH1", 1), account))
 }

@@ -1,12 +1,10 @@
-// Package access tests roles, grants, tokens, revocation and the audit log against real processes.
-package access
+package security
 
 import (
 	"context"
 	"crypto/tls"
 	"io"
 	"net/http"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -21,8 +19,6 @@ import (
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
-
-func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 
 var shop = auth.Client.Named("shop")
 
