@@ -191,7 +191,7 @@ $(PLUGINS):
 	GOBIN=$(TOOLS) $(GO) install $(PROTOC_GEN_GO)
 	GOBIN=$(TOOLS) $(GO) install $(PROTOC_GEN_GO_GRPC)
 
-proto: $(PLUGINS) ## generate Go code from the protos; docs/examples/python/generate.sh does it for Python (needs protoc 3.21.12, as in Debian 12)
+proto: $(PLUGINS) ## generate Go code from the protos; docs/examples/custom-participant/generate.sh does it for Python (needs protoc 3.21.12, as in Debian 12)
 	@command -v protoc >/dev/null || { echo "protoc is missing: apt-get install protobuf-compiler libprotobuf-dev"; exit 1; }
 	PATH="$(TOOLS):$$PATH" protoc -I fsm/fsmpb --go_out=. --go_opt=module=$(MODULE) fsm/fsmpb/*.proto
 	PATH="$(TOOLS):$$PATH" protoc -I participant/internal/journalpb --go_out=. --go_opt=module=$(MODULE) participant/internal/journalpb/journal.proto

@@ -1,4 +1,4 @@
-"""Variants of the participant in docs/examples/python, each with one seeded fault.
+"""Variants of the participant in docs/examples/custom-participant, each with one seeded fault.
 
 The environment variable FAULT selects the variant."""
 import contextlib

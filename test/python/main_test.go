@@ -1,4 +1,4 @@
-// Package python tests the participant in docs/examples/python against the conformance suite and in a cluster.
+// Package python tests the participant in docs/examples/custom-participant against the conformance suite and in a cluster.
 // It also checks that the suite detects seeded faults.
 package python
 
@@ -17,13 +17,26 @@ import (
 	"github.com/concordat-tx/concordat/test/support/debian"
 )
 
-const example = "../../docs/examples/python"
+const example = "../../docs/examples/custom-participant"
 
 // python is the path of the interpreter.
 var python string
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.Main(m, func(dir string) error { return errors.Join(setUpPython(dir), cluster.Build()(dir)) }))
+	os.Exit(cluster.Main(m, func(dir string) error {
+		if err := setUpPython(dir); err != nil {
+			return err
+		}
+		return errors.Join(generate(), cluster.Build()(dir))
+	}))
+}
+
+// generate creates the example's gRPC code, as its README tells a reader to.
+func generate() error {
+	if out, err := exec.Command(filepath.Join(example, "generate.sh")).CombinedOutput(); err != nil {
+		return fmt.Errorf("generate.sh: %w\n%s", err, out)
+	}
+	return nil
 }
 
 // command returns the command line that runs a script. With -S, it imports only the pinned requirements.
@@ -54,26 +67,21 @@ func setUpPython(dir string) (err error) {
 // install installs the pinned requirements in the user's cache directory, or in dir if there is none, and
 // returns their path. Later runs reuse the installation.
 func install(dir string) (string, error) {
-	pins := []string{filepath.Join(example, "requirements.txt"), filepath.Join(example, "requirements-generate.txt")}
+	requirements := filepath.Join(example, "requirements.txt")
+	pins, err := os.ReadFile(requirements)
+	if err != nil {
+		return "", err
+	}
 	version, err := exec.Command(python, "-VV").Output()
 	if err != nil {
 		return "", err
 	}
-	digest := sha256.New()
-	digest.Write(version)
-	var args []string
-	for _, file := range pins {
-		b, err := os.ReadFile(file)
-		if err != nil {
-			return "", err
-		}
-		digest.Write(b)
-		args = append(args, "-r", file)
-	}
+	digest := sha256.Sum256(append(version, pins...))
+
 	if cache, err := os.UserCacheDir(); err == nil {
 		dir = cache
 	}
-	target := filepath.Join(dir, "concordat-test", fmt.Sprintf("python-%x", digest.Sum(nil)[:8]))
+	target := filepath.Join(dir, "concordat-test", fmt.Sprintf("python-%x", digest[:8]))
 	if _, err := os.Stat(target); !errors.Is(err, fs.ErrNotExist) {
 		return target, err
 	}
@@ -85,7 +93,7 @@ func install(dir string) (string, error) {
 		return "", err
 	}
 	defer os.RemoveAll(fresh) // no-op after a successful rename
-	pip := exec.Command(python, append([]string{"-m", "pip", "install", "-q", "--disable-pip-version-check", "--target", fresh}, args...)...)
+	pip := exec.Command(python, "-m", "pip", "install", "-q", "--disable-pip-version-check", "--target", fresh, "-r", requirements)
 	if out, err := pip.CombinedOutput(); err != nil {
 		return "", fmt.Errorf("%s: %w\n%s", strings.Join(pip.Args, " "), err, out)
 	}
