@@ -45,29 +45,32 @@ var places = []string{
 	"/opt/homebrew/opt/postgresql*/bin", "/opt/homebrew/opt/mariadb*/bin", "/usr/local/opt/postgresql*/bin", "/usr/local/opt/mariadb*/bin",
 }
 
-// Dirs returns the directories in which servers are searched: those of $PATH, then those of Debian and Homebrew.
+// Dirs returns the directories in which servers are searched: those of $PATH, then those of Debian and Homebrew,
+// newest version first.
 func Dirs() []string {
 	dirs := filepath.SplitList(os.Getenv("PATH"))
 	for _, pattern := range places {
 		found, _ := filepath.Glob(pattern)
+		slices.SortStableFunc(found, func(a, b string) int { return cmp.Compare(postgresVersion(b), postgresVersion(a)) })
 		dirs = append(dirs, found...)
 	}
 	return dirs
 }
 
-// findPostgres returns the directory of the newest version's programs.
-func findPostgres() (best string, err error) {
-	newest := -1
+// postgresVersion returns the major version in a path such as /usr/lib/postgresql/15/bin, or 0 if it has none.
+func postgresVersion(dir string) int {
+	version, _ := strconv.Atoi(strings.TrimPrefix(filepath.Base(filepath.Dir(dir)), "postgresql@"))
+	return version
+}
+
+// findPostgres returns the directory of PostgreSQL's programs. A user selects a version by putting it in $PATH.
+func findPostgres() (string, error) {
 	for _, dir := range Dirs() {
-		version, _ := strconv.Atoi(strings.TrimPrefix(filepath.Base(filepath.Dir(dir)), "postgresql@")) // 0 if the path has none
-		if version > newest && isProgram(dir, "postgres") && isProgram(dir, "initdb") {
-			best, newest = dir, version
+		if isProgram(dir, "postgres") && isProgram(dir, "initdb") {
+			return dir, nil
 		}
 	}
-	if best == "" {
-		return "", &Missing{[]string{"PostgreSQL"}, []string{"postgresql"}}
-	}
-	return best, nil
+	return "", &Missing{[]string{"PostgreSQL"}, []string{"postgresql"}}
 }
 
 func isProgram(dir, name string) bool {

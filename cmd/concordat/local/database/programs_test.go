@@ -46,20 +46,23 @@ func TestFind(t *testing.T) {
 	}
 }
 
-// The newest PostgreSQL is found under the names of Debian and of Homebrew.
-func TestNewestPostgres(t *testing.T) {
+// The PostgreSQL in $PATH is preferred. Otherwise the newest is found under the names of Debian and of Homebrew.
+func TestFindPostgres(t *testing.T) {
 	defer func(saved []string) { places = saved }(places)
-	t.Setenv("PATH", programs(t, "postgres", "initdb"))
+	selected := programs(t, "postgres", "initdb")
 	for _, prefix := range []string{"", "postgresql@"} {
 		root := t.TempDir()
 		places = []string{root + "/*/bin"}
-		for _, version := range []string{"9", "17"} {
-			if err := os.CopyFS(filepath.Join(root, prefix+version, "bin"), os.DirFS(os.Getenv("PATH"))); err != nil {
+		for _, version := range []string{"9", "14", "17"} {
+			if err := os.CopyFS(filepath.Join(root, prefix+version, "bin"), os.DirFS(selected)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if dir, err := findPostgres(); err != nil || dir != filepath.Join(root, prefix+"17", "bin") {
-			t.Errorf("found %q, %v", dir, err)
+		for path, want := range map[string]string{selected: selected, "": filepath.Join(root, prefix+"17", "bin")} {
+			t.Setenv("PATH", path)
+			if dir, err := findPostgres(); err != nil || dir != want {
+				t.Errorf("with PATH=%s: found %q, %v; want %q", path, dir, err, want)
+			}
 		}
 	}
 }
