@@ -1,9 +1,10 @@
-# `make` lists the targets. Tools are pinned here and come from the Go module proxy.
-# Only `make proto` also needs a Debian package (protobuf-compiler).
+# `make` lists the targets. Go tools are pinned here. A target that needs other programs gets them with .ci/deps.
 
 GO          ?= go
 BIN         := bin/concordat
 TOOLS       := $(CURDIR)/.tools
+ACTIONLINT  := github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
+GOVULNCHECK := golang.org/x/vuln/cmd/govulncheck@v1.11.0
 BENCHSTAT   := golang.org/x/perf/cmd/benchstat@v0.0.0-20260908200009-22c9c6c9d4da
 STATICCHECK := honnef.co/go/tools/cmd/staticcheck@v0.8.2
 PROTOC_GEN_GO      := google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12
@@ -21,16 +22,21 @@ SEED ?= 1
 export TEST_SEED  := $(SEED)
 export RAPID_SEED := $(SEED)
 # `make lint` runs vet.
-GOTEST      := $(GO) test -count=1 -vet=off
+GOTEST      := $(GO) test -count=1 -vet=off -timeout 25m
 
 # A test that fails must fail the target, whatever its output is piped through. The make of macOS has no .SHELLFLAGS.
 SHELL       := /bin/bash -e -o pipefail
 
 .DEFAULT_GOAL := help
-.PHONY: help build demo example test test-slow test-mysql test-sdk test-python test-java test-typescript test-bench test-console console-cost screenshots upgrade race race-build crash crash-points chaos interactive soak models prove check front behind faults lint fmt release test-release proto proto-check tidy-check sim fuzz fuzz-http busy floods contention settlement dev-start bench bench-retention bench-java bench-typescript bench-python bench-micro clean
+MAKEFLAGS += --no-print-directory
+# Suites of real processes would slow each other down, and lint rewrites generated files.
+.NOTPARALLEL:
+.PHONY: help build demo example release clean test check soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-retention bench-micro
 
-help: ## this list
-	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-12s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+help:
+	@awk -F':.*## ' '/^##@/ {print substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+##@ Build and run
 
 build: ## the binary, in bin/
 	$(GO) build -o $(BIN) ./cmd/concordat
@@ -38,218 +44,146 @@ build: ## the binary, in bin/
 demo: build ## book flights on three nodes, kill the leader, watch the failover
 	$(BIN) demo
 
-example: build ## book flights over services in Spring, FastAPI, Express and Go; kill two of them and the leader; audit
+example: build ## book flights over services in four languages, with kills and an audit
+	@.ci/deps test java python node
 	$(GO) run ./test/example
+
+release: ## archives and packages, in bin/release; publishes nothing
+	@.ci/deps java python node
+	.ci/release
+
+clean: ## remove build output
+	rm -rf bin .tools
+
+##@ The three levels of tests (see test/README.md)
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-QUICK    := ./test/databases ./participant/... ./test/{e2e,inprocess,http,security} ./cmd/... ./node/... ./cluster/... ./fsm/... ./rpc/... ./test/{arch,support/skip}
-# The tests whose names extend TestDemo and TestConformance, but not those two.
-VARIANTS := ^Test(Demo|Conformance)[^(]
+LONGEST := ./test/databases ./test/e2e ./participant/... ./test/http
+# Tests that share a package with quick ones, but are left to `make soak`: variants of the demo and of the conformance
+# suite, the example of try, confirm and cancel, and floods, which would starve the tests beside them.
+SLOW    := Test(Demo\w|Conformance\w|TCC|SilentConnections|IncompleteRequests|OversizedInput|UnreadResponses)
 # A test that this machine cannot run is listed in SKIPPED: see test/support/skip. With SKIPPED= it fails, as in other targets.
-SKIPPED  := $(CURDIR)/bin/skipped
+SKIPPED := $(CURDIR)/bin/skipped
 test: export TEST_SKIPPED := $(SKIPPED)
-test: build ## unit, cluster and database tests; lists those that this machine cannot run
+test: build ## before a commit: unit, cluster and database tests
+	@.ci/deps test
 	@$(if $(SKIPPED),: >'$(SKIPPED)')
-	$(GOTEST) -p 4 -timeout 25m -skip '$(VARIANTS)' $(QUICK)
+	$(GOTEST) -p 4 -skip '^$(SLOW)' $$($(GO) list -e $(LONGEST) ./... | grep -v '/test/sim$$')
 	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
-	cd test/sdk && $(GOTEST) .
 	@$(if $(SKIPPED),$(GO) run ./test/support/skip/report '$(SKIPPED)')
 
-test-slow: build ## what test leaves out: crashes, chaos, simulations, models, security, the examples in Python, deployment files, variants of demo and conformance
-	$(GOTEST) -p 4 -timeout 25m $$(comm -23 <($(GO) list ./... | sort) <($(GO) list $(QUICK) | sort))
-	$(GOTEST) -p 4 -timeout 25m -run '$(VARIANTS)' $$($(GO) list -f '{{.Dir}}' $(QUICK) | while read -r dir; do if grep -qsE '$(VARIANTS:^%=^func %)' "$$dir"/*_test.go; then echo "$$dir"; fi; done)
-	cd test/deploy && $(GOTEST) ./...
+check: lint race test-mysql test-sdk sim test-console ## before a merge, after make test: the six parts below
 
-test-mysql: build ## the database tests with MySQL instead of MariaDB (uses an installed mysqld, or installs 8.4 with micromamba)
-	$(GOTEST) -timeout 15m ./participant/mysql ./test/databases -mysql
-	cd test/sdk && $(GOTEST) . -mysql -all && $(GOTEST) ./pools -mysql
+soak: NEW_SEED := $(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
+soak: ## everything else, with a new seed, for hours; SHORT=1 for the short form, PARTS='chaos crash' for some parts
+	@GO='$(GO)' SLOW='$(SLOW)' SEED=$(NEW_SEED) TEST_SEED=$(NEW_SEED) RAPID_SEED=$(NEW_SEED) .ci/soak
 
-test-sdk: ## what test leaves out of the suite for libraries: more drivers and ORMs, pgbouncer, seeded faults, the tutorial
-	cd test/sdk && $(GOTEST) . -rest && $(GOTEST) ./pools
+deps: ## install what test and check need, for plain go test; each target does this for itself
+	.ci/deps test cc proto java python node browser
+	.ci/deps mysql
 
-# The suite installs Java and Maven if they are missing. Only a clean build is sure to pass through Error Prone.
-JAVA_TARGETS := TestTutorial|$(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres)
-QUICK_MVN    := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
-test-java: build ## the Java library: the suite, format, lint and unit tests; ALL=1 for every variant and MySQL
-	cd test/sdk && $(GOTEST) -timeout 25m . -languages java -all -run '$(JAVA_TARGETS)'
-	$(if $(ALL),cd test/sdk && $(GOTEST) . -languages java -all -mysql -run TestSuite)
-	cd sdk/java && $(QUICK_MVN) -B -q -Plint clean verify
-	cd test/sdk/apps/java && $(QUICK_MVN) -B -q spotless:check
+##@ The parts of check
 
-bench-java: build ## what the Spring Boot starter costs a request without a transaction (needs an idle machine)
-	cd test/sdk && $(GOTEST) -v . -run TestJavaOverhead -java-overhead
-
-test-typescript: ## the TypeScript library: Biome, tsc, unit tests and the suite for libraries; with ALL=1 every driver and ORM, also on MySQL
-	$(MAKE) --no-print-directory -C sdk/typescript $(if $(ALL),prisma) check
-	cd test/sdk && $(GOTEST) -timeout 25m . -run '^Test(Suite|Tutorial)$$' -languages typescript $(if $(ALL),-all)
-	$(if $(ALL),cd test/sdk && $(GOTEST) -timeout 25m . -run '^TestSuite$$' -languages typescript -all -mysql)
-
-bench-typescript: ## what the TypeScript library costs a request without a transaction (needs an idle machine)
-	$(MAKE) --no-print-directory -C sdk/typescript check
-	cd test/sdk && $(GOTEST) -v . -run TestTypeScriptOverhead -typescript-overhead
-
-# The all-or-nothing test runs SQLAlchemy on PostgreSQL, so the short form leaves that out.
-test-python: ## the Python library: ruff, mypy, pytest and the suite for libraries; with ALL=1 every driver and framework, also on MySQL
-	$(MAKE) --no-print-directory -C sdk/python check
-	cd test/sdk && $(GOTEST) -timeout 25m . -run '^Test(Suite|Tutorial)$$' -languages python $(if $(ALL),-all,-skip TestSuite/python/sqlalchemy/postgres)
-	$(if $(ALL),cd test/sdk && $(GOTEST) -timeout 25m . -run '^TestSuite$$' -languages python -all -mysql)
-
-bench-python: ## what the Python library costs a request without a transaction (needs an idle machine)
-	cd test/sdk && $(GOTEST) -v . -run TestPythonOverhead -python-overhead
-
-test-bench: ## run every benchmark but the one in Java briefly, to check that it still works
-	cd test/bench && $(GOTEST) -parallel 3 -timeout 25m ./...
-
-test-console: ## the web console in Chromium: views, accessibility, actions, a failover, the demo
-	cd test/console && $(GOTEST) ./...
-
-console-cost: ## memory and processor time of an open console, in the browser and at a node (needs an idle machine)
-	cd test/console && $(GOTEST) -v -run TestCost -cost 10s
-
-screenshots: ## the pictures of the README
-	cd test/console && $(GOTEST) -run TestScreenshots -screenshots $(CURDIR)/docs/images
-
-upgrade: ## rolling upgrades and downgrades under load: from the first version in Git history, and to a next one
-	$(GOTEST) -timeout 25m ./test/upgrade -v -upgrade
+# Generated code names the version of protoc, so only that of Debian 12 can reproduce it.
+PROTOC := libprotoc 3.21.12
+lint: ## gofmt, vet, staticcheck, go.mod, generated code, GitHub workflows
+	@.ci/deps proto
+	@out=$$(gofmt -l $$(git ls-files '*.go')); test -z "$$out" || { echo "gofmt would change: $$out"; exit 1; }
+	for module in $(MODULES); do \
+		(cd $$module && $(GO) mod tidy -diff && $(GO) vet -tags soak ./... && $(GO) run $(STATICCHECK) -tags soak ./...) || exit 1; \
+	done
+	$(GO) run $(ACTIONLINT)
+	@if [ "$$(protoc --version)" != '$(PROTOC)' ]; then echo "generated code is not checked: that needs $(PROTOC)"; exit; fi; \
+	$(MAKE) proto >/dev/null; \
+	git diff --exit-code --stat -- '*.pb.go' || { echo "generated code was out of date: commit the new files"; exit 1; }
 
 # The race detector needs cgo. The tag keeps Pebble on the zstd library that it uses without cgo.
 # TestAddressesChange triggers a race within hashicorp/raft: see cluster/doc.go.
 RACE := -race -tags pebblegozstd
 RACY := ./participant/kv ./participant/internal/{server,store} ./cluster/... ./node/internal/{coordinator,api} ./rpc/...
 race: ## the race detector, on the packages whose goroutines share memory
-	CGO_ENABLED=1 $(GOTEST) $(RACE) -skip '^TestAddressesChange$$' -p 3 -timeout 25m $(RACY)
-	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 -timeout 25m ./test/inprocess
+	@.ci/deps cc
+	CGO_ENABLED=1 $(GOTEST) $(RACE) -skip '^TestAddressesChange$$' -p 3 $(RACY)
+	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 ./test/inprocess
 	cd sdk/go && CGO_ENABLED=1 $(GOTEST) -race ./...
 
-# Only fills the build cache.
-race-build:
-	CGO_ENABLED=1 $(GO) list $(RACE) -test -deps -export $(RACY) ./test/inprocess >/dev/null
+test-mysql: build ## the database tests with MySQL instead of MariaDB
+	@.ci/deps test mysql
+	$(GOTEST) ./participant/mysql ./test/databases -mysql
+	cd test/sdk && $(GOTEST) . -mysql
 
-# This run multiplexes every call. `make test-slow` covers unary calls.
-crash-points: ## crash every process at every point of the protocol
-	CONCORDAT_CARRY=always $(GOTEST) -timeout 25m ./test/crash -v -run TestEveryPoint -all | grep -E '^(---|ok|FAIL|panic)|crashes|points'
+test-sdk: test-go test-java test-python test-typescript ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every variant
 
-soak: NEW := SEED=$(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
-soak: ## the tests with a new seed, then HOURS of simulation, pairs of crashes and chaos; SEED=n repeats a run
-	$(MAKE) --no-print-directory $(NEW) test test-slow fuzz-http busy BUSY=1m
-	$(MAKE) --no-print-directory $(NEW) sim SEEDS=$$(( $(HOURS) * 360 ))
-	$(MAKE) --no-print-directory $(NEW) crash CRASH=$$(( $(HOURS) * 20 ))m
-	$(MAKE) --no-print-directory $(NEW) chaos DURATION=$$(( $(HOURS) * 20 ))m
+# `make test` runs the unit tests of the Go library.
+test-go: build
+	@.ci/deps test $(if $(ALL),mysql)
+	cd test/sdk && $(GOTEST) . $(if $(ALL),-all) && $(GOTEST) ./pools
+	$(if $(ALL),cd test/sdk && $(GOTEST) . -all -mysql && $(GOTEST) ./pools -mysql)
 
-models: ## check all models of the protocol (about an hour)
-	$(GOTEST) -timeout 3h ./test/model/promela -full -v
+# Only a clean build is sure to pass through Error Prone.
+JAVA_TARGETS := TestTutorial|$(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres)
+QUICK_MVN    := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
+test-java: build
+	@.ci/deps test java $(if $(ALL),mysql)
+	cd test/sdk && $(GOTEST) . -languages java -all -run '$(JAVA_TARGETS)'
+	$(if $(ALL),cd test/sdk && $(GOTEST) . -languages java -all -mysql -run TestSuite)
+	cd sdk/java && $(QUICK_MVN) -B -q -Plint clean verify
+	cd test/sdk/apps/java && $(QUICK_MVN) -B -q spotless:check
 
-HOURS ?= 1
-CRASH ?= 1m
-crash: ## crash every process at every point of the protocol, then pairs for CRASH (about 6 minutes on 2 cores)
-	@command -v strace >/dev/null || { echo "strace is needed to check that no crash point is missing: apt-get install strace"; exit 1; }
-	$(GOTEST) -timeout 25m ./test/crash -v -all -pairs -duration $(CRASH)
-DURATION ?= 3m
-chaos: build ## kills, pauses, partitions, full disks and power failures for DURATION, then check the history (needs root)
-	$(GOTEST) ./test/chaos -v -timeout 0 -run 'TestChaos|TestLying' -binary $(CURDIR)/$(BIN) -duration $(DURATION) $(CHAOS)
+test-python: build
+	@.ci/deps test python $(if $(ALL),mysql)
+	$(MAKE) -C sdk/python check
+	cd test/sdk && $(GOTEST) . -run '^Test(Suite|Tutorial)$$' -languages python $(if $(ALL),-all)
+	$(if $(ALL),cd test/sdk && $(GOTEST) . -run '^TestSuite$$' -languages python -all -mysql)
 
-INTERACTIVE ?= 10m
-LANGUAGES   ?= all
-interactive: ## interactive transactions in LANGUAGES behind unreliable proxies, with kills and pauses, for INTERACTIVE: all or nothing
-	cd test/sdk && $(GOTEST) . -v -timeout 0 -run TestAllOrNothing -languages $(LANGUAGES) -duration $(INTERACTIVE)
+test-typescript: build
+	@.ci/deps test node $(if $(ALL),mysql)
+	$(MAKE) -C sdk/typescript $(if $(ALL),prisma) check
+	cd test/sdk && $(GOTEST) . -run '^Test(Suite|Tutorial)$$' -languages typescript $(if $(ALL),-all)
+	$(if $(ALL),cd test/sdk && $(GOTEST) . -run '^TestSuite$$' -languages typescript -all -mysql)
 
-# Tests with real processes often leave a processor idle. Work that has no deadlines runs behind them, at the lowest
-# priority. proto-check rewrites source files, so it runs alone. release comes after the tests that install its tools.
-check: demo test proto-check ## lint, every test suite, a short run of the proofs, and the release; CI runs this
-	$(MAKE) --no-print-directory -j2 front behind BEHIND='-o proto-check lint race-build' FRONT='test-python test-java test-typescript'
-	$(MAKE) --no-print-directory -j2 front behind BEHIND='sim SEEDS=6 prove release' FRONT='test-slow test-mysql test-sdk test-bench test-console upgrade race faults'
-	$(MAKE) --no-print-directory -o release test-release fuzz-http HTTP_FUZZTIME=10s busy BUSY=20s
+SEEDS ?= 6
+sim: ## clusters in virtual time: fixed scenarios, then ten minutes of random faults for each of SEEDS seeds
+	$(GOTEST) ./test/sim
+	$(GOTEST) -timeout 3h ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -vE '^ *(=== |--- PASS)'
 
-front:
-	$(MAKE) --no-print-directory -j1 $(FRONT)
-behind:
-	chrt --idle 0 $(MAKE) --no-print-directory -j1 $(BEHIND)
+test-console: build ## the console's views and actions in Chromium; ALL=1 for all its tests
+	@.ci/deps test browser node
+	cd test/console && $(GOTEST) $(if $(ALL),,-run '^Test(Views|Actions)$$') ./...
 
-# These wait more than they work, so they run side by side. test-slow has run TestLyingDisksAreNoticed.
-faults:
-	$(MAKE) --no-print-directory -j3 --output-sync=target crash-points chaos DURATION=3m CHAOS=-skip=TestLying interactive INTERACTIVE=1m
-
-lint: tidy-check proto-check ## formatting, vet, staticcheck, go.mod, generated code
-	@out=$$(gofmt -l $$(git ls-files '*.go')); test -z "$$out" || { echo "gofmt would change: $$out"; exit 1; }
-	for module in $(MODULES); do (cd $$module && $(GO) vet ./... && $(GO) run $(STATICCHECK) ./...) || exit 1; done
+##@ Maintain and measure
 
 fmt: ## gofmt
 	gofmt -w $$(git ls-files '*.go')
-
-release: ## archives, Debian packages and the libraries' packages, with checksums, in bin/release; publishes nothing
-	.ci/release
-
-test-release: release ## check those files; install the package in a throw-away copy of this machine, and commit a transaction (needs root)
-	cd test/deploy && $(GOTEST) -run '^TestRelease' . -release $(CURDIR)/bin/release
-
-tidy-check:
-	for module in $(MODULES); do (cd $$module && $(GO) mod tidy -diff) || exit 1; done
 
 PLUGINS := $(addprefix $(TOOLS)/protoc-gen-,go go-grpc)
 $(PLUGINS):
 	GOBIN=$(TOOLS) $(GO) install $(PROTOC_GEN_GO)
 	GOBIN=$(TOOLS) $(GO) install $(PROTOC_GEN_GO_GRPC)
 
-proto: $(PLUGINS) ## generate Go code from the protos; docs/examples/custom-participant/generate.sh does it for Python (needs protoc 3.21.12, as in Debian 12)
-	@command -v protoc >/dev/null || { echo "protoc is missing: apt-get install protobuf-compiler libprotobuf-dev"; exit 1; }
+proto: $(PLUGINS) ## generate Go code from the protos
+	@.ci/deps proto
 	PATH="$(TOOLS):$$PATH" protoc -I fsm/fsmpb --go_out=. --go_opt=module=$(MODULE) fsm/fsmpb/*.proto
 	PATH="$(TOOLS):$$PATH" protoc -I participant/internal/journalpb --go_out=. --go_opt=module=$(MODULE) participant/internal/journalpb/journal.proto
 	PATH="$(TOOLS):$$PATH" protoc -I rpc/proto --go_out=. --go-grpc_out=. \
 		--go_opt=module=$(MODULE) --go-grpc_opt=module=$(MODULE) rpc/proto/concordat/v1/*.proto
 
-proto-check: ## check that generated code matches the protos (skipped without protoc)
-	@if command -v protoc >/dev/null && [ "$$(protoc --version)" = "libprotoc 3.21.12" ]; then \
-		$(MAKE) --no-print-directory proto >/dev/null && git diff --exit-code --stat -- '*.pb.go' \
-		|| { echo "generated code differs: run make proto and commit"; exit 1; }; \
-	else echo "proto-check: no protoc 3.21.12 here, skipped"; fi
+vuln: ## look for known vulnerabilities in the program and the Go library (needs the internet)
+	for module in . $(SDK); do (cd $$module && $(GO) run $(GOVULNCHECK) ./...) || exit 1; done
 
-SEEDS ?= 20
-sim: ## SEEDS clusters in virtual time, ten minutes of faults each, twice: all faults, and those of the nodes alone
-	$(GOTEST) -timeout 100m ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -E '_test.go:|seen|again|^(---|FAIL|ok|panic)'
-
-prove: ## every seeded bug, which the simulation or a unit test must find, and every small search of the models
-	$(GOTEST) -timeout 60m ./test/mutants -prove -v | grep -vE '^=== '
-	$(GOTEST) -timeout 60m ./test/model/promela -all
-
-contention: ## 1,000 transactions on one row of each kind of participant, from one client and from ten: all commit, none starves; then interactive transactions that lock in opposite order (needs an idle machine)
-	$(GOTEST) -p 1 ./test/http ./test/databases ./test/tcc -v -run '^TestOneRow$$' -contention
-	cd test/sdk && $(GOTEST) . -v -run TestContention -bars && $(GOTEST) . -v -run TestContention/opposite -bars -mysql
-
-settlement: ## after a kill, every branch in a database is settled within 10 s of the restart, and commits continue within 5 s of a promotion; the locks of a run are free within 1 s of its end or timeout (needs an idle machine)
-	$(GOTEST) ./test/databases -v -run '^(TestWindows|TestKilled|TestFailover)' -settle 10s -resume 5s
-	cd test/sdk && $(GOTEST) . -v -run TestLocksAreFreed -bars -free 1s
-
-dev-start: ## concordat dev is ready within 2 s, at the first start and after a kill (needs an idle machine)
-	$(GOTEST) ./test/e2e -v -run '^TestDev$$' -dev-start 2s
-
-floods: ## throughput, memory and failover time under each attack on resources (about 5 minutes; needs an idle machine)
-	TMPDIR=$${TMPDIR:-/tmp} $(GOTEST) -timeout 20m ./test/security -v -run TestFloods -floods 5s | grep -E 'flood_test.go|^ *(--- |FAIL|ok|panic)'
-
-BUSY ?= 10m
-busy: ## check that a cluster keeps its leader for BUSY, while 28 processes load the processors and the disk (TMPDIR or /var/tmp)
-	TMPDIR=$${TMPDIR:-/var/tmp} $(GOTEST) -timeout 0 ./test/e2e -v -run TestBusyMachine -busy $(BUSY) | grep -E 'busy_test.go|^(---|FAIL|ok|panic)'
-
-# Minimizing is off: for targets that start a cluster it would use up the whole time.
-FUZZTIME ?= 30s
-fuzz: ## every fuzz target for FUZZTIME each
-	@for pkg in $$($(GO) list ./...); do \
-		for f in $$($(GO) test -list '^Fuzz' $$pkg | grep '^Fuzz'); do \
-			echo "$$pkg $$f"; $(GO) test -run '^$$' -fuzz "^$$f$$" -fuzztime $(FUZZTIME) -fuzzminimizetime 1x $$pkg || exit 1; \
-		done; \
-	done
-
-HTTP_FUZZTIME ?= 60s
-fuzz-http: ## random requests to a cluster's HTTP interface, for HTTP_FUZZTIME
-	$(GOTEST) ./test/http -run '^TestFuzz$$' -v -fuzz-time $(HTTP_FUZZTIME)
+screenshots: ## the pictures of the README
+	@.ci/deps test browser node fonts
+	cd test/console && $(GOTEST) -run TestScreenshots -screenshots $(CURDIR)/docs/images
 
 # BENCH has more flags (bin/bench -h). The figures stay in bin/, so `make bench BENCH='-only failover'` repeats one
 # experiment and rewrites the page. With BASE, the page is written only with BENCH='-docs FILE'.
 PERFORMANCE ?= docs/reference/performance.md
-bench: bin/bench ## measure Concordat beside other systems and write docs/reference/performance.md (about 18 minutes); with BASE=commit,… compare with those (about 10)
+bench: bin/bench ## measure Concordat beside other systems, and write performance.md; BASE=commit,… compares with those
+	@.ci/deps test faults etcd java
 	bin/bench $(if $(BASE),-base $(BASE) -duration 700ms -json bin/bench-base.json,-docs $(PERFORMANCE) -json bin/bench.json) $(BENCH)
 
-bench-retention: bin/bench ## fill the retention, check that a node needs at most 300 MiB, and write that section of the page
+bench-retention: bin/bench ## fill the retention, and check that a node needs at most 300 MiB
 	bin/bench -only retention -docs $(PERFORMANCE) $(BENCH)
 
 bin/bench: build
@@ -271,6 +205,3 @@ bench-micro: ## microbenchmarks of BASE (a commit) and of this tree, compared by
 	done; done; done
 	@git worktree remove --force bin/micro/base
 	$(GO) run $(BENCHSTAT) bin/micro/base.txt bin/micro/here.txt
-
-clean: ## remove build output
-	rm -rf bin .tools

@@ -15,7 +15,6 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -29,7 +28,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 // pgbouncerFor is like pgbouncer, for a database that exists.
 func pgbouncerFor(t *testing.T, name, mode string, settings ...string) string {
 	t.Helper()
-	skip.IfMissing(t, debian.Need("pgbouncer", "pgbouncer"))
+	skip.IfMissing(t, skip.NeedsProgram("pgbouncer", "pgbouncer"))
 	port, reservation, err := local.ReservePort()
 	must(t, err)
 	t.Cleanup(func() { _ = reservation.Close() })

@@ -26,7 +26,6 @@ pins: $(UV)
 	$(UV) pip compile -q --universal --python-version 3.10 --no-header --no-annotate --upgrade -o requirements-dev.txt requirements-dev.in
 
 $(UV):
-	@$(PYTHON) -c 'import ensurepip' 2>/dev/null || { apt-get update -q && apt-get install -qy --no-install-recommends python3 python3-venv; }
 	$(PYTHON) -m venv .venv
 	.venv/bin/pip install -q uv==0.13.15
 

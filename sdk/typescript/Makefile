@@ -21,6 +21,5 @@ prisma: $(INSTALLED)
 
 # This leaves Prisma out, although it is an optional peer of Drizzle.
 $(INSTALLED): package-lock.json
-	@command -v npm >/dev/null || { apt-get update -q && apt-get install -qy --no-install-recommends nodejs npm; }
 	@node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' || { echo "Node 20 or newer is needed, got $$(node -v)"; exit 1; }
 	npm ci --prefer-offline --workspaces=false --legacy-peer-deps

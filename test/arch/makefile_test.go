@@ -2,6 +2,8 @@ package arch
 
 import (
 	"os"
+	"os/exec"
+	"path/filepath"
 	"regexp"
 	"strings"
 	"testing"
@@ -16,6 +18,57 @@ func TestPhonyTargetsHaveRules(t *testing.T) {
 	for target := range strings.FieldsSeq(string(regexp.MustCompile(`(?m)^\.PHONY:(.*)$`).FindSubmatch(text)[1])) {
 		if !strings.Contains(string(text), "\n"+target+":") {
 			t.Errorf("the target %s has no rule", target)
+		}
+	}
+}
+
+// Every target of make, and every part of the soak, that a page or a message quotes exists.
+func TestQuotedTargetsExist(t *testing.T) {
+	all := sources(t)
+	var definitions string
+	for _, s := range all {
+		if filepath.Base(s.path) == "Makefile" || s.path == ".ci/soak" {
+			definitions += s.text
+		}
+	}
+
+	quoted := regexp.MustCompile("[`']make ([a-z][a-z.-]*)(?: PARTS=([a-z-]+))?")
+	for _, s := range all {
+		for _, m := range quoted.FindAllStringSubmatch(s.text, -1) {
+			target, part := m[1], m[2]
+			if !strings.Contains(definitions, "\n"+target+":") {
+				t.Errorf("%s: there is no target %s", s.path, target)
+			}
+			if part != "" && !strings.Contains(definitions, "\npart_"+part+"()") {
+				t.Errorf("%s: the soak has no part %s", s.path, part)
+			}
+		}
+	}
+}
+
+// A failure in the middle of a part must neither be lost nor stop the soak.
+func TestSoakContinuesAfterAFailure(t *testing.T) {
+	// This stand-in for the go command lists two packages, and fails the fuzz targets of the first.
+	const fakeGo = `#!/bin/sh
+case "$*" in
+list*) echo "$PWD/fsm"; echo "$PWD/rpc/kvop" ;;
+*./fsm*) exit 1 ;;
+*) echo "passed: $*" ;;
+esac`
+	dir := t.TempDir()
+	if err := os.WriteFile(dir+"/go", []byte(fakeGo), 0o755); err != nil {
+		t.Fatal(err)
+	}
+
+	soak := exec.Command(root + "/.ci/soak")
+	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "SEED=7", "SLOW=none", "PARTS=fuzz upgrade"}
+	out, err := soak.CombinedOutput()
+	if err == nil {
+		t.Error("the soak reports success")
+	}
+	for _, want := range []string{`passed: .*rpc/kvop`, `FAIL +fuzz +\d+m\d+s .*/fuzz.log`, `ok +upgrade`, `SEED=7 PARTS='fuzz'`} {
+		if !regexp.MustCompile(want).Match(out) {
+			t.Errorf("the output lacks %q:\n%s", want, out)
 		}
 	}
 }

@@ -10,7 +10,7 @@ import (
 	"strconv"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // deployedName is the experiment whose worker has a network namespace of its own.
@@ -19,7 +19,7 @@ const deployedName = "deployed"
 // deployed measures one client while a round trip between any two processes takes 1 ms. Then it counts the round
 // trips and the syncs that a commit waits for: it makes each of them longer, and divides the rise of the latency by theirs.
 func deployed(ctx context.Context, b *bench) {
-	check(errors.Join(debian.Need("ip", "iproute2"), debian.Need("strace", "strace")))
+	check(errors.Join(skip.NeedsProgram("ip", "iproute2"), skip.NeedsProgram("strace", "strace")))
 	delay, db := delayLoopback(ctx), b.postgres()
 	c, dsns := b.newTestbed("deployed").startLedgers(ctx, db)
 	pools, own, services := c.interactive(db, dsns)

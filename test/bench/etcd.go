@@ -17,7 +17,7 @@ import (
 	"google.golang.org/protobuf/encoding/protowire"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const (
@@ -36,7 +36,7 @@ type etcd struct {
 
 // startEtcd starts Debian's etcd with its default settings.
 func (s *testbed) startEtcd(ctx context.Context) *etcd {
-	check(debian.Need("etcd", "etcd-server"))
+	check(skip.NeedsProgram("etcd", "etcd-server"))
 	free := s.freeAddresses(2 * nodes)
 	var all []string
 	for i := range nodes {

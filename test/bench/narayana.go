@@ -17,7 +17,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // The systems of narayana.
@@ -82,7 +82,7 @@ func (b *bench) warmUpCompiler(ctx context.Context, a *springApp) {
 
 // buildSpring installs sdk/java into the local Maven repository, compiles the application, and returns its class path.
 func (b *bench) buildSpring(ctx context.Context) string {
-	check(errors.Join(debian.Need("javac", "default-jdk-headless"), debian.Need("mvn", "maven")))
+	check(errors.Join(skip.NeedsProgram("javac", "default-jdk-headless"), skip.NeedsProgram("mvn", "maven")))
 	root := must(output(ctx, ".", "git", "rev-parse", "--show-toplevel"))
 	maven := func(dir string, args ...string) {
 		if out, err := output(ctx, filepath.Join(root, dir), "mvn", append(args, "-B", "-q")...); err != nil {

@@ -1,4 +1,4 @@
-//go:build linux
+//go:build linux && soak
 
 package chaos
 
@@ -30,7 +30,7 @@ func TestChaos(t *testing.T) {
 		t.Fatalf("-kinds: unknown kind %q", *only)
 	}
 	dir := t.TempDir()
-	repeat := fmt.Sprintf("to repeat this schedule: TEST_SEED=%d go test ./test/chaos -count=1 -timeout 0 -v -run TestChaos -duration %s -kinds=%s", seed.Value, *duration, *only)
+	repeat := fmt.Sprintf("to repeat this schedule: TEST_SEED=%d go test -tags soak ./test/chaos -count=1 -timeout 0 -v -run TestChaos -duration %s -kinds=%s", seed.Value, *duration, *only)
 	t.Log(repeat)
 	var firstProblem sync.Once
 	var summary string

@@ -2,9 +2,9 @@
 // change in any release. Three nodes and three KV participants run as processes, each with its own network namespace
 // and ext4 disk, under load from client processes. It needs Linux and root.
 //
-//	go test ./test/chaos      each cheap kind of fault once
-//	make chaos DURATION=3m    all kinds, repeatedly
-//	TEST_SEED=42 go test ./test/chaos -run Chaos -kinds kill-leader,power-node -duration 30s -v
+//	go test -tags soak ./test/chaos    each cheap kind of fault once
+//	make soak PARTS=chaos DURATION=3m    all kinds, repeatedly
+//	TEST_SEED=42 go test -tags soak ./test/chaos -run Chaos -kinds kill-leader,power-node -duration 30s -v
 //
 // A fault counts only if a transaction was open when it started and it had an observable effect, such as a
 // dropped packet. After the last fault, check.go verifies that:

@@ -1,4 +1,4 @@
-//go:build linux
+//go:build linux && soak
 
 package chaos
 
@@ -13,8 +13,8 @@ import (
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 var (
@@ -34,7 +34,7 @@ func TestMain(m *testing.M) {
 	os.Exit(status)
 }
 
-// runTests builds the binary and installs the tools while the host's network is reachable, then runs the tests
+// runTests builds the binary while the host's network is reachable, checks for the tools, then runs the tests
 // in new namespaces.
 func runTests(m *testing.M) (status int, err error) {
 	if sandbox.Inside() {
@@ -59,7 +59,7 @@ func runTests(m *testing.M) (status int, err error) {
 		"ip": "iproute2", "tc": "iproute2", "iptables": "iptables", "nsenter": "util-linux",
 		"mount": "mount", "mkfs.ext4": "e2fsprogs", "strace": "strace",
 	} {
-		if err := debian.Need(tool, pkg); err != nil {
+		if err := skip.NeedsProgram(tool, pkg); err != nil {
 			return 1, err
 		}
 	}

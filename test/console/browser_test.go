@@ -18,7 +18,7 @@ import (
 	"github.com/chromedp/chromedp"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const (
@@ -30,7 +30,7 @@ const (
 func TestMain(m *testing.M) {
 	os.Exit(cluster.Main(m, func(dir string) error {
 		for _, program := range []string{chromium, "npm"} {
-			if err := debian.Need(program, program); err != nil {
+			if err := skip.NeedsProgram(program, program); err != nil {
 				return err
 			}
 		}

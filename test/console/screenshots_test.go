@@ -2,13 +2,14 @@ package console
 
 import (
 	"flag"
+	"os"
 	"path/filepath"
 	"testing"
 
 	"github.com/chromedp/chromedp"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 var (
@@ -20,9 +21,9 @@ func TestScreenshots(t *testing.T) {
 	if *screenshots == "" {
 		t.Skip("run make screenshots")
 	}
-	_, err := debian.Program("the fonts", func() (string, error) { return filepath.EvalSymlinks("/usr/share/fonts/opentype/inter") },
-		"fonts-inter", "fonts-jetbrains-mono")
-	must(t, err)
+	if _, err := os.Stat("/usr/share/fonts/opentype/inter"); err != nil {
+		t.Fatal(&skip.Missing{What: "the fonts", Packages: []string{"fonts-inter", "fonts-jetbrains-mono"}})
+	}
 	t.Setenv("TMPDIR", "/var/tmp") // the pictures show a real disk
 	save := func(p *page, name string) {
 		p.do(chromedp.EmulateViewport(1400, 930, chromedp.EmulateScale(1.5)))

@@ -1,3 +1,5 @@
+//go:build soak
+
 // Package crash kills the processes of a real cluster at every crash point (see test/support/failpoint), that is, before
 // and after each durable step and each message. With -pairs it also crashes two processes at a time.
 package crash

@@ -1,3 +1,5 @@
+//go:build soak
+
 package crash
 
 import (
@@ -15,7 +17,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -48,7 +49,7 @@ func newTracer(t *testing.T) *tracer {
 	if runtime.GOOS != "linux" {
 		skip.IfMissing(t, skip.NeedsLinux("strace"))
 	}
-	skip.IfMissing(t, debian.Need("strace", "strace"))
+	skip.IfMissing(t, skip.NeedsProgram("strace", "strace"))
 	return &tracer{t: t, dir: t.TempDir()}
 }
 

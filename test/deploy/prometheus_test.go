@@ -11,7 +11,7 @@ import (
 
 	"github.com/prometheus/common/model"
 
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // scrapeConfig is the subset of prometheus.yml that the tests use.
@@ -166,7 +166,7 @@ func expand(text string, labels set) (string, error) {
 
 func TestRulesFire(t *testing.T) {
 	t.Parallel()
-	must(t, debian.Need("promtool", "prometheus"))
+	must(t, skip.NeedsProgram("promtool", "prometheus"))
 	cmd := exec.CommandContext(t.Context(), "promtool", "test", "rules", "rules_test.yml")
 	cmd.Dir = "docs/deploy/prometheus"
 	if out, err := cmd.CombinedOutput(); err != nil {

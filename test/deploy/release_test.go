@@ -14,7 +14,6 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -23,7 +22,7 @@ var release = flag.String("release", "", "the absolute path of the directory tha
 // releaseVersion returns the version that the files of the release must have.
 func releaseVersion(t *testing.T) string {
 	if *release == "" {
-		t.Skip("run 'make test-release'")
+		t.Skip("run 'make soak PARTS=release'")
 	}
 	t.Parallel()
 	out, err := exec.CommandContext(t.Context(), ".ci/version").Output()
@@ -80,7 +79,7 @@ func TestReleaseFiles(t *testing.T) {
 func TestReleaseInstalls(t *testing.T) {
 	version := releaseVersion(t)
 	skip.IfMissing(t, skip.NeedsRoot("install the package"))
-	skip.IfMissing(t, debian.Need("ip", "iproute2"))
+	skip.IfMissing(t, skip.NeedsProgram("ip", "iproute2"))
 	var documented, start string
 	for _, m := range regexp.MustCompile("(?s)<!-- package -->\n```sh\n(.*?)```").FindAllStringSubmatch(readFile(t, "docs/operate/deploy.md"), -1) {
 		block := m[1]

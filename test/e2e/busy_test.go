@@ -19,7 +19,7 @@ var busyFor = flag.Duration("busy", 0, "duration of TestBusyMachine; 0 skips it"
 // A lightly loaded cluster keeps its leader while 16 processes spin and 12 write and sync to the same disk.
 func TestBusyMachine(t *testing.T) {
 	if *busyFor == 0 {
-		t.Skip("would disturb other tests; run 'make busy'")
+		t.Skip("would disturb other tests; run 'make soak PARTS=busy'")
 	}
 	if ramdisk.InMemory(os.TempDir()) {
 		t.Fatalf("%s is in memory, where syncs cost nothing; set TMPDIR to a directory on a disk", os.TempDir())

@@ -15,7 +15,6 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -29,7 +28,7 @@ type tccService struct {
 
 func startTCCService(t *testing.T) tccService {
 	t.Helper()
-	skip.IfMissing(t, debian.Need("python3", "python3"))
+	skip.IfMissing(t, skip.NeedsProgram("python3", "python3"))
 	dir := t.TempDir()
 	s := tccService{secretFile: filepath.Join(dir, "secret")}
 	script, err1 := filepath.Abs(tccExample)

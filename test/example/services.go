@@ -20,7 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const example = "docs/examples/booking"
@@ -34,10 +34,10 @@ var installations = []string{
 }
 
 func install(ctx context.Context) error {
-	_, noPython := debian.Program("Python with venv", func() (string, error) {
-		return "", exec.Command("python3", "-c", "import ensurepip").Run()
-	}, "python3-venv")
-	err := errors.Join(noPython, debian.Need("javac", "default-jdk-headless"), debian.Need("mvn", "maven"), debian.Need("npm", "nodejs", "npm"))
+	if exec.Command("python3", "-c", "import ensurepip").Run() != nil {
+		return &skip.Missing{What: "Python with venv", Packages: []string{"python3-venv"}}
+	}
+	err := errors.Join(skip.NeedsProgram("javac", "default-jdk-headless"), skip.NeedsProgram("mvn", "maven"), skip.NeedsProgram("npm", "nodejs", "npm"))
 	if err != nil {
 		return err
 	}

@@ -2,7 +2,7 @@
 // test/sim must find each bug within a fixed number of seeds; unit tests find those that it meets too rarely. Both must
 // pass when no bug is enabled.
 //
-//	make prove                                           all bugs
+//	make soak PARTS=mutants                              all bugs
 //	go test ./test/mutants -prove -run Bugs/no-resume -v
 //
 // The bugs are not in the product's source. An overlay builds all of them into the suites' binaries, and an

@@ -105,7 +105,7 @@ const root = "../.."
 // TestBugs runs a suite with each bug.
 func TestBugs(t *testing.T) {
 	if !*prove {
-		t.Skip("only with -prove (make prove): it takes minutes")
+		t.Skip("only with -prove (make soak PARTS=mutants): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
 	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg)

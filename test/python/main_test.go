@@ -1,3 +1,5 @@
+//go:build soak
+
 // Package python tests the participant in docs/examples/custom-participant against the conformance suite and in a cluster.
 // It also checks that the suite detects seeded faults.
 package python
@@ -14,7 +16,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const example = "../../docs/examples/custom-participant"
@@ -47,15 +49,14 @@ func command(script string, args ...string) []string {
 func freeAddress(t *testing.T) string { return cluster.Network(t) + "1:7301" }
 
 // setUpPython finds the interpreter, and sets the variables that let it import the example and its libraries.
-func setUpPython(dir string) (err error) {
+func setUpPython(dir string) error {
 	// The python3 in $PATH may be a wrapper script that takes longer to start than the interpreter.
-	python, err = debian.Program("python3 with pip", func() (string, error) {
-		path, err := exec.Command("python3", "-c", "import pip, sys; print(sys.executable, end='')").Output()
-		return string(path), err
-	}, "python3", "python3-pip")
+	path, err := exec.Command("python3", "-c", "import pip, sys; print(sys.executable, end='')").Output()
 	if err != nil {
-		return err
+		return &skip.Missing{What: "python3 with pip", Packages: []string{"python3", "python3-pip"}}
 	}
+	python = string(path)
+
 	libraries, errInstall := install(dir)
 	source, errSource := filepath.Abs(example)
 	return errors.Join(errInstall, errSource,

@@ -32,7 +32,7 @@ const (
 // piece of work adds a row to a table without a key, so the databases show what was applied, and how often.
 func TestAllOrNothing(t *testing.T) {
 	if *duration == 0 {
-		t.Skip("needs -duration; see make interactive")
+		t.Skip("needs -duration; see make soak PARTS=all-or-nothing")
 	}
 	names := languageNames()
 	for _, language := range names {

@@ -12,7 +12,6 @@ import (
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
 	"github.com/concordat-tx/concordat/test/support/dbserver"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -201,7 +200,7 @@ func (d *Database) Pool(size int) Pool {
 // Pooled runs pgbouncer in transaction mode until the test ends, and returns pools that connect through it.
 func (p Pools) Pooled(t testing.TB) Pools {
 	t.Helper()
-	skip.IfMissing(t, debian.Need("pgbouncer", "pgbouncer"))
+	skip.IfMissing(t, skip.NeedsProgram("pgbouncer", "pgbouncer"))
 	port := freePort(t)
 	text := fmt.Sprintf("[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = %d\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"+
 		"server_round_robin = 1\nmax_client_conn = %s\ndefault_pool_size = 100\nignore_startup_parameters = extra_float_digits\n"+

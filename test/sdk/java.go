@@ -6,7 +6,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // quickJVM makes a JVM start sooner and use less processor time in a short test.
@@ -35,10 +35,10 @@ func init() {
 
 // buildJava installs the library with the command of its README, and builds the application as a project of its own.
 func buildJava(dir string) ([]string, error) {
-	if err := debian.Need("javac", "default-jdk-headless"); err != nil {
+	if err := skip.NeedsProgram("javac", "default-jdk-headless"); err != nil {
 		return nil, err
 	}
-	if err := debian.Need("mvn", "maven"); err != nil {
+	if err := skip.NeedsProgram("mvn", "maven"); err != nil {
 		return nil, err
 	}
 	if err := os.CopyFS(filepath.Join(dir, "src"), os.DirFS(filepath.Join(Root(), "test/sdk/apps/java/src"))); err != nil {

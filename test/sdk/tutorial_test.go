@@ -36,7 +36,7 @@ func TestTutorial(t *testing.T) {
 
 func followTutorial(t *testing.T, language string) {
 	must(t, dbserver.Installed())
-	// This installs the language's tools. It also keeps the suite from building the library while the tutorial does.
+	// This keeps the suite from building the library while the tutorial does.
 	_, err := build(language)
 	must(t, err)
 	dir := dbserver.OpenTemp(t)

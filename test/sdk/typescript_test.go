@@ -15,7 +15,7 @@ var benchTypeScript = flag.Bool("typescript-overhead", false, "measure what the 
 
 func TestTypeScriptOverhead(t *testing.T) {
 	if !*benchTypeScript {
-		t.Skip("run 'make bench-typescript'")
+		t.Skip("run 'make soak PARTS=overhead'")
 	}
 	database := StartServer(t, Postgres).NewDatabase(t, "bench")
 	Start(t, local.Config{Nodes: 1}, database)

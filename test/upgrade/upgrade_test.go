@@ -1,9 +1,10 @@
+//go:build soak
+
 // Package upgrade replaces the program of a running cluster under load, one process at a time. It builds three
-// releases, so it runs only with -upgrade (make upgrade).
+// releases, so it runs only with the build tag soak (make soak PARTS=upgrade).
 package upgrade
 
 import (
-	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -20,19 +21,9 @@ import (
 // firstCommit defines cluster version 1. Until the first release, it moves whenever a format changes.
 const firstCommit = "3eb53497f93b2a2549de429443c44251ba630912"
 
-var enabled = flag.Bool("upgrade", false, "run the upgrade tests")
-
-func TestMain(m *testing.M) {
-	if flag.Parse(); *enabled {
-		os.Exit(cluster.Main(m, cluster.Build()))
-	}
-	m.Run()
-}
+func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 
 func thisTree(t *testing.T) release {
-	if !*enabled {
-		t.Skip("run 'make upgrade'")
-	}
 	t.Parallel()
 	return release{cluster.Program("concordat"), fsm.MaxVersion}
 }

@@ -1,3 +1,5 @@
+//go:build soak
+
 package promela
 
 import (
@@ -9,12 +11,12 @@ import (
 	"sync"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// tools installs spin and the C compilers if they are missing.
+// tools returns an error if spin or a C compiler is missing.
 var tools = sync.OnceValue(func() error {
-	return errors.Join(debian.Need("spin", "spin"), debian.Need("gcc", "gcc", "libc6-dev"), debian.Need("tcc", "tcc", "libc6-dev"))
+	return errors.Join(skip.NeedsProgram("spin", "spin"), skip.NeedsProgram("gcc", "gcc", "libc6-dev"), skip.NeedsProgram("tcc", "tcc", "libc6-dev"))
 })
 
 // workspace is a temporary directory with one model, preprocessed as model.pml.

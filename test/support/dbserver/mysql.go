@@ -5,13 +5,13 @@ import (
 	"context"
 	"database/sql"
 	"errors"
-	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"syscall"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // MariaDB is a private MariaDB or MySQL server.
@@ -57,12 +57,18 @@ func (m *MariaDB) Close() error {
 	return m.MariaDB.Close()
 }
 
-// mySQLVersion is the version to install if the machine has no MySQL.
-const mySQLVersion = "8.4"
+// condaMySQL returns the directory into which .ci/deps installs MySQL's programs.
+func condaMySQL() string {
+	cache := filepath.Join(os.Getenv("HOME"), ".cache")
+	if os.Geteuid() == 0 {
+		cache = "/var/cache"
+	}
+	return filepath.Join(cache, "concordat", "mysql-8.4", "bin")
+}
 
-// StartMySQL starts a new server. It uses the machine's MySQL, or else installs conda-forge's, since Debian has none.
+// StartMySQL starts a new server. It uses the machine's MySQL, or else conda-forge's, since Debian has none.
 func StartMySQL(ctx context.Context) (*MariaDB, error) {
-	mysqld, err := findMySQL(ctx, database.Dirs())
+	mysqld, err := findMySQL(ctx, append(database.Dirs(), condaMySQL()))
 	if err != nil {
 		return nil, err
 	}
@@ -75,7 +81,7 @@ func StartMySQL(ctx context.Context) (*MariaDB, error) {
 	}.Start(ctx))
 }
 
-// findMySQL returns the path of the first MySQL server in dirs, or else of the one that it installs.
+// findMySQL returns the path of the first MySQL server in dirs.
 func findMySQL(ctx context.Context, dirs []string) (string, error) {
 	for _, dir := range dirs {
 		mysqld := filepath.Join(dir, "mysqld")
@@ -84,47 +90,5 @@ func findMySQL(ctx context.Context, dirs []string) (string, error) {
 			return mysqld, nil
 		}
 	}
-	if _, err := exec.LookPath("micromamba"); err != nil {
-		return "", fmt.Errorf("MySQL is missing, and the tests need it: install MySQL %s and add the directory of its mysqld to $PATH, "+
-			"or install micromamba, with which the tests install MySQL from conda-forge", mySQLVersion)
-	}
-	prefix, err := installMySQL(ctx)
-	if err != nil {
-		return "", fmt.Errorf("MySQL is missing, and the tests need it: %w", err)
-	}
-	return filepath.Join(prefix, "bin", "mysqld"), nil
-}
-
-// installMySQL installs MySQL in a cache directory unless it is there, and returns that directory.
-func installMySQL(ctx context.Context) (prefix string, err error) {
-	cache := "/var/cache" // root runs the server as a user who cannot read root's home directory
-	if os.Geteuid() != 0 {
-		if cache, err = os.UserCacheDir(); err != nil {
-			return "", err
-		}
-	}
-	prefix = filepath.Join(cache, "concordat", "mysql-"+mySQLVersion)
-	if err := os.MkdirAll(filepath.Dir(prefix), 0o755); err != nil {
-		return "", err
-	}
-	lock, err := os.Create(prefix + ".lock") // test binaries run concurrently
-	if err != nil {
-		return "", err
-	}
-	defer lock.Close()
-	if err := syscall.Flock(int(lock.Fd()), syscall.LOCK_EX); err != nil {
-		return "", err
-	}
-	complete := filepath.Join(prefix, "complete")
-	if _, err := os.Stat(complete); err == nil {
-		return prefix, nil
-	}
-	if err := os.RemoveAll(prefix); err != nil { // an interrupted installation
-		return "", err
-	}
-	install := exec.CommandContext(ctx, "micromamba", "create", "-y", "-p", prefix, "-c", "conda-forge", "mysql-server="+mySQLVersion)
-	if out, err := install.CombinedOutput(); err != nil {
-		return "", fmt.Errorf("%s: %w\n%s", install, err, out)
-	}
-	return prefix, os.WriteFile(complete, nil, 0o644)
+	return "", &skip.Missing{What: "MySQL", Advice: "run 'make deps', or install MySQL 8.4 and add the directory of its mysqld to $PATH"}
 }

@@ -1,5 +1,5 @@
 // Package dbserver starts private PostgreSQL, MariaDB and MySQL servers for tests, using cmd/concordat/local/database.
-// It is not public: its API may change in any release. It installs missing programs as package debian does, or
+// It is not public: its API may change in any release. For a server that is not installed, it
 // returns a *skip.Missing.
 package dbserver
 
@@ -16,7 +16,6 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -50,8 +49,8 @@ func stop(s *database.Server, sig syscall.Signal) error {
 	return s.AwaitExit(all)
 }
 
-// Installed installs both servers if they are missing. It adds their directories to $PATH, so that tests find the
-// clients and pgbouncer.
+// Installed returns a *skip.Missing unless PostgreSQL and MariaDB are installed. It adds their directories to $PATH,
+// so that tests find the clients and pgbouncer.
 func Installed() error {
 	defer extendPath()
 	err := database.Find()
@@ -59,8 +58,7 @@ func Installed() error {
 	if !ok {
 		return err
 	}
-	_, err = debian.Program(strings.Join(missing.Servers, " and "), func() (string, error) { return "", database.Find() }, missing.Packages...)
-	return err
+	return &skip.Missing{What: strings.Join(missing.Servers, " and "), Packages: missing.Packages}
 }
 
 var extendPath = sync.OnceFunc(func() { _ = os.Setenv("PATH", strings.Join(database.Dirs(), ":")) })

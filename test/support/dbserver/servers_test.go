@@ -130,9 +130,8 @@ func checkPasswords(t *testing.T, m *MariaDB) {
 	}
 }
 
-// MariaDB's mysqld is not MySQL. Without MySQL and micromamba, the error says what to install.
+// MariaDB's mysqld is not MySQL. Without MySQL, the error says what to install.
 func TestFindMySQL(t *testing.T) {
-	t.Setenv("PATH", t.TempDir())
 	var dirs []string
 	for _, version := range []string{"10.11.14-MariaDB-0+deb12u2", "8.4.2"} {
 		dir := t.TempDir()

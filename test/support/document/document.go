@@ -21,7 +21,6 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -137,12 +136,12 @@ func (term *Terminal) Run(b Block, meanwhile func()) {
 	}
 }
 
-// NeedPrograms provides those programs of the commands that a machine may lack, or skips the test.
+// NeedPrograms skips the test if the commands use a program that this machine lacks.
 func NeedPrograms(t testing.TB, commands string) {
 	t.Helper()
 	for _, program := range []string{"curl", "openssl"} {
 		if strings.Contains(commands, program+" ") {
-			skip.IfMissing(t, debian.Need(program, program))
+			skip.IfMissing(t, skip.NeedsProgram(program, program))
 		}
 	}
 }

@@ -33,7 +33,7 @@ const tableHead = `# Crash points
 Generated from the list in ` + "`test/support/failpoint`" + `; do not edit.
 
 A crash kills a process with SIGKILL. ` + "`test/crash`" + ` crashes every process at every point
-that it reaches, one at a time (` + "`make crash`" + `), and in random pairs. After each crash it restarts the process
+that it reaches, one at a time (` + "`make soak PARTS=crash`" + `), and in random pairs. After each crash it restarts the process
 and checks that:
 
 - every outcome that a client received is unchanged and matches the data of every participant;

@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"os/exec"
 	"testing"
 )
 
@@ -38,6 +39,15 @@ func NeedsRoot(why string) error {
 		return nil
 	}
 	return &Missing{What: "root, to " + why, Advice: "run the same command as root"}
+}
+
+// NeedsProgram returns an error unless the program is in $PATH. packages are the Debian packages that provide it.
+// Tests never install one: add it to .ci/deps, which the Makefile runs first.
+func NeedsProgram(program string, packages ...string) error {
+	if _, err := exec.LookPath(program); err != nil {
+		return &Missing{What: program, Packages: packages}
+	}
+	return nil
 }
 
 // IfMissing skips the test if err is a *Missing and tests may be skipped. It fails the test for any other error.

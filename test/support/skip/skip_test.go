@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"testing"
 )
 
@@ -51,6 +52,17 @@ func TestOnlyARecordedSkipPasses(t *testing.T) {
 		if status := Status(c.err); o.end != c.end || status != c.status {
 			t.Errorf("%+v: the test ends as %q, and a package with status %d", c, o.end, status)
 		}
+	}
+}
+
+func TestMissingProgramNamesItsPackages(t *testing.T) {
+	if err := NeedsProgram("sh", "dash"); err != nil {
+		t.Error(err)
+	}
+
+	err := NeedsProgram("no-such-server", "one", "another")
+	if missing, ok := errors.AsType[*Missing](err); !ok || !slices.Equal(missing.Packages, []string{"one", "another"}) {
+		t.Errorf("got %v", err)
 	}
 }
 
