@@ -16,6 +16,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -192,7 +193,7 @@ func TestTwoDisksLost(t *testing.T) {
 		c.recoverFrom(n1)
 		c.start(n1)
 		for _, node := range []*testNode{n2, n3} {
-			eventually(t, node.id+" wants to join", func() bool { return errors.Is(node.replica.MustJoin(), ErrMustJoin) })
+			eventually.Within(t, waitLimit, node.id+" wants to join", func() bool { return errors.Is(node.replica.MustJoin(), ErrMustJoin) })
 		}
 	})
 }

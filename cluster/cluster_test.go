@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
@@ -93,7 +94,7 @@ func (c *testCluster) form(adjust func(*Config)) {
 // bootstrap creates the cluster. All nodes must run.
 func (c *testCluster) bootstrap() {
 	c.t.Helper()
-	eventually(c.t, "the bootstrap", func() bool { return c.nodes[0].replica.Bootstrap(nil) == nil })
+	eventually.Within(c.t, waitLimit, "the bootstrap", func() bool { return c.nodes[0].replica.Bootstrap(nil) == nil })
 }
 
 // config returns the configuration for a node's next start.
@@ -161,7 +162,7 @@ func (c *testCluster) others(except *testNode) []*testNode {
 func (c *testCluster) leader() *testNode {
 	c.t.Helper()
 	var i int
-	eventually(c.t, "a leader", func() bool {
+	eventually.Within(c.t, waitLimit, "a leader", func() bool {
 		i = slices.IndexFunc(c.nodes, func(n *testNode) bool { return n.replica != nil && n.replica.leading.Load() != nil })
 		return i >= 0
 	})
@@ -176,7 +177,7 @@ func (n *testNode) term() uint64 { return n.replica.raft.Load().CurrentTerm() }
 func (c *testCluster) announce(id string) fsm.Result {
 	c.t.Helper()
 	var result fsm.Result
-	eventually(c.t, "announcement of "+id, func() bool {
+	eventually.Within(c.t, waitLimit, "announcement of "+id, func() bool {
 		var err error
 		result, err = c.leader().replica.Propose(limited(c.t), announcement(id))
 		return err == nil && result.Rejection == nil
@@ -202,7 +203,7 @@ func (c *testCluster) replicate(id string) {
 // converged waits until all running nodes have the same state at the same index.
 func (c *testCluster) converged() {
 	c.t.Helper()
-	eventually(c.t, "equal states", func() bool {
+	eventually.Within(c.t, waitLimit, "equal states", func() bool {
 		states := map[string]bool{}
 		for _, node := range c.others(nil) {
 			states[fmt.Sprint(node.replica.StateHash())] = true
@@ -251,14 +252,5 @@ func check(t *testing.T, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
-	}
-}
-
-func eventually(t *testing.T, what string, condition func() bool) {
-	t.Helper()
-	for start := time.Now(); !condition(); time.Sleep(5 * time.Millisecond) {
-		if time.Since(start) > waitLimit {
-			t.Fatalf("timed out after %v waiting for: %s", waitLimit, what)
-		}
 	}
 }

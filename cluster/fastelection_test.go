@@ -11,6 +11,8 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Followers start an election as soon as the leader's connections close.
@@ -40,7 +42,7 @@ func TestPreviousHeard(t *testing.T) {
 			<-time.After(time.Minute)
 			failed := time.Now()
 			fail(c, old)
-			eventually(t, "another node leads", func() bool {
+			eventually.Within(t, waitLimit, "another node leads", func() bool {
 				return slices.ContainsFunc(c.others(old), func(n *testNode) bool { return n.replica.Status().Leading != nil })
 			})
 			for _, n := range c.others(old) {
@@ -61,7 +63,7 @@ func TestPreviousHeardAfterOutage(t *testing.T) {
 			old := c.leader()
 			follower, failed := c.others(old)[0], time.Now()
 			c.isolate(follower, true)
-			eventually(t, "it steps down", func() bool { return old.replica.Status().Leading == nil })
+			eventually.Within(t, waitLimit, "it steps down", func() bool { return old.replica.Status().Leading == nil })
 			<-time.After(10 * time.Millisecond)
 			c.isolate(follower, false)
 			next := c.leader()
@@ -92,12 +94,12 @@ func TestDisconnectedFollowerCannotDeposeLeader(t *testing.T) {
 		refuse.Store(&link{follower.address, leader.address})
 		for range 2 { // each round requests pre-votes for a whole election timeout
 			tried := refused.Load()
-			eventually(t, "probe of a leader that seems to be gone", func() bool {
+			eventually.Within(t, waitLimit, "probe of a leader that seems to be gone", func() bool {
 				c.reset(leader, follower)
 				return refused.Load() > tried
 			})
 			<-time.After(follower.replica.cfg.Election)
-			eventually(t, "leader followed again", func() bool { return follower.replica.LeaderID() == leader.id })
+			eventually.Within(t, waitLimit, "leader followed again", func() bool { return follower.replica.LeaderID() == leader.id })
 		}
 		c.replicate("after")
 		if leader.term() != before || follower.term() != before {
@@ -139,7 +141,7 @@ func TestPreVotes(t *testing.T) {
 			t.Error("b granted its pre-vote while it has a leader")
 		}
 		// Retry, because the transport's pool may still hold connections that isolate has closed.
-		eventually(t, "b's pre-vote for the longer log", func() bool {
+		eventually.Within(t, waitLimit, "b's pre-vote for the longer log", func() bool {
 			check(t, errors.Join(a.replica.trans.ForgetLeader(s.term), b.replica.trans.ForgetLeader(s.term)))
 			return a.replica.LeaderID() == "" && b.replica.LeaderID() == "" && a.replica.wouldElect(s)
 		})

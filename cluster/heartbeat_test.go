@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Followers answer heartbeats while a write takes longer than the leader's lease, so the leader stays.
@@ -49,7 +50,7 @@ func TestTimeoutsGrow(t *testing.T) {
 		c.announce("a leader")
 		c.start(c.nodes[2])
 		running := c.nodes[2].replica.raft.Load()
-		eventually(t, "longer timeouts", func() bool {
+		eventually.Within(t, waitLimit, "longer timeouts", func() bool {
 			now := running.ReloadableConfig()
 			return now.HeartbeatTimeout >= 2*short && now.ElectionTimeout >= 2*short
 		})

@@ -7,6 +7,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // When leadership is lost, the entry in flight has status Unknown and later proposals have NotApplied.
@@ -18,7 +20,7 @@ func TestLostLeadership(t *testing.T) {
 		if _, err := old.replica.Propose(limited(t), announcement("cut off")); err == nil || NotApplied(err) {
 			t.Errorf("in flight when leadership was lost: %v", err)
 		}
-		eventually(t, "end of the leadership", func() bool { return old.replica.leading.Load() == nil })
+		eventually.Within(t, waitLimit, "end of the leadership", func() bool { return old.replica.leading.Load() == nil })
 		if _, err := old.replica.Propose(limited(t), announcement("late")); !NotApplied(err) || !errors.Is(err, ErrNotLeading) {
 			t.Errorf("after leadership was lost: %v", err)
 		}
@@ -67,7 +69,7 @@ func TestLeadershipsNeverOverlap(t *testing.T) {
 		_, err = r.Propose(limited(t), announcement("first"))
 		check(t, err)
 		changes <- true // a loss and a reelection reported together, with an unchanged term
-		eventually(t, "refusal", func() bool {
+		eventually.Within(t, waitLimit, "refusal", func() bool {
 			_, err := r.Propose(limited(t), announcement("between"))
 			return errors.Is(err, ErrNotLeading)
 		})
@@ -120,7 +122,7 @@ func TestVerifyLeader(t *testing.T) {
 		if err := leader.replica.VerifyLeader(limited(t)); err == nil {
 			t.Error("a leader without a quorum verified itself")
 		}
-		eventually(t, "end of the leadership", func() bool {
+		eventually.Within(t, waitLimit, "end of the leadership", func() bool {
 			return errors.Is(leader.replica.VerifyLeader(limited(t)), ErrNotLeading)
 		})
 	})

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // newNode adds a stopped node without Config.Peers to the test cluster.
@@ -24,7 +25,7 @@ func (c *testCluster) newNode(id string) *testNode {
 // addLearner makes a stopped node a learner.
 func (c *testCluster) addLearner(node *testNode) {
 	c.t.Helper()
-	eventually(c.t, "addition of "+node.id, func() bool {
+	eventually.Within(c.t, waitLimit, "addition of "+node.id, func() bool {
 		return datadir.Reset(node.dir, func(string) (datadir.Identity, error) {
 			leader := c.leader().replica
 			joined, err := leader.AddLearner(limited(c.t), Peer{node.id, node.address}, datadir.RandomID(), true)
@@ -38,13 +39,13 @@ func (c *testCluster) join(node *testNode) {
 	c.t.Helper()
 	c.addLearner(node)
 	c.start(node)
-	eventually(c.t, "promotion of "+node.id, func() bool { return node.replica.Status().Voter })
+	eventually.Within(c.t, waitLimit, "promotion of "+node.id, func() bool { return node.replica.Status().Voter })
 }
 
 // remove retries a removal until it has a definite result.
 func (c *testCluster) remove(node *testNode, force bool) (err error) {
 	c.t.Helper()
-	eventually(c.t, "removal of "+node.id, func() bool {
+	eventually.Within(c.t, waitLimit, "removal of "+node.id, func() bool {
 		leader := c.leader().replica
 		if err = leader.RemoveMember(limited(c.t), node.id, math.MaxUint64, force); errors.Is(err, ErrRemovesLeader) {
 			_ = leader.TransferLeadership(limited(c.t))
@@ -92,7 +93,7 @@ func TestLearnerDoesNotCount(t *testing.T) {
 		if err := leader.replica.VerifyLeader(limited(t)); err == nil {
 			t.Error("a learner confirmed the leadership")
 		}
-		eventually(t, "the learner forgets the leader", func() bool { return learner.replica.LeaderID() == "" })
+		eventually.Within(t, waitLimit, "the learner forgets the leader", func() bool { return learner.replica.LeaderID() == "" })
 		if leader.replica.wouldElect(lostLeader{term: leader.term(), leader: other.id}) {
 			t.Error("the pre-vote of a learner counts")
 		}
@@ -130,7 +131,7 @@ func TestRemovalKeepsTheQuorum(t *testing.T) {
 		c.replicate("y")
 		c.mustNotRun(victim, "was removed", "concordat cluster replace")
 		check(t, c.remove(down, false))
-		eventually(t, "the node learns of its removal", down.replica.IsRemoved)
+		eventually.Within(t, waitLimit, "the node learns of its removal", down.replica.IsRemoved)
 		wantError(t, c.remove(c.leader(), true), "only voter")
 	})
 }
@@ -163,7 +164,7 @@ func TestAddressesChange(t *testing.T) {
 	withCluster(t, 3, func(t *testing.T, c *testCluster) {
 		logged := func() {
 			t.Helper()
-			eventually(t, "the new addresses in the log", func() bool {
+			eventually.Within(t, waitLimit, "the new addresses in the log", func() bool {
 				return slices.EqualFunc(c.leader().replica.members(), c.nodes, func(m Member, n *testNode) bool { return m.Address == n.address })
 			})
 			c.replicate("x")

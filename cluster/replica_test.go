@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestSnapshotAndRestartGiveTheSameState(t *testing.T) {
@@ -48,7 +49,7 @@ func TestPeriodicSnapshot(t *testing.T) {
 	withNodes(t, 1, func(t *testing.T, c *testCluster) {
 		c.form(func(cfg *Config) { cfg.SnapshotThreshold, cfg.SnapshotInterval = 16, 5*time.Millisecond })
 		node := c.nodes[0]
-		eventually(t, "snapshot", func() bool {
+		eventually.Within(t, waitLimit, "snapshot", func() bool {
 			c.announce("x")
 			return node.replica.Status().SnapshotIndex >= 16
 		})
@@ -64,7 +65,7 @@ func TestRestartedNodeTakesASnapshot(t *testing.T) {
 		c.kill(node)
 		c.start(node)
 		c.announceMany(10)
-		eventually(t, "snapshot", func() bool { return node.replica.Status().SnapshotIndex > 16 })
+		eventually.Within(t, waitLimit, "snapshot", func() bool { return node.replica.Status().SnapshotIndex > 16 })
 	})
 }
 
@@ -98,9 +99,9 @@ func TestRestartAfterSnapshotInstall(t *testing.T) {
 			snapshot(t, node)
 		}
 		c.start(lag)
-		eventually(t, "install in the status", func() bool { return lag.replica.Status().SnapshotInstalls > 0 })
+		eventually.Within(t, waitLimit, "install in the status", func() bool { return lag.replica.Status().SnapshotInstalls > 0 })
 		// Raft empties the log only once the state is restored.
-		eventually(t, "removal of the old entries", func() bool {
+		eventually.Within(t, waitLimit, "removal of the old entries", func() bool {
 			first, err := lag.replica.logs.FirstIndex()
 			check(t, err)
 			return first == 0 || first >= 30
@@ -170,7 +171,7 @@ func TestCloseWaitsForTheDisk(t *testing.T) {
 		cancel()
 		closed := make(chan error, 1)
 		go func() { closed <- node.replica.Close(canceled) }()
-		eventually(t, "end of Raft", func() bool { return node.replica.raft.Load().State() == raft.Shutdown })
+		eventually.Within(t, waitLimit, "end of Raft", func() bool { return node.replica.raft.Load().State() == raft.Shutdown })
 		close(release)
 		check(t, receive(t, closed))
 	})
@@ -186,7 +187,7 @@ func TestOneTransferAtATime(t *testing.T) {
 		first := make(chan error, 1)
 		r := leader.replica
 		go func() { first <- r.TransferLeadershipTo(context.Background(), cutOff.id) }()
-		eventually(t, "transfer", func() bool {
+		eventually.Within(t, waitLimit, "transfer", func() bool {
 			return errors.Is(leader.replica.raft.Load().Barrier(0).Error(), raft.ErrLeadershipTransferInProgress)
 		})
 		err := leader.replica.TransferLeadershipTo(context.Background(), cutOff.id)

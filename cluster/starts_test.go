@@ -8,6 +8,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // copyOf copies the data directory of a stopped node.
@@ -21,7 +22,7 @@ func copyOf(t *testing.T, node *testNode) string {
 // recorded waits until all other nodes have recorded the last start of a node.
 func (c *testCluster) recorded(node *testNode) {
 	c.t.Helper()
-	eventually(c.t, "record of the start of "+node.id, func() bool {
+	eventually.Within(c.t, waitLimit, "record of the start of "+node.id, func() bool {
 		return !slices.ContainsFunc(c.nodes, func(other *testNode) bool {
 			return other != node && other.replica.dir.Peer(node.id).Start != node.replica.dir.Identity().Starts.Count
 		})

@@ -12,12 +12,13 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // reports waits until a node reports a refusal that contains parts.
 func (c *testCluster) reports(node *testNode, parts ...string) {
 	c.t.Helper()
-	eventually(c.t, node.id+" reports "+parts[0], func() bool {
+	eventually.Within(c.t, waitLimit, node.id+" reports "+parts[0], func() bool {
 		text := strings.Join(node.replica.Refusals(), "\n")
 		return !slices.ContainsFunc(parts, func(part string) bool { return !strings.Contains(text, part) })
 	})
@@ -73,7 +74,7 @@ func TestRemovedNodeCannotReturnOnItsOwnWord(t *testing.T) {
 		n1, n2, n3 := c.nodes[0], c.nodes[1], c.nodes[2]
 		clusterID := n1.replica.Status().ClusterID
 		check(t, c.remove(n3, false))
-		eventually(t, "n3 learns of its removal", n3.replica.IsRemoved)
+		eventually.Within(t, waitLimit, "n3 learns of its removal", n3.replica.IsRemoved)
 		c.kill(n3)
 		c.replicate("y")
 		c.undisturbed(c.leader().term(), n1, n2)
@@ -113,7 +114,7 @@ func TestReinstatedNodeLeadsALaggingFollower(t *testing.T) {
 		check(t, err)
 		c.join(returning)
 		check(t, c.leader().replica.TransferLeadershipTo(limited(t), returning.id))
-		eventually(t, "the reinstated node leads", func() bool { return c.leader() == returning })
+		eventually.Within(t, waitLimit, "the reinstated node leads", func() bool { return c.leader() == returning })
 		c.start(lagging)
 		c.replicate("y")
 		c.join(c.newNode("n5")) // it replays the revocation of its leader

@@ -17,7 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestExitStatusOfErrors(t *testing.T) {
@@ -74,7 +74,7 @@ func TestUnknownOutcomePrintsTheID(t *testing.T) {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}})
-	cluster.Eventually(t, cluster.Patience, "the request arrives before the deadline, and the output shows the id and --since", func() bool {
+	eventually.True(t, "the request arrives before the deadline, and the output shows the id and --since", func() bool {
 		r := run(t, "tx", "submit", "--branch", "seats={}", "--deadline", "300ms").want(t, exitUnavailable)
 		return strings.Contains(r.stderr, fmt.Sprintf("--id %s --since 7", id.Load())) && strings.Contains(r.stderr, fmt.Sprintf("tx abort %s --since 7", id.Load()))
 	})

@@ -7,7 +7,7 @@ import (
 	"runtime/metrics"
 	"testing"
 
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestGCPercent(t *testing.T) {
@@ -48,7 +48,7 @@ func TestTuneGC(t *testing.T) {
 		{"little", func() any { return nil }, 100, maxGCPercent},
 	} {
 		held := tc.hold()
-		cluster.Eventually(t, cluster.Patience, fmt.Sprintf("the heap holds %s: %d to %d %%", tc.what, tc.low, tc.high), func() bool {
+		eventually.True(t, fmt.Sprintf("the heap holds %s: %d to %d %%", tc.what, tc.low, tc.high), func() bool {
 			runtime.GC()
 			sample := []metrics.Sample{{Name: "/gc/gogc:percent"}}
 			metrics.Read(sample)

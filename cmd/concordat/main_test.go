@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(tests{m}) }
@@ -85,11 +86,11 @@ func TestServicesStopGracefully(t *testing.T) {
 	start("server", "--id", "n1", "--peers", "n1="+freeAddress(t), "--listen", address, "--http-listen", "127.0.0.1:0", "--wan")
 	run(t, "cluster", "bootstrap").want(t, exitDone)
 	start("agent", "kv", "--name", "seats", "--listen", "127.0.0.1:0", "--metrics-listen", metrics)
-	cluster.Eventually(t, cluster.Patience, "seats is registered", func() bool {
+	eventually.True(t, "seats is registered", func() bool {
 		return strings.Contains(run(t, "participants", "list").stdout, "seats")
 	})
 	c := &http.Client{Timeout: cluster.Patience, Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: certs.TLSConfig()}}
-	cluster.Eventually(t, cluster.Patience, "seats serves its metrics", func() bool {
+	eventually.True(t, "seats serves its metrics", func() bool {
 		resp, err := c.Get("https://" + metrics + "/metrics")
 		if err != nil {
 			return false

@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/store"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // lockFixture is a lockTable without a store. It only counts snapshots.
@@ -191,7 +192,7 @@ func (b *lockFixture) read(ctx context.Context, keys ...string) <-chan error {
 	out := make(chan error, 1)
 	before := b.table.readsWaiting(keys[0])
 	go func() { out <- b.table.snapshot(ctx, keys)(nil) }()
-	eventually(b, "the read waits", func() bool { return len(out) == 1 || b.table.readsWaiting(keys[0]) > before })
+	eventually.True(b, "the read waits", func() bool { return len(out) == 1 || b.table.readsWaiting(keys[0]) > before })
 	return out
 }
 
@@ -202,16 +203,6 @@ func (t *lockTable) readsWaiting(key string) int {
 		return len(l.reads)
 	}
 	return 0
-}
-
-// eventually polls a condition until it holds.
-func eventually(t testing.TB, what string, f func() bool) {
-	t.Helper()
-	for end := time.Now().Add(2 * time.Minute); !f(); time.Sleep(time.Millisecond) {
-		if time.Now().After(end) {
-			t.Fatalf("timed out waiting for: %s", what)
-		}
-	}
 }
 
 func TestReadsAreServedBeforeTheNextLock(t *testing.T) {
@@ -301,7 +292,7 @@ func TestReadCancelledWhileBeingServed(t *testing.T) {
 	b.table.openSnapshot = func() store.Snapshot { // the mutex is held
 		if b.snapshots++; b.snapshots == 1 {
 			cancel()
-			eventually(t, "the second read is cancelled", func() bool { return running("abandonRead") })
+			eventually.True(t, "the second read is cancelled", func() bool { return running("abandonRead") })
 		}
 		return store.Failed(nil)
 	}

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
@@ -73,15 +74,6 @@ func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
-	}
-}
-
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(2 * time.Minute); !ok(); time.Sleep(time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatalf("timed out waiting until %s", what)
-		}
 	}
 }
 
@@ -245,7 +237,7 @@ func TestUnansweredTry(t *testing.T) {
 		return s, a
 	}
 	awaitCancel := func(s *service, a *agent) {
-		eventually(a.t, "it is cancelled", func() bool { return slices.Equal(s.events(w), []string{"try 200", "cancel 200"}) && a.openCount() == 0 })
+		eventually.True(a.t, "it is cancelled", func() bool { return slices.Equal(s.events(w), []string{"try 200", "cancel 200"}) && a.openCount() == 0 })
 	}
 	t.Run("rollback", func(t *testing.T) {
 		s, a := lost(t, 0)
@@ -341,7 +333,7 @@ func TestTryOutlastsItsBudget(t *testing.T) {
 	a.wantSettled(w, false, done)
 	a.wantVote(w, pb.Vote_VOTE_ABORTED, pb.Reason_SUPERSEDED)
 	close(resume)
-	eventually(t, "the try has arrived", func() bool { return len(s.events(w)) == 2 })
+	eventually.True(t, "the try has arrived", func() bool { return len(s.events(w)) == 2 })
 	s.wantEvents(w, "cancel 200", "try 409")
 	a.wantOpen(0)
 }

@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/server"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // An unexpected status is a transient error that gives the likely cause. Redirects are not followed.
@@ -139,7 +140,7 @@ func TestServiceRestartsWithinTheBudget(t *testing.T) {
 		vote <- r.GetVote()
 	}()
 	refused := a.calls.WithLabelValues(callTry, string(unsent))
-	eventually(t, "the service was tried more often than other errors allow", func() bool { return testutil.ToFloat64(refused) > 3 })
+	eventually.True(t, "the service was tried more often than other errors allow", func() bool { return testutil.ToFloat64(refused) > 3 })
 	listener, err := net.Listen("tcp", address)
 	must(t, err)
 	s.server = &httptest.Server{Listener: listener, Config: &http.Server{Handler: s}}

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/test/chaos/load"
 	"github.com/concordat-tx/concordat/test/chaos/sandbox"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // kind is one kind of fault.
@@ -116,7 +117,7 @@ func nodesExcept(id string) []string {
 // awaitLeader is like MustLead, but tolerates processes that have exited.
 func (c *testbed) awaitLeader() string {
 	var leads *local.Node
-	cluster.Eventually(c.T, recoveryTimeout, "a node leads", func() bool {
+	eventually.Within(c.T, recoveryTimeout, "a node leads", func() bool {
 		leads = c.AskForLeader(c.T.Context(), c.Client)
 		return leads != nil
 	})

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Every action is refused for a viewer, and done and recorded for an operator.
@@ -70,7 +71,7 @@ func TestActions(t *testing.T) {
 
 	// In a cluster that is restored from the download, both transactions wait for an operator's decision.
 	var files []string
-	cluster.Eventually(t, cluster.Patience, "the browser saves the backup", func() bool {
+	eventually.True(t, "the browser saves the backup", func() bool {
 		files, _ = filepath.Glob(filepath.Join(downloads, "*.backup"))
 		return len(files) == 1
 	})

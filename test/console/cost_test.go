@@ -17,7 +17,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var window = flag.Duration("cost", 0, "measure each view for this long")
@@ -41,7 +41,7 @@ func TestCost(t *testing.T) {
 	leader := f.MustLead()
 	p := f.openNode(leader, "operator/ann")
 	commits, stop := f.load()
-	cluster.Eventually(t, cluster.Patience, "10,000 transactions commit", func() bool { return commits.Load() > 10_000 })
+	eventually.True(t, "10,000 transactions commit", func() bool { return commits.Load() > 10_000 })
 	for _, view := range []string{"overview", "transactions"} {
 		p.visit(view)
 		p.fillCharts()

@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // The leader is killed while it serves one page and 'concordat ui' serves another.
@@ -83,14 +84,14 @@ func (p *page) awaitChecks() {
 // demo's audit, it starts another demo.
 func openDemo(t *testing.T) (p *page, demo *local.Process) {
 	p = open(t, "about:blank")
-	cluster.Eventually(t, 3*cluster.Patience, "the link is opened in time", func() (inTime bool) {
+	eventually.Within(t, 3*cluster.Patience, "the link is opened in time", func() (inTime bool) {
 		process := local.NewProcess("demo", cluster.Program("concordat"), t.TempDir(), []string{"demo"}, nil)
 		must(t, process.Start())
 		t.Cleanup(func() { must(t, process.Stop(cluster.Patience)) })
 		demo = process
 		link := printed(t, demo, `Console: (\S+)\n`)
 		eval[string](p, `location.href = %q`, link)
-		cluster.Eventually(t, cluster.Patience, "the page opens or the audit ends", func() bool {
+		eventually.True(t, "the page opens or the audit ends", func() bool {
 			opened := p.holds(fmt.Sprintf(`%q.startsWith(location.origin) && document.querySelector('.demo li')`, link))
 			output, _ := os.ReadFile(demo.Log)
 			inTime = !strings.Contains(string(output), "Audit of")
@@ -106,7 +107,7 @@ func openDemo(t *testing.T) (p *page, demo *local.Process) {
 func (p *page) checkLayout(view string) {
 	p.Helper()
 	p.visit(view)
-	cluster.Eventually(p.T, cluster.Patience, view+" has no layout shift", func() bool {
+	eventually.True(p.T, view+" has no layout shift", func() bool {
 		eval[bool](p, `{
 			const shifts = window.shifts = [];
 			new PerformanceObserver((list) => shifts.push(...list.getEntries())).observe({type: 'layout-shift'});

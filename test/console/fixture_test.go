@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // fixture is a cluster with the participants seats and payments.
@@ -28,7 +29,7 @@ func start(t *testing.T, cfg local.Config) fixture {
 // printed waits until the output of a process matches pattern, and returns the first group.
 func printed(t *testing.T, process *local.Process, pattern string) string {
 	var match []string
-	cluster.Eventually(t, cluster.Patience, process.Name+" prints "+pattern, func() bool {
+	eventually.True(t, process.Name+" prints "+pattern, func() bool {
 		output, _ := os.ReadFile(process.Log)
 		match = regexp.MustCompile(pattern).FindStringSubmatch(string(output))
 		return match != nil
@@ -92,7 +93,7 @@ func firstIsPrepared(t *pb.TransactionResponse) bool {
 
 func (f fixture) await(id string, ok func(*pb.TransactionResponse) bool) {
 	f.t.Helper()
-	cluster.Eventually(f.t, cluster.Patience, id+" reaches the expected state", func() bool {
+	eventually.True(f.t, id+" reaches the expected state", func() bool {
 		t, err := f.Client.Get(f.t.Context(), &pb.GetRequest{Id: id})
 		return err == nil && ok(t)
 	})

@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestViews(t *testing.T) {
@@ -98,7 +99,7 @@ func TestViews(t *testing.T) {
 	p.until(`document.querySelector('td em')?.textContent === 'Waits for payments'`)
 
 	p.visit("overview")
-	cluster.Eventually(t, cluster.Patience, "the charts show aborts", func() bool {
+	eventually.True(t, "the charts show aborts", func() bool {
 		f.run(rand.Text(), soldOut)
 		return p.holds(fmt.Sprintf(plotted+" && "+plotted, "Aborted", "Condition"))
 	})
@@ -155,7 +156,7 @@ func TestOrphans(t *testing.T) {
 	eval[string](p, `location.href = %q`, printed(t, dev, `Console: (\S+)\n`))
 	p.shows("The cluster is healthy")
 	abandon := func(table string, timeout time.Duration) {
-		cluster.Eventually(t, cluster.Patience, "a branch is prepared", func() bool {
+		eventually.True(t, "a branch is prepared", func() bool {
 			caller, err := pgx.Connect(t.Context(), dsn)
 			must(t, err)
 			defer caller.Close(t.Context())
@@ -226,7 +227,7 @@ func TestHostileText(t *testing.T) {
 	}
 	eval[bool](p, `setTimeout(() => { document.body.innerHTML = '<b>'; }); setTimeout(() => fetch('http://127.0.0.2:81').catch(() => {})); true`)
 	var reported string
-	cluster.Eventually(t, cluster.Patience, "the browser enforces the policy", func() bool {
+	eventually.True(t, "the browser enforces the policy", func() bool {
 		reported += fmt.Sprint(p.takeErrors())
 		return strings.Contains(reported, "TrustedHTML") && strings.Contains(reported, "connect-src")
 	})

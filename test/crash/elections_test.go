@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // election arms both followers and kills the leader, so that one follower campaigns and the other votes.
@@ -142,7 +143,7 @@ func TestVoteIsNeverTorn(t *testing.T) {
 		leader, candidate := others[0], others[1] // the voter's last vote was not for this candidate
 		for deadline := time.Now().Add(cluster.Patience); voter.Running() && time.Now().Before(deadline); {
 			_ = h.tryArm(voter.Process, "") // do not crash while voting for leader
-			cluster.Eventually(t, cluster.Patience, leader.ID+" leads", func() bool {
+			eventually.True(t, leader.ID+" leads", func() bool {
 				now := h.MustLead()
 				if now != leader {
 					h.transfer(leader.ID)

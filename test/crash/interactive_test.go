@@ -23,6 +23,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/failpoint"
 )
 
@@ -79,7 +80,7 @@ func startInteractiveHarness(t *testing.T) *harness {
 	t.Cleanup(func() { _ = db.agent.Kill() })
 	h.db = db
 	h.restartExited()
-	cluster.Eventually(t, cluster.Patience, "the leader has bound "+ledger, func() bool {
+	eventually.True(t, "the leader has bound "+ledger, func() bool {
 		d, err := h.Client.DescribeParticipant(cluster.Within(t, 2*time.Second), ledger)
 		return err == nil && d.GetClusterId() != ""
 	})
@@ -176,7 +177,7 @@ func (h *harness) endRun(x *tx) {
 func (h *harness) auditRuns(txs []*tx) {
 	h.T.Helper()
 	for _, x := range txs {
-		cluster.Eventually(h.T, cluster.Patience, x.req.GetId()+" has an outcome", func() bool {
+		eventually.True(h.T, x.req.GetId()+" has an outcome", func() bool {
 			if x.outcome == pb.Outcome_OUTCOME_UNSPECIFIED {
 				h.endRun(x)
 			}
@@ -196,8 +197,8 @@ func (h *harness) auditRuns(txs []*tx) {
 		}
 		return list
 	}
-	cluster.Eventually(h.T, cluster.Patience, "no branch is prepared", func() bool { return len(query("SELECT gid FROM pg_prepared_xacts")) == 0 })
-	cluster.Eventually(h.T, cluster.Patience, "no marker is left", func() bool { return len(query("SELECT branch FROM concordat.marker")) == 0 })
+	eventually.True(h.T, "no branch is prepared", func() bool { return len(query("SELECT gid FROM pg_prepared_xacts")) == 0 })
+	eventually.True(h.T, "no marker is left", func() bool { return len(query("SELECT branch FROM concordat.marker")) == 0 })
 	done := query("SELECT id FROM done")
 	for _, x := range txs {
 		want := x.via == nil && x.kind != "abort"

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/failpoint"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
@@ -304,7 +305,7 @@ func TestWholeClusterKilledUnderLoad(t *testing.T) {
 	awaitProgress := func() {
 		t.Helper()
 		before := rounds.Load()
-		cluster.Eventually(t, cluster.Patience, "the workload makes progress", func() bool { return rounds.Load() > before+5 })
+		eventually.True(t, "the workload makes progress", func() bool { return rounds.Load() > before+5 })
 	}
 	h.audit(h.during(step, func() {
 		for range 2 {

@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/failpoint"
 )
 
@@ -134,7 +135,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 	p := local.NewProcess(name, cluster.Program("concordat"), h.Dir, args, env)
 	if restored {
 		h.Restart(p)
-		cluster.Eventually(h.T, cluster.Patience, name+" is registered", func() bool {
+		eventually.True(h.T, name+" is registered", func() bool {
 			list, err := h.Client.ListParticipants(cluster.Within(h.T, 2*time.Second))
 			return err == nil && strings.Contains(fmt.Sprint(list), name)
 		})
@@ -145,7 +146,7 @@ func (h *harness) newParticipant(c testCase) []*tx {
 	h.Restart(p, armedAt(c.point))
 	h.awaitCrash(c.point, p)
 	h.Restart(p)
-	cluster.Eventually(h.T, cluster.Patience, name+" is registered", func() bool {
+	eventually.True(h.T, name+" is registered", func() bool {
 		_, err := h.Client.AddParticipant(cluster.Within(h.T, 2*time.Second), &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: restored})
 		return err == nil
 	})

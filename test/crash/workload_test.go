@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // tx is one transaction of the workload and the result that its client received.
@@ -127,7 +128,7 @@ func (h *harness) recordOutcome(x *tx, r *pb.TransactionResponse) {
 // are failures too (P9).
 func (h *harness) audit(txs []*tx, nodesOnly bool) {
 	h.T.Helper()
-	cluster.Eventually(h.T, cluster.Patience, "a later transaction commits", func() bool { // a participant may still be starting
+	eventually.True(h.T, "a later transaction commits", func() bool { // a participant may still be starting
 		h.round++
 		later := h.transaction("later", "", "")
 		h.run(later)
@@ -143,7 +144,7 @@ func (h *harness) audit(txs []*tx, nodesOnly bool) {
 		}
 	}
 	for _, name := range []string{seats, payments} {
-		cluster.Eventually(h.T, cluster.Patience, "no branch is in doubt at "+name, func() bool {
+		eventually.True(h.T, "no branch is in doubt at "+name, func() bool {
 			d, err := h.Client.DescribeParticipant(cluster.Within(h.T, 2*time.Second), name)
 			return err == nil && d.GetPrepared() == 0
 		})

@@ -16,6 +16,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // stage maps the instructions of a Dockerfile stage to their arguments.
@@ -233,14 +234,14 @@ func TestComposeRunsACluster(t *testing.T) {
 		cmd.Env = env[name]
 		return cmd.CombinedOutput()
 	}
-	cluster.Eventually(t, cluster.Patience, "a node is unhealthy while it waits", func() bool {
+	eventually.True(t, "a node is unhealthy while it waits", func() bool {
 		out, err := checkHealth(nodes[0])
 		return err != nil && strings.Contains(string(out), "concordat cluster bootstrap")
 	})
 	shell(t, dir, "concordat "+strings.Join(localize("bootstrap", f.Services["bootstrap"].Command...), " "))
 	expectCommit(t, dir, h.ip(nodes[0])+":7001", participants...)
 	for _, name := range nodes {
-		cluster.Eventually(t, cluster.Patience, name+" is healthy", func() bool { _, err := checkHealth(name); return err == nil })
+		eventually.True(t, name+" is healthy", func() bool { _, err := checkHealth(name); return err == nil })
 	}
 	targets := 0
 	for _, job := range readPrometheus(t).Scrape {

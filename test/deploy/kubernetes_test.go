@@ -15,7 +15,7 @@ import (
 
 	"go.yaml.in/yaml/v3"
 
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const manifestFile = "docs/deploy/kubernetes/concordat.yaml"
@@ -168,7 +168,7 @@ func TestKubernetesRunsACluster(t *testing.T) {
 	}
 	// The kubelet has no certificate and does not verify the server's.
 	kubelet := http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
-	cluster.Eventually(t, cluster.Patience, "a node is not ready, and says what it waits for", func() bool {
+	eventually.True(t, "a node is not ready, and says what it waits for", func() bool {
 		resp, err := kubelet.Get("https://" + h.ip("concordat-0.concordat") + ":7201/readyz")
 		if err != nil {
 			return false
@@ -186,7 +186,7 @@ func TestKubernetesRunsACluster(t *testing.T) {
 	shell(t, dir, "concordat "+strings.Join(args, " "))
 	expectCommit(t, dir, h.ip("concordat-0.concordat")+":7001", "seats")
 	for _, url := range probes {
-		cluster.Eventually(t, cluster.Patience, url+" returns 200", func() bool {
+		eventually.True(t, url+" returns 200", func() bool {
 			resp, err := kubelet.Get(url)
 			return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
 		})

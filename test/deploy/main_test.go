@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // TestMain changes to the repository root, so that the binary is built with the root module's dependencies.
@@ -172,7 +173,7 @@ func expectCommit(t *testing.T, dir, node string, participants ...string) {
 	for _, name := range participants {
 		req.Branches = append(req.Branches, cluster.Branch(name, `{"op":"put","key":"k","value":1}`))
 	}
-	cluster.Eventually(t, cluster.Patience, "all participants are registered", func() bool {
+	eventually.True(t, "all participants are registered", func() bool {
 		list, err := c.ListParticipants(cluster.Within(t, cluster.Patience))
 		return err == nil && len(list) == len(participants)
 	})

@@ -26,6 +26,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // metric describes a scraped metric family.
@@ -256,7 +257,7 @@ func runScenario(t *testing.T) catalog {
 	profiles, leader := fx.participants["profiles"], fx.MustLead().Process
 	fx.Kill(profiles)
 	fx.submit(2*time.Second, pb.Outcome_ABORT, branchesAt(add, "seats", "profiles")...)
-	fx.eventually("the leader reports profiles as unreachable", func() bool {
+	eventually.True(fx.T, "the leader reports profiles as unreachable", func() bool {
 		all := fx.scrapes()
 		return all.sum("concordat_participant_reachable", "participant=profiles") == 0 && all.sum("concordat_participant_reachable", "participant=seats") == 1
 	})
@@ -265,21 +266,16 @@ func runScenario(t *testing.T) catalog {
 
 	fx.Kill(leader)
 	fx.submit(20*time.Second, pb.Outcome_COMMIT, branchesAt(add, "seats", "payments")...)
-	fx.eventually("exactly one node reports that it is the leader", func() bool { return fx.scrapes().sum("concordat_leader") == 1 })
+	eventually.True(fx.T, "exactly one node reports that it is the leader", func() bool { return fx.scrapes().sum("concordat_leader") == 1 })
 	if n := fx.scrapes().sum("concordat_leader_changes_total"); n < 4 { // two nodes saw both leaders
 		t.Errorf("leader changes after a failover: %v", n)
 	}
 	fx.Restart(leader)
 	fx.Restart(profiles)
-	fx.eventually("every process serves metrics again", func() bool { return len(fx.scrapes()) == len(fx.targets) })
+	eventually.True(fx.T, "every process serves metrics again", func() bool { return len(fx.scrapes()) == len(fx.targets) })
 	fx.submit(20*time.Second, pb.Outcome_COMMIT, branchesAt(add, stores...)...)
 	fx.scrapeAll(metrics)
 	return metrics
-}
-
-func (fx *fixture) eventually(what string, ok func() bool) {
-	fx.T.Helper()
-	cluster.Eventually(fx.T, cluster.Patience, what, ok)
 }
 
 // checkKinds checks the metrics of the SQL and HTTP participants, with a foreign prepared transaction in
@@ -296,7 +292,7 @@ func (fx *fixture) checkKinds(bankDSN string) {
 	_, err = conn.Exec(ctx, "BEGIN; CREATE TABLE stray (id int); PREPARE TRANSACTION 'stray'")
 	must(fx.T, err)
 	var all snapshot
-	fx.eventually("bank and ledger report that their databases are up", func() bool { // a slow census counts as down
+	eventually.True(fx.T, "bank and ledger report that their databases are up", func() bool { // a slow census counts as down
 		all = fx.scrapes()
 		return all.sum("concordat_database_up", "participant=bank") == 1 && all.sum("concordat_database_up", "participant=ledger") == 1
 	})
@@ -306,7 +302,7 @@ func (fx *fixture) checkKinds(bankDSN string) {
 		}
 	}
 	for _, call := range []string{"try", "confirm"} {
-		fx.eventually("the service's "+call+" is counted", func() bool { return fx.scrapes().sum("concordat_http_calls_total", "op="+call, "answer=ok") == 1 })
+		eventually.True(fx.T, "the service's "+call+" is counted", func() bool { return fx.scrapes().sum("concordat_http_calls_total", "op="+call, "answer=ok") == 1 })
 	}
 }
 

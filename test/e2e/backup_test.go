@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Every node serves a backup under load. One is restored beside the running original, with the same node ids and
@@ -32,7 +33,7 @@ func TestBackupRestoredElsewhere(t *testing.T) {
 	must(t, original.Participants["slow"].Pause())
 	const put = `={"ops":[{"op":"put","key":"open","value":1}]}`
 	submit := []string{"tx", "submit", "--id", "open", "--timeout", "60s", "--branch", "seats" + put, "--branch", "slow" + put}
-	await(t, "the transaction has begun", func() bool {
+	eventually.True(t, "the transaction has begun", func() bool {
 		command(t, "concordat", append(submit, "--nodes", original.Nodes[0].RPC, "--deadline", "500ms")...)
 		txn, _ := original.Client.Get(t.Context(), &pb.GetRequest{Id: "open"})
 		return txn.GetState() == pb.State_STATE_PREPARING
@@ -89,7 +90,7 @@ func abortInCopy(t *testing.T, restored *cluster.Cluster, seats string) {
 	expectFailure(t, 4, []string{"tx", "submit", nodes, "--branch", "seats={}"}, "restored from a backup")
 	outputOf(t, "tx", "resolve", "open", "--abort", nodes)
 	outputOf(t, "participants", "add", "seats", "--endpoint", seats, nodes)
-	await(t, "seats refuses the restored cluster", func() bool {
+	eventually.True(t, "seats refuses the restored cluster", func() bool {
 		return strings.Contains(outputOf(t, "tx", "explain", "open", nodes), "none confirmed")
 	})
 }

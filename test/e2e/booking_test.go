@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const (
@@ -59,7 +60,7 @@ func TestBookings(t *testing.T) {
 		must(t, p.Start())
 	}
 	b.awaitProgress("at the end")
-	await(t, "a full flight and an empty account are reported", func() bool {
+	eventually.True(t, "a full flight and an empty account are reported", func() bool {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		return strings.Contains(b.refusals, "flight LH2 has no free seat") && strings.Contains(b.refusals, "poor has 0 but needs 120")
@@ -147,7 +148,7 @@ func (b *bookings) awaitProgress(when string) {
 		return len(b.booked)
 	}
 	before := count()
-	await(b.t, "flights are booked, "+when, func() bool { return count() >= before+5 })
+	eventually.True(b.t, "flights are booked, "+when, func() bool { return count() >= before+5 })
 }
 
 // audit waits until no branch is prepared. It then compares the three stores with what the clients were told, and
@@ -155,7 +156,7 @@ func (b *bookings) awaitProgress(when string) {
 func (b *bookings) audit() {
 	b.t.Helper()
 	b.dev.awaitFinished()
-	await(b.t, "nothing is prepared", func() bool { return !strings.Contains(b.dev.operate("participants", "census", "-o", "json"), "OURS") })
+	eventually.True(b.t, "nothing is prepared", func() bool { return !strings.Contains(b.dev.operate("participants", "census", "-o", "json"), "OURS") })
 	var profiles []string
 	for line := range strings.Lines(b.dev.operate("kv", "get", "profiles", "rich/bookings", "poor/bookings", "-o", "jsonl")) {
 		var item struct{ Value []string }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A process with a damaged file exits at startup and names the file and the damage. It starts again once the
@@ -62,7 +63,7 @@ func TestDamagedFilesStopTheirProcess(t *testing.T) {
 			writeFile(t, path, damaged)
 			before := len(readFile(t, p.Log))
 			c.Restart(p)
-			await(t, p.Name+" stops", func() bool { return !p.Running() })
+			eventually.True(t, p.Name+" stops", func() bool { return !p.Running() })
 			if err := p.Wait(); err == nil || err.Error() != "exit status 1" {
 				t.Errorf("%s exited with %v, want exit status 1", p.Name, err)
 			}

@@ -19,6 +19,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -85,7 +86,7 @@ func (r *demoRun) expectExit(status, files int) {
 	if err := r.cmd.Wait(); r.cmd.ProcessState.ExitCode() != status {
 		r.t.Errorf("%v, want exit status %d", err, status)
 	}
-	await(r.t, "all processes have exited", func() bool { return r.processes() == 0 })
+	eventually.True(r.t, "all processes have exited", func() bool { return r.processes() == 0 })
 	if left, _ := os.ReadDir(r.temp); len(left) != files && status >= 0 {
 		r.t.Errorf("unexpected files left: %v", left)
 	}
@@ -107,7 +108,7 @@ func (r *demoRun) processes() (n int) {
 func TestDemo(t *testing.T) {
 	r := startDemo(t)
 	r.awaitOutput("  n1 ")
-	await(t, "three nodes and three participants run", func() bool { return r.processes() == 6 })
+	eventually.True(t, "three nodes and three participants run", func() bool { return r.processes() == 6 })
 	r.expectExit(0, 0)
 	for _, pattern := range []string{
 		`(?m)^ +0 ms  n\d is killed$`, `n\d is elected leader in term \d+`, `For [1-9]\d* ms no booking could commit`,

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -70,7 +71,7 @@ func (d *dev) output() string { return d.Tail(1 << 20) }
 // awaitReady returns false if the process exits before it is ready.
 func (d *dev) awaitReady() (ready bool) {
 	d.t.Helper()
-	await(d.t, "dev is ready or has exited", func() bool {
+	eventually.True(d.t, "dev is ready or has exited", func() bool {
 		ready = json.Unmarshal([]byte(regexp.MustCompile(`(?m)^\{.*`).FindString(d.output())), d) == nil
 		return ready || !d.Running()
 	})
@@ -134,7 +135,7 @@ func (d *dev) operate(args ...string) string {
 // awaitFinished waits until the log has the end of every transaction.
 func (d *dev) awaitFinished() {
 	d.t.Helper()
-	await(d.t, "all transactions are finished", func() bool { return d.operate("tx", "list", "--unfinished", "-o", "jsonl") == "" })
+	eventually.True(d.t, "all transactions are finished", func() bool { return d.operate("tx", "list", "--unfinished", "-o", "jsonl") == "" })
 }
 
 const (
@@ -233,7 +234,7 @@ func TestDev(t *testing.T) {
 func TestDevPrintsLinesForAShell(t *testing.T) {
 	t.Parallel()
 	d := launchDev(t, t.TempDir()+"/ann's data", "--kv", "store", "-o", "table")
-	await(t, "dev is ready", func() bool { return strings.Contains(d.output(), "curl") })
+	eventually.True(t, "dev is ready", func() bool { return strings.Contains(d.output(), "curl") })
 	out := d.shell(regexp.MustCompile(`(?m)^# (Commands|HTTP): `).ReplaceAllString(d.output(), "")+
 		`curl -sS --cacert "$CONCORDAT_CREDENTIALS" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`, "CONCORDAT_TOKEN=t", "CONCORDAT_CA=c")
 	expectAll(t, out, "STATE", `"name":"store"`, `"transactions":[]`)
@@ -297,7 +298,7 @@ func TestDevSaysHowToSetUpADatabase(t *testing.T) {
 	must(t, postgres.Stop())
 	must(t, mariaDB.Stop())
 	d := launchDev(t, t.TempDir(), "--take-over", "--postgres", "a="+postgres.DSN("Ann", "my-shop"), "--mysql", "b="+mariaDB.DSN("ann", "se-cret", "my-shop"))
-	await(t, "dev asks for both servers", func() bool { return strings.Count(d.output(), "start the server") >= 2 })
+	eventually.True(t, "dev asks for both servers", func() bool { return strings.Count(d.output(), "start the server") >= 2 })
 	must(t, postgres.Restart(t.Context()))
 	must(t, mariaDB.Restart(t.Context()))
 	if !d.awaitReady() {

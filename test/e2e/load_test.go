@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -102,7 +103,7 @@ func (l *load) awaitProgress() {
 		before[i] = l.calls[i].Load()
 	}
 	for i := range before {
-		await(l.t, "the load continues", func() bool { return l.calls[i].Load() >= before[i]+2 || l.t.Failed() })
+		eventually.True(l.t, "the load continues", func() bool { return l.calls[i].Load() >= before[i]+2 || l.t.Failed() })
 	}
 }
 

@@ -9,7 +9,6 @@ import (
 	"os"
 	"os/exec"
 	"testing"
-	"time"
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -53,16 +52,6 @@ func outputOf(t *testing.T, args ...string) string {
 		t.Fatalf("%q: exit status %d\n%s%s", args, status, stdout, stderr)
 	}
 	return stdout
-}
-
-// await waits until ok returns true. It polls slowly, because most conditions need a connection or a process.
-func await(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	for deadline := time.Now().Add(2 * cluster.Patience); !ok(); time.Sleep(50 * time.Millisecond) {
-		if time.Now().After(deadline) {
-			t.Fatal("timed out waiting until:", what)
-		}
-	}
 }
 
 // newClient returns a client that is closed at the end of the test.

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // changing is a cluster whose members change. Its client and its participants are given only the first addresses.
@@ -50,7 +51,7 @@ func (c *changing) add(id, subcommand string) {
 // awaitExit waits until a removed node has exited with status 0.
 func (c *changing) awaitExit(n *local.Node) {
 	c.t.Helper()
-	await(c.t, n.ID+" exits", func() bool { return !n.Running() })
+	eventually.True(c.t, n.ID+" exits", func() bool { return !n.Running() })
 	must(c.t, n.Wait())
 	lines := strings.Split(strings.TrimSpace(n.Tail(1<<20)), "\n")
 	expectAll(c.t, lines[len(lines)-1], "removed from the cluster")
@@ -61,7 +62,7 @@ func (c *changing) awaitExit(n *local.Node) {
 func (c *changing) awaitMembers() {
 	c.t.Helper()
 	for _, n := range c.Nodes {
-		await(c.t, n.ID+" knows the members", func() bool {
+		eventually.True(c.t, n.ID+" knows the members", func() bool {
 			must(c.t, n.Crashed())
 			observer, err := client.New([]string{n.RPC}) // c.Client must find the members by itself
 			must(c.t, err)
@@ -96,7 +97,7 @@ func TestReplaceGrowAndShrinkUnderLoad(t *testing.T) {
 	idle := newClient(t, c.Addresses())
 	load := startLoad(t, 8, func(int) { c.submit(c.Client) })
 	for _, n := range c.Nodes { // then the first new node needs a snapshot, from any leader
-		await(t, n.ID+" has truncated its log", func() bool { return strings.Contains(n.Tail(1<<20), "compacting logs") })
+		eventually.True(t, n.ID+" has truncated its log", func() bool { return strings.Contains(n.Tail(1<<20), "compacting logs") })
 	}
 	for i, old := range slices.Clone(c.Nodes) {
 		c.add(fmt.Sprint("n", 4+i), "replace "+old.ID)
@@ -193,7 +194,7 @@ func TestAllAddressesChange(t *testing.T) {
 	seats := c.Participants["seats"]
 	c.Kill(seats.Process)
 	c.Restart(seats.Process) // with the old --nodes
-	await(t, "seats serves again", func() bool {
+	eventually.True(t, "seats serves again", func() bool {
 		_, err := c.Client.ScanKV(t.Context(), "seats", &pb.ScanRequest{})
 		return err == nil
 	})
@@ -216,7 +217,7 @@ func TestInterruptedReplace(t *testing.T) {
 
 	flags, nodes := c.place(n4), "--nodes="+c.Nodes[1].RPC
 	c.run(n4, "concordat cluster replace n1 "+n1.RPC+flags+" --peers n4="+c.network+"4:7102") // nothing listens there
-	await(t, "an alert names the learner", func() bool {
+	eventually.True(t, "an alert names the learner", func() bool {
 		alerts, _ := c.Client.ListAlerts(t.Context())
 		return strings.Contains(alerts.String(), "the learner n4")
 	})
@@ -254,13 +255,13 @@ func TestRecoveryFencesOffTheOldMembers(t *testing.T) {
 	c.Kill(n1.Process)
 	c.Restart(n2.Process)
 	c.Restart(n3.Process)
-	await(t, "the old members report that they are fenced off", func() bool {
+	eventually.True(t, "the old members report that they are fenced off", func() bool {
 		alerts, _ := fresh.ListAlerts(t.Context())
 		return strings.Contains(alerts.String(), "follows generation 2, and these nodes are of generation 1")
 	})
 	c.Restart(n1.Process)
 	c.Kill(n3.Process)
-	await(t, "an old member says what to do", func() bool { return strings.Contains(n2.Tail(1<<20), "recovered without the other") })
+	eventually.True(t, "an old member says what to do", func() bool { return strings.Contains(n2.Tail(1<<20), "recovered without the other") })
 	c.Kill(n2.Process)
 	c.run(n2, "concordat cluster replace n2 "+n1.RPC+" "+strings.Join(n2.Args()[1:], " "))
 	must(t, os.RemoveAll(filepath.Join(c.Dir, "n3")))

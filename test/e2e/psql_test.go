@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -57,7 +58,7 @@ func (x *transfer) prepared() string {
 // expectSettled waits until no branch is prepared, and checks the balances.
 func (x *transfer) expectSettled(want string) {
 	x.t.Helper()
-	await(x.t, "no branch is prepared", func() bool { return x.prepared() == "0" })
+	eventually.True(x.t, "no branch is prepared", func() bool { return x.prepared() == "0" })
 	const balance = "SELECT balance FROM accounts"
 	if got := queryValue(x.t, x.bank, balance) + " " + queryValue(x.t, x.shop, balance); got != want {
 		x.t.Errorf("the balances are %s, want %s", got, want)
@@ -125,7 +126,7 @@ func TestDevSettlesAfterARestart(t *testing.T) {
 	expectAll(t, d.shell(strings.Replace(submit, "COMPLETED", "DECIDED", 1)), committed)
 	must(t, d.Kill())
 	must(t, x.postgres.Restart(t.Context()))
-	await(t, "both branches are still prepared", func() bool { // the pool's connections are broken
+	eventually.True(t, "both branches are still prepared", func() bool { // the pool's connections are broken
 		return x.bank.Ping() == nil && x.shop.Ping() == nil && x.prepared() == "2"
 	})
 	d = startDev(t, x.dir, x.flags...)
@@ -146,5 +147,5 @@ func TestDevSettlesAfterARestart(t *testing.T) {
 	x.expectSettled("80 120")
 	expectAll(t, d.shell(x.prepare+x.submit, x.env...), committed)
 	x.expectSettled("70 130")
-	await(t, "no marker remains", func() bool { return queryValue(t, x.bank, "SELECT count(*) FROM concordat.marker") == "0" })
+	eventually.True(t, "no marker remains", func() bool { return queryValue(t, x.bank, "SELECT count(*) FROM concordat.marker") == "0" })
 }

@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -42,7 +43,7 @@ func startTCCService(t *testing.T) tccService {
 	s.Process = cluster.Run(t, "service", "python3", []string{
 		script, "--port", fmt.Sprint(port), "--db", filepath.Join(dir, "seats.db"), "--secret-file", s.secretFile, "--capacity", "2000",
 	})
-	cluster.Eventually(t, cluster.Patience, "the service answers", func() bool { _, err := s.flight("none"); return err == nil })
+	eventually.True(t, "the service answers", func() bool { _, err := s.flight("none"); return err == nil })
 	return s
 }
 
@@ -101,7 +102,7 @@ func (f *tccFixture) book(id, flight string, n int, account string, low int) (*p
 // wantBooked waits until the flight has the confirmed seats and no reserved ones, and checks the payment.
 func (f *tccFixture) wantBooked(flight, account string, confirmed int) {
 	f.T.Helper()
-	cluster.Eventually(f.T, cluster.Patience, fmt.Sprintf("flight %s has %d seats confirmed and none reserved", flight, confirmed), func() bool {
+	eventually.True(f.T, fmt.Sprintf("flight %s has %d seats confirmed and none reserved", flight, confirmed), func() bool {
 		seats, err := f.service.flight(flight)
 		return err == nil && seats["reserved"] == 0 && seats["confirmed"] == confirmed
 	})
@@ -110,7 +111,7 @@ func (f *tccFixture) wantBooked(flight, account string, confirmed int) {
 		want = fmt.Sprint(-10 * confirmed)
 	}
 	// Scan does not wait for a commit that is decided but not yet applied.
-	cluster.Eventually(f.T, cluster.Patience, fmt.Sprintf("%s has %q", account, want), func() bool {
+	eventually.True(f.T, fmt.Sprintf("%s has %q", account, want), func() bool {
 		return f.Scan("payments", account)[account] == want
 	})
 }

@@ -10,6 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const low = -1000000
@@ -86,7 +87,7 @@ func (f *tccFixture) killAt(name, call string, at phase, victim *local.Process) 
 		r, err = f.book(name, name, 1, name, minBalance)
 	}()
 	if call == "cancel" {
-		cluster.Eventually(f.T, cluster.Patience, "the seat is reserved", func() bool {
+		eventually.True(f.T, "the seat is reserved", func() bool {
 			seats, err := f.service.flight(name)
 			return err == nil && seats["reserved"] == 1
 		})

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // TestSeveralMachines runs the commands of docs/operate/security.md. Each server gets only the files that the text names.
@@ -58,12 +59,12 @@ func TestRejectionIsExplained(t *testing.T) {
 	withDead := []string{node.RPC, "127.0.0.1:1"}
 	expectFailure(t, 1, []string{"cluster", "status", "--nodes", strings.Join(withDead, ","), "--credentials", ann.Path()}, want)
 	client := newClient(t, withDead, rpc.WithCredentials(ann))
-	await(t, "a call lasts long enough for a handshake", func() bool {
+	eventually.True(t, "a call lasts long enough for a handshake", func() bool {
 		_, err := client.Status(cluster.Within(t, time.Second), "")
 		return rpc.ReasonOf(err) == rpc.ReasonUnauthenticated && strings.Contains(err.Error(), want)
 	})
 	expectAll(t, fmt.Sprint(submitOverHTTP(ann, c.URL(node), "{}")), "401", want)
-	await(t, "the participant logs the reason", func() bool {
+	eventually.True(t, "the participant logs the reason", func() bool {
 		return strings.Contains(string(readFile(t, c.Participants["seats"].Log)), "of participant/seats is revoked")
 	})
 }
@@ -78,7 +79,7 @@ func TestDoctorNamesWhoIsBehind(t *testing.T) {
 	must(t, errors.Join(err, os.Remove(dir.File(shop)), dir.AddCA(nil)))
 	writeFile(t, c.Credentials.File(n1), readFile(t, dir.File(n1)))
 	must(t, c.Nodes[0].Signal(syscall.SIGHUP))
-	await(t, "doctor names seats and shop, but not n1", func() bool {
+	eventually.True(t, "doctor names seats and shop, but not n1", func() bool {
 		_, stdout, _ := command(t, "concordat", "doctor", "--nodes", c.Nodes[0].RPC, "--credentials", string(dir))
 		return strings.Contains(stdout, "participant/seats, CA: does not trust") && strings.Contains(stdout, "client/shop, CA: was not checked") &&
 			!strings.Contains(stdout, "node/n1, CA")
@@ -123,7 +124,7 @@ func TestRotationUnderLoad(t *testing.T) {
 		}
 		for _, p := range c.Processes() {
 			must(t, p.Signal(syscall.SIGHUP))
-			await(t, p.Name+" reloads after "+step, func() bool {
+			eventually.True(t, p.Name+" reloads after "+step, func() bool {
 				return strings.Count(string(readFile(t, p.Log)), "credentials reloaded") > i
 			})
 			load.awaitProgress()
@@ -144,11 +145,11 @@ func TestDamagedCredentials(t *testing.T) {
 	reload := func(failed int) {
 		for i, url := range []string{c.URL(c.Nodes[0]), "https://" + metrics} {
 			must(t, c.Processes()[i].Signal(syscall.SIGHUP))
-			await(t, "the metric of "+url+" changes", func() bool {
+			eventually.True(t, "the metric of "+url+" changes", func() bool {
 				return strings.Contains(cluster.Request(t.Context(), "GET", url+"/metrics", nil, "").Body, fmt.Sprint("\nconcordat_certificate_reload_failed ", failed))
 			})
 		}
-		await(t, "doctor reports the alerts", func() bool {
+		eventually.True(t, "doctor reports the alerts", func() bool {
 			status, stdout, _ := command(t, "concordat", "doctor", "--nodes", c.Nodes[0].RPC)
 			return status == 0 && strings.Count(stdout, "certificate node/n1") == failed && strings.Count(stdout, "seats needs new credentials") == failed
 		})
@@ -164,7 +165,7 @@ func TestDamagedCredentials(t *testing.T) {
 		writeFile(t, path, data)
 	}
 	reload(0)
-	await(t, "the error names --insecure", func() bool { // the command does not retry
+	eventually.True(t, "the error names --insecure", func() bool { // the command does not retry
 		status, _, stderr := command(t, "concordat", "cluster", "status", "--insecure", "--nodes", c.Nodes[0].RPC)
 		return status == 4 && strings.Contains(stderr, "--insecure")
 	})
@@ -176,7 +177,7 @@ func TestInsecureSaysSo(t *testing.T) {
 	for _, p := range c.Processes() {
 		expectAll(t, string(readFile(t, p.Log)), auth.InsecureWarning)
 	}
-	await(t, "doctor warns", func() bool { // it does not retry
+	eventually.True(t, "doctor warns", func() bool { // it does not retry
 		_, stdout, _ := command(t, "concordat", "doctor", "--insecure", "--nodes", c.Nodes[0].RPC)
 		return strings.Contains(stdout, auth.InsecureWarning)
 	})

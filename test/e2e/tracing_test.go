@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/tracing"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // collector receives spans over OTLP/HTTP.
@@ -53,7 +54,7 @@ func TestSpans(t *testing.T) { // not parallel: tracing.Enable affects the whole
 	})
 	expect := func(traceID, name, attribute string) {
 		key := traceID + " concordat." + name + " concordat." + attribute
-		await(t, "the collector has "+key, func() bool { _, ok := collector.seen.Load(key); return ok })
+		eventually.True(t, "the collector has "+key, func() bool { _, ok := collector.seen.Load(key); return ok })
 	}
 	tracing.Enable(noop.NewTracerProvider())
 	defer tracing.Enable(nil)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const get = `{"id": "x", "branches": [{"participant": "seats", "payload": {"ops": [{"op": "get", "key": "k"}]}}]}`
@@ -193,7 +194,7 @@ type logSizes struct{ entries, logged uint64 }
 // awaitIdle waits until the cluster is idle and returns its log sizes.
 func (env *testEnv) awaitIdle() (m logSizes) {
 	env.t.Helper()
-	env.eventually("the cluster is quiet", func() bool {
+	eventually.True(env.t, "the cluster is quiet", func() bool {
 		before, idle := env.logSizes()
 		time.Sleep(30 * time.Millisecond) // paces two samples; idle means that they are equal
 		m, _ = env.logSizes()

@@ -25,6 +25,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestMain(m *testing.M) {
@@ -77,11 +78,6 @@ func (env *testEnv) leader() int {
 }
 
 func (env *testEnv) follower() int { return (env.leader() + 1) % len(env.Nodes) }
-
-func (env *testEnv) eventually(what string, ok func() bool) {
-	env.t.Helper()
-	cluster.Eventually(env.t, cluster.Patience, what, ok)
-}
 
 // send sends a request to a node and checks the exchange against the OpenAPI document.
 func (env *testEnv) send(node int, method, path string, header http.Header, body string) cluster.Response {
@@ -151,7 +147,7 @@ func (env *testEnv) logOf(p *local.Process) string {
 // beginHeld submits transaction "held" to a paused participant, and returns once the node has applied its Begin.
 func (env *testEnv) beginHeld(node int, branch string) {
 	env.t.Helper()
-	env.eventually("the transaction has begun", func() bool { // the request may time out before the Begin
+	eventually.True(env.t, "the transaction has begun", func() bool { // the request may time out before the Begin
 		env.submitWith(node, http.Header{"Request-Timeout": {"100ms"}}, `"id": "held", "timeout": "60s", `, branch).Expect(env.t, http.StatusGatewayTimeout)
 		return env.get(node, "/v1/transactions/held?stale=true").Status == http.StatusOK
 	})

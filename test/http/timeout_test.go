@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const put = `payments {"op": "put", "key": "held", "value": 1}`
@@ -38,7 +39,7 @@ func TestTimeoutIsCarriedThrough(t *testing.T) {
 	// If the gateway generated the id, the error has the id and since that a safe retry needs, and a status that
 	// clients do not retry automatically.
 	var made map[string]string
-	env.eventually("the answer has the id and since", func() bool {
+	eventually.True(env.t, "the answer has the id and since", func() bool {
 		r := env.submitWith(env.follower(), http.Header{"Request-Timeout": {"200ms"}}, `"timeout": "60s", `, put)
 		made = parseError(t, r).Details
 		return r.Status == http.StatusConflict && fsm.CheckID("id", made["txn"]) == nil && made["since"] != ""
@@ -51,7 +52,7 @@ func TestTimeoutIsCarriedThrough(t *testing.T) {
 // A stream ends with an error event when its timeout expires.
 func TestTimeoutOfAWatch(t *testing.T) {
 	env := shared(t)
-	env.eventually("a bookmark comes before the timeout", func() bool {
+	eventually.True(env.t, "a bookmark comes before the timeout", func() bool {
 		r := env.send(0, http.MethodGet, "/v1/transactions:watch", http.Header{"Request-Timeout": {"1500ms"}}, "")
 		if !strings.Contains(r.Body, "event: bookmark\n") {
 			return false
@@ -59,7 +60,7 @@ func TestTimeoutOfAWatch(t *testing.T) {
 		r.Expect(t, http.StatusOK, "event: error\n")
 		return strings.Contains(r.Body, `"code":"DEADLINE_EXCEEDED"`) // a long election also ends it
 	})
-	env.eventually("an early timeout is an ordinary error", func() bool { // a stalled node may start the stream first
+	eventually.True(env.t, "an early timeout is an ordinary error", func() bool { // a stalled node may start the stream first
 		r := env.send(0, http.MethodGet, "/v1/transactions:watch?resume=1000000", http.Header{"Request-Timeout": {"100ms"}}, "")
 		return r.Status == http.StatusGatewayTimeout && strings.Contains(r.Body, `"code":"DEADLINE_EXCEEDED"`)
 	})
@@ -93,7 +94,7 @@ func TestClientDisconnect(t *testing.T) {
 	problems := func() int { return strings.Count(logged(), "[WARN]") + strings.Count(logged(), "[ERROR]") }
 	try := 0
 	// On a busy machine an election or a probe of the paused participant may log a warning meanwhile.
-	env.eventually("a client leaves, and no problem is logged", func() bool {
+	eventually.True(env.t, "a client leaves, and no problem is logged", func() bool {
 		try++
 		before, leader := problems(), env.leader()
 		follower, id := (leader+1)%len(env.Nodes), "left-"+strconv.Itoa(try)
@@ -105,12 +106,12 @@ func TestClientDisconnect(t *testing.T) {
 		go func() {
 			left <- cluster.Request(ctx, http.MethodPost, "https://"+env.Nodes[follower].HTTP+"/v1/transactions", nil, body)
 		}()
-		env.eventually("the transaction has begun", func() bool { return env.get(leader, "/v1/transactions/"+id+"?stale=true").Status == http.StatusOK })
+		eventually.True(env.t, "the transaction has begun", func() bool { return env.get(leader, "/v1/transactions/"+id+"?stale=true").Status == http.StatusOK })
 		cancel()
 		if r := <-left; r.Err == nil {
 			t.Fatalf("answered %d %s", r.Status, r.Body)
 		}
-		env.eventually("the call has ended, at the leader as well", func() bool {
+		eventually.True(env.t, "the call has ended, at the leader as well", func() bool {
 			return cancelled(follower) > atFollower && cancelled(leader) > atLeader || problems() != before
 		})
 		quiet := problems() == before

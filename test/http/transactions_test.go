@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Submit, Get and Abort work at the leader and, by forwarding, at a follower.
@@ -22,7 +23,7 @@ func TestSubmitGetAbort(t *testing.T) {
 			`seats {"op": "put", "key": "`+id+`", "value": 2}, {"op": "get", "key": "`+id+`"}`, `payments {"op": "put", "key": "`+id+`", "value": "paid"}`)
 		r.Expect(t, http.StatusOK, `"outcome":"COMMIT"`, `"state":"STATE_COMMITTED"`, `"result":{"results":[`, `"pending":[]`)
 		env.get((i+1)%3, "/v1/transactions/"+id).Expect(t, http.StatusOK, `"outcome":"COMMIT"`, `"id":"`+id+`"`)
-		env.eventually("the node's own copy has it", func() bool {
+		eventually.True(env.t, "the node's own copy has it", func() bool {
 			r := env.get(i, "/v1/transactions/"+id+"?stale=true")
 			return r.Status == http.StatusOK && strings.Contains(r.Body, `"outcome":"COMMIT"`)
 		})
@@ -149,7 +150,7 @@ func TestTenCallersOnOneKey(t *testing.T) {
 	if ids, _ := env.pages(t, env.leader(), "state=committed&limit=1000&after=ten"); len(slices.DeleteFunc(ids, func(id string) bool { return !strings.HasPrefix(id, "ten-") })) != callers*each {
 		t.Errorf("not every commit is listed: %v", ids)
 	}
-	env.eventually("Watch shows every end", func() bool {
+	eventually.True(env.t, "Watch shows every end", func() bool {
 		seen := strings.Join(ends.changes(), "\n")
 		if strings.Count(seen, "ten-") > callers*each || strings.Contains(seen, "ABORTED") {
 			t.Fatalf("Watch shows %s", seen)
@@ -199,7 +200,7 @@ func TestLists(t *testing.T) {
 	env.hold("payments")
 	env.beginHeld(0, `payments {"op": "get", "key": "k"}`)
 	all, atPayments = append(all, "held"), append(atPayments, "held")
-	env.eventually("every node's copy has all of it", func() bool {
+	eventually.True(env.t, "every node's copy has all of it", func() bool {
 		for i := range env.Nodes {
 			finished, _ := env.pages(t, i, "state=committed&state=aborted")
 			unfinished, _ := env.pages(t, i, "state=unfinished")
@@ -231,7 +232,7 @@ func TestLists(t *testing.T) {
 			}
 		}
 	}
-	env.eventually("all are old enough", func() bool {
+	eventually.True(env.t, "all are old enough", func() bool {
 		got, _ := env.pages(t, 1, "min_age="+(time.Since(begun)/2).String())
 		return len(got) == len(all)
 	})
@@ -264,7 +265,7 @@ func TestOperatorsRoutes(t *testing.T) {
 	env.post(i, "/v1/participants", `{"name": "spare", "endpoints": ["`+env.Participants["spare"].Endpoint+`"]}`).Expect(t, http.StatusOK, `"state":"active"`)
 	to := (leader + 1) % 3
 	// The response is lost if the forwarding node sees the new leader first. With from, a retry is safe.
-	env.eventually("the other one has announced itself and takes the leadership", func() bool {
+	eventually.True(env.t, "the other one has announced itself and takes the leadership", func() bool {
 		r := env.post((leader+2)%3, "/v1/cluster:transfer", fmt.Sprintf(`{"node": "n%d", "from": "n%d"}`, to+1, leader+1))
 		if r.Status == http.StatusServiceUnavailable {
 			return false
@@ -272,7 +273,7 @@ func TestOperatorsRoutes(t *testing.T) {
 		r.Expect(t, http.StatusOK, fmt.Sprintf(`"former":"n%d"`, leader+1), fmt.Sprintf(`"leader":"n%d"`, to+1))
 		return true
 	})
-	env.eventually("the other one leads", func() bool { return env.leader() == to })
+	eventually.True(env.t, "the other one leads", func() bool { return env.leader() == to })
 }
 
 // Paths outside /v1 accept only GET and HEAD.

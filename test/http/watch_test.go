@@ -15,6 +15,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // event is one server-sent event.
@@ -71,7 +72,7 @@ func (env *testEnv) follow(r *reader) *reader {
 func (env *testEnv) watch(node int, query string) *reader {
 	env.t.Helper()
 	r := env.follow(&reader{nodes: []string{env.Nodes[node].HTTP}, query: query})
-	env.eventually("the events have begun", func() bool {
+	eventually.True(env.t, "the events have begun", func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		return len(r.events) > 0 || r.rejected != nil
@@ -181,7 +182,7 @@ func TestWatch(t *testing.T) {
 		"all": {all, everything, nil}, "one": {one, changes("b"), nil}, "existing": {there, everything, []string{"held PREPARING"}},
 		"ends": {ends, []string{"a COMMITTED", "b COMMITTED"}, nil},
 	} {
-		env.eventually(name+": the events are there", func() bool { return len(x.r.changes()) >= len(x.want) })
+		eventually.True(env.t, name+": the events are there", func() bool { return len(x.r.changes()) >= len(x.want) })
 		// Finish is logged lazily, so "b COMMITTED" and "c ABORTED" may arrive in either order.
 		got, want := slices.Sorted(slices.Values(x.r.changes())), slices.Sorted(slices.Values(x.want))
 		if existing := states(x.r.named("existing")); !slices.Equal(got, want) || !slices.Equal(existing, x.existing) {
@@ -193,7 +194,7 @@ func TestWatch(t *testing.T) {
 			}
 		}
 	}
-	env.eventually("bookmarks come while nothing happens", func() bool { return len(one.named("bookmark")) > 2 })
+	eventually.True(env.t, "bookmarks come while nothing happens", func() bool { return len(one.named("bookmark")) > 2 })
 	// A stream resumes after any event, at any node, by header or parameter. The header takes precedence.
 	seen, readers := all.named("changed"), map[*reader]int{}
 	for k, e := range seen {
@@ -205,7 +206,7 @@ func TestWatch(t *testing.T) {
 	}
 	for r, k := range readers {
 		want := states(seen[k+1:])
-		env.eventually("the rest has come", func() bool { return len(r.changes()) >= len(want) && len(r.named("bookmark")) > 0 })
+		eventually.True(env.t, "the rest has come", func() bool { return len(r.changes()) >= len(want) && len(r.named("bookmark")) > 0 })
 		if got := r.changes(); !slices.Equal(got, want) {
 			t.Errorf("after %s, query %q: %v, want %v", seen[k].ID, r.query, got, want)
 		}
@@ -241,7 +242,7 @@ func TestWatchRefuses(t *testing.T) {
 		t.Fatalf("stream %d: %d", len(open), last.StatusCode)
 	}
 	closeAll()
-	env.eventually("a slot is free again", func() bool { return status() == http.StatusOK })
+	eventually.True(env.t, "a slot is free again", func() bool { return status() == http.StatusOK })
 }
 
 // A client whose node is repeatedly killed or shut down resumes at another node. It receives every change exactly
@@ -254,12 +255,12 @@ func TestWatchSurvivesItsNode(t *testing.T) {
 		r.nodes = append(r.nodes, n.HTTP)
 	}
 	env.follow(r)
-	env.eventually("the events have begun", func() bool { return len(r.named("bookmark")) > 0 })
+	eventually.True(env.t, "the events have begun", func() bool { return len(r.named("bookmark")) > 0 })
 	var want []string
 	for round := range 6 {
 		n, errorsBefore := env.Nodes[r.node()], len(r.named("error"))
 		if round%2 == 0 {
-			env.eventually(n.ID+" leads", func() bool {
+			eventually.True(env.t, n.ID+" leads", func() bool {
 				_, err := env.Client.TransferLeadership(cluster.Within(t, 5*time.Second), n.ID)
 				return err == nil
 			})
@@ -286,14 +287,14 @@ func TestWatchSurvivesItsNode(t *testing.T) {
 				}
 			}
 		}
-		env.eventually("every change is delivered", func() bool { return len(r.changes()) >= len(want) })
+		eventually.True(env.t, "every change is delivered", func() bool { return len(r.changes()) >= len(want) })
 		if round%2 == 1 { // a node that shuts down says so to its readers
 			if e := r.named("error"); len(e) == errorsBefore || e[errorsBefore].Data.Error.Details["reason"] != "SHUTTING_DOWN" || e[errorsBefore].ID != "" {
 				t.Errorf("got %+v", e)
 			}
 		}
 		env.Restart(n.Process)
-		env.eventually(n.ID+" is back", func() bool { return env.get(slices.Index(env.Nodes, n), "/readyz").Status == http.StatusOK })
+		eventually.True(env.t, n.ID+" is back", func() bool { return env.get(slices.Index(env.Nodes, n), "/readyz").Status == http.StatusOK })
 	}
 	// Order is checked only within each transaction.
 	got := r.changes()

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // fixture is a cluster with a KV participant, "seats", and the Python participant, "python".
@@ -34,16 +35,11 @@ func newFixture(t *testing.T) *fixture {
 	f.python = local.NewProcess("python", line[0], f.Dir, line[1:], nil)
 	f.Restart(f.python)
 	t.Cleanup(func() { _ = f.python.Kill() }) // it may be dead already
-	f.eventually("python registers", func() bool {
+	eventually.True(f.T, "python registers", func() bool {
 		_, err := f.Client.AddParticipant(cluster.Within(t, 5*time.Second), &pb.AddParticipantRequest{Name: "python", Endpoints: []string{endpoint}})
 		return err == nil
 	})
 	return f
-}
-
-func (f *fixture) eventually(what string, ok func() bool) {
-	f.T.Helper()
-	cluster.Eventually(f.T, cluster.Patience, what, ok)
 }
 
 // submit adds delta to the same key in both participants; seats must stay at 0 or more.
@@ -63,7 +59,7 @@ func (f *fixture) expectValue(key string, want int64) {
 	f.T.Helper()
 	get := []byte(`{"ops":[{"op":"get","key":"` + key + `"}]}`)
 	var r *pb.TransactionResponse
-	f.eventually("both can be read", func() bool { // python votes CONFLICT while a branch is prepared
+	eventually.True(f.T, "both can be read", func() bool { // python votes CONFLICT while a branch is prepared
 		var err error
 		r, err = f.Client.Submit(cluster.Within(f.T, cluster.Patience), &pb.SubmitRequest{
 			Branches: []*pb.Branch{{Participant: "python", Payload: get}, {Participant: "seats", Payload: get}},
@@ -114,13 +110,13 @@ func (f *fixture) killInDoubt(id, key, delta string, want pb.Outcome) {
 		response, err = f.submit(id, key, delta)
 		submitted <- err
 	}()
-	f.eventually("the leader has python's vote", func() bool {
+	eventually.True(f.T, "the leader has python's vote", func() bool {
 		r, err := f.Client.Get(cluster.Within(f.T, 5*time.Second), &pb.GetRequest{Id: id})
 		return err == nil && slices.ContainsFunc(r.GetBranches(), func(b *pb.BranchStatus) bool { return b.GetVote() == pb.Vote_VOTE_PREPARED })
 	})
 	f.Kill(f.python)
 	must(f.T, seats.Resume())
-	f.eventually(id+" is decided while python is down", func() bool {
+	eventually.True(f.T, id+" is decided while python is down", func() bool {
 		r, err := f.Client.Get(cluster.Within(f.T, 5*time.Second), &pb.GetRequest{Id: id})
 		return err == nil && r.GetOutcome() == want
 	})
@@ -128,7 +124,7 @@ func (f *fixture) killInDoubt(id, key, delta string, want pb.Outcome) {
 	if err := <-submitted; err != nil || response.GetOutcome() != want || len(response.GetPending()) != 0 {
 		f.T.Fatalf("Submit = %v, %v; want %v", response, err, want)
 	}
-	f.eventually("python has no prepared branches", func() bool {
+	eventually.True(f.T, "python has no prepared branches", func() bool {
 		d, err := f.Client.DescribeParticipant(cluster.Within(f.T, 5*time.Second), "python")
 		return err == nil && d.GetPrepared() == 0
 	})

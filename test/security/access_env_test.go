@@ -42,11 +42,6 @@ func (e env) must(_ any, err error) {
 	}
 }
 
-func (e env) eventually(what string, ok func() bool) {
-	e.T.Helper()
-	cluster.Eventually(e.T, cluster.Patience, what, ok)
-}
-
 func (e env) dial(address string, c *auth.Credentials, opts ...rpc.DialOption) *rpc.Conn {
 	conn, err := rpc.Dialer(c, append(opts, certs.NoDialTimeout())...)(address, auth.Identity{})
 	e.must(conn, err)

@@ -27,6 +27,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // requests holds requests that meet the conditions for the owners: node/n1, participant/seats and client/shop.
@@ -145,13 +146,13 @@ func (m *matrix) addCallers() {
 	m.must(m.Client.RevokeToken(m.ctx(), &pb.RevokeTokenRequest{Id: leaked}))
 	m.must(m.Client.Revoke(m.ctx(), &pb.Revocation{Identity: eve.String()}))
 	m.revoke(stolen)
-	m.eventually("the token has expired", func() bool { return time.Now().After(short.GetToken().GetExpiresAt().AsTime()) })
+	eventually.True(m.T, "the token has expired", func() bool { return time.Now().After(short.GetToken().GetExpiresAt().AsTime()) })
 }
 
 // check asks until it gets a verdict, and compares that with the table.
 func (m *matrix) check(method, where string, c caller, ask func() string) {
 	var got string
-	m.eventually(where+" gets the policy", func() bool { got = ask(); return got != noVerdict })
+	eventually.True(m.T, where+" gets the policy", func() bool { got = ask(); return got != noVerdict })
 	cells, want := m.table[method], denied
 	if cells == nil {
 		m.T.Fatalf("%s is served and has no row", method)

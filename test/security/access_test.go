@@ -23,6 +23,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestAccessControl(t *testing.T) {
@@ -133,7 +134,7 @@ func (e env) accepts(address string, c *auth.Credentials) bool {
 // revoke revokes a certificate and waits until seats and the nodes, other than its holder, reject it.
 func (e env) revoke(c *auth.Credentials) {
 	e.must(e.Client.Revoke(e.ctx(), &pb.Revocation{Serial: c.Self().Serial()}))
-	e.eventually("the revocation has arrived", func() bool {
+	eventually.True(e.T, "the revocation has arrived", func() bool {
 		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
 		accepts := func(n *local.Node) bool { return n.ID != c.Self().Name && e.accepts(n.RPC, c) }
 		return !e.accepts(e.Participants["seats"].Endpoint, c) && !slices.ContainsFunc(e.Nodes, accepts)
@@ -210,7 +211,7 @@ func TestRevokedLeader(t *testing.T) {
 	e.must(stolen, err)
 	e.revoke(stolen)
 	index := e.commit(e.Client).GetIndex()
-	e.eventually("the revoked node has lost its leader", func() bool {
+	eventually.True(e.T, "the revoked node has lost its leader", func() bool {
 		st, err := e.Client.Status(e.ctx(), old.RPC)
 		return err == nil && st.GetLeader() == "" && st.GetAppliedIndex() < index
 	})
@@ -220,7 +221,7 @@ func TestRevokedLeader(t *testing.T) {
 	awaitSnapshot := func() {
 		p, err := e.Client.GetPolicy(e.ctx(), &pb.GetPolicyRequest{})
 		e.must(p, err)
-		e.eventually("the policy is in a snapshot", func() bool {
+		eventually.True(e.T, "the policy is in a snapshot", func() bool {
 			found, _ := filepath.Glob(filepath.Join(e.Dir, survivor.ID, "snapshots", "*[0-9]")) // TERM-INDEX-TIME
 			return slices.ContainsFunc(found, func(path string) bool {
 				index, _ := strconv.ParseUint(strings.Split(filepath.Base(path), "-")[1], 10, 64)
@@ -235,7 +236,7 @@ func TestRevokedLeader(t *testing.T) {
 		e.Kill(n.Process)
 	}
 	e.Restart(survivor.Process)
-	e.eventually("the node serves", func() bool { return e.accepts(survivor.RPC, certs.For(shop)) })
+	eventually.True(e.T, "the node serves", func() bool { return e.accepts(survivor.RPC, certs.For(shop)) })
 	if e.accepts(survivor.RPC, stolen) {
 		t.Error("the restarted node accepts the revoked certificate")
 	}

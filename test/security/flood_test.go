@@ -30,6 +30,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var (
@@ -225,7 +226,7 @@ func (c target) fill(count int64) {
 	ctx, stop := context.WithCancel(c.T.Context())
 	defer stop()
 	commits := c.load(ctx, 256)
-	cluster.Eventually(c.T, 5*cluster.Patience, "the transactions have committed", func() bool { return commits.Load() >= count })
+	eventually.Within(c.T, 5*cluster.Patience, "the transactions have committed", func() bool { return commits.Load() >= count })
 }
 
 // throughput returns the commits per second of the normal client.
@@ -278,7 +279,7 @@ func TestFloods(t *testing.T) {
 			report := func() string {
 				return string(regexp.MustCompile(`.*responses\n$`).Find(must(os.ReadFile(p.Log))))
 			}
-			cluster.Eventually(t, cluster.Patience, "the attacker has connected", func() bool { return report() != "" })
+			eventually.True(t, "the attacker has connected", func() bool { return report() != "" })
 			ratio, growth := c.throughput()/normal, 0
 			for _, n := range c.Nodes {
 				growth = max(growth, memory(n, "VmHWM")-before[n])

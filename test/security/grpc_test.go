@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func (c target) seats(a attacker) pb.ParticipantClient {
@@ -194,7 +195,7 @@ func TestCertificateOfARemovedNode(t *testing.T) {
 	record := &pb.AuditRecord{Id: rand.Text(), Recorder: "node/" + removed.ID, Result: "OK"}
 	must(audit.RecordAudit(c.ctx(), record))
 	must(c.Client.RemoveMember(c.ctx(), &pb.RemoveMemberRequest{Node: removed.ID}))
-	cluster.Eventually(t, cluster.Patience, "all calls of the removed node are refused", func() bool {
+	eventually.True(t, "all calls of the removed node are refused", func() bool {
 		time.Sleep(100 * time.Millisecond) // paces the TLS handshakes
 		return refusals(removed.ID) == 5
 	})

@@ -29,6 +29,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Silent connections to all ports keep neither nodes nor clients from connecting.
@@ -46,7 +47,7 @@ func TestSilentConnections(t *testing.T) {
 				attacker{}.flood(t.Context(), n.RPC, 100, hold)
 			}
 		}
-		cluster.Eventually(t, cluster.Patience, "the connections are open", func() bool { return opened.Load() >= 2200 })
+		eventually.True(t, "the connections are open", func() bool { return opened.Load() >= 2200 })
 		c.Kill(leader.Process)
 		c.commit()
 	})
@@ -111,7 +112,7 @@ func TestIncompleteRequests(t *testing.T) {
 					}
 				}()
 			}
-			cluster.Eventually(t, cluster.Patience, fmt.Sprintf("at most %d requests are left", kept), func() bool { return sent-int(count.Load()) <= kept })
+			eventually.True(t, fmt.Sprintf("at most %d requests are left", kept), func() bool { return sent-int(count.Load()) <= kept })
 		})
 		c.commit()
 	}
@@ -203,7 +204,7 @@ func expensiveLists(t *testing.T, c target) {
 	list() // connects
 	var answered atomic.Int64
 	c.as(mallory).flood(t.Context(), c.Nodes[0].HTTP, 100, repeatHTTP(get(path), &answered))
-	cluster.Eventually(t, cluster.Patience, "lists are answered", func() bool { return answered.Load() >= 3 })
+	eventually.True(t, "lists are answered", func() bool { return answered.Load() >= 3 })
 	passed := make([]int64, 5) // the smallest counts, because a pause of this process adds to a measurement
 	for i := range passed {
 		before := answered.Load()

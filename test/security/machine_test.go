@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const (
@@ -63,7 +64,7 @@ func TestFilesAndLogs(t *testing.T) {
 	}
 	c.Kill(seats.Process)
 	go c.Client.Submit(c.ctx(), &pb.SubmitRequest{Branches: []*pb.Branch{read}}) // waits for seats, which raises an alert
-	cluster.Eventually(t, cluster.Patience, "the log reports that the webhook failed", func() bool {
+	eventually.True(t, "the log reports that the webhook failed", func() bool {
 		return strings.Contains(string(must(os.ReadFile(node.Log))), "webhook")
 	})
 	shown := commandLine(node.Process) + string(must(os.ReadFile(node.Log)))

@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // hello is the part of the handshake between nodes that an attacker needs.
@@ -120,7 +121,7 @@ func TestEraseTheLog(t *testing.T) {
 		for _, n := range victims {
 			c.Restart(n.Process)
 		}
-		cluster.Eventually(t, cluster.Patience, "the transaction is lost with --insecure, and only then", func() bool {
+		eventually.True(t, "the transaction is lost with --insecure, and only then", func() bool {
 			conn := c.as(auth.Admin).grpc(t, c.MustLead().RPC)
 			_, err := pb.NewCoordinatorClient(conn).Get(c.ctx(), &pb.GetRequest{Id: id})
 			return c.insecure && rpc.ReasonOf(err) == rpc.ReasonNotFound || !c.insecure && err == nil
@@ -157,7 +158,7 @@ func forgeVoteRequest(t *testing.T, c target) {
 // startAlone starts n and waits until it serves.
 func (c target) startAlone(n *local.Node) {
 	c.Restart(n.Process)
-	cluster.Eventually(c.T, cluster.Patience, n.ID+" serves", func() bool {
+	eventually.True(c.T, n.ID+" serves", func() bool {
 		_, err := c.Client.Status(c.ctx(), n.RPC)
 		return err == nil
 	})

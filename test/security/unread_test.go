@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // After storeLargeValues, these requests have a response of 3 MB and 2 MB.
@@ -118,7 +119,7 @@ func TestUnreadResponses(t *testing.T) {
 			conn := must(a.dial(t.Context(), address))
 			go func() { use(conn); closed.Store(true) }()
 		}
-		cluster.Eventually(t, cluster.Patience, name+": a connection is evicted", func() bool { return closed.Load() && evictions() != before })
+		eventually.True(t, name+": a connection is evicted", func() bool { return closed.Load() && evictions() != before })
 	}
 	expectClosed("unary", node.RPC, 1, unreadScans(25, false))
 	expectClosed("multiplexed", node.RPC, 1, unreadScans(25, true))

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // firstCommit defines cluster version 1. Until the first release, it moves whenever a format changes.
@@ -62,7 +63,7 @@ func TestUpgradeToNextVersion(t *testing.T) {
 
 	// The older release now refuses to run, and leaves the data intact.
 	r.replace(n3.Process, older)
-	cluster.Eventually(t, cluster.Patience, "the older release exits", func() bool { return !n3.Running() })
+	eventually.True(t, "the older release exits", func() bool { return !n3.Running() })
 	if err := n3.Crashed(); !strings.Contains(err.Error(), fsm.ErrUnsupportedVersion.Error()) {
 		t.Errorf("the error does not say what to do: %v", err)
 	}
@@ -120,7 +121,7 @@ func (r *rollout) replace(p *local.Process, to release) {
 }
 
 func (r *rollout) lead(n *local.Node) {
-	cluster.Eventually(r.T, cluster.Patience, n.ID+" leads", func() bool {
+	eventually.True(r.T, n.ID+" leads", func() bool {
 		resp, _ := r.Client.TransferLeadership(r.T.Context(), n.ID)
 		return resp.GetLeader() == n.ID
 	})
@@ -134,7 +135,7 @@ func (r *rollout) awaitVersion(version uint32) {
 // awaitNodes waits until the status of every node that was not stopped satisfies ok.
 func (r *rollout) awaitNodes(what string, ok func(*pb.StatusResponse) bool) {
 	for _, n := range r.Nodes {
-		cluster.Eventually(r.T, cluster.Patience, n.ID+" "+what, func() bool {
+		eventually.True(r.T, n.ID+" "+what, func() bool {
 			running := n.Running()
 			must(r.T, n.Crashed())
 			if !running {
@@ -148,7 +149,7 @@ func (r *rollout) awaitNodes(what string, ok func(*pb.StatusResponse) bool) {
 
 // awaitLog waits until the log of any node contains text.
 func (r *rollout) awaitLog(text string) {
-	cluster.Eventually(r.T, cluster.Patience, "a node logs "+text, func() bool {
+	eventually.True(r.T, "a node logs "+text, func() bool {
 		return slices.ContainsFunc(r.Nodes, func(n *local.Node) bool {
 			log, _ := os.ReadFile(n.Log)
 			return strings.Contains(string(log), text)

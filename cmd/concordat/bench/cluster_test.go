@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(tests{m}) }
@@ -103,7 +104,7 @@ func (c *testCluster) pause(t *testing.T, name string) (resume func()) {
 
 func await(t *testing.T, holds func() bool) {
 	t.Helper()
-	cluster.Eventually(t, cluster.Patience, "the condition holds", holds)
+	eventually.True(t, "the condition holds", holds)
 }
 
 // The subtests run sequentially on one cluster.

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Patience bounds each call. It is long enough for a busy machine.
@@ -43,11 +44,7 @@ func Must(t testing.TB, err error) {
 // Eventually calls try until it succeeds, for at most Patience.
 func Eventually(t testing.TB, try func() error) {
 	t.Helper()
-	err := try()
-	for end := time.Now().Add(Patience); err != nil && time.Now().Before(end); err = try() {
-		time.Sleep(20 * time.Millisecond)
-	}
-	Must(t, err)
+	eventually.NoError(t, try)
 }
 
 // Statement is a statement in a payload.

@@ -7,7 +7,7 @@
 //	func TestX(t *testing.T) {
 //		c := cluster.Start(t, local.Config{Participants: []string{"seats"}})
 //		c.Kill(c.MustLead().Process)
-//		cluster.Eventually(t, time.Minute, "…", func() bool { … })
+//		eventually.True(t, "…", func() bool { … })
 //	}
 package cluster
 
@@ -32,6 +32,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
@@ -223,7 +224,7 @@ func (c *Cluster) Follower() *local.Node {
 // Reachable waits until the leader can reach exactly the given number of participants.
 func (c *Cluster) Reachable(participants int) {
 	c.T.Helper()
-	Eventually(c.T, Patience, fmt.Sprintf("%d participants are reachable", participants), func() bool {
+	eventually.True(c.T, fmt.Sprintf("%d participants are reachable", participants), func() bool {
 		list, err := c.Client.ListParticipants(Within(c.T, 5*time.Second))
 		list = slices.DeleteFunc(list, func(p *pb.ParticipantInfo) bool { return !p.GetReachable() })
 		return err == nil && len(list) == participants
@@ -251,7 +252,7 @@ func (c *Cluster) Scan(participant, prefix string) map[string]string {
 func (c *Cluster) Settled(limit time.Duration) {
 	c.T.Helper()
 	for name := range c.Participants {
-		Eventually(c.T, limit, "no lock is left at "+name, func() bool {
+		eventually.Within(c.T, limit, "no lock is left at "+name, func() bool {
 			r, err := c.Client.ScanKV(Within(c.T, 5*time.Second), name, &pb.ScanRequest{Limit: 1})
 			return err == nil && r.GetLocks() == 0
 		})
@@ -314,11 +315,7 @@ func Within(t testing.TB, d time.Duration) context.Context {
 // Eventually polls until ok returns true, and fails the test after limit.
 func Eventually(t testing.TB, limit time.Duration, what string, ok func() bool) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
-	defer cancel()
-	if local.Poll(ctx, ok) != nil {
-		t.Fatalf("timed out after %s waiting until: %s", limit, what)
-	}
+	eventually.Within(t, limit, what, ok)
 }
 
 func must(t testing.TB, err error) {

@@ -10,6 +10,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const loadWorkers = 4
@@ -55,7 +56,7 @@ func (l *Load) AwaitProgress() {
 	l.c.T.Helper()
 	for worker := range l.commits {
 		want := l.commits[worker].Load() + 5
-		Eventually(l.c.T, Patience, "the load commits", func() bool { return l.commits[worker].Load() >= want })
+		eventually.True(l.c.T, "the load commits", func() bool { return l.commits[worker].Load() >= want })
 	}
 }
 

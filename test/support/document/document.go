@@ -21,6 +21,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -117,7 +118,7 @@ func (term *Terminal) Run(b Block, meanwhile func()) {
 		meanwhile()
 	}
 	var status []byte
-	cluster.Eventually(term.t, patience, "these commands end:\n"+b.Commands, func() bool {
+	eventually.Within(term.t, patience, "these commands end:\n"+b.Commands, func() bool {
 		select {
 		case <-term.exited:
 			return true
