@@ -13,6 +13,7 @@ import (
 
 // A running application branch holds a user-level lock that is named after its database, its session and its deadline.
 // Locks cannot be listed without the performance schema, so the agent tries each session with each tick that has passed.
+// concordat_begin_branch builds the same name.
 const (
 	sqlDeadlineLock = "CONCAT_WS(':', 'concordat', CRC32(CAST(%s AS BINARY)), %s, %s)"
 	// sqlTick is a time in UTC, in fifths of a second.
@@ -20,9 +21,6 @@ const (
 	// maxTicks is how far the agent looks back after a start or an outage: two of the longest timeouts.
 	maxTicks = 600
 )
-
-// deadlineLock is the name of the lock within a branch.
-var deadlineLock = fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", fmt.Sprintf(sqlTick, "@concordat_deadline"))
 
 // EndExpired kills the sessions whose running branch has passed its deadline by at least 0.2 s. Only a session's own
 // lock counts, so none can have another killed.

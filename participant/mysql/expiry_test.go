@@ -18,10 +18,15 @@ func TestEndExpired(t *testing.T) {
 	a := newApplication(t)
 	running, finished, frozen := a.conn(), a.conn(), a.conn()
 	b := a.start(running)
+	deadlineLock := fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", fmt.Sprintf(sqlTick, "@concordat_deadline"))
 	short := func(c *sql.Conn) {
-		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL)",
-			// A short deadline, without the server's own timeouts.
-			"DO RELEASE_LOCK("+deadlineLock+")", "SET @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL 1 SECOND", "DO GET_LOCK("+deadlineLock+", 0)")
+		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL)")
+		if text(t, c, "SELECT RELEASE_LOCK("+deadlineLock+") IS TRUE") != "1" {
+			t.Fatal("the procedure has not taken the lock that the agent looks for")
+		}
+		// A short deadline, without the server's own timeouts.
+		mustExec(t, c, "SET @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL 1 SECOND",
+			"SET @concordat_deadline_lock = "+deadlineLock, "DO GET_LOCK(@concordat_deadline_lock, 0)")
 	}
 	short(finished)
 	mustExec(t, finished, "CALL concordat_end_branch()")

@@ -1,11 +1,38 @@
+-- The procedures that applications call, through Concordat's libraries, to take part in a distributed transaction.
+-- The part of such a transaction that runs in this database is a branch:
+--
+--   CALL concordat_begin_branch(...);
+--   XA START ...;
+--   ... the application's own statements ...
+--   CALL concordat_mark_branch(...);
+--   XA END ...; XA PREPARE ...;
+--   CALL concordat_end_branch();
+--
+-- The procedures run with their caller's privileges, and use only the tables concordat_owner and concordat_marker.
+-- They keep the state of a branch in the user variables @concordat_*.
+--
+-- Only MariaDB executes a comment that begins with M!, and only MySQL one that begins with !80000. "LIMIT 1" and
+-- "AND NO CHAIN NO RELEASE" override the session's sql_select_limit and completion_type.
+
+DELIMITER //
+
+-- Releases the user-level locks of the session's branch, and restores the settings that the branch has changed.
+-- It does nothing if the session has no branch.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_end_branch()
-SQL SECURITY INVOKER COMMENT '{version}'
+SQL SECURITY INVOKER
 BEGIN
   -- MariaDB warns when pseudo_slave_mode ends.
   DECLARE CONTINUE HANDLER FOR SQLWARNING BEGIN END;
+
   IF @concordat_lock IS NOT NULL THEN
-    DO RELEASE_LOCK(@concordat_lock), IF(@concordat_branch IS NULL, 0, RELEASE_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3)) + RELEASE_LOCK({deadline lock}));
-    SET SESSION innodb_lock_wait_timeout = @concordat_row_wait, lock_wait_timeout = @concordat_table_wait, wait_timeout = @concordat_idle,
+    DO RELEASE_LOCK(@concordat_lock);
+    IF @concordat_branch IS NOT NULL THEN
+      DO RELEASE_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3)), RELEASE_LOCK(@concordat_deadline_lock);
+    END IF;
+
+    SET SESSION innodb_lock_wait_timeout = @concordat_row_wait,
+      lock_wait_timeout = @concordat_table_wait,
+      wait_timeout = @concordat_idle,
       /*M! max_statement_time */ /*!80000 max_execution_time */ = @concordat_statement;
     /*M! IF @concordat_idle_any + @concordat_idle_read + @concordat_idle_write > 0 THEN
       SET SESSION idle_transaction_timeout = @concordat_idle_any, idle_readonly_transaction_timeout = @concordat_idle_read,
@@ -14,16 +41,18 @@ BEGIN
     IF @concordat_detaches <> /*M! @@pseudo_slave_mode */ /*!80000 @@xa_detach_on_prepare */ THEN
       SET SESSION /*M! pseudo_slave_mode */ /*!80000 xa_detach_on_prepare */ = 0;
     END IF;
-    -- The server runs each assignment of a SET as a statement, so these procedures assign user variables with SELECT.
-    SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL /*M! , NULL, NULL, NULL */
-      INTO @concordat_lock, @concordat_branch, @concordat_participant, @concordat_independent, @concordat_deadline, @concordat_detaches,
-      @concordat_row_wait, @concordat_table_wait, @concordat_idle, @concordat_statement
-      /*M! , @concordat_idle_any, @concordat_idle_read, @concordat_idle_write */ FROM DUAL LIMIT 1;
+
+    -- Leave nothing for the next user of a pooled connection.
+    SET @concordat_lock = NULL, @concordat_branch = NULL, @concordat_participant = NULL, @concordat_independent = NULL,
+      @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL,
+      @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL;
+    /*M! SET @concordat_idle_any = NULL, @concordat_idle_read = NULL, @concordat_idle_write = NULL; */
   END IF;
 END//
 
+-- Shortens the lock timeouts of the current branch. They are whole seconds, and in MySQL at least one.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_limit_lock_wait(lock_timeout_ms INT)
-SQL SECURITY INVOKER COMMENT '{version}'
+SQL SECURITY INVOKER
 BEGIN
   DECLARE seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, /*M! 0 */ /*!80000 1 */);
   IF @concordat_lock IS NULL THEN
@@ -33,9 +62,11 @@ BEGIN
     lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, seconds) AS UNSIGNED);
 END//
 
+-- Makes the session ready for a branch of the run ID:RUN. named is the participant, or NULL if the database has only one.
+-- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half names the XA transaction.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_begin_branch(run VARCHAR(255) CHARACTER SET ascii, timeout_ms INT, lock_timeout_ms INT,
   is_independent BOOLEAN, named VARCHAR(255) CHARACTER SET ascii)
-SQL SECURITY INVOKER COMMENT '{version}'
+SQL SECURITY INVOKER
 BEGIN
   -- An ordinary branch holds the user-level lock with this name and the suffix 0. An independent one holds one of 1 to 64.
   DECLARE locks VARBINARY(60) DEFAULT CONCAT('concordat:', LEFT(SHA2(CONCAT(CAST(DATABASE() AS BINARY), '/', run), 256), 32), ':');
@@ -46,11 +77,14 @@ BEGIN
   DECLARE chosen, prefix VARBINARY(64);
   DECLARE problem VARBINARY(255);
 
+  -- The agent would not recognize a malformed name, and so would never finish the branch.
   IF (run REGEXP '\\A(?![.]+:)[A-Za-z0-9._-]{1,48}:[A-Za-z0-9]{8,15}\\z' AND timeout_ms BETWEEN 1 AND 60000
       AND lock_timeout_ms BETWEEN 1 AND 60000 AND is_independent IS NOT NULL) IS NOT TRUE THEN
     SIGNAL SQLSTATE '22023' SET MESSAGE_TEXT = 'concordat: concordat_begin_branch takes ID:RUN, two timeouts of 1 to 60000 ms, a boolean, and a participant or NULL';
   END IF;
-  -- This fails if the session is in a transaction, which START TRANSACTION would commit.
+
+  -- Only a dirty read sees the markers of prepared branches.
+  -- This also fails if the session is in a transaction, which START TRANSACTION would commit.
   SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
   BEGIN
     DECLARE EXIT HANDLER FOR SQLEXCEPTION
@@ -59,27 +93,60 @@ BEGIN
       CALL concordat_end_branch();
       RESIGNAL;
     END;
+
     IF @concordat_lock IS NOT NULL THEN -- the session's last user did not finish
       CALL concordat_end_branch();
       SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
     END IF;
     START TRANSACTION READ ONLY;
-    SELECT CONCAT(locks, slot), @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout,
-      /*M! @@max_statement_time, @@pseudo_slave_mode, @@idle_transaction_timeout, @@idle_readonly_transaction_timeout, @@idle_write_transaction_timeout */
-      /*!80000 @@max_execution_time, @@xa_detach_on_prepare */
-      INTO @concordat_lock, @concordat_row_wait, @concordat_table_wait, @concordat_idle, @concordat_statement, @concordat_detaches
-      /*M! , @concordat_idle_any, @concordat_idle_read, @concordat_idle_write */ FROM DUAL LIMIT 1;
 
-    -- A branch writes its marker before it releases its lock, so look at the locks first.
+    -- Save what concordat_end_branch restores.
+    SET @concordat_row_wait = @@innodb_lock_wait_timeout,
+      @concordat_table_wait = @@lock_wait_timeout,
+      @concordat_idle = @@wait_timeout,
+      @concordat_statement = /*M! @@max_statement_time */ /*!80000 @@max_execution_time */,
+      @concordat_detaches = /*M! @@pseudo_slave_mode */ /*!80000 @@xa_detach_on_prepare */;
+    /*M! SET @concordat_idle_any = @@idle_transaction_timeout,
+      @concordat_idle_read = @@idle_readonly_transaction_timeout,
+      @concordat_idle_write = @@idle_write_transaction_timeout; */
+
+    -- A second branch of the same run would not see the writes of the first, so look for one. A running branch holds a
+    -- lock, and a prepared one has a marker. It writes the marker before it releases the lock, so try the locks first.
+    SET @concordat_lock = CONCAT(locks, slot);
     SET running = NOT GET_LOCK(@concordat_lock, 0);
     WHILE running AND slot BETWEEN 1 AND 63 DO
       SET slot = slot + 1, @concordat_lock = CONCAT(locks, slot), running = NOT GET_LOCK(@concordat_lock, 0);
     END WHILE;
-    SET running = running OR IF(is_independent, IS_USED_LOCK(CONCAT(locks, 0)), COALESCE({independent locks})) IS NOT NULL;
-    SELECT COUNT(*), MIN(participant), MIN(owner), MIN(server = {server})
-      INTO owners, chosen, prefix, accepted FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
+    IF is_independent THEN
+      SET running = running OR IS_USED_LOCK(CONCAT(locks, 0)) IS NOT NULL;
+    ELSE
+      -- User-level locks cannot be shared or listed. A loop would add some 200 statements to every branch.
+      SET running = running OR COALESCE(
+        IS_USED_LOCK(CONCAT(locks, 1)), IS_USED_LOCK(CONCAT(locks, 2)), IS_USED_LOCK(CONCAT(locks, 3)), IS_USED_LOCK(CONCAT(locks, 4)),
+        IS_USED_LOCK(CONCAT(locks, 5)), IS_USED_LOCK(CONCAT(locks, 6)), IS_USED_LOCK(CONCAT(locks, 7)), IS_USED_LOCK(CONCAT(locks, 8)),
+        IS_USED_LOCK(CONCAT(locks, 9)), IS_USED_LOCK(CONCAT(locks, 10)), IS_USED_LOCK(CONCAT(locks, 11)), IS_USED_LOCK(CONCAT(locks, 12)),
+        IS_USED_LOCK(CONCAT(locks, 13)), IS_USED_LOCK(CONCAT(locks, 14)), IS_USED_LOCK(CONCAT(locks, 15)), IS_USED_LOCK(CONCAT(locks, 16)),
+        IS_USED_LOCK(CONCAT(locks, 17)), IS_USED_LOCK(CONCAT(locks, 18)), IS_USED_LOCK(CONCAT(locks, 19)), IS_USED_LOCK(CONCAT(locks, 20)),
+        IS_USED_LOCK(CONCAT(locks, 21)), IS_USED_LOCK(CONCAT(locks, 22)), IS_USED_LOCK(CONCAT(locks, 23)), IS_USED_LOCK(CONCAT(locks, 24)),
+        IS_USED_LOCK(CONCAT(locks, 25)), IS_USED_LOCK(CONCAT(locks, 26)), IS_USED_LOCK(CONCAT(locks, 27)), IS_USED_LOCK(CONCAT(locks, 28)),
+        IS_USED_LOCK(CONCAT(locks, 29)), IS_USED_LOCK(CONCAT(locks, 30)), IS_USED_LOCK(CONCAT(locks, 31)), IS_USED_LOCK(CONCAT(locks, 32)),
+        IS_USED_LOCK(CONCAT(locks, 33)), IS_USED_LOCK(CONCAT(locks, 34)), IS_USED_LOCK(CONCAT(locks, 35)), IS_USED_LOCK(CONCAT(locks, 36)),
+        IS_USED_LOCK(CONCAT(locks, 37)), IS_USED_LOCK(CONCAT(locks, 38)), IS_USED_LOCK(CONCAT(locks, 39)), IS_USED_LOCK(CONCAT(locks, 40)),
+        IS_USED_LOCK(CONCAT(locks, 41)), IS_USED_LOCK(CONCAT(locks, 42)), IS_USED_LOCK(CONCAT(locks, 43)), IS_USED_LOCK(CONCAT(locks, 44)),
+        IS_USED_LOCK(CONCAT(locks, 45)), IS_USED_LOCK(CONCAT(locks, 46)), IS_USED_LOCK(CONCAT(locks, 47)), IS_USED_LOCK(CONCAT(locks, 48)),
+        IS_USED_LOCK(CONCAT(locks, 49)), IS_USED_LOCK(CONCAT(locks, 50)), IS_USED_LOCK(CONCAT(locks, 51)), IS_USED_LOCK(CONCAT(locks, 52)),
+        IS_USED_LOCK(CONCAT(locks, 53)), IS_USED_LOCK(CONCAT(locks, 54)), IS_USED_LOCK(CONCAT(locks, 55)), IS_USED_LOCK(CONCAT(locks, 56)),
+        IS_USED_LOCK(CONCAT(locks, 57)), IS_USED_LOCK(CONCAT(locks, 58)), IS_USED_LOCK(CONCAT(locks, 59)), IS_USED_LOCK(CONCAT(locks, 60)),
+        IS_USED_LOCK(CONCAT(locks, 61)), IS_USED_LOCK(CONCAT(locks, 62)), IS_USED_LOCK(CONCAT(locks, 63)), IS_USED_LOCK(CONCAT(locks, 64))
+      ) IS NOT NULL;
+    END IF;
     SELECT COUNT(*) INTO marked FROM concordat_marker
       WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent) LIMIT 1;
+
+    -- The agent has recorded which server holds the data. A copy on another one may lack committed transactions.
+    SELECT COUNT(*), MIN(participant), MIN(owner),
+      MIN(server = CONCAT_WS(' ', CAST(DATABASE() AS BINARY) /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */))
+      INTO owners, chosen, prefix, accepted FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
 
     IF owners <> 1 OR prefix = '' OR NOT accepted THEN
@@ -97,8 +164,10 @@ BEGIN
       SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
     END IF;
 
+    -- These free the locks of a stuck application even while no agent runs. A shorter timeout of the application stays.
     SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, lock_seconds) AS UNSIGNED),
-      lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, lock_seconds) AS UNSIGNED), wait_timeout = LEAST(@@wait_timeout, seconds),
+      lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, lock_seconds) AS UNSIGNED),
+      wait_timeout = LEAST(@@wait_timeout, seconds),
       /*M! max_statement_time = IF(@@max_statement_time = 0, seconds, LEAST(@@max_statement_time, seconds)) */
       /*!80000 max_execution_time = CAST(IF(@@max_execution_time = 0, timeout_ms, LEAST(@@max_execution_time, timeout_ms)) AS UNSIGNED) */;
     -- In a transaction, MariaDB's idle timeouts replace wait_timeout unless they are 0.
@@ -107,11 +176,19 @@ BEGIN
         idle_readonly_transaction_timeout = LEAST(@@idle_readonly_transaction_timeout, seconds),
         idle_write_transaction_timeout = LEAST(@@idle_write_transaction_timeout, seconds);
     END IF; */
-    SELECT chosen, is_independent, UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND,
-      CONCAT(run, ':', prefix, ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12))
-      INTO @concordat_participant, @concordat_independent, @concordat_deadline, @concordat_branch FROM DUAL LIMIT 1;
-    -- By the first lock a library finds the session, to end a statement that its driver has abandoned. By the second, the agent does.
-    DO GET_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3), 0), GET_LOCK({deadline lock}, 0);
+
+    SET @concordat_participant = chosen,
+      @concordat_independent = is_independent,
+      @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND;
+
+    -- Two more locks let others find this session. The agent ends it after the deadline, which the name of the first
+    -- shows in fifths of a second. By the second, a library ends a statement that its driver has abandoned.
+    SET @concordat_deadline_lock = CONCAT_WS(':', 'concordat', CRC32(CAST(DATABASE() AS BINARY)), CONNECTION_ID(),
+      TIMESTAMPDIFF(MICROSECOND, '2000-01-01', @concordat_deadline) DIV 200000);
+    SET @concordat_branch = CONCAT(run, ':', prefix, ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12));
+    DO GET_LOCK(@concordat_deadline_lock, 0), GET_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3), 0);
+
+    -- The agent can finish a prepared branch only if XA PREPARE has detached it from this session.
     /*!80000 IF NOT @concordat_detaches THEN
       BEGIN
         DECLARE EXIT HANDLER FOR 1227 SIGNAL SQLSTATE 'YC002'
@@ -119,12 +196,15 @@ BEGIN
         SET SESSION xa_detach_on_prepare = 1;
       END;
     END IF; */
+
     SELECT CONVERT(CONCAT(chosen, '=', @concordat_branch) USING ascii) AS receipt LIMIT 1;
   END;
 END//
 
+-- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
+-- The agent keeps the marker of a watched branch for longer, because the application will ask for its outcome.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_mark_branch(watched BOOLEAN)
-SQL SECURITY INVOKER COMMENT '{version}'
+SQL SECURITY INVOKER
 BEGIN
   -- Outside the branch, the marker would prove a commit that did not happen. XA START fails with 1399 only in an XA transaction.
   probe: BEGIN
@@ -140,16 +220,19 @@ BEGIN
   IF @concordat_branch IS NULL THEN
     SIGNAL SQLSTATE 'YC003' SET MESSAGE_TEXT = 'concordat: this session has no branch: call concordat_begin_branch first';
   END IF;
+
   -- Without unique_checks, MariaDB may lock a whole table that is empty.
   /*M! SET STATEMENT unique_checks = 1 FOR */
   INSERT INTO concordat_marker (branch, participant, independent, watched, deadline)
     VALUES (@concordat_branch, @concordat_participant, @concordat_independent, watched IS TRUE, @concordat_deadline);
+
   -- With this, XA PREPARE detaches the branch from the session, as it does in MySQL.
   /*M! SET SESSION pseudo_slave_mode = 1; */
 END//
 
+-- Returns prepared, committed or absent. A marker that only a dirty read sees belongs to a prepared branch.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_branch_outcome(name VARCHAR(255) CHARACTER SET ascii)
-SQL SECURITY INVOKER COMMENT '{version}'
+SQL SECURITY INVOKER
 BEGIN
   DECLARE written, visible INT;
   SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
@@ -159,11 +242,16 @@ BEGIN
       ROLLBACK AND NO CHAIN NO RELEASE;
       RESIGNAL;
     END;
+
     SELECT COUNT(*) INTO written FROM concordat_marker WHERE branch = name LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
+
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SELECT COUNT(*) INTO visible FROM concordat_marker WHERE branch = name LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
   END;
+
   SELECT CASE WHEN visible THEN 'committed' WHEN written THEN 'prepared' ELSE 'absent' END AS outcome LIMIT 1;
 END//
+
+DELIMITER ;

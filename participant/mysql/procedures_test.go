@@ -341,7 +341,8 @@ func runScript(t *testing.T, script string) {
 		c, err := mariaDB.Admin().Conn(t.Context())
 		must(t, err)
 		defer discard(c)
-		tables, procedures, _ := strings.Cut(strings.TrimSuffix(script, "//\nDELIMITER ;"), ";\nDELIMITER //\n")
+		script = regexp.MustCompile(`(?m)^(--.*)?\n`).ReplaceAllString(script, "") // comments and blank lines
+		tables, procedures, _ := strings.Cut(strings.TrimSuffix(script, "//\nDELIMITER ;\n"), ";\nDELIMITER //\n")
 		mustExec(t, c, append(strings.Split(tables, ";\n"), strings.Split(procedures, "//\n")...)...)
 		return
 	}

@@ -15,7 +15,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// sqlServer is the part of sqlIdentify that is cheap enough for every branch.
+// sqlServer is the part of sqlIdentify that is cheap enough for every branch. concordat_begin_branch has the same
+// expression, and compares its value with the one that the agent has stored.
 const sqlServer = "CONCAT_WS(' ', CAST(%s AS BINARY) /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */)"
 
 // sqlProcedureMode precedes the creation of procedures, which keep these settings whatever their callers use.
@@ -33,21 +34,25 @@ var (
 // createTable matches a statement of journal.sql or application.sql, and the name of its table.
 var createTable = regexp.MustCompile(`CREATE TABLE IF NOT EXISTS (\w+)[^;]+`)
 
-// procedure is a stored procedure of sdk/README.md. Its comment is version, a digest of its text.
-type procedure struct{ name, version, create string }
+// createProcedure matches a statement of procedures.sql: its head, the name within that, and its body.
+var createProcedure = regexp.MustCompile(`(?ms)^(CREATE .*? PROCEDURE (\w+).*?)^(BEGIN$.*?^END)//`)
+
+// procedure is a stored procedure of procedures.sql.
+type procedure struct {
+	name   string
+	source string // the statement in the file, with its delimiter
+	// version is a digest of source. The server does not keep the exact text of a procedure, so the agent recognizes
+	// an outdated one by this.
+	version string
+	create  string // the statement with version as its COMMENT
+}
 
 func procedures() (list []procedure) {
-	var locks []string
-	for slot := range 64 {
-		locks = append(locks, fmt.Sprintf("IS_USED_LOCK(CONCAT(locks, %d))", slot+1))
-	}
-	text := strings.NewReplacer("{server}", fmt.Sprintf(sqlServer, "DATABASE()"), "{independent locks}", strings.Join(locks, ", "),
-		"{deadline lock}", deadlineLock).Replace(proceduresSQL)
-	for create := range strings.SplitSeq(strings.TrimSuffix(text, "//\n"), "//\n\n") {
-		sum := sha256.Sum256([]byte(create))
-		_, name, _ := strings.Cut(create[:strings.Index(create, "(")], "PROCEDURE ")
+	for _, match := range createProcedure.FindAllStringSubmatch(proceduresSQL, -1) {
+		source, head, name, body := match[0], match[1], match[2], match[3]
+		sum := sha256.Sum256([]byte(source))
 		version := fmt.Sprintf("Concordat %x", sum[:8])
-		list = append(list, procedure{name, version, strings.Replace(create, "{version}", version, 1)})
+		list = append(list, procedure{name, source, version, head + "COMMENT '" + version + "'\n" + body})
 	}
 	return list
 }
@@ -59,11 +64,12 @@ func Schema(dsn string) string {
 	if cfg, err := parseDSN(dsn); err == nil {
 		database = cfg.DBName
 	}
-	script := fmt.Sprintf("%s;\nUSE %s;\n%sUSE %s;\n%sDELIMITER //\n", sqlProcedureMode, journalName(database), journalSQL, quote(database), applicationSQL)
+
+	routines := proceduresSQL
 	for _, p := range procedures() {
-		script += "DROP PROCEDURE IF EXISTS " + p.name + "//\n" + p.create + "//\n"
+		routines = strings.Replace(routines, p.source, "DROP PROCEDURE IF EXISTS "+p.name+"//\n"+p.create+"//", 1)
 	}
-	return script + "DELIMITER ;"
+	return fmt.Sprintf("%s;\nUSE %s;\n%sUSE %s;\n%s\n%s", sqlProcedureMode, journalName(database), journalSQL, quote(database), applicationSQL, routines)
 }
 
 // missingTables returns the names and statements of the tables of a script that a database lacks.
