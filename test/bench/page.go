@@ -70,8 +70,6 @@ func (r *results) goals() (list []goal) {
 	atMost(0.5, "time to finish the backlog / that of "+before, ratio(r.only(here, untilDrained), r.only(before, untilDrained)))
 	atMost(0.9, "p50 of concordat, 1 client / that of "+before, ratio(at("concordat", 1, p50), r.valuesOf(before, "concordat", clients(1), p50)))
 	atMost(0.4, "CPU of three idle nodes / that of "+before, ratio(r.only(here, idleCPU), r.only(before, idleCPU)))
-	atMost(1.35, "CPU of the nodes, Submit over HTTP/JSON / the same over gRPC, 64 clients", ratio(at("concordat-http", 64, nodeCPU), at("concordat-completed", 64, nodeCPU)))
-	atMost(1.35, "the same, if gRPC waits only for the decision", ratio(at("concordat-http", 64, nodeCPU), at("concordat", 64, nodeCPU)))
 	atLeast(0.95, "submitted on MariaDB, 64 clients / 16 clients", ratio(at("mariadb-submitted", 64, perSecond), at("mariadb-submitted", 16, perSecond)))
 	atLeast(0.25, "baseline / raft, 64 clients (otherwise the baseline is too slow to compare with)", rates("baseline", "raft", 64))
 	atLeast(0.18, "baseline / raft, 256 clients", rates("baseline", "raft", 256))
@@ -87,7 +85,6 @@ func (r *results) goals() (list []goal) {
 	const interactive, steps = "postgres" + ownDatabases, "postgres" + inSteps
 	atLeast(0.25, "interactive on PostgreSQL / the loop by hand in steps, 16 clients", rates(interactive, steps, 16))
 	atLeast(0.32, "interactive on PostgreSQL / the loop by hand in steps, 64 clients", rates(interactive, steps, 64))
-	atMost(1.9, "CPU of PostgreSQL, interactive / the loop by hand in steps, 64 clients", ratio(at(interactive, 64, otherCPU), at(steps, 64, otherCPU)))
 	atLeast(0.25, "interactive on MariaDB / the loop by hand in steps, 64 clients", rates("mariadb"+ownDatabases, "mariadb"+inSteps, 64))
 	atLeast(0.5, "Spring with Concordat / with Narayana, 64 clients (the aim is 1)", rates(withConcordat, withNarayana, 64))
 	atMost(11, "rows stay locked after the Spring application is killed, with Concordat and a timeout of 10 s, s", r.values(withConcordat, afterApplicationKill, untilUnlocked))

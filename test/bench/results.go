@@ -160,7 +160,7 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, p50, nodeCPU, idleCPU, untilAnswer, untilSettled, untilDrained) {
+	for _, f := range r.conditions(perSecond, p50, nodeCPU, otherCPU, idleCPU, untilAnswer, untilSettled, untilDrained) {
 		if f.Tree == here || f.Name == p50 && f.Condition != clients(1) {
 			continue
 		}

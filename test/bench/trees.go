@@ -26,7 +26,7 @@ const (
 // tree is a version of the source. Its benchmark program has its clients, libraries and no-op participants.
 type tree struct{ name, concordat, bench string }
 
-// buildBase builds the program of a commit, and this benchmark with that commit's packages.
+// buildBase builds the program of a commit, and this benchmark and its test support with that commit's packages.
 func buildBase(ctx context.Context, base, dir string) tree {
 	in := func(dir string) tree {
 		return tree{filepath.Base(base), filepath.Join(dir, "concordat"), filepath.Join(dir, "bench")}
@@ -38,7 +38,8 @@ func buildBase(ctx context.Context, base, dir string) tree {
 	logf("building %s", base)
 	dir = must(filepath.Abs(must(os.MkdirTemp(dir, "base"))))
 	must(output(ctx, must(output(ctx, ".", "git", "rev-parse", "--show-toplevel")), "bash", "-ec", `set -o pipefail; mkdir "$2/source"
-		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go'
+		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go' --exclude test/support
+		cp -R test/support "$2/source/test"
 		find test/bench -name '*.go' -o -name page.tmpl | xargs cp --parents -t "$2/source"
 		go build -C "$2/source" -o "$2/concordat" ./cmd/concordat
 		go build -C "$2/source/test/bench" -o "$2/bench" .`, "-", base, dir))
