@@ -25,8 +25,8 @@ func (l *load) audit() {
 		r, err := l.w.Client.ScanKV(within(t), kv, &pb.ScanRequest{Limit: 1})
 		return err == nil && r.GetLocks() == 0
 	})
-	t.Logf("%d transfers: %d committed, %d initially unknown, aborted by reason %v; %d sums read in transactions, %d plain reads, %d increments",
-		len(l.postings), l.commits.Load(), len(l.unknown), l.aborts, l.audits.Load(), l.reads.Load(), l.bumps.Load())
+	t.Logf("%d transactions: %d submitted and %d interactive ones committed, %d initially unknown, aborted by reason %v; %d sums read in transactions, %d plain reads, %d increments",
+		len(l.postings), l.commits.Load(), l.runs.Load(), len(l.unknown), l.aborts, l.audits.Load(), l.reads.Load(), l.bumps.Load())
 	l.compare()
 	for _, kind := range databases {
 		if n, err := dbs[kind].number(within(t), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {

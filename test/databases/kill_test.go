@@ -25,6 +25,15 @@ type victim struct {
 	waited  int             // total number of those branches
 }
 
+// serverOf returns the server of a database as a victim.
+func serverOf(kind string) *victim {
+	kill, restart := postgres.Kill, postgres.Restart
+	if kind == maria {
+		kill, restart = mariaDB.Kill, mariaDB.Restart
+	}
+	return &victim{name: "server of " + kind, databases: []string{kind}, kill: kill, restart: func() error { return restart(context.Background()) }}
+}
+
 func (w *fixture) victims() []*victim {
 	agent := func(kind string) *victim {
 		a := w.Participants[kind]
@@ -37,12 +46,9 @@ func (w *fixture) victims() []*victim {
 			return err
 		}}
 	}
-	ctx := context.Background()
 	var leader *local.Node
 	return []*victim{
-		{name: "server of " + pg, databases: []string{pg}, kill: postgres.Kill, restart: func() error { return postgres.Restart(ctx) }},
-		{name: "server of " + maria, databases: []string{maria}, kill: mariaDB.Kill, restart: func() error { return mariaDB.Restart(ctx) }},
-		agent(pg), agent(maria),
+		serverOf(pg), serverOf(maria), agent(pg), agent(maria),
 		{name: "leader", databases: databases, kill: func() (err error) {
 			if leader, err = w.AwaitLeader(within(w.T)); err != nil {
 				return err
@@ -55,8 +61,8 @@ func (w *fixture) victims() []*victim {
 	}
 }
 
-// Servers, agents and the leader are killed during contended transfers. Every reported outcome holds, no update
-// is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
+// Servers, agents and the leader are killed during contended transfers and interactive transactions. Every reported
+// outcome holds, no update is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
 func TestKilled(t *testing.T) {
 	w := newFixture(t)
 	l := newLoad(w)
@@ -70,8 +76,10 @@ func TestKilled(t *testing.T) {
 	victims := w.victims()
 	for range *rounds {
 		for _, v := range victims {
-			before := l.commits.Load()
-			cluster.Eventually(t, cluster.Patience, "the load commits, before the kill of the "+v.name, func() bool { return l.commits.Load() >= before+8 })
+			commits, runs := l.commits.Load(), l.runs.Load()
+			cluster.Eventually(t, cluster.Patience, "the load commits, before the kill of the "+v.name, func() bool {
+				return l.commits.Load() >= commits+8 && l.runs.Load() >= runs+2
+			})
 			w.killAndRestart(v)
 		}
 	}

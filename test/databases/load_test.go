@@ -34,7 +34,8 @@ type load struct {
 	w       *fixture
 	before  map[string]contents // of each participant
 	next    atomic.Int64
-	commits atomic.Int64
+	commits atomic.Int64 // of submitted transfers
+	runs    atomic.Int64 // committed interactive transactions
 	audits  atomic.Int64 // sums read by transactions
 	reads   atomic.Int64 // direct reads of the databases
 	bumps   atomic.Int64 // of the counter
@@ -75,6 +76,7 @@ func (l *load) run(ctx context.Context, clients int) {
 	}
 	for range 2 {
 		loop(every(ctx, 20*time.Millisecond, l.bump))
+		loop(every(ctx, 50*time.Millisecond, l.interact))
 	}
 	// Rate-limit sums, which lock all accounts, and reads, which would spin.
 	loop(every(ctx, time.Second, l.sum))
@@ -159,10 +161,13 @@ func (l *load) record(mark string, postings []posting, r *pb.TransactionResponse
 		l.outcomes[mark] = pb.Outcome_ABORT // rejected before it began
 	default:
 		l.outcomes[mark] = r.GetOutcome()
-		if r.GetOutcome() == pb.Outcome_COMMIT {
-			l.commits.Add(1)
-		} else {
+		switch {
+		case r.GetOutcome() != pb.Outcome_COMMIT:
 			l.aborts[r.GetReason().GetCode()]++
+		case r.GetRun() != "":
+			l.runs.Add(1)
+		default:
+			l.commits.Add(1)
 		}
 	}
 }

@@ -1,0 +1,153 @@
+package databases
+
+import (
+	"context"
+	"crypto/rand"
+	"database/sql"
+	"database/sql/driver"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/receipt"
+)
+
+// A database server is killed while it holds a prepared branch of a submitted and of an interactive transaction, and
+// has finished one of each before. The two kinds name their branches differently, and crash recovery must keep both.
+func TestServerKilledWithBothKindsPrepared(t *testing.T) {
+	for _, kind := range databases {
+		t.Run(kind, func(t *testing.T) {
+			w := newFixture(t)
+			w.changeLeader()
+			marks := func(id string) []*pb.Branch {
+				return []*pb.Branch{sqlBranch(pg, marking(pg, id)), sqlBranch(maria, marking(maria, id)), entry(kv, id, 0, 0)}
+			}
+			prepare := func(id string) *pb.SubmitRequest {
+				req, err := prepareRun(within(t), w.Client, id, receipt.MaxTimeout)
+				must(t, err)
+				req.Wait = pb.Wait_COMPLETED
+				return req
+			}
+			commit := func(req *pb.SubmitRequest) {
+				r, err := w.Client.Submit(within(t), req)
+				must(t, err)
+				w.wantCommitted(r)
+			}
+
+			w.wantCommitted(w.submit(w.Client, kind+"-finished", marks(kind+"-finished")...).wait(t))
+			commit(prepare(kind + "-interactive-finished"))
+			submitted := w.undecided(kind+"-prepared", marks(kind+"-prepared")...)
+			interactive := prepare(kind + "-interactive-prepared")
+
+			server := serverOf(kind)
+			must(t, server.kill())
+			must(t, server.restart())
+
+			w.decide()
+			commit(interactive)
+			w.wantCommitted(submitted.wait(t))
+			w.nothingPrepared(*settleLimit)
+		})
+	}
+}
+
+// wantCommitted checks that a completed transaction has left its mark in both databases.
+func (w *fixture) wantCommitted(r *pb.TransactionResponse) {
+	w.T.Helper()
+	if r.GetOutcome() != pb.Outcome_COMMIT || r.GetNeedsOperator() {
+		w.T.Errorf("want a clean COMMIT, got %v", r)
+	}
+	for _, kind := range databases {
+		if !w.contents(kind).marks[r.GetId()] {
+			w.T.Errorf("%s lacks the work of %s", kind, r.GetId())
+		}
+	}
+}
+
+// interact runs an interactive transaction of the load. It locks no account, so that a run which a kill interrupts
+// does not hold up the transfers until its timeout.
+func (l *load) interact(c *client.Client) {
+	const timeout = 5 * time.Second
+	ctx, cancel := context.WithTimeout(context.Background(), timeout)
+	defer cancel()
+
+	mark := fmt.Sprint("interactive-", l.next.Add(1))
+	var r *pb.TransactionResponse
+	req, err := prepareRun(ctx, c, mark, timeout)
+	if err == nil {
+		r, err = submit(c, req)
+	}
+
+	l.record(mark, []posting{{kind: pg}, {kind: maria}}, r, err)
+}
+
+// prepareRun does the work of an application and its library: in each database it prepares a branch that stores the
+// mark id. It returns the request that commits them. After an error, the agents roll them back at the timeout.
+func prepareRun(ctx context.Context, c *client.Client, id string, timeout time.Duration) (*pb.SubmitRequest, error) {
+	req := &pb.SubmitRequest{Id: &id, Run: rand.Text()[:15], Since: new(c.Index())}
+	arguments := fmt.Sprintf("'%s:%s', %d, %[3]d, false, NULL", id, req.GetRun(), timeout.Milliseconds())
+	work := "INSERT INTO mark VALUES ('" + id + "')"
+
+	for _, kind := range databases {
+		conn, err := dbs[kind].Conn(ctx)
+		if err != nil {
+			return nil, err
+		}
+
+		prepare := prepareInPostgres
+		if kind == maria {
+			prepare = prepareInMariaDB
+		}
+		text, err := prepare(ctx, conn, arguments, work)
+		if err != nil {
+			_ = conn.Raw(func(any) error { return driver.ErrBadConn }) // closes it: it may still be in the transaction
+			return nil, err
+		}
+
+		_ = conn.Close()
+		req.Receipts = append(req.Receipts, text)
+	}
+	return req, nil
+}
+
+// prepareInPostgres runs work between the steps "begin" and "prepare" of sdk/README.md, and returns the receipt.
+func prepareInPostgres(ctx context.Context, conn *sql.Conn, arguments, work string) (string, error) {
+	if err := executeAll(ctx, conn, "BEGIN", "CALL concordat.begin_branch("+arguments+")", work); err != nil {
+		return "", err
+	}
+	text, branch, err := queryReceipt(ctx, conn, "SELECT concordat.name_branch(false)")
+	if err != nil {
+		return "", err
+	}
+	return text, executeAll(ctx, conn, "CALL concordat.mark_branch('"+text+"', false)", "PREPARE TRANSACTION '"+branch.Name+"'")
+}
+
+// prepareInMariaDB is prepareInPostgres for MariaDB and MySQL.
+func prepareInMariaDB(ctx context.Context, conn *sql.Conn, arguments, work string) (string, error) {
+	text, branch, err := queryReceipt(ctx, conn, "CALL concordat_begin_branch("+arguments+")")
+	if err != nil {
+		return "", err
+	}
+	gtrid, bqual := branch.XID()
+	xid := "'" + gtrid + "','" + bqual + "'"
+	return text, executeAll(ctx, conn,
+		"XA START "+xid, work, "CALL concordat_mark_branch(false)", "XA END "+xid, "XA PREPARE "+xid, "CALL concordat_end_branch()")
+}
+
+func queryReceipt(ctx context.Context, conn *sql.Conn, query string) (text string, branch receipt.Branch, err error) {
+	if err = conn.QueryRowContext(ctx, query).Scan(&text); err == nil {
+		_, branch, err = receipt.Parse("receipt", text)
+	}
+	return text, branch, err
+}
+
+func executeAll(ctx context.Context, conn *sql.Conn, statements ...string) error {
+	for _, statement := range statements {
+		if _, err := conn.ExecContext(ctx, statement); err != nil {
+			return fmt.Errorf("%s: %w", statement, err)
+		}
+	}
+	return nil
+}
