@@ -283,8 +283,12 @@ func (m *manager) confirmHazards(ctx context.Context, decisions []sqldb.Applicat
 	}
 	prepared, err := m.recoverApplications(ctx)
 	for i, s := range settlements {
-		if isHazard(s) && slices.Contains(prepared, decisions[i].Name) {
+		switch {
+		case !isHazard(s):
+		case slices.Contains(prepared, decisions[i].Name):
 			settlements[i] = unsettled
+		default:
+			settlements[i].Message += m.crashHint()
 		}
 	}
 	return err

@@ -115,7 +115,7 @@ func (m *manager) settleAbsent(ctx context.Context, ref resource.Ref, d sqlbranc
 	if id, err := m.Identity(ctx); err != nil || ref.Attempt.Less(id.Binding.Floor) {
 		return st, err
 	}
-	return sqlbranch.ManualRollback, nil
+	return m.lostBranch(), nil
 }
 
 // undo rolls back a branch marked RollbackStarted and folds its overlay. Getting the entry lock proves that it is gone.

@@ -9,7 +9,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -231,7 +230,7 @@ func (m *manager) readUncommitted(ctx context.Context, id string) (row dirtyRow,
 	if errors.Is(err, sql.ErrNoRows) {
 		return row, nil
 	}
-	at := max(0, len(name)-len(id)-fsm.DigestBytes)
+	at := min(len(name), sqlbranch.BqualBytes)
 	row.branch, _ = m.owner.Load().ParseXID(name[at:], name[:at])
 	return row, err
 }

@@ -82,6 +82,7 @@ type manager struct {
 	instances    sqlbranch.Instances
 	finished     sqlbranch.Cursor
 	firstSeen    firstSeen
+	otherFormat  atomic.Pointer[string] // the XID that checkFormat has warned about
 
 	stranded, detached atomic.Int64 // see Collectors
 }

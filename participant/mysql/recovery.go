@@ -40,6 +40,7 @@ func (m *manager) xaRecover(ctx context.Context, owner *sqlbranch.Owner) (list [
 		if b, ok := receipt.ParseBranch(string(data[:global]) + ":" + string(data[global:])); ok && global == len(b.ID+":"+b.Run) {
 			p.application, p.owner, p.name = b, owner.Whose(b), fmt.Sprintf("'%s','%s',%d", data[:global], data[global:], format)
 		}
+		m.checkFormat(p.name, format)
 		list = append(list, p)
 		return nil
 	})

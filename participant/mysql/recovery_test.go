@@ -7,6 +7,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"strings"
 	"sync"
@@ -499,7 +500,7 @@ func xaRecovers(t *testing.T) (n int) {
 
 // rollBackAll rolls back the prepared branches that tests have left on the server.
 func rollBackAll(t *testing.T) {
-	m := &manager{control: mariaDB.Admin()}
+	m := &manager{control: mariaDB.Admin(), options: Options{Logger: slog.Default()}}
 	eventually(t, func() error {
 		list, err := m.xaRecover(context.Background(), &sqlbranch.Owner{})
 		for _, p := range list {

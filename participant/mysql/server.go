@@ -88,6 +88,7 @@ func (m *manager) checkServer(ctx context.Context) error {
 func (m *manager) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	findings, err := m.diagnose(ctx)
 	if err == nil {
+		m.diagnoseFormats(&findings)
 		err = m.diagnoseApplications(ctx, &findings)
 	}
 	return findings, wrap("diagnose", err)

@@ -5,7 +5,6 @@ import (
 	"crypto/sha256"
 	"database/sql"
 	"encoding/hex"
-	"fmt"
 	"maps"
 	"slices"
 	"sync"
@@ -16,19 +15,6 @@ import (
 
 // finishTimeout bounds XA statements. They ignore cancellation, which would leave their result unknown.
 const finishTimeout = 10 * time.Second
-
-// xidFormat is the format id of our branches, "CNCD". XA RECOVER shows it; the database ignores it.
-const xidFormat = 0x434E4344
-
-// xid returns the branch's XID as an SQL literal; XA statements take no parameters.
-func (m *manager) xid(branch resource.Ref) string {
-	gtrid, bqual := m.owner.Load().XID(branch)
-	return xidLiteral(gtrid, bqual, xidFormat)
-}
-
-func xidLiteral(gtrid, bqual []byte, format int64) string {
-	return fmt.Sprintf("X'%x',X'%x',%d", gtrid, bqual, format)
-}
 
 // lockName returns the name of the user-level lock that identifies the branch's session (I6).
 func (m *manager) lockName(branch resource.Ref) string {

@@ -91,3 +91,23 @@ func TestOtherFormatIDIsReported(t *testing.T) {
 		t.Errorf("on %s, the advice about another format id is %q", mariaDB.Name, advice)
 	}
 }
+
+// The agent cannot know who rolled a branch back, so it names the server's crash recovery too.
+func TestLostBranchIsNotBlamedOnlyOnAnOperator(t *testing.T) {
+	a := newApplication(t)
+	submitted, interactive := sqlWork("t", 1, plain("INSERT INTO counts VALUES ('submitted', 1)")), a.prepare()
+	mustPrepare(t, a.m, submitted)
+	s := takeSession(a.m, submitted.Ref)
+	defer s.destroy()
+	must(t, s.finish(t.Context(), "XA ROLLBACK"))
+	mustExec(t, a.db, "XA ROLLBACK "+xidOf(interactive))
+
+	lost, err := a.m.Commit(t.Context(), submitted.Ref)
+	must(t, err)
+
+	for _, st := range append(a.mustSettle(pb.Settled_HEURISTIC_HAZARD, commitOf(interactive)), lost) {
+		if !strings.Contains(st.Message, "crash") || strings.Contains(st.Message, "format id") != mariaDB.IsMySQL() {
+			t.Errorf("%v: %s", st.Settled, st.Message)
+		}
+	}
+}

@@ -200,7 +200,7 @@ func (e *Explanation) offer(action, command, text string) {
 var settledTexts = map[pb.Settled]string{
 	pb.Settled_SETTLED_DONE:       "%s has applied the decision",
 	pb.Settled_HEURISTIC_COMMIT:   "%s was COMMITTED by hand, against or before the decision",
-	pb.Settled_HEURISTIC_ROLLBACK: "%s was ROLLED BACK by hand, against or before the decision",
+	pb.Settled_HEURISTIC_ROLLBACK: "%s was ROLLED BACK by hand or by its database, against or before the decision",
 	pb.Settled_HEURISTIC_HAZARD:   "%s has no trace of the branch that it should have committed",
 	pb.Settled_GIVEN_UP:           "%s was given up by an operator: whether it applied the decision is not known",
 }

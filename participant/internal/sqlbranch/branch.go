@@ -52,7 +52,7 @@ func Judge(commit, marked bool) resource.Settlement {
 		return resource.Settlement{Settled: pb.Settled_HEURISTIC_COMMIT, Message: "the branch's marker shows that it was committed before the rollback arrived"}
 	}
 	return resource.Settlement{Settled: pb.Settled_HEURISTIC_HAZARD, Message: "the branch is not prepared and has no marker: " +
-		"it was rolled back manually, the database was restored, or the receipt is not from this database"}
+		"it was rolled back manually, the database lost it in a crash or was restored, or the receipt is not from this database"}
 }
 
 // Budget returns the time remaining for a Prepare, at least 1 ms.

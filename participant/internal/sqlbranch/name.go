@@ -32,15 +32,17 @@ const (
 )
 
 const (
-	gidMagic   = "concordat"
-	xidMagic   = "cncd"
-	gidFields  = 6
-	tagBytes   = 9 // 12 characters in a gid
-	xidCluster = 12
-	xidName    = 16
-	bqualBytes = len(xidMagic) + xidCluster + xidName + attemptBytes
-	base36     = 36
+	gidMagic  = "concordat"
+	xidMagic  = "cncd"
+	gidFields = 6
+	tagBytes  = 9 // of the cluster's hash; 12 characters
+	base36    = 36
+
+	participantTagBytes = 12 // of the participant's hash in an XID; 16 characters
 )
+
+// BqualBytes is the length of the second part of an XID.
+const BqualBytes = 64
 
 var text64 = base64.RawURLEncoding.Strict()
 
@@ -96,32 +98,46 @@ func (o Owner) Whose(b receipt.Branch) pb.PreparedTransaction_Owner {
 	return Ours
 }
 
-// XID returns the branch's XA name: gtrid holds id and digest (at most 64 bytes), bqual owner and attempt (52).
+// XID returns the branch's XA name. Each part has at most the 64 bytes that XA allows:
+//
+//	gtrid: the id (up to 48), the hash of participant and database (16)
+//	bqual: "cncd", the hash of the cluster (12), digest and attempt (48)
+//
+// Binary values are in base64, because an XID must not contain a zero byte. MySQL's crash recovery compares XIDs only up
+// to the first one, and would give a prepared branch the outcome of another whose name begins alike.
 func (o Owner) XID(ref resource.Ref) (gtrid, bqual []byte) {
-	gtrid = append([]byte(ref.ID), ref.Digest[:]...)
-	return gtrid, append(o.bqualPrefix(), EncodeAttempt(ref.Attempt)...)
+	digestAndAttempt := slices.Concat(ref.Digest[:], EncodeAttempt(ref.Attempt))
+	return []byte(ref.ID + o.participantTag()), []byte(o.bqualPrefix() + text64.EncodeToString(digestAndAttempt))
 }
 
-// bqualPrefix returns the prefix that identifies the owner's branch qualifiers.
-func (o Owner) bqualPrefix() []byte {
-	return slices.Concat([]byte(xidMagic), hash("cluster", o.Cluster)[:xidCluster], hash("participant", o.Participant+"@"+o.Database)[:xidName])
+// bqualPrefix returns the prefix that identifies the branch qualifiers of the owner's cluster.
+func (o Owner) bqualPrefix() string { return xidMagic + o.tag() }
+
+func (o Owner) participantTag() string {
+	return text64.EncodeToString(hash("participant", o.Participant+"@"+o.Database)[:participantTagBytes])
 }
 
 // ParseXID returns the owner of an XA name and, if that is Ours, the branch.
 func (o Owner) ParseXID(gtrid, bqual []byte) (resource.Ref, pb.PreparedTransaction_Owner) {
-	at := len(gtrid) - fsm.DigestBytes
-	if len(bqual) != bqualBytes || !bytes.HasPrefix(bqual, []byte(xidMagic)) || at < 1 || fsm.CheckID("", string(gtrid[:at])) != nil {
+	idBytes := len(gtrid) - text64.EncodedLen(participantTagBytes)
+	if idBytes < 1 || len(bqual) != BqualBytes || !bytes.HasPrefix(bqual, []byte(xidMagic)) {
 		return resource.Ref{}, Foreign
 	}
-	mine, owner := o.bqualPrefix(), bqual[:bqualBytes-attemptBytes]
-	switch cluster := len(xidMagic) + xidCluster; {
-	case !bytes.Equal(owner[:cluster], mine[:cluster]):
+
+	id := string(gtrid[:idBytes])
+	prefix := o.bqualPrefix()
+	digestAndAttempt, err := text64.DecodeString(string(bqual[len(prefix):]))
+	switch {
+	case err != nil || len(digestAndAttempt) != fsm.DigestBytes+attemptBytes || fsm.CheckID("", id) != nil:
+		return resource.Ref{}, Foreign
+	case string(bqual[:len(prefix)]) != prefix:
 		return resource.Ref{}, OtherCluster
-	case !bytes.Equal(owner, mine):
+	case string(gtrid[idBytes:]) != o.participantTag():
 		return resource.Ref{}, OtherParticipant
 	}
-	attempt, _ := DecodeAttempt(bqual[bqualBytes-attemptBytes:]) // the length was checked
-	return resource.Ref{ID: string(gtrid[:at]), Digest: rpc.Digest(gtrid[at:]), Attempt: attempt}, Ours
+
+	attempt, _ := DecodeAttempt(digestAndAttempt[fsm.DigestBytes:]) // the length was checked
+	return resource.Ref{ID: id, Digest: rpc.Digest(digestAndAttempt[:fsm.DigestBytes]), Attempt: attempt}, Ours
 }
 
 // LockKey returns the participant's advisory lock key for a transaction id.

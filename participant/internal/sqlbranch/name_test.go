@@ -2,7 +2,6 @@ package sqlbranch
 
 import (
 	"bytes"
-	"encoding/hex"
 	"math"
 	"regexp"
 	"strings"
@@ -53,8 +52,8 @@ func TestNamesReadBack(t *testing.T) {
 		if got, owner := mine.ParseXID(gtrid, bqual); owner != want || owner == Ours && got != ref {
 			t.Fatalf("%x %x reads back as %+v, %d; want %d", gtrid, bqual, got, owner, want)
 		}
-		if ours := bytes.HasPrefix(bqual, mine.bqualPrefix()); ours != (want == Ours) {
-			t.Fatalf("%x begins with %x: %v", bqual, mine.bqualPrefix(), ours)
+		if bytes.ContainsRune(gtrid, 0) || bytes.ContainsRune(bqual, 0) {
+			t.Fatalf("%q %q has a zero byte, at which MySQL's crash recovery stops comparing", gtrid, bqual)
 		}
 	})
 }
@@ -129,8 +128,9 @@ func TestForeignNames(t *testing.T) {
 // Other versions must find the same branches and take the same locks.
 func TestNamesAreStable(t *testing.T) {
 	o := Owner{Cluster: "c1", Participant: "p", Database: "shop"}
-	if got := hex.EncodeToString(o.bqualPrefix()); got != "636e6364951eec87e5f193c2f2e8a141e316ca8c5b3f0ed52d1bbf5cdbb21605" {
-		t.Errorf("bqual begins with %s", got)
+	gtrid, bqual := o.XID(resource.Ref{ID: "t", Attempt: rpc.Attempt{Generation: 1, Term: 2, Sequence: 3}, Digest: rpc.Digest{4}})
+	if got := string(gtrid) + " " + string(bqual); got != "t4xbKjFs_DtUtG79c cncdlR7sh-Xxk8LyBAAAAAAAAAAAAAAAAAAAAAAAAAEAAAAAAAAAAgAAAAAAAAAD" {
+		t.Errorf("the XID is %s", got)
 	}
 	if got := o.LockKey("t"); got != 2447109645665944956 {
 		t.Errorf("the lock key is %d", got)
