@@ -34,7 +34,7 @@ func (n *Node) notify(ctx context.Context, alerts func() []*pb.Alert) {
 	}
 	notifier := alerting.Notifier{
 		URL: n.cfg.AlertWebhook, Repeat: n.cfg.AlertRepeat, GeneratorURL: scheme + n.cfg.Cluster.HTTPAddress + "/",
-		Alerts: alerts, ClusterID: n.api.ClusterID, Posts: n.posts, Logger: n.log,
+		Alerts: alerts, ClusterID: n.api.ClusterID, Posts: n.posts, Logger: n.log, Transport: n.cfg.AlertTransport,
 	}
 	notifier.Run(ctx)
 }

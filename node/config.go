@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"fmt"
 	"net"
+	"net/http"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -40,6 +41,8 @@ type Config struct {
 	// firing alert is posted again every AlertRepeat.
 	AlertWebhook string
 	AlertRepeat  time.Duration
+	// AlertTransport, if set, replaces the HTTP transport that reaches AlertWebhook.
+	AlertTransport http.RoundTripper
 	// DiskReserve is the fraction of free disk space, 0 to 1, below which new transactions are rejected.
 	DiskReserve float64
 	// Profiling serves Go's profiles under /debug/pprof on the HTTP listener.

@@ -37,6 +37,8 @@ type Service struct {
 	Config
 	// Nodes are the addresses, host:port, of some or all nodes of the cluster.
 	Nodes []string
+	// Dial changes how the participant connects to the nodes.
+	Dial []rpc.DialOption
 	// Listen is the gRPC listen address, host:port.
 	Listen string
 	// Listener, if set, replaces Listen. The caller closes it.
@@ -65,7 +67,7 @@ func Serve(ctx context.Context, s Service) (err error) {
 	if err := s.findCredentials(); err != nil {
 		return err
 	}
-	c, err := client.New(s.Nodes, rpc.WithCredentials(s.Credentials)) // also reloads the credentials
+	c, err := client.New(s.Nodes, append(slices.Clip(s.Dial), rpc.WithCredentials(s.Credentials))...) // also reloads the credentials
 	if err != nil {
 		return fmt.Errorf("--nodes: %w", err)
 	}

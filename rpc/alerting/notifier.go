@@ -69,6 +69,8 @@ func CheckRepeat(field string, d time.Duration) error {
 type Notifier struct {
 	URL    string // see CheckWebhook; if empty, nothing is posted
 	Repeat time.Duration
+	// Transport, if set, replaces the HTTP transport that reaches URL.
+	Transport http.RoundTripper
 	// GeneratorURL is an optional link to more details.
 	GeneratorURL string
 	// Alerts returns the active alerts. It is called every second.
@@ -95,12 +97,14 @@ type message struct {
 // Run posts alerts until ctx is done. It does not resolve them on exit: their conditions may persist, and the next
 // leader or process evaluates them.
 func (n *Notifier) Run(ctx context.Context) {
-	if n.URL != "" {
-		n.run(ctx, &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true})
+	if n.URL == "" {
+		return
 	}
-}
 
-func (n *Notifier) run(ctx context.Context, transport http.RoundTripper) {
+	transport := n.Transport
+	if transport == nil {
+		transport = &http.Transport{Proxy: http.ProxyFromEnvironment, DisableKeepAlives: true}
+	}
 	client := &http.Client{
 		Transport: transport, Timeout: postTimeout,
 		// A redirected POST would arrive as a GET.

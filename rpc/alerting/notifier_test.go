@@ -57,7 +57,8 @@ func newReceiver(t *testing.T) *receiver {
 func (r *receiver) start() (stop func()) {
 	ctx, cancel := context.WithCancel(r.t.Context())
 	var running sync.WaitGroup
-	running.Go(func() { r.run(ctx, r) })
+	r.Transport = r
+	running.Go(func() { r.Run(ctx) })
 	synctest.Wait()
 	return func() {
 		cancel()

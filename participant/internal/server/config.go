@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"errors"
 	"fmt"
+	"net/http"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -39,6 +40,8 @@ type Config struct {
 	AlertWebhook string
 	// AlertRepeat is how often an alert is posted while it lasts. 100 ms to 24 h.
 	AlertRepeat time.Duration
+	// AlertTransport, if set, replaces the HTTP transport that reaches AlertWebhook.
+	AlertTransport http.RoundTripper
 	// ForgetEvery is how often finished branches are dropped from the journal (P8). 10 ms to 1 h.
 	ForgetEvery time.Duration
 }

@@ -89,7 +89,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		log.Info("prepared branches are in doubt, asking the cluster", "branches", n)
 	}
 	notifier := &alerting.Notifier{
-		URL: cfg.AlertWebhook, Repeat: cfg.AlertRepeat, Alerts: s.alerts.list,
+		URL: cfg.AlertWebhook, Transport: cfg.AlertTransport, Repeat: cfg.AlertRepeat, Alerts: s.alerts.list,
 		ClusterID: func() string { return s.fence.binding.Load().ClusterID }, Posts: s.metrics.notifications, Logger: log,
 	}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
