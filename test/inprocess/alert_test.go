@@ -30,22 +30,21 @@ type postedAlert struct {
 // receiver is a fake Alertmanager that counts the posts of one alert.
 type receiver struct {
 	t    testing.TB
-	url  string
 	down atomic.Bool
-	// ignored is a participant whose alerts are not recorded. Set it before the first post.
-	ignored string
 
 	mu               sync.Mutex // guards the fields below
 	first            postedAlert
 	firing, resolved int
 }
 
-func newReceiver(t testing.TB) *receiver {
-	r := &receiver{t: t}
-	server := httptest.NewServer(r)
-	t.Cleanup(server.Close)
-	r.url = server.URL + "/api/v2/alerts"
-	return r
+const receiverURL = "http://alertmanager/api/v2/alerts"
+
+// RoundTrip makes the receiver the AlertTransport of a node or participant.
+func (r *receiver) RoundTrip(req *http.Request) (*http.Response, error) {
+	defer req.Body.Close()
+	response := httptest.NewRecorder()
+	r.ServeHTTP(response, req)
+	return response.Result(), nil
 }
 
 func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
@@ -62,9 +61,6 @@ func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 		r.t.Errorf("%s %s is not a valid Alertmanager request: %v", req.Method, req.URL, err)
 	}
 	for _, a := range list {
-		if r.ignored != "" && a.Labels["participant"] == r.ignored {
-			continue
-		}
 		if r.first.Labels == nil {
 			r.first = a
 		}
@@ -79,18 +75,17 @@ func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 	}
 }
 
-// awaitPosts waits for at least firing and exactly resolved notifications, and returns the first alert. Each
-// leader posts once, and a busy machine may elect extra leaders.
+// awaitPosts waits for exactly these numbers of notifications, and returns the first alert.
 func (env *testEnv) awaitPosts(r *receiver, firing, resolved int) (first postedAlert) {
 	env.t.Helper()
 	env.eventually(fmt.Sprintf("%d firing and %d resolved notifications arrive", firing, resolved), func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		if leaders := env.logs.count("info", `"leading"`, `"generation"`); r.firing > max(firing, leaders) || r.resolved > resolved {
+		if r.firing > firing || r.resolved > resolved {
 			env.t.Fatalf("%d firing and %d resolved notifications", r.firing, r.resolved)
 		}
 		first = r.first
-		return r.firing >= firing && r.resolved == resolved
+		return r.firing == firing && r.resolved == resolved
 	})
 	return first
 }
@@ -112,98 +107,105 @@ func (env *testEnv) alert(kind, participant string) *pb.Alert {
 // failover the new leader posts the alert with the same labels. The participant gets the decisions on restart.
 func TestDownAfterItsVote(t *testing.T) {
 	t.Parallel()
-	r := newReceiver(t)
-	r.ignored = "payments" // on a busy machine, its acknowledgements take longer than AlertAfter
-	r.down.Store(true)     // until all three are overdue
-	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
-		// With AlertRepeat at one hour, a second post must come from another leader.
-		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 400*time.Millisecond, r.url, time.Hour
-	}}, "seats", "payments")
-	seats, payments := env.participants["seats"], env.participants["payments"]
-	seats.hold(commit, nil)
-	ids := []string{"b0", "b1", "b2"}
-	for _, id := range ids {
-		env.mustCommit(request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1))))
-	}
-	env.eventually("payments has applied them", func() bool { return payments.held() == 0 })
-	seats.stop()
-	env.eventually("the alert is listed with all three and the cause", func() bool {
-		a := env.alert("undelivered", "seats")
-		return a.GetCount() == 3 && a.GetRetries() > 0 && slices.Equal(a.GetTransactions(), ids) && strings.Contains(a.GetSummary(), "cannot be reached")
-	})
-	env.eventually("only seats is pending and has an alert", func() bool {
-		got, _ := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"})
-		return slices.Equal(got.GetPending(), []string{"seats"}) && env.alert("undelivered", "payments") == nil
-	})
-	r.down.Store(false)
-	a := env.awaitPosts(r, 1, 0)
-	text := fmt.Sprint(a.Annotations)
-	for _, part := range append(ids, "count:3", "participants remove seats") {
-		if !strings.Contains(text, part) {
-			t.Errorf("%s is not in %s", part, text)
+	inVirtualTime(t, func(t *testing.T) {
+		r := &receiver{t: t}
+		r.down.Store(true) // until all three are overdue
+		env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
+			// With AlertRepeat at one hour, a second post must come from another leader.
+			c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 400*time.Millisecond, receiverURL, time.Hour
+			c.AlertTransport = r
+		}}, "seats", "payments")
+		seats, payments := env.participants["seats"], env.participants["payments"]
+		seats.hold(commit, nil)
+		ids := []string{"b0", "b1", "b2"}
+		for _, id := range ids {
+			env.mustCommit(request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1))))
 		}
-	}
-	if a.Labels["alertname"] != "ConcordatUndelivered" || a.Labels["severity"] != "warning" || a.Labels["cluster"] == "" || a.GeneratorURL == "" {
-		t.Errorf("posted %v from %q", a.Labels, a.GeneratorURL)
-	}
-	env.crashLeader()
-	env.awaitPosts(r, 2, 0)
-	env.eventually("the new leader shows the alert", func() bool { return env.metric(env.leader(), "concordat_alerts", `kind="undelivered"`) == 1 })
-	seats.start()
-	env.awaitPosts(r, 2, 1)
-	if a := env.alert("undelivered", "seats"); a != nil {
-		t.Errorf("still listed: %v", a)
-	}
-	logged := func(level, message string) int {
-		return env.logs.count(level, message, `"alert":"undelivered"`, `"subject":"seats"`)
-	}
-	if alerts, resolved := logged("error", "ALERT"), logged("info", "RESOLVED"); alerts < 2 || resolved != 1 { // one alert per leader
-		t.Errorf("logged %d alerts, %d were resolved", alerts, resolved)
-	}
-	env.awaitIdle()
-	seats.wantValue("b2", "1")
+		env.eventually("payments has applied them", func() bool { return payments.held() == 0 })
+		seats.stop()
+		env.eventually("the alert is listed with all three and the cause", func() bool {
+			a := env.alert("undelivered", "seats")
+			return a.GetCount() == 3 && a.GetRetries() > 0 && slices.Equal(a.GetTransactions(), ids) && strings.Contains(a.GetSummary(), "cannot be reached")
+		})
+		env.eventually("only seats is pending and has an alert", func() bool {
+			got, _ := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"})
+			return slices.Equal(got.GetPending(), []string{"seats"}) && env.alert("undelivered", "payments") == nil
+		})
+		r.down.Store(false)
+		a := env.awaitPosts(r, 1, 0)
+		text := fmt.Sprint(a.Annotations)
+		for _, part := range append(ids, "count:3", "participants remove seats") {
+			if !strings.Contains(text, part) {
+				t.Errorf("%s is not in %s", part, text)
+			}
+		}
+		if a.Labels["alertname"] != "ConcordatUndelivered" || a.Labels["severity"] != "warning" || a.Labels["cluster"] == "" || a.GeneratorURL == "" {
+			t.Errorf("posted %v from %q", a.Labels, a.GeneratorURL)
+		}
+		env.crashLeader()
+		env.awaitPosts(r, 2, 0)
+		env.eventually("the new leader shows the alert", func() bool { return env.metric(env.leader(), "concordat_alerts", `kind="undelivered"`) == 1 })
+		seats.start()
+		env.awaitPosts(r, 2, 1)
+		if a := env.alert("undelivered", "seats"); a != nil {
+			t.Errorf("still listed: %v", a)
+		}
+		logged := func(level, message string) int {
+			return env.logs.count(level, message, `"alert":"undelivered"`, `"subject":"seats"`)
+		}
+		if alerts, resolved := logged("error", "ALERT"), logged("info", "RESOLVED"); alerts != 2 || resolved != 1 { // one alert per leader
+			t.Errorf("logged %d alerts, %d were resolved", alerts, resolved)
+		}
+		env.awaitIdle()
+		seats.wantValue("b2", "1")
+	})
 }
 
 // A transaction's age survives a failover, so the alert fires even if no leadership lasts as long as AlertAfter.
 func TestAlertAfterAFailover(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
-		c.AlertAfter = time.Hour
-		c.Cluster.Wall = func() time.Time { return time.Now().Add(-2 * time.Hour) } // backdates the transactions
-	}}, "p")
-	gate := env.participants["p"].hold(commit, nil)
-	env.mustCommit(request("old", pb.Wait_DECIDED, branch("p", add("x", 1))))
-	env.crashLeader()
-	env.eventually("the next leader alerts and shows the age", func() bool {
-		return env.alert("undelivered", "p") != nil && env.metric(env.leader(), "concordat_in_doubt_oldest_seconds", "") >= 7200
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{nodes: 3, node: func(c *node.Config) {
+			c.AlertAfter = time.Hour
+			c.Cluster.Wall = func() time.Time { return time.Now().Add(-2 * time.Hour) } // backdates the transactions
+		}}, "p")
+		gate := env.participants["p"].hold(commit, nil)
+		env.mustCommit(request("old", pb.Wait_DECIDED, branch("p", add("x", 1))))
+		env.crashLeader()
+		env.eventually("the next leader alerts and shows the age", func() bool {
+			return env.alert("undelivered", "p") != nil && env.metric(env.leader(), "concordat_in_doubt_oldest_seconds", "") >= 7200
+		})
+		gate.release()
+		env.awaitIdle()
 	})
-	gate.release()
-	env.awaitIdle()
 }
 
 // An isolated participant in doubt posts one alert for all its branches, posts it again after a restart, and
 // finally resolves it.
 func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 	t.Parallel()
-	r := newReceiver(t)
-	env := newEnv(t, options{}, "open")
-	p := env.addParticipant("doubtful", func(c *agent.Config) {
-		c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 300*time.Millisecond, r.url, time.Hour
+	inVirtualTime(t, func(t *testing.T) {
+		r := &receiver{t: t}
+		env := newEnv(t, options{}, "open")
+		p := env.addParticipant("doubtful", func(c *agent.Config) {
+			c.AlertAfter, c.AlertWebhook, c.AlertRepeat = 300*time.Millisecond, receiverURL, time.Hour
+			c.AlertTransport = r
+		})
+		_, open, end := env.inDoubt("d1")
+		p.setLinks(blackhole)
+		env.awaitPosts(r, 1, 0)
+		env.eventually("the alert shows the branch and the failed inquiries", func() bool {
+			d, err := p.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
+			return err == nil && len(d.GetAlerts()) == 1 && slices.Equal(d.GetAlerts()[0].GetTransactions(), []string{"d1"}) && d.GetAlerts()[0].GetRetries() > 0
+		})
+		p.restartAt(p.address)
+		a := env.awaitPosts(r, 2, 0)
+		if a.Labels["kind"] != "in_doubt" || a.Labels["cluster"] == "" || !strings.Contains(a.Annotations["transactions"], "d1") || a.Annotations["action"] == "" {
+			t.Errorf("posted %v", a)
+		}
+		open.release()
+		p.setLinks(pass)
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		env.awaitPosts(r, 2, 1)
 	})
-	_, open, end := env.inDoubt("d1")
-	p.setLinks(blackhole)
-	env.awaitPosts(r, 1, 0)
-	env.eventually("the alert shows the branch and the failed inquiries", func() bool {
-		d, err := p.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
-		return err == nil && len(d.GetAlerts()) == 1 && slices.Equal(d.GetAlerts()[0].GetTransactions(), []string{"d1"}) && d.GetAlerts()[0].GetRetries() > 0
-	})
-	p.restartAt(p.address)
-	a := env.awaitPosts(r, 2, 0)
-	if a.Labels["kind"] != "in_doubt" || a.Labels["cluster"] == "" || !strings.Contains(a.Annotations["transactions"], "d1") || a.Annotations["action"] == "" {
-		t.Errorf("posted %v", a)
-	}
-	open.release()
-	p.setLinks(pass)
-	env.awaitOutcome(end, pb.Outcome_COMMIT)
-	env.awaitPosts(r, 2, 1)
 }

@@ -42,65 +42,69 @@ func (env *testEnv) commitHalf(id string) *pb.SubmitRequest {
 // A restored cluster delivers the decisions in its backup, but only to participants that register with it.
 func TestRestoreDeliversItsDecisions(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{}, "seats", "payments")
-	req := env.commitHalf("t")
-	env.takeBackup()()
-	env.mustCommit(req)
-	_, err := env.client.Submit(env.ctx(), request("new", pb.Wait_DECIDED, branch("seats", add("x", 1))))
-	env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
-	_, err = env.client.ScanKV(env.ctx(), "seats", &pb.ScanRequest{})
-	env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
-	// An agent unregisters when it is restarted.
-	if _, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "seats", Endpoints: []string{"a:1"}}); err != nil {
-		t.Error(err)
-	}
-	for _, m := range env.participants["seats"].messages("t") {
-		if m.GetFence().GetGeneration() != 1 {
-			t.Errorf("seats has not registered, but received %v", m)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "seats", "payments")
+		req := env.commitHalf("t")
+		env.takeBackup()()
+		env.mustCommit(req)
+		_, err := env.client.Submit(env.ctx(), request("new", pb.Wait_DECIDED, branch("seats", add("x", 1))))
+		env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
+		_, err = env.client.ScanKV(env.ctx(), "seats", &pb.ScanRequest{})
+		env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
+		// An agent unregisters when it is restarted.
+		if _, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "seats", Endpoints: []string{"a:1"}}); err != nil {
+			t.Error(err)
 		}
-	}
-	env.participants["payments"].start()
-	for name, p := range env.participants {
-		env.register(name, p, true)
-	}
-	env.awaitIdle()
-	env.participants["payments"].wantValue("t", "1")
+		for _, m := range env.participants["seats"].messages("t") {
+			if m.GetFence().GetGeneration() != 1 {
+				t.Errorf("seats has not registered, but received %v", m)
+			}
+		}
+		env.participants["payments"].start()
+		for name, p := range env.participants {
+			env.register(name, p, true)
+		}
+		env.awaitIdle()
+		env.participants["payments"].wantValue("t", "1")
+	})
 }
 
 // A branch from after the backup is kept, and its transaction does not run again. This also holds if it belongs
 // to earlier restores of the same backup, whose generation is the same as the new one or higher.
 func TestRestoreKeepsLaterBranches(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{}, "seats", "payments")
-	seats, payments := env.participants["seats"], env.participants["payments"]
-	restore := env.takeBackup()
-	for i, id := range []string{"original", "first-restore", "second-restore"} {
-		req := env.commitHalf(id)
-		since := env.client.Index()
-		restore()
-		for range i { // reach a later term than the previous restore, so that terms do not reveal the lost history
-			env.crashNodes()
-			env.startNodes()
-			env.leader()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "seats", "payments")
+		seats, payments := env.participants["seats"], env.participants["payments"]
+		restore := env.takeBackup()
+		for i, id := range []string{"original", "first-restore", "second-restore"} {
+			req := env.commitHalf(id)
+			since := env.client.Index()
+			restore()
+			for range i { // reach a later term than the previous restore, so that terms do not reveal the lost history
+				env.crashNodes()
+				env.startNodes()
+				env.leader()
+			}
+			payments.start()
+			env.register("payments", payments, false)
+			if got := env.generation(); got != uint32(i+2) {
+				t.Fatalf("after losing %s: generation %d, want %d", id, got, i+2)
+			}
+			env.register("seats", seats, false)
+			env.eventually("an alert names "+id, func() bool { return payments.alertAbout(id) != nil })
+			req.Since = &since
+			_, err := env.client.Submit(env.ctx(), req)
+			env.wantError(err, rpc.ReasonExpired)
+			if payments.held() != i+1 {
+				t.Errorf("after losing %s: payments holds %d branches", id, payments.held())
+			}
+			seats.wantValue(id, "1")
 		}
-		payments.start()
-		env.register("payments", payments, false)
-		if got := env.generation(); got != uint32(i+2) {
-			t.Fatalf("after losing %s: generation %d, want %d", id, got, i+2)
-		}
-		env.register("seats", seats, false)
-		env.eventually("an alert names "+id, func() bool { return payments.alertAbout(id) != nil })
-		req.Since = &since
-		_, err := env.client.Submit(env.ctx(), req)
-		env.wantError(err, rpc.ReasonExpired)
-		if payments.held() != i+1 {
-			t.Errorf("after losing %s: payments holds %d branches", id, payments.held())
-		}
-		seats.wantValue(id, "1")
-	}
-	// payments had seen a later generation than the backup's. That alert ends without a restart.
-	env.awaitAlert("history_lost", "payments")
-	_, err := env.client.AcknowledgeClaim(env.ctx(), &pb.AcknowledgeClaimRequest{Name: "payments"})
-	env.must(err)
-	env.eventually("the alert ends", func() bool { return env.alert("history_lost", "payments") == nil })
+		// payments had seen a later generation than the backup's. That alert ends without a restart.
+		env.awaitAlert("history_lost", "payments")
+		_, err := env.client.AcknowledgeClaim(env.ctx(), &pb.AcknowledgeClaimRequest{Name: "payments"})
+		env.must(err)
+		env.eventually("the alert ends", func() bool { return env.alert("history_lost", "payments") == nil })
+	})
 }

@@ -16,38 +16,37 @@ import (
 // addresses as its own.
 func TestClientOfACopyStaysThere(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{}, "seats")
-	original := env.members[0]
-	file, err := env.client.Backup(env.ctx())
-	env.must(err)
-	state, _, err := backup.Read(bytes.NewReader(file))
-	env.must(err)
-	cfg, address := original.cfg, env.freeAddress()
-	cfg.Advertise, cfg.Cluster.DataDir = original.address, filepath.Join(env.dir, "copy")
-	cfg.RPCListener, cfg.HTTPListener, cfg.Cluster.Listener = env.listen(address), env.listen(env.freeAddress()), env.listen(env.freeAddress())
-	env.must(backup.Restore(state, cfg.Cluster.DataDir, original.id, "test"))
-	restored, err := node.Start(cfg)
-	env.must(err)
-	defer restored.Close()
-	env.eventually("the copy leads", restored.Leads)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "seats")
+		original := env.members[0]
+		file, err := env.client.Backup(env.ctx())
+		env.must(err)
+		state, _, err := backup.Read(bytes.NewReader(file))
+		env.must(err)
+		cfg, address := original.cfg, env.network.newAddress()
+		cfg.Advertise, cfg.Cluster.DataDir = original.address, filepath.Join(env.dir, "copy")
+		cfg.RPCListener, cfg.HTTPListener, cfg.Cluster.Listener = env.network.Listen(address), env.network.Listen(env.network.newAddress()), env.network.Listen(env.network.newAddress())
+		env.must(backup.Restore(state, cfg.Cluster.DataDir, original.id, "test"))
+		restored, err := node.Start(cfg)
+		env.must(err)
+		defer restored.Close()
+		env.eventually("the copy leads", restored.Leads)
 
-	reader := env.newClient(address)
-	if all := reader.StatusAll(env.ctx()); len(all) != 1 || all[0].Status.GetGeneration() != 2 {
-		t.Errorf("the nodes of the copy are %v", all)
-	}
-	env.mustCommit(request("later", pb.Wait_DECIDED, branch("seats", add("y", 1))))
-	if resp, err := reader.Get(env.ctx(), &pb.GetRequest{Id: "later"}); resp.GetOutcome() == pb.Outcome_COMMIT {
-		t.Errorf("the client of the copy reads the original: %v, %v", resp, err)
-	}
-	_, err = env.newClient(address).Submit(env.ctx(), request("t", pb.Wait_DECIDED, branch("seats", add("x", 1))))
-	env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
-	env.eventually("both nodes answer a new client in time", func() bool { // otherwise it sees only the copy
+		reader := env.newClient(address)
+		if all := reader.StatusAll(env.ctx()); len(all) != 1 || all[0].Status.GetGeneration() != 2 {
+			t.Errorf("the nodes of the copy are %v", all)
+		}
+		env.mustCommit(request("later", pb.Wait_DECIDED, branch("seats", add("y", 1))))
+		if resp, err := reader.Get(env.ctx(), &pb.GetRequest{Id: "later"}); resp.GetOutcome() == pb.Outcome_COMMIT {
+			t.Errorf("the client of the copy reads the original: %v, %v", resp, err)
+		}
+		_, err = env.newClient(address).Submit(env.ctx(), request("t", pb.Wait_DECIDED, branch("seats", add("x", 1))))
+		env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
 		_, err = env.newClient(address, original.address).Submit(env.ctx(), request("t", pb.Wait_DECIDED, branch("seats", add("x", 1))))
-		return rpc.ReasonOf(err) != rpc.ReasonParticipantUnavailable
-	})
-	env.wantError(err, rpc.ReasonWrongCluster, "restored copy")
-	env.eventually("the original raises an alert", func() bool {
-		alerts, _ := env.client.ListAlerts(env.ctx())
-		return strings.Contains(alerts.String(), "different timelines")
+		env.wantError(err, rpc.ReasonWrongCluster, "restored copy")
+		env.eventually("the original raises an alert", func() bool {
+			alerts, _ := env.client.ListAlerts(env.ctx())
+			return strings.Contains(alerts.String(), "different timelines")
+		})
 	})
 }

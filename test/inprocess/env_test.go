@@ -1,10 +1,12 @@
 package inprocess
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"net"
+	"net/http"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -23,7 +25,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/certs"
 )
 
-// waitTimeout bounds every condition and call. It is generous because the machine may be busy.
+// waitTimeout bounds every condition and call, in virtual time.
 const waitTimeout = 2 * time.Minute
 
 // options configures a testEnv. The zero value is one node.
@@ -31,6 +33,7 @@ type options struct {
 	nodes       int
 	node        func(*node.Config)
 	participant func(*agent.Config)
+	network     *links // of another testEnv, if the two clusters must reach each other
 }
 
 // testEnv is one cluster with its participants and a client.
@@ -39,7 +42,8 @@ type testEnv struct {
 	options      options
 	dir          string
 	logs         *logBuffer
-	network      network
+	network      *links
+	http         *http.Client // of an operator; it bypasses the network's faults
 	members      []*member
 	participants map[string]*testParticipant
 	client       *client.Client
@@ -56,14 +60,24 @@ type member struct {
 	conn *rpc.Conn // of an operator; it bypasses the network's faults
 }
 
-// newEnv starts the nodes, starts and registers the participants, and stops them all when the test ends.
+// newEnv starts the nodes, starts and registers the participants, and stops them all when the test ends. Call it
+// inside inVirtualTime.
 func newEnv(t testing.TB, o options, participants ...string) *testEnv {
 	t.Helper()
 	env := &testEnv{t: t, options: o, dir: t.TempDir(), logs: newLogBuffer(t), participants: map[string]*testParticipant{}}
-	env.network = network{modes: map[link]linkMode{}, conns: map[*linkConn]bool{}}
+	env.network = cmp.Or(o.network, newLinks())
+	env.http = &http.Client{Transport: &http.Transport{
+		DialContext: func(ctx context.Context, _, address string) (net.Conn, error) {
+			return env.network.dialDirectly(ctx, address)
+		},
+		TLSClientConfig:    certs.TLSConfig(),
+		DisableCompression: true,
+	}}
+	t.Cleanup(env.http.CloseIdleConnections)
+
 	var peers []cluster.Peer
 	for i := range max(o.nodes, 1) {
-		peers = append(peers, cluster.Peer{ID: fmt.Sprintf("n%d", i+1), Address: env.freeAddress()})
+		peers = append(peers, cluster.Peer{ID: fmt.Sprintf("n%d", i+1), Address: env.network.newAddress()})
 	}
 	for _, p := range peers {
 		env.members = append(env.members, env.newMember(p, peers))
@@ -82,22 +96,17 @@ func newEnv(t testing.TB, o options, participants ...string) *testEnv {
 
 func (env *testEnv) newMember(self cluster.Peer, peers []cluster.Peer) *member {
 	cfg, dial := node.DefaultConfig(), env.network.dialer(self.ID)
-	cfg.Logger, cfg.Dial, cfg.HTTPAdvertise = env.logs.logger(self.ID), []rpc.DialOption{rpc.WithDialer(dial)}, env.freeAddress()
+	cfg.Logger, cfg.Dial, cfg.HTTPAdvertise = env.logs.logger(self.ID), []rpc.DialOption{rpc.WithDialer(dial)}, env.network.newAddress()
 	host, _, _ := net.SplitHostPort(cfg.HTTPAdvertise)
 	cfg.Credentials = certs.For(auth.Node.Named(self.ID), host)
 	cfg.DrainTimeout = 2 * time.Second
 	c := &cfg.Cluster
 	c.NodeID, c.DataDir, c.Peers, c.Dial, c.Logger = self.ID, filepath.Join(env.dir, self.ID), peers, dial, cfg.Logger
 	c.Fatal = func(err error) { env.t.Errorf("node %s: fatal: %v", self.ID, err) }
-	if len(peers) > 1 {
-		c.WideArea() // long timeouts: a busy machine should not lose its leader
-	} else { // a single node cannot lose its quorum
-		c.Heartbeat, c.Election = 200*time.Millisecond, 200*time.Millisecond
-	}
 	if env.options.node != nil {
 		env.options.node(&cfg)
 	}
-	return &member{id: self.ID, cfg: cfg, raft: self.Address, address: env.freeAddress()}
+	return &member{id: self.ID, cfg: cfg, raft: self.Address, address: env.network.newAddress()}
 }
 
 // startNodes starts all stopped nodes concurrently, because each one handshakes with the others.
@@ -105,7 +114,7 @@ func (env *testEnv) startNodes() {
 	env.t.Helper()
 	stopped := slices.DeleteFunc(slices.Clone(env.members), func(m *member) bool { return m.node != nil })
 	for _, m := range stopped {
-		m.cfg.Cluster.Listener, m.cfg.RPCListener, m.cfg.HTTPListener = env.listen(m.raft), env.listen(m.address), env.listen(m.cfg.HTTPAdvertise)
+		m.cfg.Cluster.Listener, m.cfg.RPCListener, m.cfg.HTTPListener = env.network.Listen(m.raft), env.network.Listen(m.address), env.network.Listen(m.cfg.HTTPAdvertise)
 		m.conn = env.dial(m.address, auth.Admin)
 	}
 	var all sync.WaitGroup
@@ -181,7 +190,7 @@ func (env *testEnv) newClient(nodes ...string) *client.Client {
 
 // dial returns a connection that bypasses the network's faults. The caller must close it.
 func (env *testEnv) dial(address string, as auth.Identity) *rpc.Conn {
-	conn, err := certs.Dial(address, as)
+	conn, err := rpc.Dial(address, rpc.WithCredentials(certs.For(as)), rpc.WithPeer(auth.Identity{}), rpc.WithDialer(env.network.dialDirectly))
 	env.must(err)
 	return conn
 }
@@ -213,24 +222,12 @@ func (env *testEnv) follower(except ...int) int {
 	return slices.IndexFunc(env.members, func(m *member) bool { return m.node != nil && !slices.Contains(except, slices.Index(env.members, m)) })
 }
 
-// run runs a subtest in this environment. The subtest must leave the cluster healthy.
-func (env *testEnv) run(name string, f func(t *testing.T)) {
-	parent := env.t.(*testing.T)
-	defer func() { env.t = parent }()
-	parent.Run(name, func(t *testing.T) {
-		env.t = t
-		f(t)
-	})
-}
-
-// eventually polls ok until it holds. It polls less often the longer that takes.
-func (env *testEnv) eventually(what string, ok func() bool) {
+// step runs a named part of a test, which must leave the cluster healthy. A bubble allows no subtests, so it logs the
+// name: a failure belongs to the step above it.
+func (env *testEnv) step(name string, f func()) {
 	env.t.Helper()
-	for start := time.Now(); !ok(); time.Sleep(min(3*time.Millisecond+time.Since(start)/4, 100*time.Millisecond)) {
-		if time.Now().After(start.Add(waitTimeout)) {
-			env.t.Fatalf("not within %s: %s", waitTimeout, what)
-		}
-	}
+	env.t.Log("step:", name)
+	f()
 }
 
 func (env *testEnv) must(err error) {

@@ -115,30 +115,32 @@ func badOthers(p, foreign *testParticipant) []badCall {
 // Leader and follower reject invalid input with the field and its limit, and write nothing.
 func TestBadInput(t *testing.T) {
 	t.Parallel()
-	quiet := func(c *agent.Config) { c.ForgetEvery = time.Hour }
-	other := newEnv(t, options{participant: quiet}, "p")
-	other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-	env := newEnv(t, options{nodes: 3, participant: quiet}, "p")
-	p := env.participants["p"]
-	env.mustCommit(request("used", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-	var before, after float64
-	env.wantNoLogEntries(func() {
-		before = p.writes()
-		for _, i := range []int{env.leader(), env.follower()} {
-			conn := env.members[i].conn
-			to := clients{pb.NewCoordinatorClient(conn), pb.NewClusterClient(conn)}
-			for _, bad := range append(badSubmits(), badOthers(p, other.participants["p"])...) {
-				env.run(bad.name, func(t *testing.T) {
-					e := env.wantError(bad.call(env.ctx(), to), cmp.Or(bad.reason, rpc.ReasonInvalidArgument), bad.text)
-					if e.Field != bad.field || e.Reason == rpc.ReasonInvalidArgument && e.Limit == "" {
-						t.Errorf("field %q and limit %q in %v", e.Field, e.Limit, e)
-					}
-				})
+	inVirtualTime(t, func(t *testing.T) {
+		quiet := func(c *agent.Config) { c.ForgetEvery = time.Hour }
+		other := newEnv(t, options{participant: quiet}, "p")
+		other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+		env := newEnv(t, options{nodes: 3, participant: quiet, network: other.network}, "p")
+		p := env.participants["p"]
+		env.mustCommit(request("used", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+		var before, after float64
+		env.wantNoLogEntries(func() {
+			before = p.writes()
+			for _, i := range []int{env.leader(), env.follower()} {
+				conn := env.members[i].conn
+				to := clients{pb.NewCoordinatorClient(conn), pb.NewClusterClient(conn)}
+				for _, bad := range append(badSubmits(), badOthers(p, other.participants["p"])...) {
+					env.step(bad.name, func() {
+						e := env.wantError(bad.call(env.ctx(), to), cmp.Or(bad.reason, rpc.ReasonInvalidArgument), bad.text)
+						if e.Field != bad.field || e.Reason == rpc.ReasonInvalidArgument && e.Limit == "" {
+							t.Errorf("field %q and limit %q in %v", e.Field, e.Limit, e)
+						}
+					})
+				}
 			}
+			after = p.writes()
+		})
+		if before != after {
+			t.Errorf("the participant wrote %v times", after-before)
 		}
-		after = p.writes()
 	})
-	if before != after {
-		t.Errorf("the participant wrote %v times", after-before)
-	}
 }

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/kvop"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -71,7 +70,7 @@ func (l *load) start(n int) {
 }
 
 // pause slows a client down once the load is well past the commits that the test waited for. At full speed,
-// the load would starve the other tests of this process during every election.
+// the load would cost much processor time for every virtual second that the test waits.
 func (l *load) pause(ctx context.Context) {
 	if l.committed.Load() > l.awaited.Load()+fullSpeedCommits {
 		select {
@@ -106,22 +105,15 @@ func (l *load) stop() {
 	}
 }
 
-// submit submits until the transaction is decided.
+// submit submits a transaction and expects a decision.
 func (a *adder) submit(id string, branches ...*pb.Branch) *pb.TransactionResponse {
 	ctx, cancel := context.WithTimeout(context.Background(), waitTimeout)
 	defer cancel()
-	for {
-		began := time.Now()
-		r, err := a.client.Submit(ctx, request(id, pb.Wait(seed.Rand.IntN(2)), branches...))
-		if r.GetReason().GetCode() == pb.Reason_CONFLICT && time.Since(began) > rpc.DefaultDeadline/2 {
-			id += "_" // on a busy machine conflicts may outlast the deadline
-			continue
-		}
-		if err != nil {
-			a.env.t.Errorf("%s: %v", id, err)
-		}
-		return r
+	r, err := a.client.Submit(ctx, request(id, pb.Wait(seed.Rand.IntN(2)), branches...))
+	if err != nil {
+		a.env.t.Errorf("%s: %v", id, err)
 	}
+	return r
 }
 
 // round increments three keys that must stay equal. Then, at random, it reads them or runs a failing transaction.
@@ -180,7 +172,9 @@ func (a *adder) check(id string, k int, values ...string) {
 // committed, every client progresses, and no lock wait ends in a timeout.
 func TestManyClientsOnFewKeys(t *testing.T) {
 	t.Parallel()
-	l := load{env: newEnv(t, options{nodes: 3}, "p", "q")}
-	l.start(32)
-	l.stop()
+	inVirtualTime(t, func(t *testing.T) {
+		l := load{env: newEnv(t, options{nodes: 3}, "p", "q")}
+		l.start(32)
+		l.stop()
+	})
 }

@@ -123,39 +123,41 @@ func (rawCodec) Unmarshal(mem.BufferSlice, any) error { return nil }
 // No list of empty elements, in any method of a node or a participant, plain or multiplexed, makes the server allocate
 // more than 64 KiB plus ten times the request. This includes the calls of a frame and their metadata.
 func TestMemoryOfRequests(t *testing.T) {
-	env := newEnv(t, options{}, "p")
-	config := certs.TLSConfig().Clone()
-	config.InsecureSkipVerify = true // a participant's certificate names no host
-	for _, address := range []string{env.members[0].address, env.participants["p"].address} {
-		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(credentials.NewTLS(config)))
-		env.must(err)
-		defer conn.Close()
-		send := func(method string, request []byte, opts ...grpc.CallOption) (err error) {
-			stream, err := conn.NewStream(env.ctx(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, append(opts, grpc.ForceCodecV2(rawCodec{}))...)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "p")
+		config := certs.TLSConfig().Clone()
+		config.InsecureSkipVerify = true // a participant's certificate names no host
+		for _, address := range []string{env.members[0].address, env.participants["p"].address} {
+			conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithContextDialer(env.network.dialDirectly), grpc.WithTransportCredentials(credentials.NewTLS(config)))
 			env.must(err)
-			_ = stream.SendMsg(request) // RecvMsg returns the error
-			_ = stream.CloseSend()
-			if err = stream.RecvMsg(nil); method == pb.Calls_Carry_FullMethodName && err == nil {
-				err = stream.RecvMsg(nil)
+			defer conn.Close()
+			send := func(method string, request []byte, opts ...grpc.CallOption) (err error) {
+				stream, err := conn.NewStream(env.ctx(), &grpc.StreamDesc{ClientStreams: true, ServerStreams: true}, method, append(opts, grpc.ForceCodecV2(rawCodec{}))...)
+				env.must(err)
+				_ = stream.SendMsg(request) // RecvMsg returns the error
+				_ = stream.CloseSend()
+				if err = stream.RecvMsg(nil); method == pb.Calls_Carry_FullMethodName && err == nil {
+					err = stream.RecvMsg(nil)
+				}
+				return err
 			}
-			return err
-		}
-		lists := 0
-		for method, d := range allMethods() {
-			for list, request := range longLists(d.Input(), 100_000, nil) {
-				lists++
-				frame := bytesField(1, append(bytesField(2, []byte(method)), bytesField(3, request)...))
-				checkMemory(t, method+" "+list, len(request), allocated(func() { _ = send(method, request) }))
-				checkMemory(t, method+" "+list+", multiplexed", len(frame), allocated(func() { _ = send(pb.Calls_Carry_FullMethodName, frame) }))
+			lists := 0
+			for method, d := range allMethods() {
+				for list, request := range longLists(d.Input(), 100_000, nil) {
+					lists++
+					frame := bytesField(1, append(bytesField(2, []byte(method)), bytesField(3, request)...))
+					checkMemory(t, method+" "+list, len(request), allocated(func() { _ = send(method, request) }))
+					checkMemory(t, method+" "+list+", multiplexed", len(frame), allocated(func() { _ = send(pb.Calls_Carry_FullMethodName, frame) }))
+				}
+			}
+			if lists < 10 {
+				t.Errorf("only %d lists were found", lists)
+			}
+			if err := send(pb.KV_Read_FullMethodName, bytesField(1, make([]byte, 500_000)), grpc.UseCompressor(gzip.Name)); status.Code(err) != codes.Unimplemented {
+				t.Errorf("a compressed request: %v", err)
 			}
 		}
-		if lists < 10 {
-			t.Errorf("only %d lists were found", lists)
-		}
-		if err := send(pb.KV_Read_FullMethodName, bytesField(1, make([]byte, 500_000)), grpc.UseCompressor(gzip.Name)); status.Code(err) != codes.Unimplemented {
-			t.Errorf("a compressed request: %v", err)
-		}
-	}
+	})
 }
 
 // A request that is accepted keeps at most 64 KiB plus ten times its size, as protobuf, as JSON and as a payload.

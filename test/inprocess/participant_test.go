@@ -168,7 +168,7 @@ func (env *testEnv) register(name string, p *testParticipant, join bool) {
 
 // newParticipant returns a participant that is neither started nor registered.
 func (env *testEnv) newParticipant(name string, change func(*agent.Config)) *testParticipant {
-	p := &testParticipant{env: env, name: name, path: filepath.Join(env.dir, name+".db"), address: env.freeAddress(), change: change}
+	p := &testParticipant{env: env, name: name, path: filepath.Join(env.dir, name+".db"), address: env.network.newAddress(), change: change}
 	env.participants[name] = p
 	return p
 }
@@ -215,7 +215,7 @@ func (p *testParticipant) start() {
 	pb.RegisterParticipantServer(serving, server)
 	pb.RegisterKVServer(serving, store)
 	var served sync.WaitGroup
-	listener := env.listen(p.address)
+	listener := env.network.Listen(p.address)
 	served.Go(func() { _ = serving.Serve(listener) })
 	p.conn = env.dial(p.address, auth.Node.Named("n1"))
 	p.setData(store)

@@ -43,44 +43,46 @@ func TestShareOfTransactions(t *testing.T) {
 	} {
 		t.Run(flag, func(t *testing.T) {
 			t.Parallel()
-			o := options{node: lower}
-			if flag == "--max-in-flight)" { // the other limits do not count a transaction while its call to a participant fails
-				o.nodes = 3
-			}
-			env := newEnv(t, o, "p")
-			entry := func() int { return max(env.follower(), 0) }
-			gate, ann := env.participants["p"].hold(prepare, nil), env.tenant("ann", entry())
-			awaitUnfinished := func(want int) {
-				env.eventually(fmt.Sprint(want, " are unfinished"), func() (reached bool) {
-					env.view(env.leader(), func(m *fsm.Machine) { reached = m.UnfinishedCount() == want })
-					return reached
-				})
-			}
-			for i := range share {
-				go ann.Submit(env.ctx(), work("ann", i))
-			}
-			awaitUnfinished(share)
-			if o.nodes > 1 {
-				env.crashLeader()
-			}
-			_, err := env.tenant("ann", entry()).Submit(env.ctx(), work("ann", share))
-			env.wantError(err, rpc.ReasonOverloaded, "client/ann has reached its share", flag)
-			token, err := env.client.CreateToken(env.ctx(), &pb.CreateTokenRequest{Identity: "client/ann"})
-			env.must(err)
-			cluster.Request(env.ctx(), http.MethodPost, "https://"+env.members[entry()].cfg.HTTPAdvertise+"/v1/transactions",
-				http.Header{"Authorization": {"Bearer " + token.GetSecret()}}, cluster.Body("ann-http", branch("p", get("k")))).
-				Expect(t, http.StatusTooManyRequests, "client/ann has reached its share")
+			inVirtualTime(t, func(t *testing.T) {
+				o := options{node: lower}
+				if flag == "--max-in-flight)" { // the other limits do not count a transaction while its call to a participant fails
+					o.nodes = 3
+				}
+				env := newEnv(t, o, "p")
+				entry := func() int { return max(env.follower(), 0) }
+				gate, ann := env.participants["p"].hold(prepare, nil), env.tenant("ann", entry())
+				awaitUnfinished := func(want int) {
+					env.eventually(fmt.Sprint(want, " are unfinished"), func() (reached bool) {
+						env.view(env.leader(), func(m *fsm.Machine) { reached = m.UnfinishedCount() == want })
+						return reached
+					})
+				}
+				for i := range share {
+					go ann.Submit(env.ctx(), work("ann", i))
+				}
+				awaitUnfinished(share)
+				if o.nodes > 1 {
+					env.crashLeader()
+				}
+				_, err := env.tenant("ann", entry()).Submit(env.ctx(), work("ann", share))
+				env.wantError(err, rpc.ReasonOverloaded, "client/ann has reached its share", flag)
+				token, err := env.client.CreateToken(env.ctx(), &pb.CreateTokenRequest{Identity: "client/ann"})
+				env.must(err)
+				cluster.RequestWith(env.ctx(), env.http, http.MethodPost, "https://"+env.members[entry()].cfg.HTTPAdvertise+"/v1/transactions",
+					http.Header{"Authorization": {"Bearer " + token.GetSecret()}}, cluster.Body("ann-http", branch("p", get("k")))).
+					Expect(t, http.StatusTooManyRequests, "client/ann has reached its share")
 
-			go env.tenant("bob", entry()).Submit(env.ctx(), work("bob", 0))
-			awaitUnfinished(share + 1)
-			gate.release()
-			env.awaitIdle()
-			for _, r := range []*pb.SubmitRequest{work("bob", 0), work("ann", share)} {
-				env.eventually(r.GetId()+" commits", func() bool {
-					resp, _ := env.tenant(r.GetId()[:3], entry()).Submit(env.ctx(), r)
-					return resp.GetOutcome() == pb.Outcome_COMMIT
-				})
-			}
+				go env.tenant("bob", entry()).Submit(env.ctx(), work("bob", 0))
+				awaitUnfinished(share + 1)
+				gate.release()
+				env.awaitIdle()
+				for _, r := range []*pb.SubmitRequest{work("bob", 0), work("ann", share)} {
+					env.eventually(r.GetId()+" commits", func() bool {
+						resp, _ := env.tenant(r.GetId()[:3], entry()).Submit(env.ctx(), r)
+						return resp.GetOutcome() == pb.Outcome_COMMIT
+					})
+				}
+			})
 		})
 	}
 }
@@ -89,59 +91,63 @@ func TestShareOfTransactions(t *testing.T) {
 // follower forwards the calls of other identities.
 func TestShareOfCalls(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3}, "slow", "p")
-	gate, follower := env.participants["slow"].hold(prepare, nil), env.follower()
-	defer gate.release()
-	ann, bob := env.tenant("ann", follower), env.tenant("bob", follower)
-	ctx, errs := env.ctx(), make(chan error, rpc.DefaultMaxStreams)
-	for range rpc.DefaultMaxStreams {
-		go func() {
-			_, err := ann.Submit(ctx, request("ann-1", pb.Wait_DECIDED, branch("slow", add("x", 1))))
-			errs <- err
-		}()
-	}
-	env.wantError(<-errs, rpc.ReasonOverloaded, "client/ann has reached its share", "calls in progress")
-	if r, err := bob.Submit(ctx, request("bob-1", pb.Wait_DECIDED, branch("p", add("x", 1)))); r.GetOutcome() != pb.Outcome_COMMIT {
-		t.Errorf("%v, %v", r, err)
-	}
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{nodes: 3}, "slow", "p")
+		gate, follower := env.participants["slow"].hold(prepare, nil), env.follower()
+		defer gate.release()
+		ann, bob := env.tenant("ann", follower), env.tenant("bob", follower)
+		ctx, errs := env.ctx(), make(chan error, rpc.DefaultMaxStreams)
+		for range rpc.DefaultMaxStreams {
+			go func() {
+				_, err := ann.Submit(ctx, request("ann-1", pb.Wait_DECIDED, branch("slow", add("x", 1))))
+				errs <- err
+			}()
+		}
+		env.wantError(<-errs, rpc.ReasonOverloaded, "client/ann has reached its share", "calls in progress")
+		if r, err := bob.Submit(ctx, request("bob-1", pb.Wait_DECIDED, branch("p", add("x", 1)))); r.GetOutcome() != pb.Outcome_COMMIT {
+			t.Errorf("%v, %v", r, err)
+		}
+	})
 }
 
 // The ids that one client submits or aborts push only its own out of the retention.
 func TestShareOfIDs(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 2, Outcomes: 8} }}, "p")
-	ann, bob := env.tenant("ann", 0), env.tenant("bob", 0)
-	pay := func() {
-		_, err := bob.Submit(env.ctx(), request("bob-1", pb.Wait_COMPLETED, branch("p", add("paid", 100))))
-		env.must(err)
-		env.awaitIdle()
-	}
-	pay()
-	_, err := bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-2"})
-	env.must(err)
-	aborts := 0
-	env.eventually("ann has used her share", func() bool {
-		aborts++
-		_, err = ann.Abort(env.ctx(), &pb.AbortRequest{Id: fmt.Sprint("ann-a", aborts)})
-		return rpc.ReasonOf(err) == rpc.ReasonOverloaded
-	})
-	for i := range 15 {
-		req := request(fmt.Sprint("ann-s", i), pb.Wait_COMPLETED, branch("p", add("x", 1)))
-		if _, err = ann.Submit(env.ctx(), req); rpc.ReasonOf(err) != rpc.ReasonOverloaded {
-			t.Fatalf("a new id beyond the share: %v", err)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{node: func(c *node.Config) { c.Retention = node.Retention{Age: time.Hour, Count: 2, Outcomes: 8} }}, "p")
+		ann, bob := env.tenant("ann", 0), env.tenant("bob", 0)
+		pay := func() {
+			_, err := bob.Submit(env.ctx(), request("bob-1", pb.Wait_COMPLETED, branch("p", add("paid", 100))))
+			env.must(err)
+			env.awaitIdle()
 		}
-		env.view(0, func(m *fsm.Machine) { req.Since = new(m.Index()) }) // a retry with it cannot run twice
-		_, err = ann.Submit(env.ctx(), req)
+		pay()
+		_, err := bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-2"})
 		env.must(err)
-	}
-	env.eventually("the retention is enforced", func() (done bool) {
-		env.view(0, func(m *fsm.Machine) { done = m.FinishedCount()+m.OutcomeCount() == 10 })
-		return done
+		aborts := 0
+		env.eventually("ann has used her share", func() bool {
+			aborts++
+			_, err = ann.Abort(env.ctx(), &pb.AbortRequest{Id: fmt.Sprint("ann-a", aborts)})
+			return rpc.ReasonOf(err) == rpc.ReasonOverloaded
+		})
+		for i := range 15 {
+			req := request(fmt.Sprint("ann-s", i), pb.Wait_COMPLETED, branch("p", add("x", 1)))
+			if _, err = ann.Submit(env.ctx(), req); rpc.ReasonOf(err) != rpc.ReasonOverloaded {
+				t.Fatalf("a new id beyond the share: %v", err)
+			}
+			env.view(0, func(m *fsm.Machine) { req.Since = new(m.Index()) }) // a retry with it cannot run twice
+			_, err = ann.Submit(env.ctx(), req)
+			env.must(err)
+		}
+		env.eventually("the retention is enforced", func() (done bool) {
+			env.view(0, func(m *fsm.Machine) { done = m.FinishedCount()+m.OutcomeCount() == 10 })
+			return done
+		})
+		pay()
+		env.participants["p"].wantValue("paid", "100")
+		_, err = bob.Get(env.ctx(), &pb.GetRequest{Id: "bob-2"})
+		env.must(err)
+		_, err = bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-3"})
+		env.must(err)
 	})
-	pay()
-	env.participants["p"].wantValue("paid", "100")
-	_, err = bob.Get(env.ctx(), &pb.GetRequest{Id: "bob-2"})
-	env.must(err)
-	_, err = bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-3"})
-	env.must(err)
 }

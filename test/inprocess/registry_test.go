@@ -27,14 +27,10 @@ func (env *testEnv) info(name string) *pb.ParticipantInfo {
 	return list[i]
 }
 
-// tryRegister calls AddParticipant until the endpoints answer the leader in time, and returns the result.
-func (env *testEnv) tryRegister(req *pb.AddParticipantRequest) (info *pb.ParticipantInfo, err error) {
+// awaitReachable waits until the leader's probe has found the participant up.
+func (env *testEnv) awaitReachable(name string) {
 	env.t.Helper()
-	env.eventually("the endpoints answer", func() bool {
-		info, err = env.client.AddParticipant(env.ctx(), req)
-		return rpc.ReasonOf(err) != rpc.ReasonParticipantUnavailable
-	})
-	return info, err
+	env.eventually("the leader reaches "+name, func() bool { return env.info(name).GetReachable() })
 }
 
 func (env *testEnv) awaitRemoved(name string) {
@@ -55,121 +51,127 @@ func (env *testEnv) remove(name string, giveUp bool) *pb.ParticipantInfo {
 // settled. It can be registered again.
 func TestRemoveDrains(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{}, "leaving", "q")
-	leaving := env.participants["leaving"]
-	gate := leaving.hold(prepare, nil)
-	end := env.submitAsync(request("b1", pb.Wait_COMPLETED, branch("leaving", add("x", 1)), branch("q", add("x", 1))))
-	env.eventually("it runs", gate.occupied)
-	if _, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"}); err != nil { // its Begin may still wait for a log entry
-		t.Errorf("Get of a running transaction: %v", err)
-	}
-	if p := env.remove("leaving", false); p.GetUnfinished() != 1 {
-		t.Errorf("it is %v", p)
-	}
-	late := request("b2", pb.Wait_COMPLETED, branch("leaving", add("x", 1)))
-	_, err := env.client.Submit(env.ctx(), late)
-	if e := env.wantError(err, rpc.ReasonParticipantDraining); e.Participant != "leaving" {
-		t.Errorf("the error names %q", e.Participant)
-	}
-	gate.release()
-	env.awaitOutcome(end, pb.Outcome_COMMIT)
-	env.awaitRemoved("leaving")
-	_, err = env.client.Submit(env.ctx(), late)
-	env.wantError(err, rpc.ReasonParticipantDraining, "removed")
-	env.register("leaving", leaving, false)
-	env.mustCommit(late)
-	env.awaitIdle()
-	leaving.wantValue("x", "2")
-	_, err = env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "missing"})
-	env.wantError(err, rpc.ReasonParticipantUnknown)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "leaving", "q")
+		leaving := env.participants["leaving"]
+		gate := leaving.hold(prepare, nil)
+		end := env.submitAsync(request("b1", pb.Wait_COMPLETED, branch("leaving", add("x", 1)), branch("q", add("x", 1))))
+		env.eventually("it runs", gate.occupied)
+		if _, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"}); err != nil { // its Begin may still wait for a log entry
+			t.Errorf("Get of a running transaction: %v", err)
+		}
+		if p := env.remove("leaving", false); p.GetUnfinished() != 1 {
+			t.Errorf("it is %v", p)
+		}
+		late := request("b2", pb.Wait_COMPLETED, branch("leaving", add("x", 1)))
+		_, err := env.client.Submit(env.ctx(), late)
+		if e := env.wantError(err, rpc.ReasonParticipantDraining); e.Participant != "leaving" {
+			t.Errorf("the error names %q", e.Participant)
+		}
+		gate.release()
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		env.awaitRemoved("leaving")
+		_, err = env.client.Submit(env.ctx(), late)
+		env.wantError(err, rpc.ReasonParticipantDraining, "removed")
+		env.register("leaving", leaving, false)
+		env.mustCommit(late)
+		env.awaitIdle()
+		leaving.wantValue("x", "2")
+		_, err = env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "missing"})
+		env.wantError(err, rpc.ReasonParticipantUnknown)
+	})
 }
 
 // Giving up a lost participant finishes its transaction and raises an alert, which survives failovers until it is
 // acknowledged. If the participant returns after all, it still learns the decision.
 func TestGiveUp(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3}, "lost", "q")
-	lost := env.participants["lost"]
-	gate := lost.hold(commit, nil)
-	env.mustCommit(request("b1", pb.Wait_DECIDED, branch("lost", add("x", 1)), branch("q", add("x", 1))))
-	env.eventually("the decision has come", gate.occupied)
-	lost.stop()
-	env.remove("lost", false)
-	env.remove("lost", true)
-	env.awaitRemoved("lost")
-	alerted := func() bool {
-		return slices.Equal(env.alert("needs_operator", "lost").GetTransactions(), []string{"b1"})
-	}
-	env.eventually("an operator is alerted", alerted)
-	env.crashLeader()
-	env.eventually("an operator is alerted by the next leader", alerted)
-	r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"})
-	if err != nil || !r.GetNeedsOperator() || r.GetOutcome() != pb.Outcome_COMMIT || r.GetBranches()[0].GetSettled() != pb.Settled_GIVEN_UP {
-		t.Errorf("%v, %v", r, err)
-	}
-	if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true}); err != nil {
-		t.Error(err)
-	}
-	env.eventually("the alert is resolved", func() bool { return env.alert("needs_operator", "lost") == nil })
-	lost.start()
-	env.awaitIdle()
-	lost.wantValue("x", "1")
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{nodes: 3}, "lost", "q")
+		lost := env.participants["lost"]
+		gate := lost.hold(commit, nil)
+		env.mustCommit(request("b1", pb.Wait_DECIDED, branch("lost", add("x", 1)), branch("q", add("x", 1))))
+		env.eventually("the decision has come", gate.occupied)
+		lost.stop()
+		env.remove("lost", false)
+		env.remove("lost", true)
+		env.awaitRemoved("lost")
+		alerted := func() bool {
+			return slices.Equal(env.alert("needs_operator", "lost").GetTransactions(), []string{"b1"})
+		}
+		env.eventually("an operator is alerted", alerted)
+		env.crashLeader()
+		env.eventually("an operator is alerted by the next leader", alerted)
+		r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"})
+		if err != nil || !r.GetNeedsOperator() || r.GetOutcome() != pb.Outcome_COMMIT || r.GetBranches()[0].GetSettled() != pb.Settled_GIVEN_UP {
+			t.Errorf("%v, %v", r, err)
+		}
+		if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true}); err != nil {
+			t.Error(err)
+		}
+		env.eventually("the alert is resolved", func() bool { return env.alert("needs_operator", "lost") == nil })
+		lost.start()
+		env.awaitIdle()
+		lost.wantValue("x", "1")
+	})
 }
 
 // Restored data, or a process started under another participant's name, has a different incarnation. It cannot
 // register or vote until an operator accepts it.
 func TestOtherIncarnation(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{}, "p")
-	p, commits := env.participants["p"], 0
-	submit := func(wait pb.Wait) *pb.SubmitRequest {
-		commits++
-		return request(fmt.Sprintf("b%d", commits), wait, branch("p", add("x", 1)))
-	}
-	env.mustCommit(submit(pb.Wait_COMPLETED))
-	env.awaitIdle()
-	before := env.info("p")
-	wantRejected := func(at *testParticipant) {
-		env.t.Helper()
-		_, err := env.tryRegister(&pb.AddParticipantRequest{Name: "p", Endpoints: []string{at.address}})
-		env.wantError(err, rpc.ReasonWrongIncarnation, "--accept-incarnation")
-		if now := env.info("p"); now.GetIncarnation() != before.GetIncarnation() || !slices.Equal(now.GetEndpoints(), before.GetEndpoints()) || now.GetPendingIncarnation() == "" {
-			t.Errorf("it is %v, was %v", now, before)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "p")
+		p, commits := env.participants["p"], 0
+		submit := func(wait pb.Wait) *pb.SubmitRequest {
+			commits++
+			return request(fmt.Sprintf("b%d", commits), wait, branch("p", add("x", 1)))
 		}
-	}
-	env.run("by mistake", func(t *testing.T) {
-		other := env.newParticipant("impostor", func(c *agent.Config) { c.Name = "p" })
-		other.start()
-		wantRejected(other)
 		env.mustCommit(submit(pb.Wait_COMPLETED))
-		if len(other.received) > 0 {
-			t.Errorf("the impostor received requests: %v", other.received)
-		}
-		env.register("p", p, false)
-		if now := env.info("p"); now.GetState() != "active" || now.GetPendingIncarnation() != "" {
-			t.Errorf("it is %v", now)
-		}
-	})
-	env.run("restored", func(t *testing.T) {
 		env.awaitIdle()
-		p.stop()
-		restored, err := kv.Open(env.ctx(), kv.Options{Name: "p", Dir: p.path, Work: kv.Operations, NewIncarnation: true})
-		env.must(err)
-		env.must(restored.Close())
-		p.start()
-		// Wait only for the decision: the Rollback cannot be delivered to the wrong incarnation.
-		env.mustAbort(submit(pb.Wait_DECIDED), pb.Reason_INCARNATION, "p")
-		wantRejected(p)
-		env.mustAbort(submit(pb.Wait_DECIDED), pb.Reason_INCARNATION, "p")
-		accept := &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, AcceptIncarnation: true}
-		if now, err := env.tryRegister(accept); err != nil || now.GetIncarnation() == before.GetIncarnation() || now.GetPendingIncarnation() != "" {
-			t.Errorf("it is %v, %v", now, err)
+		before := env.info("p")
+		wantRejected := func(at *testParticipant) {
+			env.t.Helper()
+			_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{at.address}})
+			env.wantError(err, rpc.ReasonWrongIncarnation, "--accept-incarnation")
+			if now := env.info("p"); now.GetIncarnation() != before.GetIncarnation() || !slices.Equal(now.GetEndpoints(), before.GetEndpoints()) || now.GetPendingIncarnation() == "" {
+				t.Errorf("it is %v, was %v", now, before)
+			}
 		}
-		env.eventually("it gets work again", func() bool { // after the leader's next probe
-			return (<-env.submitAsync(submit(pb.Wait_COMPLETED))).GetOutcome() == pb.Outcome_COMMIT
+		env.step("by mistake", func() {
+			other := env.newParticipant("impostor", func(c *agent.Config) { c.Name = "p" })
+			other.start()
+			wantRejected(other)
+			env.mustCommit(submit(pb.Wait_COMPLETED))
+			if len(other.received) > 0 {
+				t.Errorf("the impostor received requests: %v", other.received)
+			}
+			env.register("p", p, false)
+			if now := env.info("p"); now.GetState() != "active" || now.GetPendingIncarnation() != "" {
+				t.Errorf("it is %v", now)
+			}
 		})
-		env.awaitIdle()
-		p.wantValue("x", "3")
+		env.step("restored", func() {
+			env.awaitIdle()
+			p.stop()
+			restored, err := kv.Open(env.ctx(), kv.Options{Name: "p", Dir: p.path, Work: kv.Operations, NewIncarnation: true})
+			env.must(err)
+			env.must(restored.Close())
+			p.start()
+			// Wait only for the decision: the Rollback cannot be delivered to the wrong incarnation.
+			env.mustAbort(submit(pb.Wait_DECIDED), pb.Reason_INCARNATION, "p")
+			wantRejected(p)
+			env.mustAbort(submit(pb.Wait_DECIDED), pb.Reason_INCARNATION, "p")
+			accept := &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, AcceptIncarnation: true}
+			if now, err := env.client.AddParticipant(env.ctx(), accept); err != nil || now.GetIncarnation() == before.GetIncarnation() || now.GetPendingIncarnation() != "" {
+				t.Errorf("it is %v, %v", now, err)
+			}
+			env.eventually("it gets work again", func() bool { // after the leader's next probe
+				return (<-env.submitAsync(submit(pb.Wait_COMPLETED))).GetOutcome() == pb.Outcome_COMMIT
+			})
+			env.awaitIdle()
+			p.wantValue("x", "3")
+		})
 	})
 }
 
@@ -188,36 +190,38 @@ func (env *testEnv) problemAt(endpoint string) string {
 // that endpoint and reports who serves it. While there is no other endpoint, transactions wait.
 func TestAddressGoesToAnotherParticipant(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{nodes: 3}, "p")
-	p, stranger := env.participants["p"], env.newParticipant("q", nil)
-	p.stop()
-	stranger.address = p.address
-	stranger.start()
-	end := env.submitAsync(request("b0", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-	env.eventually("the transaction shows why it waits", func() bool {
-		r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b0"})
-		return err == nil && strings.Contains(fmt.Sprint(r), `is participant`)
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{nodes: 3}, "p")
+		p, stranger := env.participants["p"], env.newParticipant("q", nil)
+		p.stop()
+		stranger.address = p.address
+		stranger.start()
+		end := env.submitAsync(request("b0", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+		env.eventually("the transaction shows why it waits", func() bool {
+			r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b0"})
+			return err == nil && strings.Contains(fmt.Sprint(r), `is participant`)
+		})
+		p.address = env.network.newAddress()
+		p.start()
+		env.register("p", p, true)
+		env.awaitOutcome(end, pb.Outcome_COMMIT)
+		// Joining removed the stranger's address. Register it again by briefly running p there.
+		stranger.stop()
+		old := p.address
+		p.restartAt(stranger.address)
+		env.register("p", p, true)
+		p.restartAt(old)
+		stranger.start()
+		for i := range 2 {
+			env.mustCommit(request(fmt.Sprintf("b%d", i+1), pb.Wait_COMPLETED, branch("p", add("x", 1))))
+			env.eventually("the list names the stranger", func() bool { return env.problemAt(stranger.address) == `is participant "q"` })
+			env.eventually("p answers at its own address", func() bool { return env.info("p").GetReachable() && env.problemAt(p.address) == "" })
+			env.crashLeader()
+			env.startNodes()
+		}
+		env.awaitIdle()
+		p.wantValue("x", "3")
 	})
-	p.address = env.freeAddress()
-	p.start()
-	env.register("p", p, true)
-	env.awaitOutcome(end, pb.Outcome_COMMIT)
-	// Joining removed the stranger's address. Register it again by briefly running p there.
-	stranger.stop()
-	old := p.address
-	p.restartAt(stranger.address)
-	env.register("p", p, true)
-	p.restartAt(old)
-	stranger.start()
-	for i := range 2 {
-		env.mustCommit(request(fmt.Sprintf("b%d", i+1), pb.Wait_COMPLETED, branch("p", add("x", 1))))
-		env.eventually("the list names the stranger", func() bool { return env.problemAt(stranger.address) == `is participant "q"` })
-		env.eventually("p answers at its own address", func() bool { return env.info("p").GetReachable() && env.problemAt(p.address) == "" })
-		env.crashLeader()
-		env.startNodes()
-	}
-	env.awaitIdle()
-	p.wantValue("x", "3")
 }
 
 // The leader skips an endpoint at which another process answers, and raises an alert until it is replaced.
@@ -229,7 +233,7 @@ func TestStaleEndpoint(t *testing.T) {
 			return env.newParticipant("impostor", func(c *agent.Config) { c.Name = "p" })
 		},
 		"belongs to cluster": func(env *testEnv) *testParticipant {
-			other := newEnv(env.t, options{}, "p")
+			other := newEnv(env.t, options{network: env.network}, "p")
 			other.mustCommit(request("bind", pb.Wait_COMPLETED, branch("p", add("y", 1))))
 			other.participants["p"].stop()
 			return other.participants["p"]
@@ -237,17 +241,19 @@ func TestStaleEndpoint(t *testing.T) {
 	} {
 		t.Run(problem, func(t *testing.T) {
 			t.Parallel()
-			env := newEnv(t, options{node: func(c *node.Config) { c.AlertAfter = 100 * time.Millisecond }}, "p")
-			p, stranger := env.participants["p"], newStranger(env)
-			stranger.address = p.address
-			p.restartAt(env.freeAddress())
-			env.register("p", p, true)
-			stranger.start()
-			env.eventually("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
-			env.mustCommit(request("b", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-			p.wantValue("x", "1")
-			env.register("p", p, false)
-			env.eventually("the alert ends", func() bool { return env.alert("stale_endpoint", "p") == nil })
+			inVirtualTime(t, func(t *testing.T) {
+				env := newEnv(t, options{node: func(c *node.Config) { c.AlertAfter = 100 * time.Millisecond }}, "p")
+				p, stranger := env.participants["p"], newStranger(env)
+				stranger.address = p.address
+				p.restartAt(env.network.newAddress())
+				env.register("p", p, true)
+				stranger.start()
+				env.eventually("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
+				env.mustCommit(request("b", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+				p.wantValue("x", "1")
+				env.register("p", p, false)
+				env.eventually("the alert ends", func() bool { return env.alert("stale_endpoint", "p") == nil })
+			})
 		})
 	}
 }
@@ -255,19 +261,21 @@ func TestStaleEndpoint(t *testing.T) {
 // Killed agents leave their endpoints registered. These are pruned when the list is full.
 func TestDeadEndpointsArePruned(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{}, "p")
-	p := env.participants["p"]
-	for range fsm.MaxEndpoints + 2 {
-		p.restartAt(env.freeAddress())
-		env.eventually("it is registered", func() bool {
-			_, err := env.tryRegister(&pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, Join: true})
-			if err != nil && !strings.Contains(err.Error(), "at most 16") {
-				t.Fatal(err)
-			}
-			return err == nil
-		})
-	}
-	env.mustCommit(request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{}, "p")
+		p := env.participants["p"]
+		for range fsm.MaxEndpoints + 2 {
+			p.restartAt(env.network.newAddress())
+			env.eventually("it is registered", func() bool {
+				_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, Join: true})
+				if err != nil && !strings.Contains(err.Error(), "at most 16") {
+					t.Fatal(err)
+				}
+				return err == nil
+			})
+		}
+		env.mustCommit(request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+	})
 }
 
 // sharedStore imitates a database that several processes can serve.
@@ -282,48 +290,43 @@ func (sharedStore) AcceptInstance(context.Context, string) error       { return 
 // another process registers.
 func TestStoppedProcessLeavesTheRegistry(t *testing.T) {
 	t.Parallel()
-	env := newEnv(t, options{})
-	store, err := kv.Open(env.ctx(), kv.Options{Name: "p", Dir: filepath.Join(t.TempDir(), "p.db"), Work: kv.Operations})
-	env.must(err)
-	defer store.Close()
-	serve := func() (endpoint string, stop func()) {
-		endpoint = env.freeAddress()
-		ctx, cancel := context.WithCancel(t.Context())
-		ended := make(chan error, 1)
-		go func() {
-			ended <- agent.Serve(ctx, agent.Service{
-				Config: agent.Config{Name: "p", ResourceManager: sharedStore{store}}, Nodes: env.addresses(), Listen: endpoint,
+	inVirtualTime(t, func(t *testing.T) {
+		env := newEnv(t, options{})
+		store, err := kv.Open(env.ctx(), kv.Options{Name: "p", Dir: filepath.Join(t.TempDir(), "p.db"), Work: kv.Operations})
+		env.must(err)
+		defer store.Close()
+		serve := func() (endpoint string, stop func()) {
+			endpoint = env.network.newAddress()
+			ctx, cancel := context.WithCancel(t.Context())
+			ended := make(chan error, 1)
+			go func() {
+				ended <- agent.Serve(ctx, agent.Service{
+					Config: agent.Config{Name: "p", ResourceManager: sharedStore{store}}, Nodes: env.addresses(),
+					Listener: env.network.Listen(endpoint), Dial: []rpc.DialOption{rpc.WithDialer(env.network.dialer("p"))},
+				})
+			}()
+			env.eventually("it is registered", func() bool {
+				list, err := env.client.ListParticipants(env.ctx())
+				return err == nil && len(list) == 1 && slices.Contains(list[0].GetEndpoints(), endpoint)
 			})
-		}()
-		env.eventually("it is registered", func() bool {
-			list, err := env.client.ListParticipants(env.ctx())
-			return err == nil && len(list) == 1 && slices.Contains(list[0].GetEndpoints(), endpoint)
-		})
-		return endpoint, func() {
-			cancel()
-			env.must(<-ended)
+			return endpoint, func() {
+				cancel()
+				env.must(<-ended)
+			}
 		}
-	}
-	deregister := func(endpoint string) { // in case the process timed out deregistering itself
-		if _, err := env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "p", Endpoints: []string{endpoint}}); err != nil {
-			t.Fatal(err)
+		last, stopLast := serve()
+		other, stopOther := serve()
+		stopOther()
+		if got := env.info("p").GetEndpoints(); slices.Contains(got, other) {
+			t.Errorf("the stopped process %s is still among %v", other, got)
 		}
-	}
-	last, stopLast := serve()
-	env.eventually("a process that stops leaves the registry", func() bool {
-		other, stop := serve()
-		stop()
-		left := !slices.Contains(env.info("p").GetEndpoints(), other)
-		deregister(other)
-		return left
+		stopLast()
+		if got := env.info("p").GetEndpoints(); !slices.Contains(got, last) {
+			t.Errorf("registered at %v, want %v", got, last)
+		}
+		next, stopNext := serve()
+		env.eventually("only the next process is registered", func() bool { return slices.Equal(env.info("p").GetEndpoints(), []string{next}) })
+		env.mustCommit(request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1))))
+		stopNext()
 	})
-	stopLast()
-	deregister(last)
-	if got := env.info("p").GetEndpoints(); !slices.Contains(got, last) {
-		t.Errorf("registered at %v, want %v", got, last)
-	}
-	next, stopNext := serve()
-	env.eventually("only the next process is registered", func() bool { return slices.Equal(env.info("p").GetEndpoints(), []string{next}) })
-	env.mustCommit(request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-	stopNext()
 }

@@ -43,34 +43,36 @@ func (db *stalledDB) got(id string) int {
 // A caller that releases invented branches of a slow agent fills only its share of the leader's queue.
 func TestShareOfReleasedBranches(t *testing.T) {
 	t.Parallel()
-	const limit = 1024
-	env := newEnv(t, options{node: func(c *node.Config) { c.CallTimeout = time.Minute }})
-	db := &stalledDB{DB: appdb.New("bank"), open: make(chan struct{}), decisions: map[string]int{}}
-	env.addParticipant("bank", func(c *agent.Config) { c.ResourceManager = db })
-	resume := sync.OnceFunc(func() { close(db.open) })
-	defer resume()
-	release := func(caller pb.CoordinatorClient, id string) {
-		req, forged := &pb.ReleaseRequest{Id: id, Run: "run00001"}, env.forgeReceipt("bank", id, "run00001")
-		for i := range fsm.MaxBranches {
-			req.Receipts = append(req.Receipts, fmt.Sprintf("%s%02x", forged[:len(forged)-2], i))
+	inVirtualTime(t, func(t *testing.T) {
+		const limit = 1024
+		env := newEnv(t, options{node: func(c *node.Config) { c.CallTimeout = time.Minute }})
+		db := &stalledDB{DB: appdb.New("bank"), open: make(chan struct{}), decisions: map[string]int{}}
+		env.addParticipant("bank", func(c *agent.Config) { c.ResourceManager = db })
+		resume := sync.OnceFunc(func() { close(db.open) })
+		defer resume()
+		release := func(caller pb.CoordinatorClient, id string) {
+			req, forged := &pb.ReleaseRequest{Id: id, Run: "run00001"}, env.forgeReceipt("bank", id, "run00001")
+			for i := range fsm.MaxBranches {
+				req.Receipts = append(req.Receipts, fmt.Sprintf("%s%02x", forged[:len(forged)-2], i))
+			}
+			env.eventually(id+" is released", func() bool {
+				_, err := caller.Release(env.ctx(), req)
+				return err == nil
+			})
 		}
-		env.eventually(id+" is released", func() bool {
-			_, err := caller.Release(env.ctx(), req)
-			return err == nil
+		greedy, modest := env.tenant("greedy", 0), env.tenant("modest", 0)
+		for range 3 * limit / fsm.MaxBranches {
+			release(greedy, "greedy-1")
+		}
+		release(modest, "modest-1")
+		resume()
+		env.eventually("rollbacks of the other caller arrive", func() bool { return db.got("modest-1") > 0 })
+		if n := db.got("greedy-1"); n >= limit {
+			t.Errorf("%d rollbacks of one caller have waited", n)
+		}
+		env.eventually("the share is free again", func() bool {
+			release(greedy, "greedy-2")
+			return db.got("greedy-2") > 0
 		})
-	}
-	greedy, modest := env.tenant("greedy", 0), env.tenant("modest", 0)
-	for range 3 * limit / fsm.MaxBranches {
-		release(greedy, "greedy-1")
-	}
-	release(modest, "modest-1")
-	resume()
-	env.eventually("rollbacks of the other caller arrive", func() bool { return db.got("modest-1") > 0 })
-	if n := db.got("greedy-1"); n >= limit {
-		t.Errorf("%d rollbacks of one caller have waited", n)
-	}
-	env.eventually("the share is free again", func() bool {
-		release(greedy, "greedy-2")
-		return db.got("greedy-2") > 0
 	})
 }

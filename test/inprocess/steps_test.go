@@ -7,6 +7,7 @@ import (
 	"strconv"
 	"strings"
 	"sync/atomic"
+	"testing/synctest"
 	"time"
 
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -17,7 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
 
-// request returns a Submit with the maximum prepare budget, so that a busy machine causes no timeouts.
+// request returns a Submit with the maximum prepare budget, so that it outlasts the faults of a test.
 func request(id string, wait pb.Wait, branches ...*pb.Branch) *pb.SubmitRequest {
 	return &pb.SubmitRequest{Id: &id, Wait: wait, Branches: branches, Timeout: durationpb.New(fsm.MaxTimeout)}
 }
@@ -80,10 +81,12 @@ func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, e
 	return c
 }
 
-// awaitOutcome waits for an asynchronous Submit and checks its outcome.
+// awaitOutcome waits for an asynchronous Submit and checks its outcome. Like eventually, it lets all processes finish
+// what they are doing.
 func (env *testEnv) awaitOutcome(c <-chan submitResult, want pb.Outcome) *pb.TransactionResponse {
 	env.t.Helper()
 	a := <-c
+	synctest.Wait()
 	if a.err != nil || a.GetOutcome() != want {
 		env.t.Fatalf("want %v, got %v, %v", want, a.TransactionResponse, a.err)
 	}
@@ -156,7 +159,7 @@ func (env *testEnv) awaitIdle() {
 // metric sums a node's metric over the label sets that contain label.
 func (env *testEnv) metric(i int, name, label string) (sum float64) {
 	env.t.Helper()
-	r := cluster.Request(env.ctx(), http.MethodGet, "https://"+env.members[i].cfg.HTTPAdvertise+"/metrics", nil, "")
+	r := cluster.RequestWith(env.ctx(), env.http, http.MethodGet, "https://"+env.members[i].cfg.HTTPAdvertise+"/metrics", nil, "")
 	env.must(r.Err)
 	for line := range strings.Lines(r.Body) {
 		sample, value, _ := strings.Cut(strings.TrimSpace(line), " ")
@@ -181,34 +184,20 @@ func (env *testEnv) inquire(i int, m message) (*pb.OutcomesResponse, error) {
 	})
 }
 
-// mustTimeOut submits with a short budget until the TIMEOUT names participant. On a busy machine it may
-// first name another.
-func (env *testEnv) mustTimeOut(participant string, branches ...*pb.Branch) (a *pb.TransactionResponse) {
+// mustTimeOut submits with a budget of one second, and expects a TIMEOUT that names participant.
+func (env *testEnv) mustTimeOut(participant string, branches ...*pb.Branch) *pb.TransactionResponse {
 	env.t.Helper()
-	env.eventually("a transaction aborts since "+participant+" does not vote", func() bool {
-		a = env.awaitOutcome(env.submitAsync(&pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(time.Second)}), pb.Outcome_ABORT)
-		return a.GetReason().GetCode() == pb.Reason_TIMEOUT && a.GetReason().GetParticipant() == participant
-	})
-	return a
+	return env.mustAbort(&pb.SubmitRequest{Branches: branches, Timeout: durationpb.New(time.Second)}, pb.Reason_TIMEOUT, participant)
 }
 
-// wantNoLogEntries checks that f appends nothing to the log but the two entries of each audit record. It reruns f
-// after an election, which adds an entry.
+// wantNoLogEntries checks that f appends nothing to the log but the two entries of each audit record.
 func (env *testEnv) wantNoLogEntries(f func()) {
 	env.t.Helper()
-	term := func() uint64 { return env.members[env.leader()].node.Replica().Status().Term }
-	env.eventually("no election occurs during the check", func() bool {
-		before, index, records := term(), env.idleIndex(), env.newestAudit().GetNumber()
-		f()
-		now := env.idleIndex()
-		if term() != before {
-			return false
-		}
-		if now != index+2*(env.newestAudit().GetNumber()-records) {
-			env.t.Errorf("the log went from %d to %d", index, now)
-		}
-		return true
-	})
+	index, records := env.idleIndex(), env.newestAudit().GetNumber()
+	f()
+	if now := env.idleIndex(); now != index+2*(env.newestAudit().GetNumber()-records) {
+		env.t.Errorf("the log went from %d to %d", index, now)
+	}
 }
 
 // newestAudit returns the newest record of the audit log, or nil.

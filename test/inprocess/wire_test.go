@@ -30,6 +30,9 @@ import (
 // wireTimeout bounds one random call; some would block forever.
 const wireTimeout = 200 * time.Millisecond
 
+// Each input gets a cluster of its own, so it must make enough calls to build up some state.
+const wireRounds, callsPerRound = 8, 24
+
 // unloggedReasons are the errors that must be returned without a log entry.
 var unloggedReasons = []rpc.ErrorReason{
 	rpc.ReasonInvalidArgument, rpc.ReasonIDReused, rpc.ReasonNotFound, rpc.ReasonExpired, rpc.ReasonParticipantUnknown,
@@ -59,48 +62,57 @@ func (c wireCall) String() string {
 // FuzzWire sends random messages to every method of a real node and participant. Nothing may panic, every error
 // must have a typed reason other than INTERNAL, and rejected requests must not be logged.
 func FuzzWire(f *testing.F) {
-	const seeds = 64
-	env := newWireEnv(f)
+	const seeds = 8
 	for seed := range byte(seeds) {
-		random := make([]byte, 4096) // about two dozen calls
+		random := make([]byte, 32<<10) // enough for all rounds
 		_, _ = rand.NewChaCha8([32]byte{seed}).Read(random)
 		f.Add(random)
 	}
-	runs := 0
+
+	runs, results := 0, map[string]int{}
 	f.Fuzz(func(t *testing.T, data []byte) {
-		env.t = t
 		runs++
-		defer func() { env.t = f }()
-		m := &wireGenerator{data: data, wireEnv: env}
-		var rejected []wireCall
-		for n := 0; n < 24 && len(m.data) > 0; n++ {
-			if c := m.call(); slices.Contains(unloggedReasons, env.send(c)) {
-				rejected = append(rejected, c)
+		inVirtualTime(t, func(t *testing.T) {
+			m := &wireGenerator{data: data, wireEnv: newWireEnv(t, results)}
+			for range wireRounds {
+				m.sendRound()
 			}
-		}
-		if n := env.logs.count("error", "panic"); n > 0 {
-			t.Fatalf("%d panics", n)
-		}
-		env.checkNotLogged(rejected)
+		})
 	})
+
 	for _, result := range []string{"Submit ", "Submit ID_REUSED", "Resolve ", "Release ", "Prepare ", "Commit ", "Rollback ", "Watch ", "Outcomes WRONG_CLUSTER"} {
-		if runs >= seeds && env.results[result] == 0 {
-			f.Errorf("insufficient coverage: no %q in %v", result, env.results)
+		if runs >= seeds && results[result] == 0 {
+			f.Errorf("insufficient coverage: no %q in %v", result, results)
 		}
 	}
 }
 
-func newWireEnv(f *testing.F) *wireEnv {
-	env := &wireEnv{testEnv: newEnv(f, options{}, "p"), results: map[string]int{}}
+// sendRound sends the next calls of the input, and checks their effects.
+func (m *wireGenerator) sendRound() {
+	var rejected []wireCall
+	for n := 0; n < callsPerRound && len(m.data) > 0; n++ {
+		if c := m.call(); slices.Contains(unloggedReasons, m.send(c)) {
+			rejected = append(rejected, c)
+		}
+	}
+
+	if n := m.logs.count("error", "panic"); n > 0 {
+		m.t.Fatalf("%d panics", n)
+	}
+	m.checkNotLogged(rejected)
+}
+
+func newWireEnv(t *testing.T, results map[string]int) *wireEnv {
+	env := &wireEnv{testEnv: newEnv(t, options{}, "p"), results: results}
 	env.mustCommit(request("d", pb.Wait_COMPLETED, branch("p", add("x", 1)))) // random calls may abort all other ids first
 	solo := env.newParticipant("solo", nil)
 	solo.start()
 	identity, err := solo.data().Identity(env.ctx())
 	env.must(err)
 	dial := func(address string, as auth.Identity) *grpc.ClientConn {
-		conn, err := grpc.NewClient(address, grpc.WithTransportCredentials(certs.For(as).GRPC(auth.Identity{})))
+		conn, err := grpc.NewClient("passthrough:///"+address, grpc.WithContextDialer(env.network.dialDirectly), grpc.WithTransportCredentials(certs.For(as).GRPC(auth.Identity{})))
 		env.must(err)
-		f.Cleanup(func() { _ = conn.Close() })
+		t.Cleanup(func() { _ = conn.Close() })
 		return conn
 	}
 	env.node, env.solo = dial(env.members[0].address, auth.Admin), dial(solo.address, auth.Node.Named("n1"))

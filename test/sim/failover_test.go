@@ -61,7 +61,7 @@ func TestCommitInTheBacklog(t *testing.T) {
 	p.clients, p.callFaultRate = 0, 0
 	simulate(t, 1, p, func(sim *simulation, _ *load) {
 		old := sim.leader()
-		sim.net.slowDown(old, "p1", 100*time.Millisecond)
+		sim.net.SlowDown(old, "p1", 100*time.Millisecond)
 		r, err := sim.client.Submit(sim.within(time.Minute), &pb.SubmitRequest{Branches: []*pb.Branch{cluster.Branch("p1", `{"op":"put","key":"k","value":1}`)}})
 		sim.check(err)
 		sim.processes[old].crash(true)

@@ -191,29 +191,29 @@ func isolated(inbound, outbound bool) func(n *nemesis, host string) bool {
 }
 
 func (n *nemesis) isolate(host string, others []string, inbound, outbound bool) bool {
-	before := n.net.dropped.Load()
+	before := n.net.Dropped()
 	for _, other := range others {
 		if inbound && other != host {
-			n.net.cut(other, host)
+			n.net.Cut(other, host)
 		}
 		if outbound && other != host {
-			n.net.cut(host, other)
+			n.net.Cut(host, other)
 		}
 	}
 	n.wait()
 	for _, other := range others {
-		n.net.heal(other, host)
+		n.net.Heal(other, host)
 	}
-	return n.net.dropped.Load() > before
+	return n.net.Dropped() > before
 }
 
 // paused blocks a process's network and disk. Its clocks and goroutines keep running.
 func paused(n *nemesis, host string) bool {
 	d, until := n.processes[host].disk.Load(), time.Now().Add(n.duration())
-	n.net.freeze(host)
+	n.net.Freeze(host)
 	d.withLock(func() { d.pausedUntil = until })
 	time.Sleep(time.Until(until)) // paces the faults, in virtual time
-	n.net.thaw(host)
+	n.net.Thaw(host)
 	return true
 }
 
@@ -257,14 +257,14 @@ func clockJumps(n *nemesis, host string) bool {
 func slowNetwork(n *nemesis, host string) bool {
 	by := []time.Duration{5 * time.Millisecond, 60 * time.Millisecond, 400 * time.Millisecond}[n.random.IntN(3)]
 	other := anyNode(n)
-	n.net.slowDown(host, other, by)
+	n.net.SlowDown(host, other, by)
 	n.wait()
-	n.net.slowDown(host, other, 0)
+	n.net.SlowDown(host, other, 0)
 	return true
 }
 
 func resets(n *nemesis, host string) bool {
-	return n.net.reset(func(c *conn) bool { return c.from == host })
+	return n.net.Reset(host)
 }
 
 func loseMessages(n *nemesis, _ string) bool {
@@ -280,13 +280,11 @@ func misrouted(n *nemesis, host string) bool {
 	if host == other {
 		return false
 	}
-	before := n.net.misrouted.Load()
-	n.net.withLock(func() { n.net.alias[host] = other })
-	n.net.reset(func(c *conn) bool { return c.to == host })
+	before := n.net.Misrouted()
+	undo := n.net.Redirect(host, other)
 	n.wait()
-	n.net.withLock(func() { delete(n.net.alias, host) })
-	n.net.reset(func(c *conn) bool { return c.to == other })
-	return n.net.misrouted.Load() > before
+	undo()
+	return n.net.Misrouted() > before
 }
 
 // removed drains a participant under load, and registers it again (P18).
@@ -389,9 +387,9 @@ func cloned(n *nemesis, host string) bool {
 	_, copied := n.copyData(host)
 	defer os.RemoveAll(copied)
 	cfg := n.processes[host].clusterConfig(newDisk(n.newRandom(), 0))
-	cfg.Listener = n.net.listen("clone:7101")
+	cfg.Listener = n.net.Listen("clone:7101")
 	cfg.DataDir, cfg.Secure = copied, n.issue(auth.Node.Named(host)).SecureRaft
-	cfg.Dial = n.net.dialer("clone")
+	cfg.Dial = n.net.Dialer("clone")
 	clone, err := cluster.Open(cfg)
 	if err == nil {
 		err = clone.Close(context.Background())

@@ -73,7 +73,7 @@ func (p *process) fatal(err error) {
 }
 
 func (p *process) dialOptions() []rpc.DialOption {
-	options := []rpc.DialOption{rpc.WithDialer(p.sim.net.dialer(p.host))}
+	options := []rpc.DialOption{rpc.WithDialer(p.sim.net.Dialer(p.host))}
 	if p.sim.profile.multiplexed {
 		options = append(options, rpc.AlwaysMultiplex())
 	}
@@ -113,7 +113,7 @@ func (p *process) clusterConfig(d *disk) cluster.Config {
 	if sim.processes[p.host] == nil { // a temporary member
 		cfg.Peers, cfg.Address = nil, p.raftAddress()
 	}
-	cfg.Dial = sim.net.dialer(p.host)
+	cfg.Dial = sim.net.Dialer(p.host)
 	cfg.Disk, cfg.Fatal = d.around, p.fatal
 	cfg.Wall = p.wall
 	cfg.SnapshotThreshold, cfg.SnapshotInterval = sim.profile.snapshotEvery, 5*time.Second
@@ -133,7 +133,7 @@ func (p *process) nodeConfig(d *disk) node.Config {
 }
 
 func (p *process) startNode() error {
-	cfg, listen := p.nodeConfig(p.disk.Load()), p.sim.net.listen
+	cfg, listen := p.nodeConfig(p.disk.Load()), p.sim.net.Listen
 	cfg.Advertise, cfg.HTTPAdvertise = rpcAddress(p.host), p.host+":7201"
 	cfg.RPCListener, cfg.HTTPListener, cfg.Cluster.Listener = listen(cfg.Advertise), listen(cfg.HTTPAdvertise), listen(p.raftAddress())
 	n, err := node.Start(cfg)
@@ -166,7 +166,7 @@ func (p *process) startParticipant() (err error) {
 	if s.server, err = agent.Open(context.Background(), cfg); err != nil {
 		return err
 	}
-	l := sim.net.listen(rpcAddress(p.host))
+	l := sim.net.Listen(rpcAddress(p.host))
 	s.grpc = rpc.NewServer(rpc.ServerOptions{Credentials: creds, Logger: log, Interceptors: []grpc.UnaryServerInterceptor{cfg.Guard.Unary}})
 	pb.RegisterParticipantServer(s.grpc, s.server)
 	if s.kv != nil {
@@ -186,7 +186,7 @@ func (p *process) crash(sendReset bool) {
 	if n := p.node.Load(); n != nil {
 		n.Replica().Kill(errCrashed)
 	}
-	p.sim.net.crash(p.host, sendReset)
+	p.sim.net.Crash(p.host, sendReset)
 	p.sim.trace(p.host, "crashed, sendReset=%v", sendReset)
 	p.close()
 }
@@ -196,7 +196,7 @@ func (p *process) stop() {
 	if p.running() {
 		p.sim.trace(p.host, "stops gracefully")
 		p.close()
-		p.sim.net.crash(p.host, true)
+		p.sim.net.Crash(p.host, true)
 	}
 }
 

@@ -129,11 +129,11 @@ func TestNewLeaderWaitsForAnAgent(t *testing.T) {
 			return receipt
 		}
 		submit := &pb.SubmitRequest{Id: new("t"), Run: "firstrun", Since: &status.Index, Receipts: []string{prepare("d1", "t", time.Minute)}}
-		sim.net.freeze("d1")
-		defer sim.net.thaw("d1")
+		sim.net.Freeze("d1")
+		defer sim.net.Thaw("d1")
 		sim.failover(true)
 		orphan := prepare("d2", "orphan", time.Millisecond)
-		conn := must(rpc.Dial(rpcAddress(sim.leader()), rpc.WithDialer(sim.net.dialer("h")), rpc.WithCredentials(sim.issue(auth.Operator.Named("h")))))
+		conn := must(rpc.Dial(rpcAddress(sim.leader()), rpc.WithDialer(sim.net.Dialer("h")), rpc.WithCredentials(sim.issue(auth.Operator.Named("h")))))
 		defer conn.Close()
 		leader, began := pb.NewCoordinatorClient(conn), time.Now()
 		var all sync.WaitGroup

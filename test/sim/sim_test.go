@@ -15,6 +15,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/concordat-tx/concordat/test/support/bubble"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -126,7 +127,7 @@ func simulate(t *testing.T, seed uint64, p profile, f func(*simulation, *load)) 
 	}
 	defer os.RemoveAll(dir)
 	var sim *simulation
-	inBubble(t, func() {
+	bubble.Run(t, func(*testing.T) {
 		sim = newSimulation(dir, seed, p)
 		defer sim.close()
 		l := &load{sim: sim}

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/appdb"
+	"github.com/concordat-tx/concordat/test/support/simnet"
 )
 
 // profile holds the parameters of a run. All durations are in virtual time.
@@ -71,7 +72,7 @@ type simulation struct {
 	participantHosts []string
 	processes        map[string]*process
 	ca               *auth.CA
-	net              *network
+	net              *simnet.Network
 	messages         *messages
 	client           *client.Client  // of the harness, on a host without faults
 	ctx              context.Context // done when the simulation ends
@@ -92,7 +93,7 @@ func newSimulation(dir string, seed uint64, p profile) *simulation {
 		profile: p, dir: dir, seed: seed, ca: must(auth.NewCA()), nodeHosts: []string{"n1", "n2", "n3"}, participantHosts: []string{"p1", "p2", "p3"},
 		processes: map[string]*process{}, random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(),
 	}
-	sim.net = newNetwork(sim.newRandom(), p.latency)
+	sim.net = simnet.New(sim.newRandom(), p.latency)
 	sim.ctx, sim.cancel = context.WithCancel(context.Background())
 	sim.messages = &messages{random: sim.newRandom(), ended: sim.ctx}
 	for _, host := range slices.Concat(sim.nodeHosts, sim.participantHosts) {

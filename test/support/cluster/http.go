@@ -28,6 +28,11 @@ var httpClient = sync.OnceValue(func() *http.Client {
 
 // Request sends an HTTP request. The Content-Type of a POST defaults to JSON.
 func Request(ctx context.Context, method, url string, header http.Header, body string) Response {
+	return RequestWith(ctx, httpClient(), method, url, header, body)
+}
+
+// RequestWith is Request through the given client.
+func RequestWith(ctx context.Context, client *http.Client, method, url string, header http.Header, body string) Response {
 	ctx, cancel := context.WithTimeout(ctx, Patience)
 	defer cancel()
 	req, err := http.NewRequestWithContext(ctx, method, url, strings.NewReader(body))
@@ -40,7 +45,7 @@ func Request(ctx context.Context, method, url string, header http.Header, body s
 	for name, values := range header {
 		req.Header[name] = values
 	}
-	resp, err := httpClient().Do(req)
+	resp, err := client.Do(req)
 	if err != nil {
 		return Response{Err: err}
 	}
