@@ -35,7 +35,7 @@ func TestApplicationBranchSurvivesACrashAfterASubmittedOne(t *testing.T) {
 }
 
 // Two databases of one server get the same payload, whose digest has a zero byte. If that byte were in their XIDs,
-// MySQL's crash recovery would take the two branches for one.
+// the crash recovery of MySQL 8.0.31 would take the two branches for one, and roll back both. 8.4 does not.
 func TestBranchesWithAZeroInTheirDigestSurviveACrash(t *testing.T) {
 	var w participant.Work
 	for i := 0; w.ID == "" || w.Digest[0] != 0; i++ {

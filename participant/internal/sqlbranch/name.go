@@ -103,8 +103,8 @@ func (o Owner) Whose(b receipt.Branch) pb.PreparedTransaction_Owner {
 //	gtrid: the id (up to 48), the hash of participant and database (16)
 //	bqual: "cncd", the hash of the cluster (12), digest and attempt (48)
 //
-// Binary values are in base64, because an XID must not contain a zero byte. MySQL's crash recovery compares XIDs only up
-// to the first one, and would give a prepared branch the outcome of another whose name begins alike.
+// Binary values are in base64, because an XID must not contain a zero byte. The crash recovery of MySQL 8.0.31 (not
+// of 8.4) compares XIDs only up to the first one, and gives a prepared branch the outcome of another that begins alike.
 func (o Owner) XID(ref resource.Ref) (gtrid, bqual []byte) {
 	digestAndAttempt := slices.Concat(ref.Digest[:], EncodeAttempt(ref.Attempt))
 	return []byte(ref.ID + o.participantTag()), []byte(o.bqualPrefix() + text64.EncodeToString(digestAndAttempt))

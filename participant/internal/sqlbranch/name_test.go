@@ -53,7 +53,7 @@ func TestNamesReadBack(t *testing.T) {
 			t.Fatalf("%x %x reads back as %+v, %d; want %d", gtrid, bqual, got, owner, want)
 		}
 		if bytes.ContainsRune(gtrid, 0) || bytes.ContainsRune(bqual, 0) {
-			t.Fatalf("%q %q has a zero byte, at which MySQL's crash recovery stops comparing", gtrid, bqual)
+			t.Fatalf("%q %q has a zero byte, at which the crash recovery of MySQL 8.0.31 stops comparing", gtrid, bqual)
 		}
 	})
 }
