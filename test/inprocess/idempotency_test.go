@@ -371,9 +371,12 @@ func TestOutcomeOutlivesTheRecord(t *testing.T) {
 			t.Errorf("ids are forgotten %v s too early", shortened())
 		}
 		env.participants["p"].wantValue("x", "1")
-		for i := 0; env.logs.count("warn", "raise --retention-outcomes") == 0; i++ {
-			env.mustCommit(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("p", add("y", 1))))
-		}
+		commits := 0
+		env.eventually("newer ids push the first out, and a warning says so", func() bool {
+			commits++
+			env.mustCommit(request(fmt.Sprintf("t-%d", commits), pb.Wait_COMPLETED, branch("p", add("y", 1))))
+			return env.logs.count("warn", "raise --retention-outcomes") > 0
+		})
 		if shortened() < 3000 {
 			t.Errorf("ids are forgotten %v s too early", shortened())
 		}

@@ -42,15 +42,18 @@ func TestRetry(t *testing.T) {
 				t.Errorf("shown as %v", shown)
 			}
 			seats.on(commit, nil)
+			asked := time.Now()
 			if r, err := env.coordinator(env.follower()).Retry(env.ctx(), by); err != nil || r.GetTransactions() != 1 {
 				t.Fatalf("%v, %v", r, err)
 			}
 			env.awaitIdle()
+			if took := time.Since(asked); took >= time.Second {
+				t.Errorf("%s finished %s after Retry, so its backoff may have ended by itself", id, took)
+			}
 		}
-		env.eventually("Retry of a finished transaction does nothing", func() bool {
-			r, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "by-id"})
-			return err == nil && r.GetTransactions() == 0
-		})
+		if r, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "by-id"}); err != nil || r.GetTransactions() != 0 {
+			t.Errorf("Retry of a finished transaction: %v, %v", r, err)
+		}
 		_, err := env.client.Retry(env.ctx(), &pb.RetryRequest{Id: "missing"})
 		env.wantError(err, rpc.ReasonNotFound, "missing")
 		_, err = env.client.Retry(env.ctx(), &pb.RetryRequest{Participant: "missing"})
