@@ -78,7 +78,7 @@ func (r *receiver) ServeHTTP(rw http.ResponseWriter, req *http.Request) {
 // awaitPosts waits for exactly these numbers of notifications, and returns the first alert.
 func (env *testEnv) awaitPosts(r *receiver, firing, resolved int) (first postedAlert) {
 	env.t.Helper()
-	env.eventually(fmt.Sprintf("%d firing and %d resolved notifications arrive", firing, resolved), func() bool {
+	env.waitUntil(fmt.Sprintf("%d firing and %d resolved notifications arrive", firing, resolved), func() bool {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		if r.firing > firing || r.resolved > resolved {
@@ -121,13 +121,13 @@ func TestDownAfterItsVote(t *testing.T) {
 		for _, id := range ids {
 			env.mustCommit(request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1))))
 		}
-		env.eventually("payments has applied them", func() bool { return payments.held() == 0 })
+		env.waitUntil("payments has applied them", func() bool { return payments.held() == 0 })
 		seats.stop()
-		env.eventually("the alert is listed with all three and the cause", func() bool {
+		env.waitUntil("the alert is listed with all three and the cause", func() bool {
 			a := env.alert("undelivered", "seats")
 			return a.GetCount() == 3 && a.GetRetries() > 0 && slices.Equal(a.GetTransactions(), ids) && strings.Contains(a.GetSummary(), "cannot be reached")
 		})
-		env.eventually("only seats is pending and has an alert", func() bool {
+		env.waitUntil("only seats is pending and has an alert", func() bool {
 			got, _ := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"})
 			return slices.Equal(got.GetPending(), []string{"seats"}) && env.alert("undelivered", "payments") == nil
 		})
@@ -144,7 +144,7 @@ func TestDownAfterItsVote(t *testing.T) {
 		}
 		env.crashLeader()
 		env.awaitPosts(r, 2, 0)
-		env.eventually("the new leader shows the alert", func() bool { return env.metric(env.leader(), "concordat_alerts", `kind="undelivered"`) == 1 })
+		env.waitUntil("the new leader shows the alert", func() bool { return env.metric(env.leader(), "concordat_alerts", `kind="undelivered"`) == 1 })
 		seats.start()
 		env.awaitPosts(r, 2, 1)
 		if a := env.alert("undelivered", "seats"); a != nil {
@@ -172,7 +172,7 @@ func TestAlertAfterAFailover(t *testing.T) {
 		gate := env.participants["p"].hold(commit, nil)
 		env.mustCommit(request("old", pb.Wait_DECIDED, branch("p", add("x", 1))))
 		env.crashLeader()
-		env.eventually("the next leader alerts and shows the age", func() bool {
+		env.waitUntil("the next leader alerts and shows the age", func() bool {
 			return env.alert("undelivered", "p") != nil && env.metric(env.leader(), "concordat_in_doubt_oldest_seconds", "") >= 7200
 		})
 		gate.release()
@@ -194,7 +194,7 @@ func TestParticipantAlertsAboutItsDoubt(t *testing.T) {
 		_, open, end := env.inDoubt("d1")
 		p.setLinks(blackhole)
 		env.awaitPosts(r, 1, 0)
-		env.eventually("the alert shows the branch and the failed inquiries", func() bool {
+		env.waitUntil("the alert shows the branch and the failed inquiries", func() bool {
 			d, err := p.directClient().Describe(env.ctx(), &pb.DescribeRequest{})
 			return err == nil && len(d.GetAlerts()) == 1 && slices.Equal(d.GetAlerts()[0].GetTransactions(), []string{"d1"}) && d.GetAlerts()[0].GetRetries() > 0
 		})

@@ -61,7 +61,7 @@ func (env *applicationEnv) begin(id string, databases ...string) *testRun {
 
 // prepare prepares a branch whose receipt the caller does not get.
 func (r *testRun) prepare(database string) (receipt string) {
-	r.env.eventually(database+" can take part", func() bool {
+	r.env.waitUntil(database+" can take part", func() bool {
 		receipt, _ = r.env.dbs[database].PrepareBranch(r.id, r.run, r.timeout)
 		return receipt != ""
 	})
@@ -109,7 +109,7 @@ func (env *applicationEnv) want(state appdb.State, receipts ...string) {
 func (env *applicationEnv) await(state appdb.State, receipts ...string) {
 	env.t.Helper()
 	for _, receipt := range receipts {
-		env.eventually(receipt+" is settled", func() bool { return env.stateOf(receipt) != appdb.Prepared })
+		env.waitUntil(receipt+" is settled", func() bool { return env.stateOf(receipt) != appdb.Prepared })
 	}
 	env.want(state, receipts...)
 }
@@ -155,7 +155,7 @@ func TestApplicationBranchesCommit(t *testing.T) {
 			if rec := env.state(0, r.id); a.GetRun() != r.run || !a.GetBranches()[2].GetApplication() || len(a.GetPending()) > 0 || rec.BeginIndex != rec.DecideIndex {
 				t.Errorf("%v\n%+v", a, rec)
 			}
-			env.eventually("the markers are deleted", func() bool { return env.markers("bank")+env.markers("shop") == 0 })
+			env.waitUntil("the markers are deleted", func() bool { return env.markers("bank")+env.markers("shop") == 0 })
 			slices.Reverse(r.receipts)
 			env.mustCommit(r.request())
 			r.release(pb.Outcome_COMMIT)
@@ -198,7 +198,7 @@ func TestApplicationBranchesCommit(t *testing.T) {
 			env.mustCommit(request("holder", pb.Wait_DECIDED, branch("seats", add("k", 1))))
 			r := env.begin("restarted", "bank")
 			end := env.submitAsync(r.request(branch("seats", add("k", 1))))
-			env.eventually("it has restarted", func() bool { return env.metric(0, "concordat_restarts_total", "") > 0 })
+			env.waitUntil("it has restarted", func() bool { return env.metric(0, "concordat_restarts_total", "") > 0 })
 			gate.release()
 			env.awaitOutcome(end, pb.Outcome_COMMIT)
 			env.want(appdb.Committed, r.receipts...)
@@ -262,7 +262,7 @@ func TestRunsThatDoNotCommit(t *testing.T) {
 			if n := env.metric(0, "concordat_runs_refused_total", "timed_out"); n != 1 {
 				t.Errorf("%v refusals are counted", n)
 			}
-			env.eventually("the rollbacks are explained", func() bool {
+			env.waitUntil("the rollbacks are explained", func() bool {
 				e, err := explain.Transaction(env.ctx(), env.client, r.id, true)
 				return err == nil && strings.HasSuffix(e.Summary, "at bank, shop were rolled back. Their locks are free.")
 			})
@@ -271,7 +271,7 @@ func TestRunsThatDoNotCommit(t *testing.T) {
 			gate := env.participants["seats"].hold(prepare, nil)
 			r := env.begin("preparing", "bank")
 			end := env.submitAsync(r.request(branch("seats", add("k", 1))))
-			env.eventually("it has begun", func() bool { return env.state(0, r.id) != nil })
+			env.waitUntil("it has begun", func() bool { return env.state(0, r.id) != nil })
 			unlisted := r.abandon("bank")
 			env.wantNoAnswer(r.receipts[0], true)
 			env.wantNoAnswer(unlisted, true)
@@ -313,7 +313,7 @@ func TestOnlyTheOutcomeOfARunIsLeft(t *testing.T) {
 		env.mustCommit(r.request())
 		env.awaitFinished()
 		env.mustCommit(env.begin("newer", "bank").request())
-		env.eventually("the record is dropped", func() bool { return env.state(0, r.id) == nil })
+		env.waitUntil("the record is dropped", func() bool { return env.state(0, r.id) == nil })
 		env.wantNoAnswer(r.prepare("bank"), false)
 		env.await(appdb.RolledBack, r.abandon("bank"))
 		r.release(pb.Outcome_OUTCOME_UNSPECIFIED) // the refusal is only presumed
@@ -383,7 +383,7 @@ func TestRefusalsOfAnAgentArePaced(t *testing.T) {
 		env := newApplicationEnv(t, options{})
 		r := env.begin("t", "bank")
 		invented := 0
-		env.eventually("some runs have to wait", func() bool {
+		env.waitUntil("some runs have to wait", func() bool {
 			req := &pb.ApplicationOutcomesRequest{}
 			for range 1000 {
 				invented++
@@ -469,7 +469,7 @@ func (env *applicationEnv) waiting() (receipts []string) {
 func (env *applicationEnv) awaitWaiting(receipts ...string) {
 	env.t.Helper()
 	slices.Sort(receipts)
-	env.eventually(fmt.Sprint("exactly these wait for an operator: ", receipts), func() bool { return slices.Equal(env.waiting(), receipts) })
+	env.waitUntil(fmt.Sprint("exactly these wait for an operator: ", receipts), func() bool { return slices.Equal(env.waiting(), receipts) })
 }
 
 func (env *applicationEnv) commitRun(id, run string) error {
@@ -487,7 +487,7 @@ func TestApplicationBranchesOfALostHistory(t *testing.T) {
 		req := undecided.request(branch("seats", add("k", 1)))
 		req.Wait = pb.Wait_DECIDED
 		end := env.submitAsync(req)
-		env.eventually("it has begun", func() bool { return env.state(0, undecided.id) != nil })
+		env.waitUntil("it has begun", func() bool { return env.state(0, undecided.id) != nil })
 		restore := env.takeBackup()
 		env.dbs["bank"].SetBusy(true)
 		gate.release()
@@ -513,7 +513,7 @@ func TestApplicationBranchesOfALostHistory(t *testing.T) {
 		if e := env.wantError(err, rpc.ReasonMayHaveCommitted); e.Details[rpc.DetailPreparedAt] != "bank" {
 			t.Errorf("%v", e.Details)
 		}
-		env.eventually("shop names its branches after the new generation", func() bool {
+		env.waitUntil("shop names its branches after the new generation", func() bool {
 			id, _ := env.dbs["shop"].Identity(env.ctx())
 			return id.Binding.Generation == 2
 		})
@@ -586,7 +586,7 @@ func TestApplicationBranchesOfARestoredDatabase(t *testing.T) {
 			env.mustCommit(r.request())
 			env.awaitFinished()
 		}
-		env.eventually("the first record is dropped", func() bool { return env.state(0, dropped.id) == nil })
+		env.waitUntil("the first record is dropped", func() bool { return env.state(0, dropped.id) == nil })
 		restore()
 		instance, _ := bank.Instance()
 		env.must(bank.AcceptInstance(env.ctx(), instance))
@@ -647,7 +647,7 @@ func TestResultsOfALyingAgent(t *testing.T) {
 				return nil
 			})
 			env.mustCommit(req)
-			env.eventually("the branch's error has "+want, func() bool {
+			env.waitUntil("the branch's error has "+want, func() bool {
 				_, _ = env.coordinator(0).Retry(env.ctx(), &pb.RetryRequest{Id: "t"})
 				r, err := env.coordinator(0).Get(env.ctx(), &pb.GetRequest{Id: "t"})
 				env.must(err)
@@ -668,7 +668,7 @@ func TestShareOfForgedReceipts(t *testing.T) {
 		env := newApplicationEnv(t, options{node: func(c *node.Config) { c.Limits.InFlight = 34 }})
 		honest, eve := env.begin("honest", "bank"), env.tenant("eve", 0)
 		forged := 0
-		env.eventually("eve is stopped", func() bool {
+		env.waitUntil("eve is stopped", func() bool {
 			forged++
 			r := env.begin(fmt.Sprint("eve-", forged))
 			for i := range 20 {

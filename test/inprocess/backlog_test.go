@@ -49,7 +49,7 @@ func TestBacklog(t *testing.T) {
 		})
 		plain.on(commit, nil)
 		env.startNodes()
-		env.eventually("all but the stuck and the failing one are finished", func() (ok bool) {
+		env.waitUntil("all but the stuck and the failing one are finished", func() (ok bool) {
 			env.view(env.leader(), func(m *fsm.Machine) {
 				ok = m.UnfinishedCount() == 2 && slices.Equal(m.NeedsOperator(), []string{"t12"})
 			})
@@ -58,7 +58,7 @@ func TestBacklog(t *testing.T) {
 		if got := batches.batched.Load(); got < n {
 			t.Errorf("%d of %d decisions came in batches", got, n)
 		}
-		env.eventually("the failing branch shows its error, and the heuristic one is counted", func() bool {
+		env.waitUntil("the failing branch shows its error, and the heuristic one is counted", func() bool {
 			r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "t11"})
 			return err == nil && strings.Contains(r.GetBranches()[0].GetLastError(), "the disk is full") &&
 				env.metric(0, "concordat_heuristic_total", `participant="batches"`) > 0
@@ -100,7 +100,7 @@ func TestAttachToBacklog(t *testing.T) {
 		if r := env.awaitOutcome(end, pb.Outcome_COMMIT); len(r.GetPending()) > 0 {
 			t.Errorf("the Submit did not wait: %v", r)
 		}
-		env.eventually("none is in doubt, and both are counted once", func() bool {
+		env.waitUntil("none is in doubt, and both are counted once", func() bool {
 			return env.metric(0, "concordat_in_doubt", "") == 0 && env.metric(0, "concordat_resumed_transactions_open", "") == 0
 		})
 		env.awaitIdle()
@@ -124,7 +124,7 @@ func TestLookingAtTheBacklogRaisesNoAlert(t *testing.T) {
 		_, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "old"})
 		env.must(err)
 		env.mustCommit(request("new", pb.Wait_DECIDED, branch("slow", add("new", 1))))
-		env.eventually("an alert names the newer one", func() bool { return slices.Contains(env.alert("undelivered", "slow").GetTransactions(), "new") })
+		env.waitUntil("an alert names the newer one", func() bool { return slices.Contains(env.alert("undelivered", "slow").GetTransactions(), "new") })
 		if a := env.alert("undelivered", "healthy"); a != nil {
 			t.Error(a)
 		}
@@ -166,17 +166,17 @@ func TestRequestsDuringTheBacklog(t *testing.T) {
 		p.beforeBatch.Store(&arrived)
 		p.on(commit, nil)
 		env.startNodes()
-		env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+		env.waitUntil("a new generation has begun", func() bool { return env.generation() == 2 })
 		for id, send := range requests {
 			if _, err := send(id); err != nil {
 				t.Errorf("%s: %v", id, err)
 			}
 		}
 		env.mustCommit(work("later", pb.Wait_COMPLETED))
-		env.eventually("a driver that a request had started would have finished", func() bool { return env.state(0, "later").State.Finished() })
+		env.waitUntil("a driver that a request had started would have finished", func() bool { return env.state(0, "later").State.Finished() })
 		close(arrived)
 		env.awaitIdle()
-		env.eventually("none is in doubt, and each is counted once", func() bool {
+		env.waitUntil("none is in doubt, and each is counted once", func() bool {
 			return env.metric(0, "concordat_in_doubt", "") == 0 && env.metric(0, "concordat_resumed_transactions_open", "") == 0
 		})
 	})

@@ -34,7 +34,7 @@ func (env *testEnv) commitHalf(id string) *pb.SubmitRequest {
 	gate := payments.hold(commit, nil)
 	req := request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1)))
 	env.mustCommit(req)
-	env.eventually("only seats has committed", func() bool { return seats.value(id) == "1" && gate.occupied() })
+	env.waitUntil("only seats has committed", func() bool { return seats.value(id) == "1" && gate.occupied() })
 	payments.stop()
 	return req
 }
@@ -92,7 +92,7 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 				t.Fatalf("after losing %s: generation %d, want %d", id, got, i+2)
 			}
 			env.register("seats", seats, false)
-			env.eventually("an alert names "+id, func() bool { return payments.alertAbout(id) != nil })
+			env.waitUntil("an alert names "+id, func() bool { return payments.alertAbout(id) != nil })
 			req.Since = &since
 			_, err := env.client.Submit(env.ctx(), req)
 			env.wantError(err, rpc.ReasonExpired)
@@ -105,6 +105,6 @@ func TestRestoreKeepsLaterBranches(t *testing.T) {
 		env.awaitAlert("history_lost", "payments")
 		_, err := env.client.AcknowledgeClaim(env.ctx(), &pb.AcknowledgeClaimRequest{Name: "payments"})
 		env.must(err)
-		env.eventually("the alert ends", func() bool { return env.alert("history_lost", "payments") == nil })
+		env.waitUntil("the alert ends", func() bool { return env.alert("history_lost", "payments") == nil })
 	})
 }

@@ -75,7 +75,7 @@ func TestOneNeverAnswers(t *testing.T) {
 				if elapsed := time.Since(began); elapsed < time.Second {
 					t.Errorf("aborted after %s, within the budget", elapsed)
 				}
-				env.eventually("seats has rolled back", func() bool { return seats.held() == 0 && seats.locks() == 0 })
+				env.waitUntil("seats has rolled back", func() bool { return seats.held() == 0 && seats.locks() == 0 })
 				if voted && silent.held() != 1 {
 					t.Errorf("silent decided alone: %d branches held", silent.held())
 				}
@@ -140,7 +140,7 @@ func TestInFlightLimit(t *testing.T) {
 		for i := range 4 {
 			ends = append(ends, env.submitAsync(submit(i)))
 		}
-		env.eventually("four are in flight", func() bool { return env.metric(env.leader(), "concordat_state_unfinished", "") == 4 })
+		env.waitUntil("four are in flight", func() bool { return env.metric(env.leader(), "concordat_state_unfinished", "") == 4 })
 		for i := range env.members {
 			_, err := env.coordinator(i).Submit(env.ctx(), submit(4))
 			if e := env.wantError(err, rpc.ReasonOverloaded); e.RetryAfter <= 0 || e.Reason.Code() != codes.ResourceExhausted {
@@ -194,14 +194,14 @@ func TestUnhealthyParticipantIsContained(t *testing.T) {
 			for range 10 {
 				ends = append(ends, env.submitAsync(submit("sick")))
 			}
-			env.eventually("all of them wait", func() bool { return env.metric(0, "concordat_participant_active", "sick") == 10 })
+			env.waitUntil("all of them wait", func() bool { return env.metric(0, "concordat_participant_active", "sick") == 10 })
 			checkIsolated(rpc.ReasonOverloaded)
 			gate.release()
 			awaitRecovery(ends)
 		})
 		env.step("it cannot commit, as with a full disk", func() {
 			sick.on(commit, func(context.Context, func() error) error { return participant.Transient(errors.New("disk full")) })
-			env.eventually("its limit is reached", func() bool {
+			env.waitUntil("its limit is reached", func() bool {
 				_, err := env.coordinator(0).Submit(env.ctx(), submit("sick"))
 				return rpc.ReasonOf(err) == rpc.ReasonParticipantUnavailable
 			})
@@ -214,7 +214,7 @@ func TestUnhealthyParticipantIsContained(t *testing.T) {
 			var ends []<-chan submitResult
 			for range 12 { // more than ActiveAtOne, so they must not count as active at well
 				ends = append(ends, env.submitAsync(submit("sick", "well")))
-				env.eventually("it waits", func() bool { return env.metric(0, "concordat_participant_undelivered", "sick") == float64(len(ends)) })
+				env.waitUntil("it waits", func() bool { return env.metric(0, "concordat_participant_undelivered", "sick") == float64(len(ends)) })
 			}
 			checkIsolated(rpc.ReasonParticipantUnavailable)
 			sick.start()

@@ -30,7 +30,7 @@ func TestClientOfACopyStaysThere(t *testing.T) {
 		restored, err := node.Start(cfg)
 		env.must(err)
 		defer restored.Close()
-		env.eventually("the copy leads", restored.Leads)
+		env.waitUntil("the copy leads", restored.Leads)
 
 		reader := env.newClient(address)
 		if all := reader.StatusAll(env.ctx()); len(all) != 1 || all[0].Status.GetGeneration() != 2 {
@@ -44,7 +44,7 @@ func TestClientOfACopyStaysThere(t *testing.T) {
 		env.wantError(err, rpc.ReasonParticipantUnavailable, "restored from a backup")
 		_, err = env.newClient(address, original.address).Submit(env.ctx(), request("t", pb.Wait_DECIDED, branch("seats", add("x", 1))))
 		env.wantError(err, rpc.ReasonWrongCluster, "restored copy")
-		env.eventually("the original raises an alert", func() bool {
+		env.waitUntil("the original raises an alert", func() bool {
 			alerts, _ := env.client.ListAlerts(env.ctx())
 			return strings.Contains(alerts.String(), "different timelines")
 		})

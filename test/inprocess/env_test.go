@@ -198,7 +198,7 @@ func (env *testEnv) dial(address string, as auth.Identity) *rpc.Conn {
 // leader waits for a node that leads and is ready, other than those excluded.
 func (env *testEnv) leader(except ...int) (leader int) {
 	env.t.Helper()
-	env.eventually("a leader is ready", func() bool {
+	env.waitUntil("a leader is ready", func() bool {
 		leader = slices.IndexFunc(env.members, func(m *member) bool {
 			return m.node != nil && m.node.Leads() && !slices.Contains(except, slices.Index(env.members, m))
 		})

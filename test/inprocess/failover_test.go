@@ -40,13 +40,13 @@ func TestNewLeaderResumes(t *testing.T) {
 			gate := env.participants["held"].hold(s.hold, nil)
 			end := env.submitAsync(request(id, pb.Wait_COMPLETED, branch("held", add("y", 1)), branch("other", s.other)))
 			var leader, next int
-			env.eventually(fmt.Sprintf("%s is %s", id, s.state), func() bool { // a Prepare may arrive before its Begin is applied (P2)
+			env.waitUntil(fmt.Sprintf("%s is %s", id, s.state), func() bool { // a Prepare may arrive before its Begin is applied (P2)
 				leader = env.leader()
 				rec := env.state(leader, id)
 				return gate.occupied() && rec != nil && rec.State == s.state
 			})
 			s.lose(env, leader)
-			env.eventually("the new leader reaches the same step", func() bool {
+			env.waitUntil("the new leader reaches the same step", func() bool {
 				next = env.leader(leader)
 				return env.metric(next, "concordat_resumed_transactions", "") == 1 && gate.occupied()
 			})
@@ -172,7 +172,7 @@ func TestLeaderWithoutDiskSpace(t *testing.T) {
 				c.DiskReserve = 0.9999
 			}
 		}}, "p")
-		env.eventually("the node with free space leads", env.members[2].node.Leads)
+		env.waitUntil("the node with free space leads", env.members[2].node.Leads)
 		env.mustCommit(request("x", pb.Wait_COMPLETED, branch("p", add("n", 1))))
 		_, err := env.client.TransferLeadership(t.Context(), "n1")
 		env.wantError(err, rpc.ReasonDiskReserve)
@@ -194,11 +194,11 @@ func TestSubmitOutlivesItsLeader(t *testing.T) {
 			gate := p.hold(prepare, nil)
 			end := make(chan error, 1)
 			go func() { end <- env.submitWithoutID(at, protocol, time.Minute) }()
-			env.eventually("the transaction runs", gate.occupied)
+			env.waitUntil("the transaction runs", gate.occupied)
 			if at == leader { // depose the node without stopping it
 				env.isolate(leader, blackhole)
 				env.leader(leader)
-				env.eventually("it steps down", func() bool { return !env.members[leader].node.Leads() })
+				env.waitUntil("it steps down", func() bool { return !env.members[leader].node.Leads() })
 				env.isolate(leader, pass)
 			} else {
 				env.crashLeader()
@@ -220,7 +220,7 @@ func TestSubmitOutlivesItsLeader(t *testing.T) {
 		}
 		e := env.wantError(env.submitWithoutID(env.follower(), "gRPC", time.Second), rpc.ReasonOutcomeUnknown)
 		gate.release()
-		env.eventually("the id leads to the outcome", func() bool {
+		env.waitUntil("the id leads to the outcome", func() bool {
 			r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: e.Txn})
 			return err == nil && r.GetOutcome() == pb.Outcome_COMMIT
 		})

@@ -56,7 +56,7 @@ func (env *testEnv) addLiar() *liar {
 		served.Wait()
 		_ = l.client.Close()
 	})
-	env.eventually("liar is registered", func() bool { return l.register() == nil })
+	env.waitUntil("liar is registered", func() bool { return l.register() == nil })
 	return l
 }
 
@@ -101,7 +101,7 @@ func (env *testEnv) status() *pb.StatusResponse {
 
 func (env *testEnv) awaitAlert(kind, participant string) (a *pb.Alert) {
 	env.t.Helper()
-	env.eventually("the alert "+kind+" fires", func() bool { a = env.alert(kind, participant); return a != nil })
+	env.waitUntil("the alert "+kind+" fires", func() bool { a = env.alert(kind, participant); return a != nil })
 	return a
 }
 
@@ -161,7 +161,7 @@ func TestSecondClaimQuarantines(t *testing.T) {
 		if r := env.newestAudit(); r.GetMethod() != "Cluster.AcknowledgeClaim" || r.GetResult() != "OK" {
 			t.Errorf("the newest audit record is %v", r)
 		}
-		env.eventually("the alerts end", func() bool { return len(env.status().GetAlerts()) == 0 })
+		env.waitUntil("the alerts end", func() bool { return len(env.status().GetAlerts()) == 0 })
 		if g := env.generation(); g != 2 {
 			t.Errorf("generation %d after the removal", g)
 		}
@@ -195,7 +195,7 @@ func TestRealSecondRestore(t *testing.T) {
 		open.setLinks(pass)
 		doubtful.start()
 		env.awaitAlert("quarantined", "open")
-		env.eventually("an alert names t", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
+		env.waitUntil("an alert names t", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
 
 		unknown := proto.CloneOf(doubtful.messages("t")[0].(*pb.PrepareRequest))
 		unknown.Branch.Id, unknown.Branch.Attempt.Sequence = "unknown", 99
@@ -214,7 +214,7 @@ func TestRealSecondRestore(t *testing.T) {
 		// The leader has stopped driving t, so no timeout aborts it, and it delivers the decision of an operator.
 		_, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t", Decision: pb.Outcome_COMMIT})
 		env.must(err)
-		env.eventually("doubtful gets the Commit", func() bool {
+		env.waitUntil("doubtful gets the Commit", func() bool {
 			return slices.ContainsFunc(doubtful.messages("t"), func(m message) bool { _, ok := m.(*pb.CommitRequest); return ok })
 		})
 
@@ -244,7 +244,7 @@ func TestSupersededNodesAbortNoUnknownID(t *testing.T) {
 		env.mustCommit(request("other", pb.Wait_COMPLETED, branch("seats", add("x", 1))))
 
 		l.describes(func(*pb.DescribeResponse) {}) // its journal is repaired
-		env.eventually("the alert ends", func() bool { return env.alert("history_lost", "liar") == nil })
+		env.waitUntil("the alert ends", func() bool { return env.alert("history_lost", "liar") == nil })
 		env.mustCommit(request("t", pb.Wait_COMPLETED, branch("liar")))
 	})
 }
@@ -259,7 +259,7 @@ func TestClaimOfTheLastGeneration(t *testing.T) {
 			t.Errorf("generation %d, alert %v", env.generation(), a)
 		}
 		env.expel()
-		env.eventually("the alert ends", func() bool { return env.alert("history_lost", "liar") == nil })
+		env.waitUntil("the alert ends", func() bool { return env.alert("history_lost", "liar") == nil })
 	})
 }
 
@@ -281,7 +281,7 @@ func TestHangingParticipantIsRemoved(t *testing.T) {
 		l.answers(hang)
 		req := request("undecided", pb.Wait_DECIDED, branch("liar"), branch("seats", add("y", 1)))
 		end := env.submitAsync(req)
-		env.eventually("it has begun", func() bool { return env.state(0, "undecided") != nil })
+		env.waitUntil("it has begun", func() bool { return env.state(0, "undecided") != nil })
 		env.crashNodes()
 		env.startNodes()
 		env.mustCommit(request("other", pb.Wait_COMPLETED, branch("seats", add("x", 1))))
@@ -340,7 +340,7 @@ func TestAnswersOfALiar(t *testing.T) {
 			return nil
 		})
 		env.mustCommit(request("ack", pb.Wait_DECIDED, branch("liar")))
-		env.eventually("it cannot give up as an operator does", func() bool {
+		env.waitUntil("it cannot give up as an operator does", func() bool {
 			r, err := env.coordinator(0).Get(env.ctx(), &pb.GetRequest{Id: "ack"})
 			return err == nil && strings.Contains(r.GetBranches()[0].GetLastError(), "unknown acknowledgement")
 		})
@@ -372,14 +372,14 @@ func TestHeuristicsOfALiar(t *testing.T) {
 		for i := range limit {
 			env.mustCommit(request(fmt.Sprint("t", i), pb.Wait_COMPLETED, branch("liar")))
 		}
-		env.eventually("the alert counts all", func() bool { return env.alert("needs_operator", "liar").GetCount() == limit })
+		env.waitUntil("the alert counts all", func() bool { return env.alert("needs_operator", "liar").GetCount() == limit })
 		more := request("more", pb.Wait_DECIDED, branch("liar"))
 		_, err := env.coordinator(0).Submit(env.ctx(), more)
 		env.wantError(err, rpc.ReasonParticipantUnavailable, "acknowledge")
 		env.mustCommit(request("other", pb.Wait_COMPLETED, branch("seats", add("x", 1))))
 		_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t0", Acknowledge: true})
 		env.must(err)
-		env.eventually("the alert counts one less", func() bool { return env.alert("needs_operator", "liar").GetCount() == limit-1 })
+		env.waitUntil("the alert counts one less", func() bool { return env.alert("needs_operator", "liar").GetCount() == limit-1 })
 		env.mustCommit(more)
 	})
 }

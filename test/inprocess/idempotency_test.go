@@ -43,7 +43,7 @@ func TestOneOutcomeForAnID(t *testing.T) {
 					ends = append(ends, env.submitAt(i, both("b1")))
 				}
 			}
-			env.eventually("the transaction runs", gate.occupied)
+			env.waitUntil("the transaction runs", gate.occupied)
 			gate.release()
 			attempts := map[rpc.Attempt]bool{}
 			for _, end := range ends {
@@ -101,7 +101,7 @@ func TestOneOutcomeForAnID(t *testing.T) {
 			end := env.async(func(context.Context) (*pb.TransactionResponse, error) {
 				return env.client.Submit(ctx, both("left"))
 			})
-			env.eventually("it runs", gate.occupied)
+			env.waitUntil("it runs", gate.occupied)
 			cancel()
 			env.wantError((<-end).err, rpc.ReasonOutcomeUnknown, "left")
 			gate.release()
@@ -186,7 +186,7 @@ func TestIDUsedAgain(t *testing.T) {
 					}
 					gate := q.hold(prepare, instead)
 					end := env.submitAsync(request("again", pb.Wait_DECIDED, branch("p", add("x", delta)), branch("q", add("x", delta))))
-					env.eventually("p is prepared", func() bool { return gate.occupied() && p.held() == 1 })
+					env.waitUntil("p is prepared", func() bool { return gate.occupied() && p.held() == 1 })
 					meanwhile()
 					gate.release()
 					env.awaitOutcome(end, want)
@@ -197,16 +197,16 @@ func TestIDUsedAgain(t *testing.T) {
 				}
 				useID(c.first, 1, func() {})
 				lagging := env.follower()
-				env.eventually("the follower has the outcome", func() bool {
+				env.waitUntil("the follower has the outcome", func() bool {
 					s := env.state(lagging, "again")
 					return s != nil && s.State.Decided()
 				})
 				env.isolate(lagging, blackhole)
 				env.mustCommit(request("later", pb.Wait_COMPLETED, branch("p", add("y", 1)), branch("q", add("y", 1))))
-				env.eventually("the first use is forgotten", func() bool { return env.state(env.leader(), "again") == nil })
+				env.waitUntil("the first use is forgotten", func() bool { return env.state(env.leader(), "again") == nil })
 				first := map[*testParticipant][]message{p: p.messages("again"), q: q.messages("again")}
 				if c.forgetEvery < time.Second {
-					env.eventually("the participants have forgotten it, too", func() bool {
+					env.waitUntil("the participants have forgotten it, too", func() bool {
 						a, err1 := p.data().Finished(env.ctx(), 10)
 						b, err2 := q.data().Finished(env.ctx(), 10)
 						return errors.Join(err1, err2) == nil && !slices.ContainsFunc(append(a, b...), func(r resource.Ref) bool { return r.ID == "again" })
@@ -289,15 +289,15 @@ func TestForgottenBranchIsKept(t *testing.T) {
 		for range 2 { // a client repeats the call if it loses the response
 			_, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", GiveUp: []string{"doubtful"}})
 			env.must(err)
-			env.eventually("it is finished", func() bool { return env.state(0, "b1").State == fsm.Committed })
+			env.waitUntil("it is finished", func() bool { return env.state(0, "b1").State == fsm.Committed })
 		}
-		env.eventually("an operator acknowledges it", func() bool {
+		env.waitUntil("an operator acknowledges it", func() bool {
 			r, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true})
 			return err == nil && r.GetState() == pb.State_STATE_COMMITTED && !r.GetNeedsOperator()
 		})
-		env.eventually("it is forgotten", func() bool { return env.state(0, "b1") == nil })
+		env.waitUntil("it is forgotten", func() bool { return env.state(0, "b1") == nil })
 		doubtful.setLinks(pass)
-		env.eventually("the participant alerts", func() bool { return env.logs.count("error", `"alert":"forgotten"`, `"txn":"b1"`) == 1 })
+		env.waitUntil("the participant alerts", func() bool { return env.logs.count("error", `"alert":"forgotten"`, `"txn":"b1"`) == 1 })
 		if doubtful.held() != 1 {
 			t.Errorf("%d branches held", doubtful.held())
 		}
@@ -318,7 +318,7 @@ func TestSinceExpires(t *testing.T) {
 			return r
 		}
 		env.mustCommit(work(nil))
-		env.eventually("it is forgotten", func() bool { return env.state(0, "b1") == nil })
+		env.waitUntil("it is forgotten", func() bool { return env.state(0, "b1") == nil })
 		env.wantNoLogEntries(func() {
 			_, err := env.client.Submit(env.ctx(), work(old))
 			env.wantError(err, rpc.ReasonExpired, "b1")
@@ -341,7 +341,7 @@ func TestOutcomeOutlivesTheRecord(t *testing.T) {
 		first := request("first", pb.Wait_COMPLETED, branch("p", add("x", 1)))
 		first.Since = old
 		env.mustCommit(first)
-		env.eventually("its record is forgotten", func() bool { return env.state(0, "first") == nil })
+		env.waitUntil("its record is forgotten", func() bool { return env.state(0, "first") == nil })
 		c := env.coordinator(0)
 		for name, query := range map[string]func() (*pb.TransactionResponse, error){
 			"submit": func() (*pb.TransactionResponse, error) { return c.Submit(env.ctx(), first) },
@@ -372,7 +372,7 @@ func TestOutcomeOutlivesTheRecord(t *testing.T) {
 		}
 		env.participants["p"].wantValue("x", "1")
 		commits := 0
-		env.eventually("newer ids push the first out, and a warning says so", func() bool {
+		env.waitUntil("newer ids push the first out, and a warning says so", func() bool {
 			commits++
 			env.mustCommit(request(fmt.Sprintf("t-%d", commits), pb.Wait_COMPLETED, branch("p", add("y", 1))))
 			return env.logs.count("warn", "raise --retention-outcomes") > 0

@@ -84,7 +84,7 @@ func (l *load) pause(ctx context.Context) {
 func (l *load) awaitCommits(n int64) {
 	l.env.t.Helper()
 	l.awaited.Store(l.committed.Load() + n)
-	l.env.eventually("more transactions commit", func() bool { return l.committed.Load() >= l.awaited.Load() })
+	l.env.waitUntil("more transactions commit", func() bool { return l.committed.Load() >= l.awaited.Load() })
 }
 
 // stop stops the clients and compares their acknowledged increments with the data.

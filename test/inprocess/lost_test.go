@@ -22,7 +22,7 @@ func (env *testEnv) loseHalfCommitted(ids ...string) (lost []*pb.SubmitRequest) 
 	for _, id := range ids {
 		lost = append(lost, request(id, pb.Wait_DECIDED, branch("seats", add(id, 1)), branch("payments", add(id, 1))))
 		env.mustCommit(lost[len(lost)-1])
-		env.eventually("seats has committed", func() bool { return seats.value(id) == "1" })
+		env.waitUntil("seats has committed", func() bool { return seats.value(id) == "1" })
 	}
 	payments.stop()
 	restore()
@@ -139,7 +139,7 @@ func TestLostBranchesAreListedAndSettled(t *testing.T) {
 		env.members[0].cfg.Retention.Age = time.Second // only now, because the checks above need the decisions
 		env.startNodes()
 		env.leader()
-		env.eventually("the retention has passed", func() bool { return env.state(0, ids[24]) == nil })
+		env.waitUntil("the retention has passed", func() bool { return env.state(0, ids[24]) == nil })
 		_, err = env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "unknown"})
 		env.wantError(err, rpc.ReasonMayHaveCommitted)
 
@@ -148,7 +148,7 @@ func TestLostBranchesAreListedAndSettled(t *testing.T) {
 		if payments.held() != 0 || payments.value(ids[0]) == "1" {
 			t.Errorf("%s is not rolled back", ids[0])
 		}
-		env.eventually("an unknown id can be aborted again", func() bool {
+		env.waitUntil("an unknown id can be aborted again", func() bool {
 			a, _ := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "unknown"})
 			return a.GetOutcome() == pb.Outcome_ABORT
 		})
@@ -169,7 +169,7 @@ func TestSinceOfALostLog(t *testing.T) {
 		env.mustCommit(request("lost", pb.Wait_COMPLETED, branch("seats", add("x", 1))))
 		restore()
 		env.startNodes()
-		env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+		env.waitUntil("a new generation has begun", func() bool { return env.generation() == 2 })
 		for i, index := 0, uint64(0); index <= since; i++ {
 			env.mustCommit(request(fmt.Sprint("new-", i), pb.Wait_COMPLETED, branch("seats", add("x", 1))))
 			env.view(0, func(m *fsm.Machine) { index = m.Index() })

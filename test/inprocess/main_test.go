@@ -10,7 +10,7 @@
 //
 // Every cluster runs in virtual time: the clock advances only while all goroutines of the test are blocked. So a slow
 // machine causes no timeout and no election, and a test need not allow for them. The order of messages still varies.
-// Before a test checks the result of background work, it waits for a sign of that work with testEnv.eventually.
+// Before a test checks the result of background work, it waits for a sign of that work with testEnv.waitUntil.
 //
 // A goroutine that waits for a mutex or a real socket does not count as blocked, and stops the clock. If a test hangs,
 // look for one whose state lacks "(durable)" in the stack traces that -timeout prints.
@@ -24,6 +24,7 @@ import (
 
 	"github.com/concordat-tx/concordat/test/support/bubble"
 	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 )
 
@@ -49,14 +50,10 @@ func inVirtualTime(t *testing.T, test func(*testing.T)) {
 	})
 }
 
-// eventually waits until ok holds. A condition is often only the first effect of an event, so it then lets all processes
+// waitUntil waits until ok holds. A condition is often only the first effect of an event, so it then lets all processes
 // finish what they can do without a message or a timer. Only the test's own goroutine may call it.
-func (env *testEnv) eventually(what string, ok func() bool) {
+func (env *testEnv) waitUntil(what string, ok func() bool) {
 	env.t.Helper()
-	for start := time.Now(); !ok(); time.Sleep(min(3*time.Millisecond+time.Since(start)/4, 100*time.Millisecond)) {
-		if time.Now().After(start.Add(waitTimeout)) {
-			env.t.Fatalf("not within %s: %s", waitTimeout, what)
-		}
-	}
+	eventually.Within(env.t, waitTimeout, what, ok)
 	synctest.Wait()
 }

@@ -30,7 +30,7 @@ func TestRetry(t *testing.T) {
 			seats.on(commit, func(context.Context, func() error) error { return errors.New("injected failure") })
 			env.mustCommit(request(id, pb.Wait_DECIDED, branch("seats", add("n", 1)), branch("payments", add("n", 1))))
 			var shown *pb.BranchStatus
-			env.eventually("the failure is shown", func() bool {
+			env.waitUntil("the failure is shown", func() bool {
 				x, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: id})
 				if err != nil || len(x.GetBranches()) != 2 {
 					return false
@@ -69,7 +69,7 @@ func TestListNamesWhoIsAwaited(t *testing.T) {
 		env := newApplicationEnv(t, options{nodes: 3})
 		slow := env.addParticipant("slow", nil)
 		wantAt := func(node int, id string, state pb.State, names ...string) {
-			env.eventually(fmt.Sprintf("node %d lists %s as %s and waiting for %v", node, id, state, names), func() bool {
+			env.waitUntil(fmt.Sprintf("node %d lists %s as %s and waiting for %v", node, id, state, names), func() bool {
 				page, _ := env.coordinator(node).List(env.ctx(), &pb.ListRequest{})
 				return slices.ContainsFunc(page.GetTransactions(), func(x *pb.TransactionResponse) bool {
 					return x.GetId() == id && x.GetState() == state && slices.Equal(explain.WaitsFor(x), names)
@@ -94,7 +94,7 @@ func TestListNamesWhoIsAwaited(t *testing.T) {
 			wantAt(i, "interactive", pb.State_STATE_PREPARING, "slow")
 		}
 		alone := env.follower()
-		env.eventually("it has the transaction", func() bool { return env.state(alone, "submitted") != nil })
+		env.waitUntil("it has the transaction", func() bool { return env.state(alone, "submitted") != nil })
 		env.isolate(alone, refuse)
 		wantAt(alone, "submitted", pb.State_STATE_PREPARING)
 	})
@@ -111,7 +111,7 @@ func TestStatisticsAcrossFailover(t *testing.T) {
 		}
 		want := func(commits, aborts uint64) {
 			for i := range env.members {
-				env.eventually(fmt.Sprintf("node %d counts %d commits and %d aborts", i, commits, aborts), func() bool {
+				env.waitUntil(fmt.Sprintf("node %d counts %d commits and %d aborts", i, commits, aborts), func() bool {
 					s := statistics(i)
 					return s.GetCommits() == commits && s.GetAborts()["CONDITION"] == aborts
 				})
@@ -124,7 +124,7 @@ func TestStatisticsAcrossFailover(t *testing.T) {
 		want(2, 1)
 
 		env.crashLeader()
-		env.eventually("a leader reports its pause", func() bool {
+		env.waitUntil("a leader reports its pause", func() bool {
 			leader := env.leader()
 			s := statistics(leader)
 			return s.GetPauseSeconds() > 0 && s.GetLeadingSeconds() > 0 && s.GetPauseSeconds()+s.GetLeadingSeconds() < time.Since(start).Seconds()

@@ -160,7 +160,7 @@ func (env *testEnv) addParticipant(name string, change func(*agent.Config)) *tes
 // register registers p's endpoint under name. With join, existing endpoints are kept.
 func (env *testEnv) register(name string, p *testParticipant, join bool) {
 	env.t.Helper()
-	env.eventually(name+" is registered", func() bool {
+	env.waitUntil(name+" is registered", func() bool {
 		_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: name, Endpoints: []string{p.address}, Join: join})
 		return err == nil
 	})

@@ -26,7 +26,7 @@ func TestParticipantInDoubt(t *testing.T) {
 		}
 		awaitSettled := func(id string) {
 			env.t.Helper()
-			env.eventually("it settles by itself", func() bool { return doubtful.held() == 0 })
+			env.waitUntil("it settles by itself", func() bool { return doubtful.held() == 0 })
 			doubtful.wantValue("y-"+id, "1")
 			doubtful.setLinks(pass)
 			env.startNodes()
@@ -79,7 +79,7 @@ func TestParticipantInDoubt(t *testing.T) {
 			open, survivor := env.participants["open"], env.follower()
 			gate := open.hold(prepare, nil)
 			undecided := env.submitAsync(request("undecided", pb.Wait_DECIDED, branch("open", add("x-undecided", 1))))
-			env.eventually("the survivor has applied both", func() bool {
+			env.waitUntil("the survivor has applied both", func() bool {
 				a, b := env.state(survivor, "d"), env.state(survivor, "undecided")
 				return gate.occupied() && a != nil && a.State.Decided() && b != nil
 			})
@@ -88,14 +88,14 @@ func TestParticipantInDoubt(t *testing.T) {
 			}
 			env.crashNode((survivor + 1) % 3)
 			env.crashNode((survivor + 2) % 3)
-			env.eventually("it answers about the decided one, as a follower", func() bool {
+			env.waitUntil("it answers about the decided one, as a follower", func() bool {
 				r, err := env.inquire(survivor, doubtful.messages("d")[0])
 				return err == nil && !r.GetLeader() && r.GetOutcomes()[0].GetAnswer() == pb.BranchOutcome_COMMIT
 			})
 			_, err := env.inquire(survivor, open.messages("undecided")[0])
 			env.wantError(err, rpc.ReasonNotLeader)
 			doubtful.setLinkTo(survivor, pass)
-			env.eventually("it settles what is decided", func() bool { return doubtful.held() == 0 })
+			env.waitUntil("it settles what is decided", func() bool { return doubtful.held() == 0 })
 			gate.release()
 			awaitSettled("d")
 			env.awaitOutcome(undecided, pb.Outcome_COMMIT)
@@ -115,7 +115,7 @@ func TestLeaderCutOff(t *testing.T) {
 		// rejoin reconnects the old leader and checks that each transaction ran once.
 		rejoin := func(leader int, ids ...string) {
 			env.t.Helper()
-			env.eventually("the old leader steps down", func() bool { return !env.members[leader].node.Leads() })
+			env.waitUntil("the old leader steps down", func() bool { return !env.members[leader].node.Leads() })
 			env.cutOff(leader, pass)
 			env.awaitIdle()
 			for _, id := range ids {
@@ -151,7 +151,7 @@ func TestLeaderCutOff(t *testing.T) {
 			leader, follower := env.leader(), env.follower()
 			gate := p.hold(prepare, nil)
 			end := env.submitAt(follower, add1("forwarded"))
-			env.eventually("it runs", gate.occupied)
+			env.waitUntil("it runs", gate.occupied)
 			env.cutOff(leader, blackhole)
 			env.leader(leader)
 			gate.release()
@@ -163,7 +163,7 @@ func TestLeaderCutOff(t *testing.T) {
 		env.step("it gets a late answer", func() {
 			gate := p.hold(commit, errNoTrace)
 			env.mustCommit(add1("late"))
-			env.eventually("it is committing", gate.occupied)
+			env.waitUntil("it is committing", gate.occupied)
 			old := env.leader()
 			env.isolate(old, blackhole)
 			p.on(commit, nil)

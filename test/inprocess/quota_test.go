@@ -52,7 +52,7 @@ func TestShareOfTransactions(t *testing.T) {
 				entry := func() int { return max(env.follower(), 0) }
 				gate, ann := env.participants["p"].hold(prepare, nil), env.tenant("ann", entry())
 				awaitUnfinished := func(want int) {
-					env.eventually(fmt.Sprint(want, " are unfinished"), func() (reached bool) {
+					env.waitUntil(fmt.Sprint(want, " are unfinished"), func() (reached bool) {
 						env.view(env.leader(), func(m *fsm.Machine) { reached = m.UnfinishedCount() == want })
 						return reached
 					})
@@ -77,7 +77,7 @@ func TestShareOfTransactions(t *testing.T) {
 				gate.release()
 				env.awaitIdle()
 				for _, r := range []*pb.SubmitRequest{work("bob", 0), work("ann", share)} {
-					env.eventually(r.GetId()+" commits", func() bool {
+					env.waitUntil(r.GetId()+" commits", func() bool {
 						resp, _ := env.tenant(r.GetId()[:3], entry()).Submit(env.ctx(), r)
 						return resp.GetOutcome() == pb.Outcome_COMMIT
 					})
@@ -125,7 +125,7 @@ func TestShareOfIDs(t *testing.T) {
 		_, err := bob.Abort(env.ctx(), &pb.AbortRequest{Id: "bob-2"})
 		env.must(err)
 		aborts := 0
-		env.eventually("ann has used her share", func() bool {
+		env.waitUntil("ann has used her share", func() bool {
 			aborts++
 			_, err = ann.Abort(env.ctx(), &pb.AbortRequest{Id: fmt.Sprint("ann-a", aborts)})
 			return rpc.ReasonOf(err) == rpc.ReasonOverloaded
@@ -139,7 +139,7 @@ func TestShareOfIDs(t *testing.T) {
 			_, err = ann.Submit(env.ctx(), req)
 			env.must(err)
 		}
-		env.eventually("the retention is enforced", func() (done bool) {
+		env.waitUntil("the retention is enforced", func() (done bool) {
 			env.view(0, func(m *fsm.Machine) { done = m.FinishedCount()+m.OutcomeCount() == 10 })
 			return done
 		})

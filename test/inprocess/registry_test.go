@@ -30,12 +30,12 @@ func (env *testEnv) info(name string) *pb.ParticipantInfo {
 // awaitReachable waits until the leader's probe has found the participant up.
 func (env *testEnv) awaitReachable(name string) {
 	env.t.Helper()
-	env.eventually("the leader reaches "+name, func() bool { return env.info(name).GetReachable() })
+	env.waitUntil("the leader reaches "+name, func() bool { return env.info(name).GetReachable() })
 }
 
 func (env *testEnv) awaitRemoved(name string) {
 	env.t.Helper()
-	env.eventually("it is removed", func() bool { return env.info(name).GetState() == "removed" })
+	env.waitUntil("it is removed", func() bool { return env.info(name).GetState() == "removed" })
 }
 
 func (env *testEnv) remove(name string, giveUp bool) *pb.ParticipantInfo {
@@ -56,7 +56,7 @@ func TestRemoveDrains(t *testing.T) {
 		leaving := env.participants["leaving"]
 		gate := leaving.hold(prepare, nil)
 		end := env.submitAsync(request("b1", pb.Wait_COMPLETED, branch("leaving", add("x", 1)), branch("q", add("x", 1))))
-		env.eventually("it runs", gate.occupied)
+		env.waitUntil("it runs", gate.occupied)
 		if _, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"}); err != nil { // its Begin may still wait for a log entry
 			t.Errorf("Get of a running transaction: %v", err)
 		}
@@ -91,7 +91,7 @@ func TestGiveUp(t *testing.T) {
 		lost := env.participants["lost"]
 		gate := lost.hold(commit, nil)
 		env.mustCommit(request("b1", pb.Wait_DECIDED, branch("lost", add("x", 1)), branch("q", add("x", 1))))
-		env.eventually("the decision has come", gate.occupied)
+		env.waitUntil("the decision has come", gate.occupied)
 		lost.stop()
 		env.remove("lost", false)
 		env.remove("lost", true)
@@ -99,9 +99,9 @@ func TestGiveUp(t *testing.T) {
 		alerted := func() bool {
 			return slices.Equal(env.alert("needs_operator", "lost").GetTransactions(), []string{"b1"})
 		}
-		env.eventually("an operator is alerted", alerted)
+		env.waitUntil("an operator is alerted", alerted)
 		env.crashLeader()
-		env.eventually("an operator is alerted by the next leader", alerted)
+		env.waitUntil("an operator is alerted by the next leader", alerted)
 		r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b1"})
 		if err != nil || !r.GetNeedsOperator() || r.GetOutcome() != pb.Outcome_COMMIT || r.GetBranches()[0].GetSettled() != pb.Settled_GIVEN_UP {
 			t.Errorf("%v, %v", r, err)
@@ -109,7 +109,7 @@ func TestGiveUp(t *testing.T) {
 		if _, err := env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "b1", Acknowledge: true}); err != nil {
 			t.Error(err)
 		}
-		env.eventually("the alert is resolved", func() bool { return env.alert("needs_operator", "lost") == nil })
+		env.waitUntil("the alert is resolved", func() bool { return env.alert("needs_operator", "lost") == nil })
 		lost.start()
 		env.awaitIdle()
 		lost.wantValue("x", "1")
@@ -166,7 +166,7 @@ func TestOtherIncarnation(t *testing.T) {
 			if now, err := env.client.AddParticipant(env.ctx(), accept); err != nil || now.GetIncarnation() == before.GetIncarnation() || now.GetPendingIncarnation() != "" {
 				t.Errorf("it is %v, %v", now, err)
 			}
-			env.eventually("it gets work again", func() bool { // after the leader's next probe
+			env.waitUntil("it gets work again", func() bool { // after the leader's next probe
 				return (<-env.submitAsync(submit(pb.Wait_COMPLETED))).GetOutcome() == pb.Outcome_COMMIT
 			})
 			env.awaitIdle()
@@ -197,7 +197,7 @@ func TestAddressGoesToAnotherParticipant(t *testing.T) {
 		stranger.address = p.address
 		stranger.start()
 		end := env.submitAsync(request("b0", pb.Wait_COMPLETED, branch("p", add("x", 1))))
-		env.eventually("the transaction shows why it waits", func() bool {
+		env.waitUntil("the transaction shows why it waits", func() bool {
 			r, err := env.client.Get(env.ctx(), &pb.GetRequest{Id: "b0"})
 			return err == nil && strings.Contains(fmt.Sprint(r), `is participant`)
 		})
@@ -214,8 +214,8 @@ func TestAddressGoesToAnotherParticipant(t *testing.T) {
 		stranger.start()
 		for i := range 2 {
 			env.mustCommit(request(fmt.Sprintf("b%d", i+1), pb.Wait_COMPLETED, branch("p", add("x", 1))))
-			env.eventually("the list names the stranger", func() bool { return env.problemAt(stranger.address) == `is participant "q"` })
-			env.eventually("p answers at its own address", func() bool { return env.info("p").GetReachable() && env.problemAt(p.address) == "" })
+			env.waitUntil("the list names the stranger", func() bool { return env.problemAt(stranger.address) == `is participant "q"` })
+			env.waitUntil("p answers at its own address", func() bool { return env.info("p").GetReachable() && env.problemAt(p.address) == "" })
 			env.crashLeader()
 			env.startNodes()
 		}
@@ -248,11 +248,11 @@ func TestStaleEndpoint(t *testing.T) {
 				p.restartAt(env.network.newAddress())
 				env.register("p", p, true)
 				stranger.start()
-				env.eventually("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
+				env.waitUntil("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
 				env.mustCommit(request("b", pb.Wait_COMPLETED, branch("p", add("x", 1))))
 				p.wantValue("x", "1")
 				env.register("p", p, false)
-				env.eventually("the alert ends", func() bool { return env.alert("stale_endpoint", "p") == nil })
+				env.waitUntil("the alert ends", func() bool { return env.alert("stale_endpoint", "p") == nil })
 			})
 		})
 	}
@@ -266,7 +266,7 @@ func TestDeadEndpointsArePruned(t *testing.T) {
 		p := env.participants["p"]
 		for range fsm.MaxEndpoints + 2 {
 			p.restartAt(env.network.newAddress())
-			env.eventually("it is registered", func() bool {
+			env.waitUntil("it is registered", func() bool {
 				_, err := env.client.AddParticipant(env.ctx(), &pb.AddParticipantRequest{Name: "p", Endpoints: []string{p.address}, Join: true})
 				if err != nil && !strings.Contains(err.Error(), "at most 16") {
 					t.Fatal(err)
@@ -305,7 +305,7 @@ func TestStoppedProcessLeavesTheRegistry(t *testing.T) {
 					Listener: env.network.Listen(endpoint), Dial: []rpc.DialOption{rpc.WithDialer(env.network.dialer("p"))},
 				})
 			}()
-			env.eventually("it is registered", func() bool {
+			env.waitUntil("it is registered", func() bool {
 				list, err := env.client.ListParticipants(env.ctx())
 				return err == nil && len(list) == 1 && slices.Contains(list[0].GetEndpoints(), endpoint)
 			})
@@ -325,7 +325,7 @@ func TestStoppedProcessLeavesTheRegistry(t *testing.T) {
 			t.Errorf("registered at %v, want %v", got, last)
 		}
 		next, stopNext := serve()
-		env.eventually("only the next process is registered", func() bool { return slices.Equal(env.info("p").GetEndpoints(), []string{next}) })
+		env.waitUntil("only the next process is registered", func() bool { return slices.Equal(env.info("p").GetEndpoints(), []string{next}) })
 		env.mustCommit(request("b1", pb.Wait_COMPLETED, branch("p", add("x", 1))))
 		stopNext()
 	})

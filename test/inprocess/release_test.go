@@ -55,7 +55,7 @@ func TestShareOfReleasedBranches(t *testing.T) {
 			for i := range fsm.MaxBranches {
 				req.Receipts = append(req.Receipts, fmt.Sprintf("%s%02x", forged[:len(forged)-2], i))
 			}
-			env.eventually(id+" is released", func() bool {
+			env.waitUntil(id+" is released", func() bool {
 				_, err := caller.Release(env.ctx(), req)
 				return err == nil
 			})
@@ -66,11 +66,11 @@ func TestShareOfReleasedBranches(t *testing.T) {
 		}
 		release(modest, "modest-1")
 		resume()
-		env.eventually("rollbacks of the other caller arrive", func() bool { return db.got("modest-1") > 0 })
+		env.waitUntil("rollbacks of the other caller arrive", func() bool { return db.got("modest-1") > 0 })
 		if n := db.got("greedy-1"); n >= limit {
 			t.Errorf("%d rollbacks of one caller have waited", n)
 		}
-		env.eventually("the share is free again", func() bool {
+		env.waitUntil("the share is free again", func() bool {
 			release(greedy, "greedy-2")
 			return db.got("greedy-2") > 0
 		})

@@ -68,7 +68,7 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 				gate := payments.hold(commit, nil)
 				doubt := work("doubt", "p", pb.Wait_DECIDED) // payments acknowledges nothing while it holds the branch
 				env.mustCommit(doubt)
-				env.eventually("seats has committed, payments has not", func() bool { return seats.value("s") == "3" && gate.occupied() })
+				env.waitUntil("seats has committed, payments has not", func() bool { return seats.value("s") == "3" && gate.occupied() })
 				payments.stop()
 
 				restore()
@@ -83,7 +83,7 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 				if !c.unseen { // otherwise only seats knows that the log is old; see TestPresumedAbort in test/sim
 					payments.start()
 				}
-				env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+				env.waitUntil("a new generation has begun", func() bool { return env.generation() == 2 })
 				if c.unseen {
 					payments.start()
 				}
@@ -91,9 +91,9 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 					name := payments.alertAbout("doubt").GetName()
 					return name == "generation" || name == "forgotten"
 				}
-				env.eventually("an alert names the branch", named)
+				env.waitUntil("an alert names the branch", named)
 				lost := func() []string { return env.alert("lost_decision", "payments").GetTransactions() }
-				env.eventually("the leader's alert names it too", func() bool { return slices.Contains(lost(), "doubt") })
+				env.waitUntil("the leader's alert names it too", func() bool { return slices.Contains(lost(), "doubt") })
 				_, err := env.client.Submit(env.ctx(), doubt)
 				env.wantError(err, rpc.ReasonMayHaveCommitted, "prepared at payments")
 				env.mustCommit(work("after", "other", pb.Wait_COMPLETED))
@@ -114,7 +114,7 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 					t.Errorf("the newest audit record is %v", r)
 				}
 				env.mustCommit(work("free", "p", pb.Wait_COMPLETED))
-				env.eventually("the leader's alert ends", func() bool { return len(lost()) == 0 })
+				env.waitUntil("the leader's alert ends", func() bool { return len(lost()) == 0 })
 			})
 		})
 	}
@@ -138,18 +138,18 @@ func undecidedInAnOlderCopy(t *testing.T, decision, opposite pb.Outcome) {
 		committing := doubtful.hold(commit, nil)
 		gate.release()
 		env.awaitOutcome(end, pb.Outcome_COMMIT)
-		env.eventually("open has committed, doubtful has not", func() bool { return open.value("x-t") == "1" && committing.occupied() })
+		env.waitUntil("open has committed, doubtful has not", func() bool { return open.value("x-t") == "1" && committing.occupied() })
 		doubtful.stop()
 
 		restore()
 		env.startNodes()
 		doubtful.start()
-		env.eventually("a new generation has begun", func() bool { return env.generation() == 2 })
+		env.waitUntil("a new generation has begun", func() bool { return env.generation() == 2 })
 		env.mustCommit(request("after", pb.Wait_COMPLETED, branch("open", add("x", 1)), branch("doubtful", add("y", 1))))
 		if rec := env.state(0, "t"); rec.State != fsm.Preparing || doubtful.held() != 1 {
 			t.Errorf("the restored cluster made it %s, doubtful holds %d branches", rec.State, doubtful.held())
 		}
-		env.eventually("an alert names it", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
+		env.waitUntil("an alert names it", func() bool { return slices.Contains(env.alert("lost_decision", "").GetTransactions(), "t") })
 		_, err := env.client.Abort(env.ctx(), &pb.AbortRequest{Id: "t"})
 		env.wantError(err, rpc.ReasonMayHaveCommitted, "concordat tx resolve t", "prepared at doubtful")
 		_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "after", Decision: decision})
@@ -161,7 +161,7 @@ func undecidedInAnOlderCopy(t *testing.T, decision, opposite pb.Outcome) {
 		}
 		_, err = env.client.Resolve(env.ctx(), &pb.ResolveRequest{Id: "t", Decision: opposite})
 		env.wantError(err, rpc.ReasonConflictingState)
-		env.eventually("the decision is applied", func() bool { return doubtful.held() == 0 && env.state(0, "t").State.Finished() })
+		env.waitUntil("the decision is applied", func() bool { return doubtful.held() == 0 && env.state(0, "t").State.Finished() })
 		if rec := env.state(0, "t"); rec.NeedsOperator() != (decision == pb.Outcome_ABORT) {
 			t.Errorf("%s, needs an operator: %v", rec.State, rec.NeedsOperator())
 		}

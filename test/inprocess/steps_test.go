@@ -81,7 +81,7 @@ func (env *testEnv) async(call func(context.Context) (*pb.TransactionResponse, e
 	return c
 }
 
-// awaitOutcome waits for an asynchronous Submit and checks its outcome. Like eventually, it lets all processes finish
+// awaitOutcome waits for an asynchronous Submit and checks its outcome. Like waitUntil, it lets all processes finish
 // what they are doing.
 func (env *testEnv) awaitOutcome(c <-chan submitResult, want pb.Outcome) *pb.TransactionResponse {
 	env.t.Helper()
@@ -124,7 +124,7 @@ func (env *testEnv) state(i int, id string) (t *fsm.Txn) {
 // awaitFinished waits until the leader has no unfinished transactions.
 func (env *testEnv) awaitFinished() {
 	env.t.Helper()
-	env.eventually("every transaction is finished", func() (done bool) {
+	env.waitUntil("every transaction is finished", func() (done bool) {
 		env.view(env.leader(), func(m *fsm.Machine) { done = m.UnfinishedCount() == 0 })
 		return done
 	})
@@ -137,10 +137,10 @@ func (env *testEnv) awaitIdle() {
 	env.awaitFinished()
 	for _, p := range env.participants {
 		if p.running() {
-			env.eventually("no lock is left at "+p.name, func() bool { return p.locks() == 0 && p.held() == 0 })
+			env.waitUntil("no lock is left at "+p.name, func() bool { return p.locks() == 0 && p.held() == 0 })
 		}
 	}
-	env.eventually("all nodes have applied the same index", func() bool {
+	env.waitUntil("all nodes have applied the same index", func() bool {
 		hashes := map[uint64]string{}
 		for _, m := range env.members {
 			if m.node == nil {
@@ -213,7 +213,7 @@ func (env *testEnv) idleIndex() uint64 {
 	env.t.Helper()
 	env.awaitIdle()
 	leader := env.leader()
-	env.eventually("every node has announced itself", func() (all bool) {
+	env.waitUntil("every node has announced itself", func() (all bool) {
 		env.view(leader, func(m *fsm.Machine) { all = len(m.Nodes()) == len(env.members) })
 		return all
 	})
@@ -261,6 +261,6 @@ func (env *testEnv) inDoubt(id string) (leader int, open *gate, end <-chan submi
 	open = env.participants["open"].hold(prepare, nil)
 	end = env.submitAsync(request(id, pb.Wait_DECIDED,
 		branch("open", add("x-"+id, 1)), branch("doubtful", add("y-"+id, 1))))
-	env.eventually("the leader has the vote of doubtful", func() bool { return votes() > before && env.state(leader, id) != nil })
+	env.waitUntil("the leader has the vote of doubtful", func() bool { return votes() > before && env.state(leader, id) != nil })
 	return leader, open, end
 }

@@ -22,7 +22,7 @@ func TestSpansOfApplicationBranches(t *testing.T) { // not parallel: tracing.Ena
 		for _, want := range []struct{ name, key, value string }{
 			{"submit", "outcome", "COMMIT"}, {"decision", "transaction.id", "traced"}, {"commit", "participant", "bank"}, {"commit", "participant", "shop"},
 		} {
-			env.eventually("a span "+want.name+" has "+want.value, func() bool {
+			env.waitUntil("a span "+want.name+" has "+want.value, func() bool {
 				return slices.ContainsFunc(spans.Ended(), func(s trace.ReadOnlySpan) bool {
 					return s.Name() == "concordat."+want.name && slices.Contains(s.Attributes(), attribute.String("concordat."+want.key, want.value))
 				})

@@ -63,7 +63,7 @@ func (o *observer) position() (p fsm.Position) {
 // awaitStart waits for the first token. No later change can be missed.
 func (o *observer) awaitStart() (p fsm.Position) {
 	o.env.t.Helper()
-	o.env.eventually("the watch has begun", func() bool {
+	o.env.waitUntil("the watch has begun", func() bool {
 		p = o.position()
 		return p.Index > 0
 	})
@@ -75,7 +75,7 @@ func (o *observer) catchUp(i int) {
 	o.env.t.Helper()
 	var index uint64
 	o.env.view(i, func(m *fsm.Machine) { index = m.Index() })
-	o.env.eventually(fmt.Sprintf("the watch reaches entry %d", index), func() bool { return o.position().Index >= index })
+	o.env.waitUntil(fmt.Sprintf("the watch reaches entry %d", index), func() bool { return o.position().Index >= index })
 }
 
 // wantChanges stops the watch and checks that it delivered exactly these changes, in order.
@@ -120,13 +120,13 @@ func TestWatchOne(t *testing.T) {
 		env := newEnv(t, options{}, "seats", "payments")
 		gate := env.participants["seats"].hold(commit, nil)
 		end := env.submitAsync(request("held", pb.Wait_COMPLETED, branch("seats", add("n", 1)), branch("payments", get("n"))))
-		env.eventually("it is committing", gate.occupied)
+		env.waitUntil("it is committing", gate.occupied)
 		later := env.observe(&pb.WatchRequest{Id: "later"})
 		later.awaitStart()
 		here := env.observe(&pb.WatchRequest{Existing: true})
 		here.awaitStart()
 		env.mustCommit(request("later", pb.Wait_COMPLETED, branch("payments", add("n", 1))))
-		env.eventually("its Finish is logged", func() bool { return env.state(0, "later").State == fsm.Committed })
+		env.waitUntil("its Finish is logged", func() bool { return env.state(0, "later").State == fsm.Committed })
 		gate.release()
 		env.awaitOutcome(end, pb.Outcome_COMMIT)
 		env.awaitIdle()
@@ -171,7 +171,7 @@ func TestWatchRefuses(t *testing.T) {
 		for i := range 5 {
 			env.mustCommit(request(fmt.Sprintf("t-%d", i), pb.Wait_COMPLETED, branch("seats", add("n", 1))))
 		}
-		env.eventually("the first are forgotten", func() bool { return env.state(0, "t-0") == nil })
+		env.waitUntil("the first are forgotten", func() bool { return env.state(0, "t-0") == nil })
 		c := env.coordinator(0)
 		watch := func(ctx context.Context, req *pb.WatchRequest) error {
 			stream, err := c.Watch(ctx, req)

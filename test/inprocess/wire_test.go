@@ -185,7 +185,7 @@ func (env *wireEnv) checkNotLogged(rejected []wireCall) {
 	}
 	env.awaitFinished()
 	for _, c := range rejected {
-		env.eventually(c.String()+" leaves the log as it is", func() bool {
+		env.waitUntil(c.String()+" leaves the log as it is", func() bool {
 			before := index() // an earlier call that timed out may still advance it
 			return !slices.Contains(unloggedReasons, env.send(c)) || index() == before
 		})
