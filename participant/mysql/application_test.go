@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // application is a database with its agent, and a pool of a user who has only the grants that the guide names.
@@ -291,7 +292,7 @@ func TestCallerAndAgentSettleTogether(t *testing.T) {
 			}
 			return write()
 		}
-		eventually(t, func() error {
+		eventually.NoError(t, func() error {
 			st, err := a.m.SettleApplications(t.Context(), []sqldb.ApplicationDecision{d})
 			if err == nil && st[0].Settled == pb.Settled_SETTLED_UNSPECIFIED {
 				return errors.New(st[0].Message)
@@ -490,7 +491,7 @@ func TestApplicationBranchesAfterCrashAndRestore(t *testing.T) {
 	if mariaDB.IsMySQL() { // on the same machine and port, only the agent can tell a copy of MariaDB
 		a.mustRefuse("accept-instance")
 	}
-	eventually(t, func() error { _, err := a.m.Identity(t.Context()); return err }) // it reconnects
+	eventually.NoError(t, func() error { _, err := a.m.Identity(t.Context()); return err }) // it reconnects
 	a.mustList(old, decided)
 	a.mustRefuse("accept-instance")
 	for _, d := range []sqldb.ApplicationDecision{commitOf(crashed), commitOf(decided), abortOf(old)} {

@@ -26,7 +26,7 @@ var useMySQL = flag.Bool("mysql", false, "test with MySQL instead of MariaDB")
 
 // Short names for the helpers.
 var (
-	must, eventually                 = branchtest.Must, branchtest.Eventually
+	must                             = branchtest.Must
 	plain, work, sqlWork, next       = branchtest.SQL, branchtest.Raw, branchtest.Work, branchtest.Next
 	mustPrepare, mustAbort, mustHold = branchtest.MustPrepare, branchtest.MustAbort, branchtest.MustHold
 	mustSettle                       = branchtest.MustSettleSoon

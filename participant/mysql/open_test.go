@@ -14,6 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Open explains each misconfiguration and never reveals the password. Only an unreachable server is transient.
@@ -195,7 +196,7 @@ func TestRestoredCopyMustBeAccepted(t *testing.T) {
 // replaceDataByCopy restores the stopped server from a backup of itself. Its newest tables are from the Unix time made.
 func replaceDataByCopy(t *testing.T, made int64) {
 	t.Helper()
-	eventually(t, func() error { // creation times have a resolution of one second
+	eventually.NoError(t, func() error { // creation times have a resolution of one second
 		if time.Now().Unix() == made {
 			return errors.New("the tables were created in this second")
 		}

@@ -20,6 +20,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // The server is killed before and after every durable write. Repeating the request applies it exactly once.
@@ -205,7 +206,7 @@ func TestRollbackKillsBranchOfAnotherProcess(t *testing.T) {
 			t.Error("the work was prepared after its rollback")
 		}
 	})
-	eventually(t, func() error {
+	eventually.NoError(t, func() error {
 		row, err := other.readUncommitted(ctx, "t")
 		if row.branch != w.Ref {
 			return errors.Join(errors.New("the branch does not run yet"), err)
@@ -372,18 +373,18 @@ func TestCensusReportsBlockedSessions(t *testing.T) {
 		}
 		return nil
 	}
-	eventually(t, check)
+	eventually.NoError(t, check)
 	mustPrepare(t, m, work("first", 1, "first"))
 	mustPrepare(t, m, work("second", 2, "second"))
 	blocked["first"], blocked["second"] = []string{blockOn(t, db, "first")}, nil
 	if !m.server.detaches {
-		eventually(t, check)
+		eventually.NoError(t, check)
 	}
 	for _, b := range m.sessions.branches() {
 		takeSession(m, b).kill()
 	}
 	blocked["first"], blocked["strange"] = nil, nil
-	eventually(t, check)
+	eventually.NoError(t, check)
 }
 
 // XA RECOVER has crashed MySQL 9.6 under load, so a transaction that runs at one process does not cause it.
@@ -501,7 +502,7 @@ func xaRecovers(t *testing.T) (n int) {
 // rollBackAll rolls back the prepared branches that tests have left on the server.
 func rollBackAll(t *testing.T) {
 	m := &manager{control: mariaDB.Admin(), options: Options{Logger: slog.Default()}}
-	eventually(t, func() error {
+	eventually.NoError(t, func() error {
 		list, err := m.xaRecover(context.Background(), &sqlbranch.Owner{})
 		for _, p := range list {
 			_, failed := m.control.Exec("XA ROLLBACK " + p.name) // fails until the branch's session has ended

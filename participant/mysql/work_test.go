@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -260,7 +261,7 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 			m := open(t, Options{Name: form, DSN: dsn + "?time_zone=%27%2B03:00%27", Work: test.work, MaxBranches: 1})
 			before := mustRun(t, m, next(sessionState()...))
 			mustRun(t, m, branchtest.NextRaw(test.leave))
-			branchtest.Eventually(t, func() error { // the server frees the lock just after the connection has closed
+			eventually.NoError(t, func() error { // the server frees the lock just after the connection has closed
 				if session, err := m.holderOf(t.Context(), "left"); err != nil || session != 0 {
 					return fmt.Errorf("session %d holds the user-level lock (%v)", session, err)
 				}

@@ -11,6 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // submission is a Submit in flight.
@@ -48,7 +49,7 @@ func (w *fixture) undecided(id string, branches ...*pb.Branch) *submission {
 	must(w.T, w.Participants[kv].Pause())
 	s := w.submit(w.Client, id, branches...)
 	for _, kind := range databases {
-		cluster.Eventually(w.T, cluster.Patience, "a branch is prepared in "+kind, func() bool {
+		eventually.True(w.T, "a branch is prepared in "+kind, func() bool {
 			select {
 			case <-s.done:
 				w.decide()
@@ -93,7 +94,7 @@ func TestSeveralAgents(t *testing.T) {
 	w := newFixture(t)
 	w.changeLeader()
 	endpoints := func(want int) {
-		cluster.Eventually(t, cluster.Patience, "every database has the expected number of agents", func() bool {
+		eventually.True(t, "every database has the expected number of agents", func() bool {
 			list, err := w.Client.ListParticipants(within(t))
 			for _, p := range list {
 				if p.GetName() != kv && len(p.GetEndpoints()) != want {

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // audit waits until nothing is prepared, then compares the participants' data with the reported outcomes.
@@ -21,7 +21,7 @@ func (l *load) audit() {
 		l.outcomes[mark] = r.GetOutcome()
 	}
 	l.w.nothingPrepared(*settleLimit)
-	cluster.Eventually(t, *settleLimit, "no lock is left in the KV", func() bool {
+	eventually.Within(t, *settleLimit, "no lock is left in the KV", func() bool {
 		r, err := l.w.Client.ScanKV(within(t), kv, &pb.ScanRequest{Limit: 1})
 		return err == nil && r.GetLocks() == 0
 	})

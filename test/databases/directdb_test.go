@@ -13,7 +13,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/stdlib"
 
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // directDB accesses a database without an agent.
@@ -146,7 +146,7 @@ func (w *fixture) preparedOf(kind, id string) (found []string) {
 func (w *fixture) nothingPrepared(limit time.Duration) {
 	w.T.Helper()
 	for _, kind := range databases {
-		cluster.Eventually(w.T, limit, "nothing is prepared in "+kind, func() bool {
+		eventually.Within(w.T, limit, "nothing is prepared in "+kind, func() bool {
 			list, err := dbs[kind].prepared(within(w.T))
 			return err == nil && len(list) == 0
 		})

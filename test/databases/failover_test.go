@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // The primary is killed under load and its synchronous standby is promoted. With --synchronous-replication, commits
@@ -63,13 +64,13 @@ func TestFailover(t *testing.T) {
 	}
 	progress := func(when string) {
 		want := commits.Load() + 50
-		cluster.Eventually(t, cluster.Patience, "the load commits "+when, func() bool { return commits.Load() >= want })
+		eventually.True(t, "the load commits "+when, func() bool { return commits.Load() >= want })
 	}
 	progress("before the failover")
 	must(t, primary.Kill())
 	promoted, begun := time.Now(), next.Load()
 	connect(t, pg, standby.AdminDSN(name)).execute(t, "SELECT pg_promote()")
-	cluster.Eventually(t, *resumeLimit-time.Since(promoted), "a new transaction commits after the promotion", func() bool { return newest.Load() > begun })
+	eventually.Within(t, *resumeLimit-time.Since(promoted), "a new transaction commits after the promotion", func() bool { return newest.Load() > begun })
 	t.Logf("commits continued %v after the promotion began", time.Since(promoted).Round(time.Millisecond))
 	progress("after the failover")
 
@@ -81,7 +82,7 @@ func TestFailover(t *testing.T) {
 	stop()
 	clients.Wait()
 
-	cluster.Eventually(t, *settleLimit, "nothing is prepared", func() bool {
+	eventually.Within(t, *settleLimit, "nothing is prepared", func() bool {
 		n, err1 := now.number(ctx, "SELECT count(*) FROM pg_prepared_xacts")
 		scan, err2 := c.Client.ScanKV(ctx, kv, &pb.ScanRequest{Limit: 1})
 		return err1 == nil && err2 == nil && n == 0 && scan.GetLocks() == 0

@@ -6,6 +6,7 @@ import (
 	"syscall"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // hold makes a running agent block the next branch that reaches the failpoint. An empty point releases it.
@@ -20,7 +21,7 @@ func (w *fixture) hold(kind, point string) {
 		err = w.Participants[kind].Signal(syscall.SIGUSR2)
 	}
 	must(w.T, err)
-	cluster.Eventually(w.T, cluster.Patience, "the agent has read its failpoint", func() bool { return !w.has(kind, "arm") })
+	eventually.True(w.T, "the agent has read its failpoint", func() bool { return !w.has(kind, "arm") })
 }
 
 // has reports whether an agent's failpoint file exists. The file "held" means that a branch is blocked.

@@ -6,7 +6,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // gate blocks prepare or commit statements inside a database server.
@@ -52,7 +52,7 @@ func (b missingStandby) close(t testing.TB) {
 	go func() {
 		_ = local.Poll(ctx, func() bool { _, _ = b.admin.ExecContext(ctx, write); return false })
 	}()
-	cluster.Eventually(t, cluster.Patience, "PostgreSQL waits for its standby", func() bool { return b.blocked(t, "SELECT") > 0 })
+	eventually.True(t, "PostgreSQL waits for its standby", func() bool { return b.blocked(t, "SELECT") > 0 })
 }
 
 func (b missingStandby) waits(t testing.TB) bool { return b.blocked(t, "COMMIT PREPARED") == 1 }

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // victim is a process that a test kills and restarts.
@@ -39,7 +39,7 @@ func (w *fixture) victims() []*victim {
 		a := w.Participants[kind]
 		return &victim{name: "agent of " + kind, databases: []string{kind}, kill: a.Kill, restart: func() error {
 			err := a.Start()
-			cluster.Eventually(w.T, cluster.Patience, a.Name+" listens", func() bool {
+			eventually.True(w.T, a.Name+" listens", func() bool {
 				conn, err := net.Dial("tcp", a.Endpoint)
 				return err == nil && conn.Close() == nil
 			})
@@ -77,14 +77,14 @@ func TestKilled(t *testing.T) {
 	for range *rounds {
 		for _, v := range victims {
 			commits, runs := l.commits.Load(), l.runs.Load()
-			cluster.Eventually(t, cluster.Patience, "the load commits, before the kill of the "+v.name, func() bool {
+			eventually.True(t, "the load commits, before the kill of the "+v.name, func() bool {
 				return l.commits.Load() >= commits+8 && l.runs.Load() >= runs+2
 			})
 			w.killAndRestart(v)
 		}
 	}
 	before := l.commits.Load()
-	cluster.Eventually(t, cluster.Patience, "the load has done enough work for the audit", func() bool {
+	eventually.True(t, "the load has done enough work for the audit", func() bool {
 		return l.commits.Load() >= max(before+8, 100) && l.bumps.Load() >= 10 && l.audits.Load() >= 3 && l.reads.Load() >= 50 || t.Failed()
 	})
 	stop()
@@ -109,7 +109,7 @@ func (w *fixture) killAndRestart(v *victim) {
 		left, err = w.held(v.databases)
 		must(w.T, err)
 	}
-	cluster.Eventually(w.T, *settleLimit, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
+	eventually.Within(w.T, *settleLimit, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
 		now, err := w.held(v.databases)
 		return err == nil && !slices.ContainsFunc(left, func(name string) bool { return slices.Contains(now, name) })
 	})

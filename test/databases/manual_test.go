@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A branch that an operator settles in the database against the decision is recorded as heuristic, shown by the
@@ -34,7 +35,7 @@ func TestSettledByHand(t *testing.T) {
 			w.contradictDecision(id, tc.decided, tc.kind)
 			t.Parallel() // the rest mostly waits for alerts
 			var r *pb.TransactionResponse
-			cluster.Eventually(t, *settleLimit, "the heuristic outcome is recorded", func() bool {
+			eventually.Within(t, *settleLimit, "the heuristic outcome is recorded", func() bool {
 				var err error
 				r, err = w.Client.Get(within(t), &pb.GetRequest{Id: id})
 				return err == nil && len(r.GetPending()) == 0 && r.GetState() >= pb.State_STATE_COMMITTED
@@ -84,7 +85,7 @@ func (w *fixture) settleManually(kind, id, verb string) {
 	}
 	detach(w.T, id)
 	// Just after the session ends, MariaDB may return XAER_NOTA, or succeed without effect.
-	cluster.Eventually(w.T, cluster.Patience, "the branch is settled by hand", func() bool {
+	eventually.True(w.T, "the branch is settled by hand", func() bool {
 		if _, err := dbs[maria].ExecContext(within(w.T), "XA "+verb+" "+list[0]); err != nil && !strings.Contains(err.Error(), "XAER_NOTA") {
 			w.T.Fatal(err)
 		}
@@ -109,7 +110,7 @@ func detach(t testing.TB, id string) {
 			return err == nil && n == 0
 		}
 	}
-	cluster.Eventually(t, cluster.Patience, "the session has ended", gone("PROCESSLIST WHERE ID = ?"))
+	eventually.True(t, "the session has ended", gone("PROCESSLIST WHERE ID = ?"))
 	for left := gone("INNODB_TRX WHERE trx_mysql_thread_id = ?"); !left() && ctx.Err() == nil; {
 		time.Sleep(200 * time.Millisecond) // paces the polls: the table is refreshed only after 100 ms without a read
 	}
@@ -135,15 +136,15 @@ func (w *fixture) checkAndAcknowledge(id string) {
 		out, ok := tx("list", "--state", "heuristic")
 		return ok && strings.Contains(out, id)
 	}
-	cluster.Eventually(t, cluster.Patience, "the heuristic is alerted", alerted)
-	cluster.Eventually(t, cluster.Patience, "tx list --state heuristic shows it", listed) // a follower may lag
+	eventually.True(t, "the heuristic is alerted", alerted)
+	eventually.True(t, "tx list --state heuristic shows it", listed) // a follower may lag
 	if out, _ := tx("get", id); !strings.Contains(out, "HEURISTIC") {
 		t.Errorf("tx get does not show it: %s", out)
 	}
 	if out, ok := tx("resolve", id, "--acknowledge", "--reason", "checked"); !ok {
 		t.Errorf("acknowledge: %s", out)
 	}
-	cluster.Eventually(t, cluster.Patience, "the alert is resolved", func() bool { return !alerted() })
+	eventually.True(t, "the alert is resolved", func() bool { return !alerted() })
 	r, err := w.Client.Get(within(t), &pb.GetRequest{Id: id})
 	if err != nil || r.GetNeedsOperator() || r.GetHeuristic() == pb.Heuristic_HEURISTIC_NONE || !listed() {
 		t.Errorf("after the acknowledgement: %v, %v", r, err)

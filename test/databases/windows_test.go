@@ -12,7 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // window is a stage in the life of a branch during which a process is killed.
@@ -53,7 +53,7 @@ func (win window) reach(w *fixture, id string, branches []*pb.Branch) (s *submis
 	}
 	s = w.submit(w.Client, id, branches...)
 	for _, kind := range databases {
-		cluster.Eventually(w.T, cluster.Patience, "the branch of "+kind+" reaches "+win.point, func() bool {
+		eventually.True(w.T, "the branch of "+kind+" reaches "+win.point, func() bool {
 			if w.has(kind, "held") && win.listed && win.blocks == nil && len(w.preparedOf(kind, id)) == 0 {
 				w.hold(kind, win.point) // that write failed; hold the retry
 			}
@@ -86,7 +86,7 @@ func (win window) reach(w *fixture, id string, branches []*pb.Branch) (s *submis
 	})
 	release()
 	for kind, b := range blocks {
-		cluster.Eventually(t, cluster.Patience, "a statement waits in "+kind, func() bool { return b.waits(t) })
+		eventually.True(t, "a statement waits in "+kind, func() bool { return b.waits(t) })
 	}
 	return s, nothing, open
 }
@@ -153,7 +153,7 @@ func (l *load) killIn(win window, kind string, clients []*client.Client) time.Du
 	w.nothingPrepared(*settleLimit)
 	for i, s := range []*submission{first, second} {
 		l.outcomes[ids[i]] = l.outcomeOf(ids[i], s)
-		cluster.Eventually(w.T, *settleLimit-time.Since(back), ids[i]+" is settled", func() bool {
+		eventually.Within(w.T, *settleLimit-time.Since(back), ids[i]+" is settled", func() bool {
 			r, err := clients[1-i].Get(within(w.T), &pb.GetRequest{Id: ids[i]})
 			return err == nil && (r.GetState() == pb.State_STATE_COMMITTED || r.GetState() == pb.State_STATE_ABORTED) &&
 				len(r.GetPending()) == 0 && r.GetOutcome() == l.outcomes[ids[i]] && !r.GetNeedsOperator()
