@@ -122,8 +122,7 @@ func TestMarkBranch(t *testing.T) {
 		a.fails(sqlName, "22023", "ID:RUN")
 	}
 	for _, timeout := range []string{"0", "60001", "NULL"} {
-		a.do("BEGIN", "CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL)", sqlAdd("k"))
-		a.fails(sqlName, "22023", "1 to 60000 ms")
+		a.fails("CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL)", "22023", "1 to 60000 ms")
 	}
 }
 

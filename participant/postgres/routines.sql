@@ -34,6 +34,10 @@ DECLARE
 	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
 	admitted boolean;
 BEGIN
+	IF timeout IS NULL OR timeout NOT BETWEEN 1 AND 60000 THEN
+		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
+	END IF;
+
 	-- A second branch of the same run would not see the writes of the first. The first still holds this lock, even when
 	-- it is prepared. Branches that were declared independent of each other share it.
 	IF independent THEN
@@ -134,9 +138,9 @@ RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plp
 DECLARE
 	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
 	run CONSTANT text := split_part(state, ' ', 1);
+	timeout CONSTANT text := split_part(state, ' ', 2);
 	only_read CONSTANT boolean := pg_current_xact_id_if_assigned() IS NULL;
 	chosen concordat.participant;
-	timeout integer;
 	elapsed integer;
 BEGIN
 	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
@@ -145,10 +149,8 @@ BEGIN
 	chosen := concordat.check_branch();
 
 	-- The agent would not recognize a malformed name, and so would never finish the branch.
-	IF state ~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+ ' THEN
-		timeout := split_part(state, ' ', 2);
-	END IF;
-	IF timeout IS NULL OR timeout NOT BETWEEN 1 AND 60000
+	IF state !~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+ '
+		OR timeout::integer > 60000
 		OR length(split_part(run, ':', 1)) > 48
 		OR length(split_part(run, ':', 2)) NOT BETWEEN 8 AND 15
 	THEN
@@ -158,7 +160,7 @@ BEGIN
 
 	-- The agent counts the timeout from the prepare, so the name carries only what is left of it.
 	elapsed := greatest(0, 1000 * date_part('epoch', statement_timestamp() - transaction_timestamp()));
-	RETURN format('%s=%s:%s:%s:%s', chosen.name, run, chosen.owner, greatest(1, timeout - elapsed), right(gen_random_uuid()::text, 12));
+	RETURN format('%s=%s:%s:%s:%s', chosen.name, run, chosen.owner, greatest(1, timeout::integer - elapsed), right(gen_random_uuid()::text, 12));
 END
 $$;
 
