@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // The census and its metrics report the owner of each prepared transaction and the sessions it blocks.
@@ -33,7 +34,7 @@ func TestCensus(t *testing.T) {
 		waited <- err
 	}()
 	var c *pb.CensusResponse
-	eventually(t, func() (err error) {
+	eventually.NoError(t, func() (err error) {
 		if c, err = s.Census(within(t)); err != nil {
 			return err
 		}
@@ -68,7 +69,7 @@ concordat_database_prepared{whose="ours"} 1
 # TYPE concordat_database_up gauge
 concordat_database_up 1
 `
-	eventually(t, func() error { // a scrape gives up after 2 s
+	eventually.NoError(t, func() error { // a scrape gives up after 2 s
 		return testutil.CollectAndCompare(s.Collectors()[0], strings.NewReader(text),
 			"concordat_database_prepared", "concordat_database_blocked_sessions", "concordat_database_up")
 	})

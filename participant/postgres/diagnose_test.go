@@ -6,6 +6,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Diagnose reports a missing synchronous standby, which blocks every PREPARE.
@@ -15,7 +16,7 @@ func TestMissingStandbyIsFound(t *testing.T) {
 	admin := connect(t, p.AdminDSN("postgres"))
 	for names, missing := range map[string]string{"": "", "nobody": "0 of 1", "ANY 2 (a, b, c)": "0 of 2"} {
 		do(t, admin, fmt.Sprintf("ALTER SYSTEM SET synchronous_standby_names = '%s'", names), "SELECT pg_reload_conf()")
-		eventually(t, func() error {
+		eventually.NoError(t, func() error {
 			list, err := s.Diagnose(within(t))
 			if err != nil {
 				return err

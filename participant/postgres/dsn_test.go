@@ -8,6 +8,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A password that is not percent-encoded is parsed correctly or rejected. It never leaks into an error or host
@@ -55,7 +57,7 @@ func TestPasswordChanges(t *testing.T) {
 			s := mustOpen(t, o)
 			change("second")
 			do(t, admin, fmt.Sprintf("SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE usename = '%s'", name))
-			eventually(t, func() error { // each terminated session fails once
+			eventually.NoError(t, func() error { // each terminated session fails once
 				_, err := s.Identity(within(t))
 				return err
 			})

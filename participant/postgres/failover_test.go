@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A promoted standby commits prepared branches, but rejects rollbacks and new branches until it is accepted.
@@ -29,7 +30,7 @@ func TestStandbyPromotion(t *testing.T) {
 	mustPrepare(t, s, committed)
 	mustPrepare(t, s, doomed)
 	admin := connect(t, primary.AdminDSN("postgres"))
-	eventually(t, func() error {
+	eventually.NoError(t, func() error {
 		if number(t, admin, "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_lsn()") == 0 {
 			return errors.New("the standby has not caught up")
 		}
@@ -93,7 +94,7 @@ func newStandby(t *testing.T, primary *dbserver.Postgres) *dbserver.Postgres {
 func requireStandbys(t *testing.T, p *dbserver.Postgres, names string) {
 	admin := connect(t, p.AdminDSN("postgres"))
 	do(t, admin, "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'", "SELECT pg_reload_conf()")
-	eventually(t, func() error {
+	eventually.NoError(t, func() error {
 		_, err := admin.Exec(within(t), "SELECT 1 / (current_setting('synchronous_standby_names') = $1)::int", names)
 		return err
 	})
@@ -116,7 +117,7 @@ func TestSynchronousReplication(t *testing.T) {
 	}
 	// run prepares and commits a branch. It repeats while the Store finds that its connections are closed.
 	run := func(s *store) (w participant.Work) {
-		eventually(t, func() error {
+		eventually.NoError(t, func() error {
 			w = next(addOneNoResult("k"))
 			v, err := s.Prepare(within(t), w)
 			if err == nil && v.Kind != pb.Vote_VOTE_PREPARED {
@@ -131,7 +132,7 @@ func TestSynchronousReplication(t *testing.T) {
 	refused := func(s *store, p *dbserver.Postgres, reason string) {
 		t.Helper()
 		route.to(p)
-		eventually(t, func() error {
+		eventually.NoError(t, func() error {
 			v, err := s.Prepare(within(t), next(addOneNoResult("k")))
 			if v.Kind == pb.Vote_VOTE_PREPARED {
 				t.Fatalf("a branch is prepared on a server of which the Store should say %q", reason)
@@ -170,7 +171,7 @@ func TestSynchronousReplication(t *testing.T) {
 	promote(lagging)
 	do(t, connect(t, primary.AdminDSN("postgres")), "SELECT pg_create_restore_point('monday')", "CHECKPOINT")
 	recovering := connect(t, recovered.AdminDSN("postgres"))
-	eventually(t, func() error { // until it has ended its recovery
+	eventually.NoError(t, func() error { // until it has ended its recovery
 		_, err := recovering.Exec(within(t), "SELECT pg_current_wal_lsn()")
 		return err
 	})
@@ -254,7 +255,7 @@ func TestNoAnswerBeforeTheStandby(t *testing.T) {
 		ctx, answer := within(t), make(chan bool, 1)
 		go func() { answer <- call(ctx) }()
 		for _, waiting := range []string{statement, "KEY SHARE"} {
-			eventually(t, func() error {
+			eventually.NoError(t, func() error {
 				if len(answer) == 0 && number(t, admin, "SELECT count(pg_cancel_backend(pid)) FROM pg_stat_activity WHERE wait_event = 'SyncRep' AND query ~ $1", waiting) == 0 {
 					return fmt.Errorf("no %s waits", waiting)
 				}

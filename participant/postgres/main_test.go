@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/ramdisk"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
@@ -22,7 +23,7 @@ var server, second *dbserver.Postgres
 
 // Short names for the helpers.
 var (
-	within, must, eventually           = branchtest.Context, branchtest.Must, branchtest.Eventually
+	within, must                       = branchtest.Context, branchtest.Must
 	sql, rows, work, next              = branchtest.SQL, branchtest.Rows, branchtest.Work, branchtest.Next
 	mustPrepare, mustAbort, mustSettle = branchtest.MustPrepare, branchtest.MustAbort, branchtest.MustSettle
 	mustRun, mustHold                  = branchtest.MustRun, branchtest.MustHold
@@ -110,7 +111,7 @@ func number(t testing.TB, conn *pgx.Conn, query string, args ...any) (n int) {
 // waitFor waits until exactly want other sessions of conn's database match a condition on pg_stat_activity.
 func waitFor(t testing.TB, conn *pgx.Conn, want int, condition string) {
 	t.Helper()
-	eventually(t, func() error {
+	eventually.NoError(t, func() error {
 		if n := number(t, conn, "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND "+condition); n != want {
 			return fmt.Errorf("%d sessions with %s, want %d", n, condition, want)
 		}

@@ -20,7 +20,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
-	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Patience bounds each call. It is long enough for a busy machine.
@@ -39,12 +38,6 @@ func Must(t testing.TB, err error) {
 	if err != nil {
 		t.Fatal(err)
 	}
-}
-
-// Eventually calls try until it succeeds, for at most Patience.
-func Eventually(t testing.TB, try func() error) {
-	t.Helper()
-	eventually.NoError(t, try)
 }
 
 // Statement is a statement in a payload.
