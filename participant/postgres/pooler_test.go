@@ -15,7 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -29,7 +29,7 @@ func pgbouncer(t *testing.T, mode string, settings ...string) string {
 // pgbouncerFor is like pgbouncer, for a database that exists.
 func pgbouncerFor(t *testing.T, name, mode string, settings ...string) string {
 	t.Helper()
-	skip.IfMissing(t, debian.Need("pgbouncer", "pgbouncer"))
+	skip.IfMissing(t, skip.NeedsProgram("pgbouncer", "pgbouncer"))
 	port, reservation, err := local.ReservePort()
 	must(t, err)
 	t.Cleanup(func() { _ = reservation.Close() })
@@ -47,7 +47,7 @@ func pgbouncerFor(t *testing.T, name, mode string, settings ...string) string {
 	must(t, cmd.Start())
 	t.Cleanup(func() { _ = cmd.Process.Kill(); _ = cmd.Wait() })
 	address := fmt.Sprintf("127.0.0.1:%d", port)
-	eventually(t, func() error {
+	eventually.NoError(t, func() error {
 		c, err := net.Dial("tcp", address)
 		if err == nil {
 			_ = c.Close()

@@ -5,7 +5,7 @@ import (
 	"strings"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // audit waits until nothing is prepared, then compares the participants' data with the reported outcomes.
@@ -21,12 +21,12 @@ func (l *load) audit() {
 		l.outcomes[mark] = r.GetOutcome()
 	}
 	l.w.nothingPrepared(*settleLimit)
-	cluster.Eventually(t, *settleLimit, "no lock is left in the KV", func() bool {
+	eventually.Within(t, *settleLimit, "no lock is left in the KV", func() bool {
 		r, err := l.w.Client.ScanKV(within(t), kv, &pb.ScanRequest{Limit: 1})
 		return err == nil && r.GetLocks() == 0
 	})
-	t.Logf("%d transfers: %d committed, %d initially unknown, aborted by reason %v; %d sums read in transactions, %d plain reads, %d increments",
-		len(l.postings), l.commits.Load(), len(l.unknown), l.aborts, l.audits.Load(), l.reads.Load(), l.bumps.Load())
+	t.Logf("%d transactions: %d submitted and %d interactive ones committed, %d initially unknown, aborted by reason %v; %d sums read in transactions, %d plain reads, %d increments",
+		len(l.postings), l.commits.Load(), l.runs.Load(), len(l.unknown), l.aborts, l.audits.Load(), l.reads.Load(), l.bumps.Load())
 	l.compare()
 	for _, kind := range databases {
 		if n, err := dbs[kind].number(within(t), "SELECT n FROM counter"); err != nil || n != l.bumps.Load() {

@@ -11,7 +11,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // victim is a process that a test kills and restarts.
@@ -25,24 +25,30 @@ type victim struct {
 	waited  int             // total number of those branches
 }
 
+// serverOf returns the server of a database as a victim.
+func serverOf(kind string) *victim {
+	kill, restart := postgres.Kill, postgres.Restart
+	if kind == maria {
+		kill, restart = mariaDB.Kill, mariaDB.Restart
+	}
+	return &victim{name: "server of " + kind, databases: []string{kind}, kill: kill, restart: func() error { return restart(context.Background()) }}
+}
+
 func (w *fixture) victims() []*victim {
 	agent := func(kind string) *victim {
 		a := w.Participants[kind]
 		return &victim{name: "agent of " + kind, databases: []string{kind}, kill: a.Kill, restart: func() error {
 			err := a.Start()
-			cluster.Eventually(w.T, cluster.Patience, a.Name+" listens", func() bool {
+			eventually.True(w.T, a.Name+" listens", func() bool {
 				conn, err := net.Dial("tcp", a.Endpoint)
 				return err == nil && conn.Close() == nil
 			})
 			return err
 		}}
 	}
-	ctx := context.Background()
 	var leader *local.Node
 	return []*victim{
-		{name: "server of " + pg, databases: []string{pg}, kill: postgres.Kill, restart: func() error { return postgres.Restart(ctx) }},
-		{name: "server of " + maria, databases: []string{maria}, kill: mariaDB.Kill, restart: func() error { return mariaDB.Restart(ctx) }},
-		agent(pg), agent(maria),
+		serverOf(pg), serverOf(maria), agent(pg), agent(maria),
 		{name: "leader", databases: databases, kill: func() (err error) {
 			if leader, err = w.AwaitLeader(within(w.T)); err != nil {
 				return err
@@ -55,8 +61,8 @@ func (w *fixture) victims() []*victim {
 	}
 }
 
-// Servers, agents and the leader are killed during contended transfers. Every reported outcome holds, no update
-// is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
+// Servers, agents and the leader are killed during contended transfers and interactive transactions. Every reported
+// outcome holds, no update is lost, no uncommitted data is read, sums are always exact, and no branch stays prepared.
 func TestKilled(t *testing.T) {
 	w := newFixture(t)
 	l := newLoad(w)
@@ -70,13 +76,15 @@ func TestKilled(t *testing.T) {
 	victims := w.victims()
 	for range *rounds {
 		for _, v := range victims {
-			before := l.commits.Load()
-			cluster.Eventually(t, cluster.Patience, "the load commits, before the kill of the "+v.name, func() bool { return l.commits.Load() >= before+8 })
+			commits, runs := l.commits.Load(), l.runs.Load()
+			eventually.True(t, "the load commits, before the kill of the "+v.name, func() bool {
+				return l.commits.Load() >= commits+8 && l.runs.Load() >= runs+2
+			})
 			w.killAndRestart(v)
 		}
 	}
 	before := l.commits.Load()
-	cluster.Eventually(t, cluster.Patience, "the load has done enough work for the audit", func() bool {
+	eventually.True(t, "the load has done enough work for the audit", func() bool {
 		return l.commits.Load() >= max(before+8, 100) && l.bumps.Load() >= 10 && l.audits.Load() >= 3 && l.reads.Load() >= 50 || t.Failed()
 	})
 	stop()
@@ -101,7 +109,7 @@ func (w *fixture) killAndRestart(v *victim) {
 		left, err = w.held(v.databases)
 		must(w.T, err)
 	}
-	cluster.Eventually(w.T, *settleLimit, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
+	eventually.Within(w.T, *settleLimit, fmt.Sprintf("the branches %v are settled after the return of the %s", left, v.name), func() bool {
 		now, err := w.held(v.databases)
 		return err == nil && !slices.ContainsFunc(left, func(name string) bool { return slices.Contains(now, name) })
 	})

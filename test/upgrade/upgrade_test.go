@@ -1,9 +1,10 @@
+//go:build soak
+
 // Package upgrade replaces the program of a running cluster under load, one process at a time. It builds three
-// releases, so it runs only with -upgrade (make upgrade).
+// releases, so it runs only with the build tag soak (make soak PARTS=upgrade).
 package upgrade
 
 import (
-	"flag"
 	"fmt"
 	"os"
 	"path/filepath"
@@ -15,24 +16,15 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // firstCommit defines cluster version 1. Until the first release, it moves whenever a format changes.
 const firstCommit = "3eb53497f93b2a2549de429443c44251ba630912"
 
-var enabled = flag.Bool("upgrade", false, "run the upgrade tests")
-
-func TestMain(m *testing.M) {
-	if flag.Parse(); *enabled {
-		os.Exit(cluster.Main(m, cluster.Build()))
-	}
-	m.Run()
-}
+func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 
 func thisTree(t *testing.T) release {
-	if !*enabled {
-		t.Skip("run 'make upgrade'")
-	}
 	t.Parallel()
 	return release{cluster.Program("concordat"), fsm.MaxVersion}
 }
@@ -71,7 +63,7 @@ func TestUpgradeToNextVersion(t *testing.T) {
 
 	// The older release now refuses to run, and leaves the data intact.
 	r.replace(n3.Process, older)
-	cluster.Eventually(t, cluster.Patience, "the older release exits", func() bool { return !n3.Running() })
+	eventually.True(t, "the older release exits", func() bool { return !n3.Running() })
 	if err := n3.Crashed(); !strings.Contains(err.Error(), fsm.ErrUnsupportedVersion.Error()) {
 		t.Errorf("the error does not say what to do: %v", err)
 	}
@@ -129,7 +121,7 @@ func (r *rollout) replace(p *local.Process, to release) {
 }
 
 func (r *rollout) lead(n *local.Node) {
-	cluster.Eventually(r.T, cluster.Patience, n.ID+" leads", func() bool {
+	eventually.True(r.T, n.ID+" leads", func() bool {
 		resp, _ := r.Client.TransferLeadership(r.T.Context(), n.ID)
 		return resp.GetLeader() == n.ID
 	})
@@ -143,7 +135,7 @@ func (r *rollout) awaitVersion(version uint32) {
 // awaitNodes waits until the status of every node that was not stopped satisfies ok.
 func (r *rollout) awaitNodes(what string, ok func(*pb.StatusResponse) bool) {
 	for _, n := range r.Nodes {
-		cluster.Eventually(r.T, cluster.Patience, n.ID+" "+what, func() bool {
+		eventually.True(r.T, n.ID+" "+what, func() bool {
 			running := n.Running()
 			must(r.T, n.Crashed())
 			if !running {
@@ -157,7 +149,7 @@ func (r *rollout) awaitNodes(what string, ok func(*pb.StatusResponse) bool) {
 
 // awaitLog waits until the log of any node contains text.
 func (r *rollout) awaitLog(text string) {
-	cluster.Eventually(r.T, cluster.Patience, "a node logs "+text, func() bool {
+	eventually.True(r.T, "a node logs "+text, func() bool {
 		return slices.ContainsFunc(r.Nodes, func(n *local.Node) bool {
 			log, _ := os.ReadFile(n.Log)
 			return strings.Contains(string(log), text)

@@ -40,16 +40,6 @@ func Must(t testing.TB, err error) {
 	}
 }
 
-// Eventually calls try until it succeeds, for at most Patience.
-func Eventually(t testing.TB, try func() error) {
-	t.Helper()
-	err := try()
-	for end := time.Now().Add(Patience); err != nil && time.Now().Before(end); err = try() {
-		time.Sleep(20 * time.Millisecond)
-	}
-	Must(t, err)
-}
-
 // Statement is a statement in a payload.
 type Statement struct {
 	SQL  string `json:"sql"`

@@ -21,7 +21,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/debian"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -118,7 +118,7 @@ func (term *Terminal) Run(b Block, meanwhile func()) {
 		meanwhile()
 	}
 	var status []byte
-	cluster.Eventually(term.t, patience, "these commands end:\n"+b.Commands, func() bool {
+	eventually.Within(term.t, patience, "these commands end:\n"+b.Commands, func() bool {
 		select {
 		case <-term.exited:
 			return true
@@ -137,12 +137,12 @@ func (term *Terminal) Run(b Block, meanwhile func()) {
 	}
 }
 
-// NeedPrograms provides those programs of the commands that a machine may lack, or skips the test.
+// NeedPrograms skips the test if the commands use a program that this machine lacks.
 func NeedPrograms(t testing.TB, commands string) {
 	t.Helper()
 	for _, program := range []string{"curl", "openssl"} {
 		if strings.Contains(commands, program+" ") {
-			skip.IfMissing(t, debian.Need(program, program))
+			skip.IfMissing(t, skip.NeedsProgram(program, program))
 		}
 	}
 }

@@ -1,4 +1,4 @@
-package tcc
+package e2e
 
 import (
 	"fmt"
@@ -10,14 +10,15 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 const low = -1000000
 
 // A KV branch and a TCC branch always get the same outcome.
-func TestTransactions(t *testing.T) {
+func TestTCCTransactions(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
+	f := newTCCFixture(t)
 	t.Run("outcomes", func(t *testing.T) { f.forTest(t).checkOutcomes() })
 	// Kill the agent or the service while each kind of request or response is in flight.
 	for _, call := range []string{"try", "confirm", "cancel"} {
@@ -31,7 +32,7 @@ func TestTransactions(t *testing.T) {
 	}
 }
 
-func (f *fixture) checkOutcomes() {
+func (f *tccFixture) checkOutcomes() {
 	for _, test := range []struct {
 		id      string
 		seats   int
@@ -67,7 +68,7 @@ func (f *fixture) checkOutcomes() {
 	}
 }
 
-func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
+func (f *tccFixture) killAt(name, call string, at phase, victim *local.Process) {
 	minBalance, payments := low, f.Participants["payments"]
 	if call == "cancel" {
 		minBalance = 0 // payments votes no, but is paused until the seat is reserved
@@ -86,7 +87,7 @@ func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
 		r, err = f.book(name, name, 1, name, minBalance)
 	}()
 	if call == "cancel" {
-		cluster.Eventually(f.T, cluster.Patience, "the seat is reserved", func() bool {
+		eventually.True(f.T, "the seat is reserved", func() bool {
 			seats, err := f.service.flight(name)
 			return err == nil && seats["reserved"] == 1
 		})
@@ -119,9 +120,9 @@ func (f *fixture) killAt(name, call string, at phase, victim *local.Process) {
 }
 
 // HTTP clients that book the same flight from the same account all commit.
-func TestOneRow(t *testing.T) {
+func TestTCCOneRow(t *testing.T) {
 	t.Parallel()
-	f := newFixture(t)
+	f := newTCCFixture(t)
 	account := cluster.Branch("payments", `{"op":"add","key":"ann","delta":-10}`)
 	f.wantBooked("LH1", "ann", cluster.Contend(t, f.Nodes, 50, 0, seats("LH1", 1), account))
 }

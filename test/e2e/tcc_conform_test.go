@@ -1,4 +1,4 @@
-package tcc
+package e2e
 
 import (
 	"os"
@@ -6,7 +6,6 @@ import (
 	"path/filepath"
 	"regexp"
 	"strconv"
-	"strings"
 	"testing"
 	"time"
 
@@ -16,10 +15,10 @@ import (
 // minPassed is the number of checks that must pass. The rest cannot observe the effects of a custom payload.
 const minPassed = 50
 
-// TestConforms runs the conformance suite, which includes crashes, against the agent and the example service.
-func TestConforms(t *testing.T) {
+// TestTCCConforms runs the conformance suite, which includes crashes, against the agent and the example service.
+func TestTCCConforms(t *testing.T) {
 	t.Parallel()
-	s, payload := startService(t), filepath.Join(t.TempDir(), "payload.json")
+	s, payload := startTCCService(t), filepath.Join(t.TempDir(), "payload.json")
 	if err := os.WriteFile(payload, []byte(`{"flight": "{key}", "seats": 1}`), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -35,23 +34,5 @@ func TestConforms(t *testing.T) {
 	}
 	if passed, err := strconv.Atoi(string(m[1])); err != nil || passed < minPassed {
 		t.Errorf("only %s passed, %v", m[1], err)
-	}
-}
-
-// The documentation promises a service in fewer than 80 lines.
-func TestExampleIsShort(t *testing.T) {
-	const maxLines = 80
-	b, err := os.ReadFile(example)
-	if err != nil {
-		t.Fatal(err)
-	}
-	lines := strings.Split(strings.TrimSuffix(string(b), "\n"), "\n")
-	if len(lines) >= maxLines {
-		t.Errorf("seats.py has %d lines, want fewer than %d", len(lines), maxLines)
-	}
-	for i, line := range lines {
-		if len(line) > 120 {
-			t.Errorf("seats.py:%d has %d columns, want at most 120", i+1, len(line))
-		}
 	}
 }

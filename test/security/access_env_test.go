@@ -1,12 +1,10 @@
-// Package access tests roles, grants, tokens, revocation and the audit log against real processes.
-package access
+package security
 
 import (
 	"context"
 	"crypto/tls"
 	"io"
 	"net/http"
-	"os"
 	"strings"
 	"testing"
 	"time"
@@ -21,8 +19,6 @@ import (
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 )
-
-func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 
 var shop = auth.Client.Named("shop")
 
@@ -44,11 +40,6 @@ func (e env) must(_ any, err error) {
 	if err != nil {
 		e.T.Fatal(err)
 	}
-}
-
-func (e env) eventually(what string, ok func() bool) {
-	e.T.Helper()
-	cluster.Eventually(e.T, cluster.Patience, what, ok)
 }
 
 func (e env) dial(address string, c *auth.Credentials, opts ...rpc.DialOption) *rpc.Conn {
