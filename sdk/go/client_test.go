@@ -14,7 +14,7 @@ import (
 )
 
 // steps matches what ends a run in a journal.
-const steps = `^(submit|release|get)|PREPARE TRANSACTION|(COMMIT|ROLLBACK) PREPARED`
+const steps = `^(submit|release|check)|PREPARE TRANSACTION|(COMMIT|ROLLBACK) PREPARED`
 
 func short(journal string) string {
 	return strings.NewReplacer("PREPARE TRANSACTION", "prepare", "COMMIT PREPARED", "commit", "ROLLBACK PREPARED", "rollback", " | ", " ").Replace(journal)
@@ -35,45 +35,45 @@ func kind(err error) string {
 
 func TestEndOfARun(t *testing.T) {
 	for _, c := range []struct {
-		id, submit, release, get string // answers are separated by commas, so JSON has semicolons
-		steps, err               string
+		id, submit, release, check string // answers are separated by commas, so JSON has semicolons
+		steps, err                 string
 	}{
 		{"", "COMMIT", "", "", "prepare submit commit", "<nil>"},
 		{"", "ABORT CONDITION", "", "", "prepare submit rollback", "aborted CONDITION"},
 		{"", "ABORT CONFLICT,COMMIT", "", "", "prepare submit rollback prepare submit commit", "<nil>"},
-		{"a", "ABORT CONFLICT", "", "", "get prepare submit rollback", "aborted CONFLICT"},
-		{"", "400 RUN_REFUSED,COMMIT", "", "", "prepare submit rollback prepare submit commit", "<nil>"},
-		{"", "drop,429 OVERLOADED,502,503 NO_LEADER,504,409 OUTCOME_UNKNOWN,400 WRONG_CLUSTER,COMMIT", "", "", "prepare" + strings.Repeat(" submit", 8) + " commit", "<nil>"},
-		{"", "403 PERMISSION_DENIED", "ABORT", "", "prepare submit release rollback", "error PERMISSION_DENIED"},
-		{"", "403 PERMISSION_DENIED", "OUTCOME_UNSPECIFIED", "", "prepare submit release", "error PERMISSION_DENIED"},
-		{"", "403 PERMISSION_DENIED", "COMMIT", "", "prepare submit release commit submit", "<nil>"},
-		{"", "503 PARTICIPANT_UNAVAILABLE", "ABORT", "", "prepare submit release rollback", "error PARTICIPANT_UNAVAILABLE"},
-		{"", "429 OVERLOADED,403 PERMISSION_DENIED", "500", "", "prepare submit submit release", "unknown outcome PERMISSION_DENIED"},
+		{"a", "ABORT CONFLICT", "", "", "check prepare submit rollback", "aborted CONFLICT"},
+		{"", "400 RUN_REFUSED RETRY rejected,COMMIT", "", "", "prepare submit release rollback prepare submit commit", "<nil>"},
+		{"", "drop,429 OVERLOADED RESEND,502,503 NO_LEADER,504,409 OUTCOME_UNKNOWN RESEND,400 WRONG_CLUSTER RESEND rejected,COMMIT", "", "", "prepare" + strings.Repeat(" submit", 8) + " commit", "<nil>"},
+		{"", "403 PERMISSION_DENIED FAIL rejected", "ABORT", "", "prepare submit release rollback", "error PERMISSION_DENIED"},
+		{"", "403 PERMISSION_DENIED FAIL rejected", "OUTCOME_UNSPECIFIED", "", "prepare submit release", "error PERMISSION_DENIED"},
+		{"", "403 PERMISSION_DENIED FAIL rejected", "COMMIT", "", "prepare submit release commit submit", "<nil>"},
+		{"", "503 PARTICIPANT_UNAVAILABLE FAIL", "ABORT", "", "prepare submit release rollback", "error PARTICIPANT_UNAVAILABLE"},
+		{"", "429 OVERLOADED RESEND,403 PERMISSION_DENIED FAIL rejected", "500", "", "prepare submit submit release", "unknown outcome PERMISSION_DENIED"},
 		{"", "500 INTERNAL", "ABORT", "", "prepare submit release rollback", "error INTERNAL"},
 		{"", "500 INTERNAL", "500", "", "prepare submit release", "unknown outcome INTERNAL"},
+		{"", "403", "500", "", "prepare submit release", "unknown outcome"},
+		{"", "503 NEW_REASON NEW_ACTION", "ABORT", "", "prepare submit release rollback", "error NEW_REASON"},
 		{"", "307", "500", "", "prepare submit release", "unknown outcome"},
 		{"", "OUTCOME_UNSPECIFIED", "500", "", "prepare submit release", "unknown outcome"},
 		{"", "409 MAY_HAVE_COMMITTED", "OUTCOME_UNSPECIFIED", "", "prepare submit release", "unknown outcome MAY_HAVE_COMMITTED"},
-		{"", "400 EXPIRED,COMMIT", "OUTCOME_UNSPECIFIED", "", "prepare submit release prepare submit commit", "<nil>"},
-		{"", "400 WRONG_GENERATION,COMMIT", "ABORT", "", "prepare submit release rollback prepare submit commit", "<nil>"},
-		{"", "drop,400 EXPIRED", "OUTCOME_UNSPECIFIED", "", "prepare submit submit release", "unknown outcome EXPIRED"},
-		{"a", "", "", "COMMIT", "get", "already committed"},
-		{"a", "", "", "OUTCOME_UNSPECIFIED,OUTCOME_UNSPECIFIED,ABORT REQUESTED", "get get get", "aborted REQUESTED"},
-		{"a", "COMMIT", "", "409 MAY_HAVE_COMMITTED", "get prepare submit commit", "<nil>"},
-		{"a", "", "", "409 MAY_HAVE_COMMITTED bank", "get", "unknown outcome MAY_HAVE_COMMITTED"},
-		{"a", "409 ID_REUSED", "ABORT", "404 NOT_FOUND,COMMIT", "get prepare submit release rollback get", "already committed"},
-		{"a", "400 RUN_REFUSED,COMMIT", "", "", "get prepare submit rollback get prepare submit commit", "<nil>"},
+		{"", "400 EXPIRED RETRY rejected,COMMIT", "OUTCOME_UNSPECIFIED", "", "prepare submit release prepare submit commit", "<nil>"},
+		{"", "400 WRONG_GENERATION RETRY rejected,COMMIT", "ABORT", "", "prepare submit release rollback prepare submit commit", "<nil>"},
+		{"", "drop,400 EXPIRED RETRY rejected", "OUTCOME_UNSPECIFIED", "", "prepare submit submit release", "unknown outcome EXPIRED"},
+		{"a", "", "", "COMMIT", "check", "already committed"},
+		{"a", "", "", "OUTCOME_UNSPECIFIED,OUTCOME_UNSPECIFIED,ABORT REQUESTED", "check check check", "aborted REQUESTED"},
+		{"a", "", "", "409 MAY_HAVE_COMMITTED", "check", "unknown outcome MAY_HAVE_COMMITTED"},
+		{"a", "409 ID_REUSED RETRY rejected", "ABORT", "free,COMMIT", "check prepare submit release rollback check", "already committed"},
+		{"a", "400 RUN_REFUSED RETRY rejected,COMMIT", "", "", "check prepare submit release rollback check prepare submit commit", "<nil>"},
 		{"a'", "", "", "", "", "error INVALID_ARGUMENT"},
-		{"", "403 PERMISSION_DENIED", "403 PERMISSION_DENIED,ABORT", "", "prepare submit release release rollback", "error PERMISSION_DENIED"},
 		{"", `{"outcome": "COMMIT"; "heuristic": "HEURISTIC_NONE"}`, "", "", "prepare submit commit", "<nil>"},
 		{"", `{"outcome": "COMMIT"; "heuristic": "HEURISTIC_MAYBE_MIXED"}`, "", "", "prepare submit commit", "unknown outcome HEURISTIC_MAYBE_MIXED"},
 		{"", `{"outcome": "ABORT"; "reason": {"code": "CONFLICT"}; "heuristic": "HEURISTIC_MIXED"}`, "", "", "prepare submit rollback", "unknown outcome HEURISTIC_MIXED"},
-		{"a", "", "", `{"outcome": "COMMIT"; "heuristic": "HEURISTIC_MIXED"}`, "get", "unknown outcome HEURISTIC_MIXED"},
+		{"a", "", "", `{"outcome": "COMMIT"; "heuristic": "HEURISTIC_MIXED"}`, "check", "unknown outcome HEURISTIC_MIXED"},
 	} {
-		t.Run(fmt.Sprint(c.id, " ", c.submit, " ", c.release, " ", c.get), func(t *testing.T) {
+		t.Run(fmt.Sprint(c.id, " ", c.submit, " ", c.release, " ", c.check), func(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t)
-			for call, answers := range map[string]string{"submit": c.submit, "release": c.release, "get": c.get} {
+			for call, answers := range map[string]string{"submit": c.submit, "release": c.release, "check": c.check} {
 				if answers != "" {
 					w.nodes[0].set(call, strings.Split(strings.NewReplacer(",", "|", ";", ",").Replace(answers), "|")...)
 				}
@@ -187,12 +187,35 @@ func TestConflictsAndTimeouts(t *testing.T) {
 	is(t, err, ErrConflict)
 	is(t, err, context.Canceled)
 	equal(t, "runs", runs, 3)
-	equal(t, "runs that wait long", w.matching(`, 2500, `), ", 2500, ")
+	equal(t, "runs that wait long", w.longWaits(), 1)
 
 	_, err = w.Transaction(background, func(ctx context.Context) error { runs++; <-ctx.Done(); return nil }, WithTimeout(time.Millisecond))
 	is(t, err, context.DeadlineExceeded)
 	equal(t, "names the option", strings.Contains(fmt.Sprint(err), "WithTimeout"), true)
 	equal(t, "runs", runs, 4)
+}
+
+// longWaits counts the branches that have begun with a lock timeout of a second or more.
+func (w *world) longWaits() int { return strings.Count(w.matching(`, \d{4}, false`), "false") }
+
+func TestTransactionIsNamedAfterItsFunction(t *testing.T) {
+	w := newWorld(t)
+	deadlocks := func(ctx context.Context) error { return w.write(ctx) }
+	innocent := func(ctx context.Context) error { return w.write(ctx) }
+
+	w.database.fail("UPDATE", postgresError("55P03"))
+	for i, f := range []func(context.Context) error{deadlocks, deadlocks, innocent} {
+		_, err := w.Transaction(background, f)
+		must(t, err)
+		equal(t, "runs that wait long", w.longWaits(), []int{1, 1, 2}[i])
+	}
+
+	for name := range w.suspects.since {
+		w.suspects.since[name] = time.Now().Add(-deadlockMemory)
+	}
+	_, err := w.Transaction(background, deadlocks)
+	must(t, err)
+	equal(t, "runs that wait long, later", w.longWaits(), 3)
 }
 
 func TestSubmitAndGet(t *testing.T) {
@@ -212,14 +235,14 @@ func TestSubmitAndGet(t *testing.T) {
 	equal(t, "request", w.matching(`\{.*`), `{"id":"a","since":"1","wait":"COMPLETED","timeout":"2.000s","chosen_id":true,"branches":[{"participant":"kv","payload":{"n":1}}]}`)
 
 	for answers, want := range map[string]string{
-		"400 INVALID_ARGUMENT": "error INVALID_ARGUMENT", "drop,400 EXPIRED": "unknown outcome EXPIRED", "409 ID_REUSED": "error ID_REUSED", "ABORT CONDITION": "aborted CONDITION",
+		"400 INVALID_ARGUMENT FAIL rejected": "error INVALID_ARGUMENT", "drop,400 EXPIRED RETRY rejected": "unknown outcome EXPIRED", "409 ID_REUSED FAIL rejected": "error ID_REUSED", "ABORT CONDITION": "aborted CONDITION",
 	} {
 		n.set("submit", strings.Split(answers, ",")...)
 		_, err = w.Submit(background, branches, WithID("a"))
 		equal(t, answers, kind(err), want)
 	}
 	equal(t, "message", err != nil && strings.HasPrefix(err.Error(), "concordat: "), true)
-	equal(t, "other calls", w.matching("^(release|get)"), "")
+	equal(t, "other calls", w.matching("^(release|check)"), "")
 	for answer, want := range map[string]string{
 		"COMMIT": "<nil>", "ABORT TIMEOUT": "aborted TIMEOUT", "OUTCOME_UNSPECIFIED": "unknown outcome", "404 NOT_FOUND": "not found NOT_FOUND", "404": "error",
 	} {

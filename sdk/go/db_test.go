@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"database/sql/driver"
 	"errors"
+	"fmt"
 	"regexp"
 	"strings"
 	"testing"
@@ -34,38 +35,39 @@ func play(ctx context.Context, db *sql.DB, script string) {
 	}
 }
 
-// TestRoundTrips shows each round trip of a branch before its prepare. "+N" sets a savepoint, "!N" releases it, and "-N"
-// rolls back to it. FAIL is a statement that fails.
+// TestRoundTrips shows each round trip of a branch before its prepare. "+NAME" sets a savepoint, "!NAME" releases it,
+// "-NAME" rolls back to it, and "?" asks whether it has written. FAIL is a statement that fails.
 func TestRoundTrips(t *testing.T) {
 	for _, c := range []struct {
 		script, want string
 		err          error
 	}{
-		{"UPDATE", "BEGIN; +1 | UPDATE", nil},
-		{"UPDATE, FAIL, UPDATE", "BEGIN; +1 | UPDATE | !1; +1 | FAIL | -1 | !1; +1 | UPDATE", nil},
-		{"a+, a: UPDATE, a: DELETE, a!", "BEGIN; +1 | UPDATE | DELETE", nil},
-		{"a+, a: UPDATE, a-, a+, a: DELETE", "BEGIN; +1 | UPDATE | -1 | !1; +1 | DELETE | ROLLBACK", ErrRollbackOnly},
-		{"a+, a: SELECT", "BEGIN; +1 | SELECT | -1", nil},
-		{"a+, SELECT, a: UPDATE, a-", "BEGIN; +1 | +2 | SELECT | !2 | UPDATE | -1", nil},
-		{"FAIL, UPDATE, DELETE", "BEGIN; +1 | FAIL | -1 | !1; +1 | UPDATE | !1; +1 | DELETE", nil},
-		{"a+, SELECT, a!, UPDATE", "BEGIN; +1 | +2 | SELECT | !1; +1 | UPDATE", nil},
-		{"a+, UPDATE, a!", "BEGIN; +1 | +2 | UPDATE", nil},
-		{"a+, UPDATE, a-", "BEGIN; +1 | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, b+, b: UPDATE, b-, a-", "BEGIN; +1 | +2 | UPDATE | -2 | -1", nil},
-		{"a+, b+, b: UPDATE, b!, a-", "BEGIN; +1 | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, b+, a: UPDATE, a!, b-", "BEGIN; +1 | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"a+, b+, a-, b: UPDATE, b!", "BEGIN; +1 | +2 | -1 | !1; +1 | UPDATE", nil},
-		{"a+, a: SAVEPOINT s, SELECT, a: ROLLBACK TO s, a: UPDATE, a!", "BEGIN; +1 | SAVEPOINT s | +2 | SELECT | ROLLBACK TO s | UPDATE", nil},
-		{"a+, a: SAVEPOINT s, UPDATE, a: ROLLBACK TO SAVEPOINT S, a!", "BEGIN; +1 | SAVEPOINT s | +2 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"c: begin isolation level serializable;, c: UPDATE, c: COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE; +1 | UPDATE", nil},
-		{"c: START TRANSACTION, c: UPDATE, c: ROLLBACK", "BEGIN; +1 | UPDATE | -1", nil},
-		{"BEGIN, UPDATE", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
-		{"UPDATE, COMMIT", "BEGIN; +1 | UPDATE | ROLLBACK", ErrRollbackOnly},
-		{"SELECT; notify a", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
-		{"LISTEN a", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
-		{"SELECT pg_catalog.PG_NOTIFY($1,$2)", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
-		{"UPDATE notify", "BEGIN; +1 | UPDATE notify", nil},
-		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +1 | ROLLBACK", ErrRollbackOnly},
+		{"UPDATE", "BEGIN; +tx | UPDATE", nil},
+		{"UPDATE, FAIL, UPDATE", "BEGIN; +tx | UPDATE | !tx; +tx | FAIL | -tx | !tx; +tx | UPDATE", nil},
+		{"a+, a: UPDATE, a: DELETE, a!", "BEGIN; +tx | UPDATE | DELETE", nil},
+		{"a+, a: UPDATE, a-, a+, a: DELETE", "BEGIN; +tx | UPDATE | -tx | !tx; +tx | DELETE | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: SELECT", "BEGIN; +tx | SELECT | ? | -tx", nil},
+		{"a+, a: FAIL, a!, UPDATE", "BEGIN; +tx | FAIL | -tx | !tx; +tx | UPDATE", nil},
+		{"a+, a: SAVEPOINT s, a: FAIL, a: ROLLBACK TO S, a!", "BEGIN; +tx | SAVEPOINT s | FAIL | ROLLBACK TO S", nil},
+		{"a+, SELECT, a: UPDATE, a-", "BEGIN; +tx | SELECT | !tx; +tx | UPDATE | -tx", nil},
+		{"a+, b+, a: UPDATE, a!, b-", "BEGIN; +tx | UPDATE", nil},
+		{"a+, a: SELECT, UPDATE, a-", "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE", nil},
+		{"a+, a: SELECT, UPDATE, a: DELETE, a!", "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE | !tx; +tx | DELETE | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: UPDATE, DELETE, a!", "BEGIN; +tx | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: UPDATE, SELECT, a!", "BEGIN; +tx | UPDATE | +read; read-only | SELECT | -read; !read", nil},
+		{"a+, a: UPDATE, SELECT, a-", "BEGIN; +tx | UPDATE | +read; read-only | SELECT | -read; !read | -tx | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: SAVEPOINT s, UPDATE, a: ROLLBACK TO s, a!", `BEGIN; +tx | SAVEPOINT s | ? | !tx; +tx | UPDATE | !tx; +tx; SAVEPOINT "s" | ROLLBACK TO s`, nil},
+		{"a+, a: SET LOCAL ROLE r, SELECT, a: UPDATE, a!", "BEGIN; +tx | save | SET LOCAL ROLE r | ? | restore | !tx; +tx | SELECT | !tx; +tx; resume | UPDATE | restore", nil},
+		{"a+, a: SAVEPOINT s, a: SET LOCAL ROLE r, SELECT, a: ROLLBACK TO s, a!", "BEGIN; +tx | SAVEPOINT s | save | SET LOCAL ROLE r | ? | restore | !tx; +tx | SELECT | ROLLBACK", ErrRollbackOnly},
+		{"c: begin isolation level serializable;, c: UPDATE, c: COMMIT", "BEGIN ISOLATION LEVEL SERIALIZABLE; +tx | UPDATE", nil},
+		{"c: START TRANSACTION, c: UPDATE, c: ROLLBACK", "BEGIN; +tx | UPDATE | -tx", nil},
+		{"BEGIN, UPDATE", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
+		{"UPDATE, COMMIT", "BEGIN; +tx | UPDATE | ROLLBACK", ErrRollbackOnly},
+		{"SELECT; notify a", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
+		{"LISTEN a", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
+		{"SELECT pg_catalog.PG_NOTIFY($1,$2)", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
+		{"UPDATE notify", "BEGIN; +tx | UPDATE notify", nil},
+		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 	} {
 		w := newWorld(t)
 		w.database.fail("FAIL", postgresError("23505"))
@@ -75,7 +77,9 @@ func TestRoundTrips(t *testing.T) {
 		})
 		is(t, err, c.err)
 		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
-		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+").Replace(got)
+		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
+			"SELECT concordat.savepoint_has_written()::text", "?", "SET LOCAL transaction_read_only = on", "read-only").Replace(got)
+		got = regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1")
 		equal(t, c.script, got, c.want)
 	}
 }
@@ -117,17 +121,44 @@ func TestBrokenConnectionNeverRepeatsAStatement(t *testing.T) {
 	equal(t, "statements", w.matching("BEGIN|UPDATE|PREPARE"), "BEGIN | BEGIN | UPDATE")
 }
 
-func TestSecondUseShortensTheLockTimeout(t *testing.T) {
+func TestSetupsThatAreRefused(t *testing.T) {
+	for advice, change := range map[string]func(*world){
+		"use pgx":          func(w *world) { w.database.probed = errors.New("an error without a code") },
+		"call WrapDB once": func(w *world) { w.db = WrapDB(w.db) },
+	} {
+		w := newWorld(t)
+		change(w)
+		must(t, w.write(background))
+
+		_, err := w.Transaction(background, func(ctx context.Context) error { _ = w.write(ctx); return nil })
+		is(t, err, ErrRollbackOnly)
+		equal(t, advice, strings.Contains(fmt.Sprint(err), advice), true)
+	}
+}
+
+func TestConnectionDoesNotLoseItsSession(t *testing.T) {
 	w := newWorld(t)
-	_, other := openDatabase(t, w.journal, "shop")
-	_, err := w.Transaction(background, func(ctx context.Context) error {
-		play(ctx, w.db, "UPDATE, UPDATE")
-		play(ctx, other, "DELETE, DELETE")
-		play(ctx, w.db, "a+, a: UPDATE, a: UPDATE, a-, UPDATE")
-		return nil
-	})
+	conn, err := w.db.Conn(background)
 	must(t, err)
-	equal(t, "statements", w.matching("UPDATE|DELETE|limit"), "UPDATE | UPDATE | DELETE | DELETE | limit | UPDATE | UPDATE | limit | UPDATE")
+	defer conn.Close()
+	_, err = conn.ExecContext(background, "SET search_path TO tenant")
+	must(t, err)
+
+	_, err = w.Transaction(background, func(ctx context.Context) error { _, err := conn.ExecContext(ctx, "UPDATE a"); return err })
+	is(t, err, ErrRollbackOnly)
+	equal(t, "statements", w.matching("UPDATE"), "")
+}
+
+func TestRollbackDoesNotSilentlyDropAnotherGoroutinesCallback(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		tx, err := w.db.BeginTx(ctx, nil)
+		must(t, err)
+		added := make(chan error)
+		go func() { added <- AfterCommit(ctx, func() { t.Error("called") }) }()
+		return errors.Join(<-added, tx.Rollback())
+	})
+	is(t, err, ErrRollbackOnly)
 }
 
 func TestMismatchedContexts(t *testing.T) {
@@ -155,6 +186,7 @@ func TestMismatchedContexts(t *testing.T) {
 	})
 	must(t, err)
 	is(t, w.write(ended), ErrNoTransaction)
+	equal(t, "the error advises Local", strings.Contains(fmt.Sprint(w.write(ended)), "concordat.Local"), true)
 	_, err = tx.Exec("UPDATE a")
 	is(t, err, ErrNoTransaction)
 	is(t, tx.Commit(), ErrNoTransaction)

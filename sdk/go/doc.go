@@ -9,21 +9,22 @@
 //	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
 //	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.0.0
 //
-// This command runs a cluster and an agent for each database, and prints the variables that [NewClient] reads:
+// This command runs a cluster and an agent for each database, and prints the variables that callers and services read:
 //
 //	concordat dev --postgres orders=postgres://localhost/orders --mysql stock='root@/stock'
 //
 // # A service
 //
-// A service wraps its pool with [WrapDB], and its router with [Middleware]. It needs no port, certificate or
-// registration, and never talks to the cluster.
+// A service wraps its pool with [WrapDB], and its router with [Middleware]. It shares a key with its callers, in
+// CONCORDAT_SIGNING_KEYS, and joins only transactions that are signed with it. It needs no port, certificate or
+// registration, and never talks to the cluster. [NewService] has options for all routes or for some.
 //
-//	db = concordat.WrapDB(db)
+//	db = concordat.WrapDB(db, concordat.Strict())
 //	http.ListenAndServe(":8080", concordat.Middleware(mux))
 //
 // The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
-// GORM's db.WithContext(ctx), sqlc's queries. With gin, pass c.Request.Context(), not c, and see [Middleware] for its
-// recovery. A statement without that context commits alone; [Require] and [Strict] turn this mistake into an error.
+// GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit alone, so a [Strict] pool
+// refuses it. With another pool, the mistake is noticed only afterwards, and only if all statements of a request make it.
 //
 // If the handler answers with a status below 400, its work is prepared and waits for the caller. Otherwise it is
 // rolled back. A request that is not part of a transaction works as before.
@@ -54,9 +55,9 @@
 //
 // # What to know
 //
-// The function may run several times. One execution is a run. No database sees a deadlock across two databases, so
-// most lock waits are short, and a run that loses one is rolled back and repeated. Send mail and messages in
-// [AfterCommit].
+// The function may run several times. One execution is a run. No database sees a deadlock across two databases, so a run
+// waits only about a second for a lock, and is then rolled back and retried. Send mail and messages in [AfterCommit], or
+// see [WithMaxRetries].
 //
 // A run has one branch in each database. A second call that writes to or reads from a database in which the run has
 // written could not see that work, and fails with [ErrSecondCall]. Merge such calls, or declare them [Independent].
@@ -68,5 +69,50 @@
 //
 // After [ErrUnknownOutcome] the transaction may have committed. Ask [Client.Get], or use [WithID] and call again.
 //
-// The modules concordatpgx and concordatgrpc, in the directories of these names, add pgx pools and gRPC.
+// # Local transactions
+//
+// In a run, the application's own transactions are savepoints on one connection. Each keeps its own rollback and its own
+// SET LOCAL. Writers in different goroutines run one after the other, and a reader may run beside a writer, whose
+// uncommitted writes it then sees. What a savepoint cannot do fails the run with [ErrRollbackOnly] and advice:
+//
+//   - a write through the pool or a second transaction, while the same goroutine has written in an open one;
+//   - overlap that could lose an update, or that has read a write which is then rolled back;
+//   - the rollback of a transaction that was open during a call, if that call has written;
+//   - a stricter isolation level after the first statement (see [Route] and [WithIsolation]);
+//   - a session lock, or NOTIFY.
+//
+// A request takes one connection from each pool, with the context of its first statement. So a connector or driver hook
+// that chooses a database or tenant from the context is asked once. Use a pool for each, or SET LOCAL.
+//
+// # Frameworks
+//
+// The library needs Go 1.23. It is tested with net/http, gin 1.12, Echo 4.16, connect-go 1.21, GORM 1.31, sqlc, pgx 5.12,
+// lib/pq 1.12 and go-sql-driver/mysql 1.10. The modules concordatpgx and concordatgrpc, in the directories of these names,
+// add pgx pools and gRPC. An adapter for anything else needs only [Service.Join], [StartCall] and [InTransaction].
+//
+// With Echo, an error that the handler returns rolls its work back:
+//
+//	e.Use(echo.WrapMiddleware(concordat.Middleware))
+//
+// The unary calls of connect-go take part in all three of its protocols:
+//
+//	path, handler := shopconnect.NewOrdersHandler(orders)
+//	mux.Handle(path, concordat.Middleware(handler))
+//	client := shopconnect.NewOrdersClient(&http.Client{Transport: concordat.Transport(nil)}, url)
+//
+// With gin, put the middleware around the engine, and pass c.Request.Context() to statements, not c.
+//
+// If a handler writes a successful status and fails afterwards, gin and Echo keep that status. The work then commits, as
+// it does without a transaction. To roll it back, call [SetRollbackOnly] where the framework reports the failure:
+//
+//	router.Use(gin.CustomRecovery(func(c *gin.Context, _ any) {
+//		if c.Writer.Written() {
+//			concordat.SetRollbackOnly(c.Request.Context())
+//		}
+//		c.AbortWithStatus(http.StatusInternalServerError)
+//	}))
+//
+// # Tests
+//
+// [NewTestClient] runs transactions without a cluster, and can force a retry.
 package concordat

@@ -24,7 +24,7 @@ func Example_service() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	db = concordat.WrapDB(db)
+	db = concordat.WrapDB(db, concordat.Strict())
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /take/{item}", func(w http.ResponseWriter, r *http.Request) {
@@ -90,21 +90,36 @@ func ExampleClient_Submit() {
 	}
 }
 
-// A middleware for routes that must not commit alone, and must not hold locks for more than 5 s. It goes inside
-// concordat.Middleware.
-func ExampleRequire() {
-	required := func(next http.Handler) http.Handler {
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if err := errors.Join(concordat.Require(r.Context()), concordat.LimitTimeout(r.Context(), 5*time.Second)); err != nil {
-				http.Error(w, err.Error(), http.StatusBadRequest)
-				return
-			}
-			next.ServeHTTP(w, r)
-		})
+// This service joins transactions on two routes only, and lets no caller hold its locks for more than 5 s.
+func ExampleNewService() {
+	service, err := concordat.NewService(concordat.ServiceConfig{
+		Default: concordat.Route{Incoming: concordat.Refuse, MaxTimeout: 5 * time.Second},
+		Routes: map[string]concordat.Route{
+			"POST /charges": {Incoming: concordat.Require, Isolation: sql.LevelSerializable},
+			"POST /quotes":  {Incoming: concordat.Accept, AllowNoWork: true},
+		},
+	})
+	if err != nil {
+		log.Fatal(err)
 	}
-	mux := http.NewServeMux()
-	mux.Handle("POST /charge", required(http.NotFoundHandler()))
-	log.Fatal(http.ListenAndServe("localhost:8080", concordat.Middleware(mux)))
+	log.Fatal(http.ListenAndServe("localhost:8080", service.Middleware(http.DefaultServeMux)))
+}
+
+// A forced retry shows which effects a conflict would repeat.
+func ExampleNewTestClient() {
+	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
+
+	_, err := client.Transaction(context.Background(), func(ctx context.Context) error {
+		fmt.Println("mail from the function")
+		return concordat.AfterCommit(ctx, func() { fmt.Println("mail from a callback") })
+	})
+	if err != nil {
+		log.Fatal(err)
+	}
+	// Output:
+	// mail from the function
+	// mail from the function
+	// mail from a callback
 }
 
 // The audit row stays even if the run is rolled back.

@@ -34,6 +34,7 @@ func TestMain(m *testing.M) {
 	for _, name := range []string{"HTTP_NODES", "CREDENTIALS", "TOKEN", "CA"} {
 		os.Unsetenv("CONCORDAT_" + name)
 	}
+	os.Setenv("CONCORDAT_SIGNING_KEYS", keys[0])
 	statusTimeout, releaseWait = time.Minute, time.Minute
 	os.Exit(m.Run())
 }
@@ -158,7 +159,7 @@ func (a *authority) serve(t testing.TB, identity, ip string, handler http.Handle
 }
 
 // node is a fake node. It gives the answers of its script in order, and repeats the last one of each call. An answer is an
-// outcome, "STATUS REASON", "drop", or a JSON object.
+// outcome, "STATUS [REASON [ACTION [rejected]]]", "drop", "free", or a JSON object.
 type node struct {
 	*journal
 	name string
@@ -194,6 +195,8 @@ func (n *node) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		call = "status"
 	case strings.HasSuffix(req.URL.Path, ":release"):
 		call = "release"
+	case strings.HasSuffix(req.URL.Path, ":check"):
+		call = "check"
 	case req.Method == http.MethodPost:
 		call = "submit"
 	}
@@ -213,22 +216,31 @@ func (n *node) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		before(call, req, body)
 	}
 	var status int
-	var reason string
-	switch fields, _ := fmt.Sscan(answer, &status, &reason); {
+	var reason, action, rejected string
+	switch fields, _ := fmt.Sscan(answer, &status, &reason, &action, &rejected); {
 	case answer == "drop":
 		panic(http.ErrAbortHandler)
 	case fields > 0:
 		w.Header().Set("Location", "/elsewhere")
 		w.WriteHeader(status)
-		fmt.Fprintf(w, `{"message": "as scripted", "details": {"reason": %q, "prepared_at": %q}}`, reason, strings.Join(strings.Fields(answer)[fields:], ""))
+		fmt.Fprintf(w, `{"message": "as scripted", "details": {"reason": %q, "action": %q, "rejected": "%t"}}`, reason, action, rejected != "")
 	case call == "status":
 		fmt.Fprintf(w, `{"index": "%d", "id_prefix": "app-", "cluster_id": "c", "timeline": "t", %s}`, index, answer)
-	case strings.HasPrefix(answer, "{"):
-		fmt.Fprint(w, answer)
+	case answer == "free":
+		fmt.Fprint(w, `{"free": true}`)
+	case call == "check":
+		fmt.Fprintf(w, `{"transaction": %s}`, transactionJSON(answer))
 	default:
-		outcome, code, _ := strings.Cut(answer, " ")
-		fmt.Fprintf(w, `{"outcome": %q, "reason": {"code": %q, "participant": "kv", "message": "why"}}`, outcome, code)
+		fmt.Fprint(w, transactionJSON(answer))
 	}
+}
+
+func transactionJSON(answer string) string {
+	if strings.HasPrefix(answer, "{") {
+		return answer
+	}
+	outcome, code, _ := strings.Cut(answer, " ")
+	return fmt.Sprintf(`{"outcome": %q, "reason": {"code": %q, "participant": "kv", "message": "why"}}`, outcome, code)
 }
 
 // world has a client of fake nodes, and a wrapped pool of a fake PostgreSQL.
@@ -250,7 +262,7 @@ func newWorld(t testing.TB, statuses ...string) *world {
 	}
 	for i, status := range statuses {
 		n := &node{journal: w.journal, name: fmt.Sprint("n", i+1), script: map[string][]string{
-			"status": {status}, "submit": {"COMMIT"}, "release": {"ABORT"}, "get": {"404 NOT_FOUND"},
+			"status": {status}, "submit": {"COMMIT"}, "release": {"ABORT"}, "get": {"404 NOT_FOUND"}, "check": {"free"},
 		}}
 		server := w.ca.serve(t, "node/"+n.name, "127.0.0.1", n)
 		w.nodes, w.servers, config.Nodes = append(w.nodes, n), append(w.servers, server), append(config.Nodes, server.URL)
@@ -274,6 +286,7 @@ type database struct {
 	*journal
 	participant string
 	pool        *sql.DB
+	probed      error // the answer to the test of the driver
 
 	mu      sync.Mutex
 	faults  map[string]error // by the start of a statement; each strikes once
@@ -290,7 +303,7 @@ func (e postgresError) SQLState() string { return string(e[:5]) }
 
 // openDatabase returns a wrapped pool, and checks at the end of the test that all connections are back.
 func openDatabase(t testing.TB, j *journal, participant string, options ...DBOption) (*database, *sql.DB) {
-	d := &database{journal: j, participant: participant, faults: map[string]error{}, outcome: "prepared"}
+	d := &database{journal: j, participant: participant, probed: postgresError("YC000"), faults: map[string]error{}, outcome: "prepared"}
 	d.pool = sql.OpenDB(d)
 	db := WrapDB(d.pool, options...)
 	t.Cleanup(func() {
@@ -327,6 +340,9 @@ func (c *fakeConn) Commit() error             { c.add("sql COMMIT"); return nil 
 func (c *fakeConn) Rollback() error           { c.add("sql ROLLBACK"); return nil }
 
 func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.NamedValue) (driver.Result, error) {
+	if strings.Contains(text, "YC000") {
+		return nil, c.probed
+	}
 	c.add("sql " + text)
 	if _, rest, ok := strings.Cut(text, "begin_branch('"); ok {
 		c.run, _, _ = strings.Cut(rest, "'")
@@ -350,6 +366,9 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	if text == "SELECT version()" {
 		return &fakeRows{"PostgreSQL 18"}, nil
 	}
+	if strings.Contains(text, "function_traits") {
+		return &fakeRows{""}, nil
+	}
 	if _, err := c.ExecContext(ctx, text, nil); err != nil {
 		return nil, err
 	}
@@ -358,6 +377,10 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	switch {
 	case strings.Contains(text, "name_branch"):
 		return &fakeRows{c.participant + "=" + c.run + ":owner:1:0123456789ab"}, nil
+	case strings.Contains(text, "savepoint_has_written"):
+		return &fakeRows{"false"}, nil
+	case strings.Contains(text, "restore_settings"):
+		return &fakeRows{"ab"}, nil
 	case strings.Contains(text, "branch_outcome"):
 		return &fakeRows{c.outcome}, nil
 	}

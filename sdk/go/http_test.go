@@ -15,12 +15,17 @@ import (
 	"strings"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
 
-const (
-	header  = "a:12345678;timeout=60000"
-	receipt = "1 bank=a:12345678:owner:1:0123456789ab"
-)
+const receipt = "1 bank=a:12345678:owner:1:0123456789ab"
+
+var keys = header.Keys{strings.Repeat("k", 32)}
+
+func newHeader() string {
+	return keys.Sign(header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
+}
 
 var services = &http.Client{Transport: Transport(nil)}
 
@@ -34,7 +39,7 @@ func serve(t testing.TB, handler http.Handler) string {
 
 // fetch returns the response with its body read.
 func fetch(ctx context.Context, url string, headers ...string) (*http.Response, string, error) {
-	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil)
+	req, _ := http.NewRequestWithContext(ctx, http.MethodGet, url, nil)
 	req.Header["Concordat-Transaction"] = headers
 	resp, err := services.Do(req)
 	if err != nil {
@@ -45,30 +50,6 @@ func fetch(ctx context.Context, url string, headers ...string) (*http.Response, 
 	return resp, string(body), err
 }
 
-func TestTransactionHeader(t *testing.T) {
-	j := &journal{}
-	_, db := openDatabase(t, j, "bank")
-	url := serve(t, Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { _, _ = db.ExecContext(req.Context(), "UPDATE a") })))
-	for _, values := range [][]string{
-		{""}, {"a"}, {"a:1234567"}, {"a:1234567890123456"}, {"..:12345678"}, {"a':12345678"}, {"a:1234567'"}, {"ä:12345678"}, {strings.Repeat("a", 49) + ":12345678"},
-		{"a:12345678;timeout=0"}, {"a:12345678;timeout=60001"}, {"a:12345678;timeout=+5"}, {"a:12345678;lock-timeout"}, {header, header}, {"a:12345678;x=1, " + header},
-	} {
-		resp, _, err := fetch(background, url, values...)
-		must(t, err)
-		equal(t, fmt.Sprint("status for ", values), resp.StatusCode, http.StatusBadRequest)
-	}
-	equal(t, "statements", j.matching(".+"), "")
-	for _, value := range []string{"a:12345678", "a:12345678;new;lock-timeout=12;later=x"} {
-		resp, _, err := fetch(background, url, value)
-		must(t, err)
-		equal(t, "receipts", strings.HasPrefix(resp.Header.Get("Concordat-Receipts"), "1 bank=a:12345678:owner:"), true)
-	}
-	equal(t, "lock timeouts", j.matching(`\d+, false`), "10000, false | 12, false")
-	resp, _, err := fetch(background, url)
-	must(t, err)
-	equal(t, "receipts without a transaction", len(resp.Header["Concordat-Receipts"]), 0)
-}
-
 func TestMiddleware(t *testing.T) {
 	type env struct {
 		http.ResponseWriter
@@ -76,6 +57,7 @@ func TestMiddleware(t *testing.T) {
 		*world
 		ctx context.Context
 	}
+	routes := map[string]Route{"lost context": {Incoming: Require}, "timeout": {MaxTimeout: 50 * time.Millisecond}, "inner route refuses": {Incoming: Refuse}}
 	for name, c := range map[string]struct {
 		handler        func(e env)
 		status         int
@@ -84,7 +66,7 @@ func TestMiddleware(t *testing.T) {
 		"nothing":         {func(env) {}, 200, "none", ""},
 		"held":            {func(e env) { fmt.Fprint(e, "ok"); _ = e.write(e.ctx) }, 200, receipt, "ok"},
 		"error status":    {func(e env) { _ = e.write(e.ctx); http.Error(e, "no", 404) }, 404, "none", "no"},
-		"panic":           {func(e env) { _ = e.write(e.ctx); fmt.Fprint(e, "ok"); panic("boom") }, 500, "none", "boom"},
+		"panic":           {func(e env) { _ = e.write(e.ctx); fmt.Fprint(e, "ok"); panic("boom") }, 500, "", "boom"},
 		"copied receipts": {func(e env) { e.Header().Set("Concordat-Receipts", "failed conflict") }, 200, "none", ""},
 		"flush": {func(e env) {
 			_ = e.write(e.ctx)
@@ -98,6 +80,18 @@ func TestMiddleware(t *testing.T) {
 			fmt.Fprint(e, "y")
 			is(e, e.write(e.ctx), ErrNoTransaction)
 		}, 200, receipt, "xy"},
+		"inner route refuses": {func(e env) { e.Error("called") }, 403, "failed rollback-only", "refuses"},
+		"gRPC status after a flush": {func(e env) {
+			_ = e.write(e.ctx)
+			e.Header().Set("Content-Type", "application/grpc")
+			e.ResponseWriter.(http.Flusher).Flush()
+			e.Header().Set("Grpc-Status", "9")
+		}, 200, "none", ""},
+		"SetRollbackOnly after a conflict": {func(e env) {
+			e.database.fail("UPDATE", postgresError("40P01"))
+			_ = e.write(e.ctx)
+			is(e, SetRollbackOnly(e.ctx), nil)
+		}, 409, "failed conflict", "40P01"},
 		"hijack": {func(e env) {
 			_, _, err := http.NewResponseController(e.ResponseWriter).Hijack()
 			is(e, err, http.ErrNotSupported)
@@ -120,11 +114,10 @@ func TestMiddleware(t *testing.T) {
 			e.database.fail("BEGIN", postgresError("3F000"))
 			http.Error(e, fmt.Sprint(e.write(e.ctx)), 500)
 		}, 500, "none", "concordat agent postgres"},
-		"lost context":                {func(e env) { _ = Require(e.ctx); _ = e.write(background) }, 500, "failed rollback-only", "no wrapped pool"},
+		"lost context":                {func(e env) { _ = e.write(background) }, 500, "failed rollback-only", "no wrapped pool"},
 		"callback without a database": {func(e env) { _ = AfterCommit(e.ctx, func() { e.Error("called") }) }, 500, "failed rollback-only", "AfterCommit"},
 		"late Independent":            {func(e env) { _ = e.write(e.ctx); fmt.Fprint(e, Independent(e.ctx)) }, 200, receipt, "before the first statement"},
 		"timeout": {func(e env) {
-			_ = LimitTimeout(e.ctx, 50*time.Millisecond)
 			_ = e.write(e.ctx)
 			<-e.ctx.Done()
 			eventually(e, "the branch is rolled back while the handler runs", func() bool { return e.database.pool.Stats().InUse == 0 })
@@ -137,7 +130,9 @@ func TestMiddleware(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
-			handler := Middleware(Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { c.handler(env{rw, t, w, req.Context()}) })))
+			inner, err := NewService(ServiceConfig{Default: routes[name]})
+			must(t, err)
+			handler := Middleware(inner.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { c.handler(env{rw, t, w, req.Context()}) })))
 			resp, body, err := fetch(background, serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 				defer func() {
 					if p := recover(); p != nil {
@@ -145,10 +140,11 @@ func TestMiddleware(t *testing.T) {
 					}
 				}()
 				handler.ServeHTTP(rw, req)
-			})), header)
+			})), newHeader())
 			must(t, err)
 			equal(t, "status", resp.StatusCode, c.status)
-			equal(t, "receipts", strings.Join(resp.Header["Concordat-Receipts"], ","), c.receipts)
+			receipts, _, _ := strings.Cut(strings.Join(resp.Header["Concordat-Receipts"], ","), ";sig=")
+			equal(t, "receipts", receipts, c.receipts)
 			if !strings.Contains(body, c.body) {
 				t.Errorf("the body %.200q lacks %q", body, c.body)
 			}
@@ -179,7 +175,7 @@ func TestResponseIsAsWithoutATransaction(t *testing.T) {
 		resp.Header.Del("Concordat-Receipts")
 		return text + fmt.Sprint(resp.Status, resp.Header, body, resp.Trailer)
 	}
-	equal(t, "response", describe(header), describe())
+	equal(t, "response", describe(newHeader()), describe())
 }
 
 type gzipWriter struct {
@@ -205,7 +201,7 @@ func TestCompressionInEitherOrder(t *testing.T) {
 			if want != "ok" {
 				w.database.fail(markStatement, postgresError("23505"))
 			}
-			_, body, err := fetch(background, serve(t, chain), header)
+			_, body, err := fetch(background, serve(t, chain), newHeader())
 			must(t, err)
 			equal(t, "body", body, want)
 		}
@@ -242,9 +238,10 @@ func TestReceiptsHeader(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t)
 			url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
-				run, _, _ := strings.Cut(req.Header.Get("Concordat-Transaction"), ";")
-				if c.values != "" {
-					rw.Header()["Concordat-Receipts"] = strings.Split(strings.ReplaceAll(c.values, "RUN", run), "|")
+				run, signed, err := keys.Verify(req.Header[TransactionHeader], time.Now())
+				is(t, err, nil)
+				for _, value := range strings.FieldsFunc(c.values, func(c rune) bool { return c == '|' }) {
+					rw.Header().Add(ReceiptsHeader, signed.SignResponse(strings.ReplaceAll(value, "RUN", run.ID+":"+run.Run)))
 				}
 				rw.WriteHeader(c.status)
 			}))
@@ -273,27 +270,19 @@ func TestCallInProgressForbidsTheCommit(t *testing.T) {
 		headers <- req.Header.Get("Concordat-Transaction")
 		<-req.Context().Done()
 	}))
-	long := func(calls int) (n int) {
-		_, err := w.Transaction(background, func(ctx context.Context) error {
-			for range calls {
-				go fetch(ctx, url)
-				n += strings.Count(<-headers, "lock-timeout=2500")
-			}
-			return nil
-		})
-		is(t, err, ErrRollbackOnly)
-		return n
-	}
-	equal(t, "calls that wait long", long(1), 1)
-	equal(t, "parallel calls that wait long", long(2), 1)
-	equal(t, "calls that wait long after parallel calls", long(1), 0)
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		go fetch(ctx, url)
+		<-headers
+		return nil
+	})
+	is(t, err, ErrRollbackOnly)
 }
 
 func TestLocalCallHasNoHeader(t *testing.T) {
 	w := newWorld(t)
 	url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { fmt.Fprint(rw, req.Header["Concordat-Transaction"]) }))
 	_, err := w.Transaction(background, func(ctx context.Context) error {
-		_, body, err := fetch(Local(ctx), url, header)
+		_, body, err := fetch(Local(ctx), url, newHeader())
 		equal(t, "header", body, "[]")
 		return err
 	})
@@ -307,11 +296,17 @@ func TestCallbacksOfAService(t *testing.T) {
 		ctx := req.Context()
 		is(t, errors.Join(AfterCommit(ctx, func() { called <- 1 }), w.write(ctx), AfterCommit(ctx, func() { called <- 2 })), nil)
 	})))
-	_, _, err := fetch(background, url, header)
+	_, _, err := fetch(background, url, newHeader())
 	must(t, err)
 	eventually(t, "the service asks twice", func() bool { return strings.Count(w.matching("branch_outcome"), "branch") >= 2 })
 	equal(t, "callbacks before the commit", len(called), 0)
 	equal(t, "marker", w.matching(`\w+\); PREPARE`), "true); PREPARE")
+	ended, cancel := context.WithCancel(background)
+	cancel()
+	is(t, WaitForCallbacks(ended), context.Canceled)
+
 	w.database.decide("committed")
+	must(t, WaitForCallbacks(background))
+	equal(t, "callbacks after the wait", len(called), 2)
 	equal(t, "order", <-called*10+<-called, 12)
 }

@@ -8,6 +8,8 @@ import (
 	"net/http"
 	"net/url"
 	"path"
+	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
@@ -99,14 +101,18 @@ func NewService(config ServiceConfig) (*Service, error) {
 	return s, nil
 }
 
-// route finds the options of a request. Many routers ignore a trailing or doubled slash, so this does too.
-func (s *Service) route(method, escapedPath string) Route {
+// route finds the options of a request. Routers disagree about unusual paths, and a caller must not use that to get past
+// a route that refuses. So a trailing or doubled slash is ignored, and no transaction may have "." or ".." in its path.
+func (s *Service) route(method, escapedPath string, inTransaction bool) Route {
 	if s.routes == nil {
 		return s.fallback
 	}
+	if segments := strings.Split(escapedPath, "/"); inTransaction && (slices.Contains(segments, ".") || slices.Contains(segments, "..")) {
+		return Route{Incoming: Refuse}
+	}
 
 	clean := path.Clean("/" + escapedPath)
-	for _, candidate := range []string{escapedPath, clean, clean + "/"} {
+	for _, candidate := range []string{clean, clean + "/"} {
 		unescaped, _ := url.PathUnescape(candidate)
 		handler, _ := s.routes.Handler(&http.Request{Method: method, URL: &url.URL{Path: unescaped, RawPath: candidate}})
 		if entry, ok := handler.(routeEntry); ok {
@@ -126,7 +132,7 @@ func (s *Service) route(method, escapedPath string) Route {
 // After an error, do not run the handler, and answer with the error's text. For [ErrRefused], use status 403 and set
 // [ReceiptsHeader] to "refused". For [ErrNoTransaction], use status 400.
 func (s *Service) Join(ctx context.Context, method, path string, transaction []string) (context.Context, *IncomingRequest, error) {
-	route := s.route(method, path)
+	route := s.route(method, path, len(transaction) > 0)
 	options := request.Route{Required: route.Incoming == Require, AllowNoWork: route.AllowNoWork, Isolation: levelName(route.Isolation), MaxTimeout: route.MaxTimeout}
 
 	// A test calls a handler directly, with the context of its transaction and without a header.

@@ -15,7 +15,7 @@ func init() {
 			{Name: "sql+http", On: everywhere},
 			{Name: "sqlc+gzip-outside", On: everywhere},
 			{Name: "gorm-prepared+gzip-inside", On: []Engine{MariaDB}, Skip: Skip{"L2/a response over 1 MiB*": "the middleware sees it compressed"}},
-			{Name: "pq+gin", On: []Engine{Postgres}},
+			{Name: "pq+echo", On: []Engine{Postgres}},
 			{Name: "pgx+http", On: []Engine{Postgres, Pgbouncer}},
 			{Name: "sqlc-pgx+gin", On: []Engine{Postgres}},
 		},

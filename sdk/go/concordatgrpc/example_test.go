@@ -6,12 +6,17 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
+	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatgrpc"
 )
 
 // This service joins the transactions of its callers, and passes them on to the service that it calls.
 func Example() {
-	server := grpc.NewServer(concordatgrpc.ServerOptions()...)
+	service, err := concordat.NewService(concordat.ServiceConfig{})
+	if err != nil {
+		log.Fatal(err)
+	}
+	server := grpc.NewServer(concordatgrpc.ServerOptions(service)...)
 	defer server.Stop()
 	tls := grpc.WithTransportCredentials(credentials.NewTLS(nil))
 	payments, err := grpc.NewClient("payments.example:443", append(concordatgrpc.DialOptions(), tls)...)

@@ -18,10 +18,22 @@ import (
 	"google.golang.org/grpc/status"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
 const receipt = "bank=a:12345678:q"
+
+var keys = header.Keys{strings.Repeat("k", 32)}
+
+// joining returns the options of a service whose method Check has this route.
+func joining(t *testing.T, route concordat.Route) []grpc.ServerOption {
+	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: keys, Routes: map[string]concordat.Route{"/grpc.health.v1.Health/Check": route}})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return ServerOptions(service)
+}
 
 // start runs a server that calls handler for each unary call, and returns its client.
 func start(t *testing.T, options []grpc.ServerOption, handler func(context.Context) error) grpc_health_v1.HealthClient {
@@ -44,7 +56,8 @@ func start(t *testing.T, options []grpc.ServerOption, handler func(context.Conte
 }
 
 func run(t *testing.T) *request.Request {
-	r := request.Start(context.Background(), "a", "12345678", time.Now(), time.Minute, time.Second, nil)
+	run := header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}
+	r := request.Start(context.Background(), request.Config{Run: run, Keys: keys})
 	t.Cleanup(r.Close)
 	return r
 }
@@ -68,15 +81,16 @@ func TestCalls(t *testing.T) {
 		{"", nil, codes.Unknown, concordat.ErrMissingReceipt, "[]"},
 	} {
 		last := start(t, nil, func(ctx context.Context) error {
-			if values := metadata.ValueFromIncomingContext(ctx, transactionKey); len(values) != 1 || !strings.HasSuffix(values[0], ";lock-timeout=1000") {
-				t.Errorf("the last server got %q", values)
+			run, signed, err := keys.Verify(metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
+			if err != nil || run.LockTimeout != time.Second {
+				t.Errorf("the last server got %+v, %v", run, err)
 			}
 			if c.trailer == "" {
 				return nil
 			}
-			return grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, c.trailer))
+			return grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, signed.SignResponse(c.trailer)))
 		})
-		service := start(t, ServerOptions(), func(ctx context.Context) error {
+		service := start(t, joining(t, concordat.Route{}), func(ctx context.Context) error {
 			md, _ := metadata.FromIncomingContext(ctx)
 			_, _ = last.Check(metadata.NewOutgoingContext(ctx, md), nil) // as a proxy does
 			return c.returned
@@ -89,12 +103,23 @@ func TestCalls(t *testing.T) {
 	}
 }
 
+func TestRoutes(t *testing.T) {
+	for want, route := range map[string]concordat.Route{"AllowNoWork": {}, "<nil>": {AllowNoWork: true}, "refuses": {Incoming: concordat.Refuse}} {
+		service := start(t, joining(t, route), func(context.Context) error { return nil })
+		r := run(t)
+		_, _ = service.Check(r.Context(), nil)
+		if !strings.Contains(fmt.Sprint(r.Err()), want) {
+			t.Errorf("%+v: the run has the failure %v, want %s", route, r.Err(), want)
+		}
+	}
+}
+
 func TestOutsideARun(t *testing.T) {
-	service := start(t, ServerOptions(), concordat.Require)
+	service := start(t, joining(t, concordat.Route{Incoming: concordat.Require}), nil)
 	copied := metadata.AppendToOutgoingContext(run(t).Context(), transactionKey, "a:12345678")
 	for want, ctx := range map[string]context.Context{
-		"no transaction":  concordat.Local(copied),
-		"InvalidArgument": metadata.AppendToOutgoingContext(context.Background(), transactionKey, "a"),
+		"no transaction":   concordat.Local(copied),
+		"PermissionDenied": metadata.AppendToOutgoingContext(context.Background(), transactionKey, "a"),
 	} {
 		if _, err := service.Check(ctx, nil); !strings.Contains(fmt.Sprint(err), want) {
 			t.Errorf("got %v, want %s", err, want)
@@ -103,7 +128,7 @@ func TestOutsideARun(t *testing.T) {
 }
 
 func TestStreamsTakeNoPart(t *testing.T) {
-	service := start(t, ServerOptions(), nil)
+	service := start(t, joining(t, concordat.Route{}), nil)
 	ctx := run(t).Context()
 	for i, c := range []struct {
 		ctx  context.Context

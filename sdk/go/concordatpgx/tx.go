@@ -93,7 +93,7 @@ func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn
 		return t.tx.Prepare(ctx, name, sql)
 	}
 
-	err = t.do(ctx, t.savepoint.Request, nil, func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = t.do(ctx, t.request, nil, func(s *request.Statement, conn *pgx.Conn) (err error) {
 		if description, err = conn.Prepare(s.Ctx, name, sql); err == nil {
 			t.prepared[name] = sql
 		}
@@ -116,7 +116,6 @@ func (t *tx) Conn() (conn *pgx.Conn) {
 		return t.tx.Conn()
 	}
 
-	r := t.savepoint.Request
-	_ = t.do(r.Context(), r, request.Opaque, func(_ *request.Statement, c *pgx.Conn) error { conn = c; return nil })
+	_ = t.do(context.Background(), t.request, request.Opaque, func(_ *request.Statement, c *pgx.Conn) error { conn = c; return nil })
 	return conn
 }

@@ -230,6 +230,11 @@ func (s *Statement) record() error {
 
 	tx.read = tx.read || traits.Read
 	if traits.Write {
+		if tx.needsReadOnlyCheck() {
+			if err := b.protocol.beforeRead(b.r.ctx, tx); err != nil {
+				return b.loseAfter(err)
+			}
+		}
 		tx.wrote, b.mayHaveWritten = true, true
 		return nil
 	}

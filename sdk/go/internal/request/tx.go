@@ -127,7 +127,29 @@ func (tx *Tx) commit() error {
 	if err := tx.checkLostUpdate(); err != nil {
 		return err
 	}
+	if err := tx.checkReadOnly(); err != nil {
+		return err
+	}
 	return tx.endSettings()
+}
+
+// needsReadOnlyCheck reports whether the write counters must show that a stored routine has respected ReadOnly.
+// PostgreSQL enforces that itself. MySQL's counters cannot show it, because they include the temporary tables of a query.
+func (tx *Tx) needsReadOnlyCheck() bool {
+	p, ok := tx.Branch.protocol.(*mysqlProtocol)
+	return tx.readOnly && ok && p.mariaDB
+}
+
+func (tx *Tx) checkReadOnly() error {
+	if !tx.needsReadOnlyCheck() {
+		return nil
+	}
+
+	b := tx.Branch
+	if wrote, err := b.protocol.hasWritten(b.r.ctx, tx); err != nil || !wrote {
+		return b.loseAfter(err)
+	}
+	return b.r.Fail(RollbackOnly("a stored routine has written in a read-only transaction; remove the write or ReadOnly", nil))
 }
 
 func (tx *Tx) rollback() error {
@@ -158,9 +180,6 @@ func (tx *Tx) rewind(to savepoint) {
 	if tx.readsBeside > to.readsBeside {
 		tx.Request.forbidSuccess(overlap("one was rolled back after another could read its writes (a dirty read)"))
 	}
-	if to.inexact {
-		_ = tx.Request.Fail(overlap("one rolls back a setting from before another's statement"))
-	}
 }
 
 func lastNamed(savepoints []savepoint, name string) int {
@@ -185,6 +204,8 @@ func (tx *Tx) planSavepoints(statements []sqltext.Savepoint) ([]savepoint, error
 			return nil, fmt.Errorf("concordat: savepoint %s does not exist in this transaction", s.Name)
 		case s.Action == sqltext.Release:
 			nested = nested[:i]
+		case nested[i].inexact:
+			return nil, tx.Request.Fail(overlap("one rolls back a setting from before another's statement"))
 		default:
 			tx.rewind(nested[i])
 			nested = nested[:i+1]

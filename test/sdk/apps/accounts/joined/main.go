@@ -28,7 +28,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	db = concordat.WrapDB(db)
+	db = concordat.WrapDB(db, concordat.Strict())
 	dialector, balance := postgres.New(postgres.Config{Conn: db}), pgqueries.New(db).Read
 	if driver == "mysql" {
 		dialector, balance = mysql.New(mysql.Config{Conn: db}), mysqlqueries.New(db).Read

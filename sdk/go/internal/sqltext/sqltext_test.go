@@ -1,0 +1,103 @@
+package sqltext
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"slices"
+	"testing"
+)
+
+// words returns the names of the traits in statements.json.
+func (t Traits) words() (words []string) {
+	switch {
+	case t.Control:
+		return []string{"control"}
+	case t.Notify:
+		return []string{"notify"}
+	case t.SessionLock:
+		return []string{"session-lock"}
+	}
+
+	for word, has := range map[string]bool{"write": t.Write, "session": t.Session, "own-wait": t.OwnWait} {
+		if has {
+			words = append(words, word)
+		}
+	}
+	slices.Sort(words)
+	return words
+}
+
+func (t Traits) settings() string {
+	if t.UnknownSetting {
+		return fmt.Sprint([]string{"?"}, t.SessionSettings)
+	}
+	return fmt.Sprint(t.LocalSettings, t.SessionSettings)
+}
+
+func TestSharedCases(t *testing.T) {
+	var file struct {
+		Cases []struct {
+			SQL                        string
+			On, Traits, Local, Session []string
+		}
+	}
+	text, err := os.ReadFile("../../../testdata/statements.json")
+	if err == nil {
+		err = json.Unmarshal(text, &file)
+	}
+	if err != nil || len(file.Cases) == 0 {
+		t.Fatal("no cases: ", err)
+	}
+
+	for _, c := range file.Cases {
+		slices.Sort(c.Traits)
+		for _, database := range c.On {
+			got := Analyze(database == "postgres", SQL{Text: c.SQL})
+			if !slices.Equal(got.words(), c.Traits) || got.settings() != fmt.Sprint(c.Local, c.Session) {
+				t.Errorf("%s, %q: got %v %s, want %v %v %v", database, c.SQL, got.words(), got.settings(), c.Traits, c.Local, c.Session)
+			}
+
+			// An unfinished text must not cause a panic.
+			for end := range len(c.SQL) {
+				Analyze(database == "postgres", SQL{Text: c.SQL[:end]})
+				ParseControl(c.SQL[:end])
+			}
+		}
+	}
+}
+
+func TestSettingsInParameters(t *testing.T) {
+	for _, c := range []struct {
+		args []any
+		want string
+	}{
+		{[]any{"App.Tenant", "a", true}, "[app.tenant] []"},
+		{[]any{"app.tenant", "a", false}, "[] [app.tenant]"},
+		{[]any{"a'); COMMIT; --b", "a", true}, "[?] []"},
+		{[]any{nil}, "[?] []"},
+	} {
+		if got := Analyze(true, SQL{"SELECT set_config($1, $2, $3)", c.args}).settings(); got != c.want {
+			t.Errorf("%v: got %s, want %s", c.args, got, c.want)
+		}
+	}
+}
+
+func TestParseControl(t *testing.T) {
+	for text, want := range map[string]Control{
+		"/* x */ begin;": {Begin: true},
+		"END WORK":       {Commit: true},
+		"ROLLBACK":       {},
+		"START TRANSACTION READ ONLY, ISOLATION LEVEL REPEATABLE READ": {Begin: true, Mode: Mode{"REPEATABLE READ", true}},
+	} {
+		if got, ok := ParseControl(text); !ok || got != want {
+			t.Errorf("%q: got %+v, %t", text, got, ok)
+		}
+	}
+
+	for _, text := range []string{"", "SELECT 1", "ROLLBACK TO a", "COMMIT AND CHAIN", "BEGIN; DELETE FROM t", "BEGIN NOT ATOMIC DO 1; END"} {
+		if _, ok := ParseControl(text); ok {
+			t.Errorf("%q does more than begin or end a transaction", text)
+		}
+	}
+}

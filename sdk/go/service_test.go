@@ -1,0 +1,75 @@
+package concordat
+
+import (
+	"context"
+	"errors"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+)
+
+func TestRoutes(t *testing.T) {
+	service, err := NewService(ServiceConfig{
+		Default: Route{Incoming: Refuse},
+		Routes: map[string]Route{
+			"/open/":           {Incoming: Accept},
+			"/open/checkout":   {},
+			"POST /items/{id}": {Incoming: Accept, AllowNoWork: true},
+			"/required":        {Incoming: Require},
+		},
+	})
+	must(t, err)
+
+	for request, want := range map[string]int{
+		"GET /other":           403,
+		"GET /open/a":          200,
+		"PUT /open/a":          500,
+		"GET /open/checkout":   403,
+		"GET /open/checkout/":  403,
+		"GET /open//checkout":  403,
+		"GET /open/%63heckout": 403,
+		"GET /open/../other":   403,
+		"GET /other/../open/a": 403,
+		"POST /items/a%2Fb":    200,
+		"DELETE /items/1":      403,
+		"GET /required":        500,
+	} {
+		method, path, _ := strings.Cut(request, " ")
+		req, resp, ran := httptest.NewRequest(method, path, nil), httptest.NewRecorder(), false
+		req.Header.Set(TransactionHeader, newHeader())
+
+		service.Middleware(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { ran = true })).ServeHTTP(resp, req)
+		equal(t, request, resp.Code, want)
+		equal(t, request+" has run", ran, want != 403)
+	}
+}
+
+func TestOuterMiddlewareSeesThePattern(t *testing.T) {
+	mux := http.NewServeMux()
+	mux.Handle("/items/{id}", http.NotFoundHandler())
+	req := httptest.NewRequest("GET", "/items/1", nil)
+
+	Middleware(mux).ServeHTTP(httptest.NewRecorder(), req)
+	equal(t, "pattern", req.Pattern, "/items/{id}")
+}
+
+// An ordinary request may use a strict pool. That must not let its work escape a transaction that it begins.
+func TestHandlersContextInsideItsTransaction(t *testing.T) {
+	w := newWorld(t)
+	_, w.db = openDatabase(t, w.journal, "bank", Strict())
+
+	Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		outer := req.Context()
+		_, err := w.Transaction(outer, func(context.Context) error { return w.write(outer) })
+		is(t, err, ErrNoTransaction)
+
+		tx, err := w.db.BeginTx(outer, nil)
+		must(t, err)
+		_, err = w.Transaction(outer, func(ctx context.Context) error { _, err := tx.ExecContext(ctx, "UPDATE a"); return err })
+		is(t, err, ErrRollbackOnly)
+
+		must(t, errors.Join(tx.Rollback(), w.write(outer)))
+	})).ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", "/", nil))
+	equal(t, "statements", w.matching("UPDATE"), "UPDATE")
+}
