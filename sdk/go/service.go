@@ -135,9 +135,10 @@ func (s *Service) Join(ctx context.Context, method, path string, transaction []s
 	route := s.route(method, path, len(transaction) > 0)
 	options := request.Route{Required: route.Incoming == Require, AllowNoWork: route.AllowNoWork, Isolation: levelName(route.Isolation), MaxTimeout: route.MaxTimeout}
 
-	// A test calls a handler directly, with the context of its transaction and without a header.
+	// A context has a run only if somebody has passed it on: an adapter further out, or code that calls a handler
+	// directly. Treating the latter as an ordinary request would commit its work alone.
 	outer := request.From(ctx)
-	joined := outer != nil && (outer.Serves(transaction) || outer.InTestMode() && len(transaction) == 0)
+	joined := outer != nil && (outer.Serves(transaction) || len(transaction) == 0)
 
 	switch {
 	case route.Incoming == Refuse && (joined || len(transaction) > 0):

@@ -73,3 +73,15 @@ func TestHandlersContextInsideItsTransaction(t *testing.T) {
 	})).ServeHTTP(httptest.NewRecorder(), httptest.NewRequest("POST", "/", nil))
 	equal(t, "statements", w.matching("UPDATE"), "UPDATE")
 }
+
+func TestHandlerThatIsCalledDirectlyStaysInTheRun(t *testing.T) {
+	w := newWorld(t)
+	handler := Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { must(t, w.write(req.Context())) }))
+
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "POST", "/", nil))
+		return nil
+	})
+	must(t, err)
+	equal(t, "steps", short(w.matching(steps)), "prepare submit commit")
+}

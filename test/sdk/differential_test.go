@@ -36,19 +36,23 @@ var refusalSays = map[feature]string{
 }
 
 // testDifferential runs generated handlers with and without a global transaction, and compares what they do.
-// It has a process of its own, whose pools are so small that it can inspect every connection after each request.
 func testDifferential(t *testing.T, shared *Target) {
+	lanes := newLanes(t, shared)
+	Concurrently(len(lanes), func(i int) { t.Run(lanes[i].name, lanes[i].test) })
+}
+
+// newLanes starts a process whose pools are so small that a lane can inspect every connection after each request.
+func newLanes(t *testing.T, shared *Target, env ...string) []*lane {
 	pools := shared.Pools
 	pools.A.Size, pools.B.Size = 3, 1
-	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools)
+	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools, env...)
 	target := &Target{System: shared.System, App: app, Engine: shared.Engine, A: shared.A, B: shared.B}
 	target.Run(t, warmUp, false)
 
-	lanes := []*lane{
+	return []*lane{
 		{Target: target, name: "overlapping", generate: (*generator).overlappingHandler, pool: "a", size: pools.A.Size, db: target.A},
 		{Target: target, name: "sequential", generate: (*generator).sequentialHandler, pool: "b", size: pools.B.Size, db: target.B},
 	}
-	Concurrently(len(lanes), func(i int) { t.Run(lanes[i].name, lanes[i].test) })
 }
 
 // A lane tests one handler at a time, on a pool and rows of its own.
@@ -77,18 +81,25 @@ func (o outcome) String() string {
 	return fmt.Sprintf("%v\n    rows: %s\n    connections: %s", o.Message, o.rows, o.connections)
 }
 
-func (l *lane) test(t *testing.T) {
+func (l *lane) setUp(t *testing.T) {
 	// The rows at both ends keep InnoDB's gap locks away from other cases.
 	l.firstID = 1e9 + 10*serial.Add(1)
 	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1} {
 		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
 	}
 	l.Run(t, Case{Run: func(c *C) { l.initial = l.inspectAndReset(c) }}, false)
+}
+
+func (l *lane) handler(seed int) []part {
+	return l.generate(&generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), lane: l, seed: seed})
+}
+
+func (l *lane) test(t *testing.T) {
+	l.setUp(t)
 
 	const enoughFailures = 3
 	for seed, failures := 0, 0; seed < *handlers && failures < enoughFailures; seed++ {
-		g := &generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), lane: l, seed: seed}
-		handler, inService := l.generate(g), seed%2 == 1
+		handler, inService := l.handler(seed), seed%2 == 1
 		if !t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) { l.Run(t, Case{Run: func(c *C) { l.check(c, handler) }}, inService) }) {
 			failures++
 		}

@@ -23,9 +23,14 @@ type fault struct {
 }
 
 const (
-	httpFile, transactionFile, clientFile, credentialsFile = "sdk/go/http.go", "sdk/go/transaction.go", "sdk/go/client.go", "sdk/go/credentials.go"
-	requestFile, branchFile                                = "sdk/go/internal/request/request.go", "sdk/go/internal/request/branch.go"
-	statementFile, headerFile                              = "sdk/go/internal/request/statement.go", "sdk/go/internal/request/header.go"
+	library = "sdk/go/"
+	core    = library + "internal/request/"
+
+	clientFile, commitFile, transactionFile = library + "client.go", library + "commit.go", library + "transaction.go"
+	middlewareFile, headerFile              = library + "middleware.go", library + "internal/header/header.go"
+	requestFile, branchFile, statementFile  = core + "request.go", core + "branch.go", core + "statement.go"
+	txFile, overlapFile                     = core + "tx.go", core + "overlap.go"
+	postgresFile, mysqlFile                 = core + "postgres.go", core + "mysql.go"
 )
 
 // unless turns a condition off.
@@ -48,62 +53,83 @@ func before(file, old, statements string) []overlay.Edit {
 }
 
 var faults = []fault{
-	{"an id from a header is not checked", unless(headerFile, "!ValidID(id)"),
-		Postgres, "headers/a malformed or repeated header gets 400", "the handler runs"},
-	{"a response without receipts is accepted", also(headerFile, "response == Redirected && len(values) == 0"),
+	{"an id from a header is not checked", also(headerFile, "ValidID(run.ID)"),
+		Postgres, "headers/a malformed or repeated header is refused", "the handler runs"},
+	{"a request's signature is not checked", also(headerFile, "verify(key, requestPrefix+text, signature)"),
+		Postgres, "headers/a stranger cannot make a service join", "the handler runs"},
+	{"a header never expires", before(headerFile, "if now.Before(validFrom)", "validUntil = now.Add(time.Hour)"),
+		Postgres, "headers/a header expires, but clocks may differ", "the handler runs"},
+	{"a response's signature is not checked", unless(headerFile, `!verify(s.key, responsePrefix+s.signature+"\n"+text, signature)`),
+		Postgres, "headers/a proxy cannot remove a receipt", "want an error of kind missing-receipt"},
+	{"a response without receipts is accepted", also(core+"call.go", `moved(status) && text == ""`),
 		Postgres, "L4/a call that lost its header is an error that names URL and status", "want an error of kind missing-receipt"},
-	{"every SELECT counts as a read", also(branchFile, "b.counters == nil"),
+	{"every SELECT counts as a read", also(mysqlFile, "earlier == nil"),
 		MariaDB, "SQL/a function that writes in a SELECT commits", "has 100, want 101"},
-	{"a rollback undoes statements on the pool", unless(statementFile, "!w.within(tx)"),
-		Postgres, "L1/a statement on the pool that a local rollback would undo forbids the commit", "want an error of kind rollback-only"},
-	{"a transaction that is left open loses its work", unless(statementFile, "slices.ContainsFunc(b.writers, func(w *Tx) bool { return w.within(tx) })"),
+	{"a lost update is overlooked", replace(overlapFile, "reader.stale = true", "reader.stale = !FAULT"),
+		Postgres, "L1/overlap: a possible lost update fails the run", "want an error of kind rollback-only"},
+	{"a dirty read is overlooked", unless(txFile, "tx.readsBeside > to.readsBeside"),
+		Postgres, "L1/overlap: a dirty read fails a run that would otherwise succeed", "want an error of kind rollback-only"},
+	{"a call outlives a local rollback", unless(core+"effect.go", "e.hasBranches"),
+		Postgres, "L1/a local rollback around a call that has written forbids the commit", "want an error of kind rollback-only"},
+	{"a transaction that is left open loses its work", replace(txFile, "; unsaved {", "; unsaved && !FAULT {"),
 		Postgres, "L1/a local transaction that has written and is left open forbids the commit", "want an error of kind rollback-only"},
-	{"a stricter isolation level is ignored", unless(statementFile, "slices.Index(levels, level) > slices.Index(levels, b.level)"),
+	{"a stricter isolation level is ignored", unless(core+"isolation.go", "strictest(level, b.isolation) != b.isolation"),
 		MariaDB, "L1/a stricter isolation level after the first statement is an error", "want an error"},
-	{"an error status prepares", append(also(httpFile, "h.status < 400"), unless(httpFile, "held.status >= 400")...),
+	{"an error status prepares", before(middlewareFile, `for _, name := range []string{"Grpc-Status"`, "status = min(status, 200)"),
 		Postgres, "L2/a status from 400 rolls back", `receipts "none"`},
-	{"the response is not held", unless(httpFile, "len(h.body)+len(p) <= maxHeld"),
+	{"the response is not held", unless(middlewareFile, "len(h.body)+len(p) <= maxHeld"),
 		Postgres, "L2/the response is held until the handler returns", "want success"},
-	{"every call is independent", replace(branchFile, "strconv.FormatBool(b.independent)", "strconv.FormatBool(b.independent || FAULT)"),
+	{"every call is independent", also(branchFile, "b.independent"),
 		Postgres, "L3/a second call to a database fails at once, on any row", "want an error of kind second-call"},
 	{"a call in progress is overlooked", unless(requestFile, "r.calls > 0"),
 		Postgres, "L4/a request cannot succeed while its call is in progress", "want an error of kind rollback-only"},
-	{"a strict pool is not strict", unless(branchFile, "p.Strict"),
+	{"a request without work succeeds", unless(core+"service.go", "expected && !seen"),
+		Postgres, "L4/a successful request that should write but does no work forbids the commit", "rollback-only"},
+	{"a strict pool is not strict", also(core+"pool.go", "!p.Strict"),
 		Postgres, "L4/a strict pool refuses work outside a run", "want an error of kind no-transaction"},
-	{"a conflict that the application hides is missed", unless(statementFile, "isConflict(codes(err))"),
+	{"a conflict that the application hides is missed", also(statementFile, "f != nil && f.LockTimeout && s.ownWait"),
 		MariaDB, "L5/a conflict of a locking read counts too", `want status 409`},
-	{"the first branch goes on waiting long", unless(statementFile, "b.r.uses > 1"),
-		Postgres, "L5/a second use shortens the wait of the first branch", "after the second use"},
-	{"the session keeps the branch's timeouts", before(branchFile, `if strings.Contains(*b.pool.version.Load(), "MariaDB")`, "statements = statements[:3]"),
+	{"all transactions have one name", before(transactionFile, `if t.name == ""`, `t.name = "all"`),
+		Postgres, "L5/a lock timeout shortens the waits only of its own name and client", "lock timeout"},
+	{"the session keeps the branch's timeouts", before(mysqlFile, "if p.mariaDB", "statements = statements[:len(statements)-2]"),
 		MariaDB, "L6/the session goes back to the pool as the application left it", "want the results"},
-	{"a service's callback runs before the decision", before(headerFile, "switch outcome {", `outcome = "committed"`),
+	{"a service's callback runs before the decision", before(core+"watch.go", "switch outcome {", `outcome = "committed"`),
 		Postgres, "L7/a service's callback waits for the decision, even if it only read", "before the decision"},
 	{"a run starts while a Submit is unanswered", unless(clientFile, "c.unanswered > 0"),
 		Postgres, "L8/no run starts while a Submit is unanswered", "a run has started"},
 	{"a chosen id is not looked up", replace(transactionFile, "else if !t.submitted", "else if !FAULT && !t.submitted"),
 		Postgres, "L10/a chosen id commits once", "want 0 runs"},
-	{"a caller rolls back after a rejection", before(transactionFile, "failed := ", "r.Settle(false)"),
+	{"a caller rolls back after a rejection", before(commitFile, "failed := ", "r.Settle(false)"),
 		Postgres, "cluster/a rejection does not undo a copy of the Submit that is under way", "has 100, want 101"},
-	{"a Release ends with the waiting", replace(transactionFile, "case <-time.After(releaseWait):", "case <-time.After(releaseWait): if FAULT { cancel() }"),
+	{"a Release ends with the waiting", replace(commitFile, "case <-time.After(releaseWait):", "case <-time.After(releaseWait): if FAULT { cancel() }"),
 		Postgres, "cluster/a Release is repeated after the caller has stopped waiting for it", "is unlocked"},
-	{"a connection is not returned", before(branchFile, "b.release(err != nil)", "seeded.Once.Do(func() { b.conn = nil })"),
+	{"a connection is not returned", before(branchFile, "b.discard = b.discard || failed", "seeded.Once.Do(func() { b.conn = nil })"),
 		Postgres, "load/no connection is missing after failures and cancellations", "every connection is back"},
-	{"any certificate of the CA passes as a node's", replace(credentialsFile, `return fmt.Errorf("%w: its certificate`, `if FAULT { continue }; return fmt.Errorf("%w: its certificate`),
+	{"any certificate of the CA passes as a node's", replace(library+"credentials.go", `return fmt.Errorf("%w: its certificate`, `if FAULT { continue }; return fmt.Errorf("%w: its certificate`),
 		Postgres, "cluster/a client talks only to a node of its CA at the right host", "has trusted a participant"},
+}
+
+// differences are faults that the differential test must find in PostgreSQL. foundBy is the kind of handler.
+var differences = []fault{
+	{name: "writers interleave", foundBy: "overlapping", edits: also(overlapFile, "current == nil || current == tx")},
+	{name: "the end of a reader undoes the last writer", foundBy: "overlapping",
+		edits: before(txFile, "tx.rewind(tx.start)", `if b.current == nil { b.current = tx }`)},
+	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(core+"session.go", "!needed")},
+	{name: "a failed local transaction commits", foundBy: "sequential", edits: before(txFile, `return b.send("ROLLBACK TO`, "if !tx.aborted { return nil }")},
 }
 
 // splits are faults that TestAllOrNothing must notice. The first is one of faults.
 var splits = []fault{
 	{name: "a response without receipts is accepted"},
-	{name: "a failed request commits in PostgreSQL", edits: before(branchFile, `err = b.exec(ctx, "ROLLBACK")`, `_ = b.exec(ctx, "COMMIT")`)},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.end(ctx, "ROLLBACK")`, `_ = p.end(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
-		also(clientFile, "!err.repeatable()"), replace(transactionFile, `case err.reason() == "RUN_REFUSED":`, `case FAULT, err.reason() == "RUN_REFUSED":`)...)},
+		also(clientFile, "!err.resend()"), replace(commitFile, "case !submit.sent:", "case FAULT: r.Settle(false); return result, true, err.asError(t.id, nil); case !submit.sent:")...)},
 }
 
 // patch writes the library with all faults, and returns the file for 'go build -overlay'.
 func patch(t *testing.T) string {
 	var edits []overlay.Edit
-	for _, f := range slices.Concat(faults, splits) {
+	for _, f := range slices.Concat(faults, differences, splits) {
 		for _, e := range f.edits {
 			e.New = strings.ReplaceAll(e.New, "FAULT", fmt.Sprintf("seeded.Is(%q)", f.name))
 			edits = append(edits, e)
@@ -162,7 +188,29 @@ func TestFaultsAreFound(t *testing.T) {
 			})
 		})
 	}
+	for _, f := range differences {
+		tests = append(tests, func() {
+			t.Run(f.name, func(t *testing.T) { findDifference(t, in.target(t, "faulty", "sql+http", Postgres), f) })
+		})
+	}
 	limited(*targets+1, tests)
+}
+
+// findDifference generates the handlers of the differential test until one differs.
+func findDifference(t *testing.T, target *Target, f fault) {
+	lanes := newLanes(t, target, "SEEDED_FAULT="+f.name)
+	l := lanes[slices.IndexFunc(lanes, func(l *lane) bool { return l.name == f.foundBy })]
+	l.setUp(t)
+
+	for seed := range *handlers {
+		var difference string
+		l.Run(t, Case{Run: func(c *C) { difference = l.compare(c, l.handler(seed)) }}, seed%2 == 1)
+		if difference != "" {
+			t.Logf("seed %d %s", seed, difference)
+			return
+		}
+	}
+	t.Errorf("none of %d handlers differs", *handlers)
 }
 
 // recorder keeps the failures of a case instead of failing the test.

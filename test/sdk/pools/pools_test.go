@@ -1,5 +1,5 @@
 // Package pools compares the pools of the Go library with those that they wrap, on real servers and drivers.
-// The suite has the rules that all libraries share.
+// It also tests the frameworks that report a failure in a way of their own. The suite has the rules that all libraries share.
 package pools
 
 import (
@@ -37,8 +37,18 @@ func must(t testing.TB, err error) {
 	}
 }
 
-// start returns a client, a database in PostgreSQL, and one in MariaDB or MySQL.
-func start(t testing.TB) (client *concordat.Client, postgres, innoDB *sdk.Database) {
+func is(t *testing.T, what string, err, want error) {
+	t.Helper()
+	if !errors.Is(err, want) {
+		t.Errorf("%s: got the error %v, want %v", what, err, want)
+	}
+}
+
+// A runner runs a function in a transaction.
+type runner func(*testing.T, func(context.Context)) error
+
+// databases returns one in PostgreSQL, and one in MariaDB or MySQL.
+func databases(t testing.TB) (postgres, innoDB *sdk.Database) {
 	engine := sdk.MariaDB
 	if *onMySQL {
 		engine = sdk.MySQL
@@ -47,6 +57,13 @@ func start(t testing.TB) (client *concordat.Client, postgres, innoDB *sdk.Databa
 	postgres.Define(t, "CREATE TABLE item (id serial PRIMARY KEY, name varchar(20), price numeric(6,2), data bytea, at timestamp)")
 	innoDB.Define(t, "CREATE TABLE item (id int AUTO_INCREMENT PRIMARY KEY, name varchar(20), price decimal(6,2), data blob, at datetime)",
 		"CREATE PROCEDURE two() BEGIN SELECT 1 AS a UNION SELECT 2; SELECT 'x' AS b, 'y' AS c; END")
+	return postgres, innoDB
+}
+
+// start adds a cluster and agents to the databases.
+func start(t testing.TB) (client *concordat.Client, postgres, innoDB *sdk.Database) {
+	t.Setenv("CONCORDAT_SIGNING_KEYS", strings.Repeat("k", 32))
+	postgres, innoDB = databases(t)
 	s := sdk.Start(t, local.Config{Nodes: 1}, postgres, innoDB)
 	client, err := concordat.NewClient(concordat.Config{Nodes: s.URLs(), Credentials: s.ClientFile})
 	must(t, err)
@@ -140,14 +157,22 @@ func observe(ctx context.Context, t *testing.T, db *sql.DB, name string, each fu
 	stmt, err := db.PrepareContext(ctx, insert)
 	must(t, err)
 	n.result(stmt.ExecContext(ctx, row...))
-	for _, end := range []func(*sql.Tx) error{(*sql.Tx).Rollback, (*sql.Tx).Commit} {
+	for _, commit := range []bool{false, true} {
+		end := (*sql.Tx).Rollback
+		if commit {
+			end = (*sql.Tx).Commit
+		}
 		tx, err := db.BeginTx(ctx, nil)
 		must(t, err)
 		n.result(tx.StmtContext(ctx, stmt).Exec(row...))
 		own, err := tx.Prepare(query)
 		must(t, err)
-		rows(own.Query(4))
-		rows(own.Query(5))
+		ownRows := rows
+		if !commit { // a read of each beside this transaction would be a dirty read
+			ownRows = n.rows(func() {})
+		}
+		ownRows(own.Query(4))
+		ownRows(own.Query(5))
 		n.add(own.Close(), end(tx), end(tx))
 	}
 	n.result(stmt.ExecContext(ctx, row...))
@@ -227,7 +252,14 @@ func TestPools(t *testing.T) {
 			})
 		})
 	}
-	t.Run("pgxpool", func(t *testing.T) { testPgx(t, postgres, run) })
+	for name, test := range map[string]func(*testing.T, *sdk.Database, runner){
+		"pgxpool": testPgx, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "connect-go": testConnect,
+	} {
+		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
+	}
+	for name, d := range map[string]*sdk.Database{"pgx": postgres, "mysql": innoDB} {
+		t.Run("read-only "+name, func(t *testing.T) { empty(t, d); testReadOnly(t, d, name, run) })
+	}
 
 	t.Run("autocommit=0", func(t *testing.T) {
 		inner, wrapped := open(t, "mysql", innoDB.DSN+map[bool]string{true: "&", false: "?"}[strings.Contains(innoDB.DSN, "?")]+"autocommit=0")
@@ -363,7 +395,7 @@ func observePgx(ctx context.Context, t *testing.T, db dbtx, each func()) string 
 	return n.String()
 }
 
-func testPgx(t *testing.T, d *sdk.Database, run func(*testing.T, func(context.Context)) error) {
+func testPgx(t *testing.T, d *sdk.Database, run runner) {
 	ctx := cluster.Within(t, cluster.Patience)
 	config, err := pgxpool.ParseConfig(d.DSN)
 	must(t, err)

@@ -54,10 +54,6 @@ func pay(ctx context.Context, db *sql.DB, p payment) (balance int64, err error) 
 
 func charge(db *sql.DB) http.HandlerFunc {
 	return func(w http.ResponseWriter, r *http.Request) {
-		if err := concordat.Require(r.Context()); err != nil {
-			http.Error(w, err.Error(), http.StatusBadRequest)
-			return
-		}
 		var p payment
 		if json.NewDecoder(r.Body).Decode(&p) != nil || p.Booking == "" || p.Amount <= 0 {
 			http.Error(w, "send a booking, a payer and a positive amount", http.StatusBadRequest)
@@ -81,6 +77,12 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	http.Handle("POST /charge", charge(concordat.WrapDB(db)))
-	log.Fatal(http.ListenAndServe(*listen, concordat.Middleware(http.DefaultServeMux)))
+
+	// A charge outside a transaction would commit without its seat.
+	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Require}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	http.Handle("POST /charge", charge(concordat.WrapDB(db, concordat.Strict())))
+	log.Fatal(http.ListenAndServe(*listen, service.Middleware(http.DefaultServeMux)))
 }

@@ -59,7 +59,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	// Without Strict, a request that is not part of a transaction would commit by itself.
+	// Without Strict, a statement that lacks the request's context would commit by itself.
 	db, err := gorm.Open(postgres.New(postgres.Config{Conn: concordat.WrapDB(pool, concordat.Strict())}))
 	if err != nil {
 		log.Fatal(err)

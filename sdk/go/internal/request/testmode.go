@@ -37,6 +37,3 @@ func (p *testProtocol) hasWritten(context.Context, *Tx) (bool, error) { return f
 func (p *testProtocol) outcome(context.Context, Conn) (string, error) {
 	return "", errors.ErrUnsupported
 }
-
-// InTestMode reports whether the request's branches are ordinary transactions.
-func (r *Request) InTestMode() bool { return r.config.Test }

@@ -1,0 +1,125 @@
+package pools
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"testing"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgxpool"
+	"github.com/jackc/pgx/v5/stdlib"
+
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
+	"github.com/concordat-tx/concordat/test/sdk"
+)
+
+func testRaw(t *testing.T, d *sdk.Database, run runner) {
+	_, db := open(t, "pgx", d.DSN)
+	copyItem := func(ctx context.Context, name string) {
+		conn, err := db.Conn(ctx)
+		must(t, err)
+		defer conn.Close()
+
+		must(t, concordat.Raw(ctx, conn, func(driverConn any) error {
+			_, err := driverConn.(*stdlib.Conn).Conn().CopyFrom(ctx, pgx.Identifier{"item"}, []string{"name"}, pgx.CopyFromRows([][]any{{name}}))
+			return err
+		}))
+	}
+
+	copyItem(t.Context(), "outside")
+	must(t, run(t, func(ctx context.Context) { copyItem(ctx, "committed") }))
+	err := run(t, func(ctx context.Context) { copyItem(ctx, "undone"); must(t, concordat.SetRollbackOnly(ctx)) })
+	is(t, "the last run", err, concordat.ErrRollbackOnly)
+	same(t, "items", names(t, d), "outside committed")
+}
+
+// Row-level security with pgx often takes the tenant from the context with which a connection is acquired.
+func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
+	type tenant struct{}
+	config, err := pgxpool.ParseConfig(d.DSN)
+	must(t, err)
+	config.PrepareConn = func(ctx context.Context, conn *pgx.Conn) (bool, error) {
+		_, err := conn.Exec(ctx, "SELECT set_config('app.tenant', $1, false)", ctx.Value(tenant{}))
+		return true, err
+	}
+	inner, err := pgxpool.NewWithConfig(t.Context(), config)
+	must(t, err)
+	defer inner.Close()
+	db := concordatpgx.Wrap(inner)
+
+	work := func(ctx context.Context) {
+		const insert = "INSERT INTO item (name) VALUES (current_setting('app.tenant'))"
+		a, b := context.WithValue(ctx, tenant{}, "a"), context.WithValue(ctx, tenant{}, "b")
+		for _, ctx := range []context.Context{a, b, a} {
+			_, err := db.Exec(ctx, insert)
+			must(t, err)
+		}
+		must(t, pgx.BeginFunc(b, db, func(tx pgx.Tx) error { _, err := tx.Exec(a, insert); return err }))
+	}
+	work(t.Context())
+	same(t, "outside a run", names(t, d), "a b a b")
+	must(t, run(t, work))
+	same(t, "in a run", names(t, d), "a b a b")
+}
+
+// A read-only transaction cannot write through a procedure, and leaves the branch writable.
+func testReadOnly(t *testing.T, d *sdk.Database, driver string, run runner) {
+	const insert = "INSERT INTO item (name) VALUES ('a')"
+	d.Define(t, "CREATE PROCEDURE add_item() "+map[string]string{"pgx": "LANGUAGE sql AS $$" + insert + "$$", "mysql": insert}[driver])
+	_, db := open(t, driver, d.DSN)
+	readOnly := func(ctx context.Context, statement string) error {
+		tx, err := db.BeginTx(ctx, &sql.TxOptions{ReadOnly: true})
+		must(t, err)
+		_, err = tx.Exec(statement)
+		return errors.Join(err, tx.Commit())
+	}
+
+	must(t, run(t, func(ctx context.Context) {
+		_, err := db.ExecContext(ctx, "CALL add_item()")
+		must(t, errors.Join(err, readOnly(ctx, "SELECT count(*) FROM item GROUP BY name")))
+	}))
+	same(t, "items", names(t, d), "a")
+
+	if d.Server.Engine == sdk.MySQL {
+		t.Skip("MySQL's write counters cannot tell a write from a temporary table")
+	}
+	_ = run(t, func(ctx context.Context) {
+		same(t, "refused", fmt.Sprint(readOnly(ctx, "CALL add_item()") != nil), "true")
+	})
+	same(t, "items", names(t, d), "")
+}
+
+// The databases of this test have no agent.
+func TestTestMode(t *testing.T) {
+	postgres, innoDB := databases(t)
+	client := concordat.NewTestClient(concordat.TestConfig{})
+	inTransaction := func(observe func(context.Context) string) (seen string) {
+		_, err := client.Transaction(t.Context(), func(ctx context.Context) error { seen = observe(ctx); return nil }, concordat.WithTimeout(time.Minute))
+		must(t, err)
+		return seen
+	}
+
+	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
+		inner, wrapped := open(t, name, d.DSN)
+		want := observe(t.Context(), t, inner, name, func() {}) + ids(t, d)
+		got := inTransaction(func(ctx context.Context) string { return observe(ctx, t, wrapped, name, func() {}) }) + ids(t, d)
+		same(t, name, got, want)
+	}
+
+	inner, err := pgxpool.New(t.Context(), postgres.DSN)
+	must(t, err)
+	defer inner.Close()
+	want := observePgx(t.Context(), t, inner, func() {}) + ids(t, postgres)
+	got := inTransaction(func(ctx context.Context) string { return observePgx(ctx, t, concordatpgx.Wrap(inner), func() {}) }) + ids(t, postgres)
+	same(t, "pgxpool", got, want)
+}
+
+// ids returns the committed items, and deletes them.
+func ids(t *testing.T, d *sdk.Database) string {
+	defer empty(t, d)
+	return fmt.Sprint(d.Column(t, "SELECT id FROM item ORDER BY id"))
+}

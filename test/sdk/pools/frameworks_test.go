@@ -1,0 +1,134 @@
+package pools
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net/http"
+	"net/http/httptest"
+	"strings"
+	"testing"
+
+	"connectrpc.com/connect"
+	"github.com/labstack/echo/v4"
+	"github.com/labstack/echo/v4/middleware"
+	"google.golang.org/protobuf/types/known/wrapperspb"
+
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/test/sdk"
+)
+
+var services = &http.Client{Transport: concordat.Transport(nil)}
+
+func serve(t *testing.T, handler http.Handler) string {
+	server := httptest.NewServer(handler)
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+// post returns the status, or 0 after an error.
+func post(ctx context.Context, url string) int {
+	req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil)
+	resp, err := services.Do(req)
+	if err != nil {
+		return 0
+	}
+	resp.Body.Close()
+	return resp.StatusCode
+}
+
+const insertItem = "INSERT INTO item (name) VALUES ($1)"
+
+// names returns the committed items, and deletes them.
+func names(t *testing.T, d *sdk.Database) string {
+	defer empty(t, d)
+	return strings.Join(d.Column(t, "SELECT name FROM item ORDER BY id"), " ")
+}
+
+// Echo renders a handler's error after the middlewares have returned.
+func testEcho(t *testing.T, d *sdk.Database, run runner) {
+	_, db := open(t, "pgx", d.DSN)
+	declined, hidden := echo.NewHTTPError(http.StatusPaymentRequired), errors.New("answered with status 200")
+
+	e := echo.New()
+	e.Logger.SetOutput(io.Discard)
+	e.Use(middleware.Recover(), echo.WrapMiddleware(concordat.Middleware))
+	e.HTTPErrorHandler = func(err error, c echo.Context) {
+		if errors.Is(err, hidden) {
+			_ = c.String(http.StatusOK, "sorry")
+		}
+		e.DefaultHTTPErrorHandler(err, c)
+	}
+
+	e.POST("/declined", func(echo.Context) error { return declined })
+	e.POST("/no-work", func(echo.Context) error { return nil })
+	for name, end := range map[string]echo.HandlerFunc{
+		"created":    func(c echo.Context) error { return c.NoContent(http.StatusCreated) },
+		"silent":     func(echo.Context) error { return nil },
+		"half":       func(echo.Context) error { return declined },
+		"hidden":     func(echo.Context) error { return hidden },
+		"panic":      func(echo.Context) error { panic("on purpose") },
+		"late-panic": func(c echo.Context) error { _ = c.NoContent(http.StatusOK); panic("on purpose") },
+	} {
+		e.POST("/"+name, func(c echo.Context) error {
+			if _, err := db.ExecContext(c.Request().Context(), insertItem, name); err != nil {
+				return err
+			}
+			return end(c)
+		})
+	}
+	url := serve(t, e)
+
+	for _, c := range []struct {
+		calls, statuses, stored string
+		err                     error
+	}{
+		{"created", "[201]", "created", nil},
+		{"silent", "[200]", "silent", nil},
+		{"declined half panic created", "[402 402 500 201]", "created", nil},
+		{"hidden", "[0]", "", concordat.ErrRollbackOnly},
+		{"no-work", "[0]", "", concordat.ErrRollbackOnly},
+		{"late-panic", "[0]", "", concordat.ErrMissingReceipt},
+	} {
+		var statuses []int
+		err := run(t, func(ctx context.Context) {
+			for name := range strings.FieldsSeq(c.calls) {
+				statuses = append(statuses, post(ctx, url+"/"+name))
+			}
+		})
+		is(t, c.calls, err, c.err)
+		same(t, c.calls, fmt.Sprint(statuses, names(t, d)), c.statuses+c.stored)
+	}
+}
+
+// This is also the example for connect-go, which needs only the middleware and the transport.
+// In two of its protocols, a failed call has status 200.
+func testConnect(t *testing.T, d *sdk.Database, run runner) {
+	type message = wrapperspb.StringValue
+	const procedure = "/shop.Items/Add"
+
+	_, db := open(t, "pgx", d.DSN)
+	add := func(ctx context.Context, req *connect.Request[message]) (*connect.Response[message], error) {
+		if _, err := db.ExecContext(ctx, insertItem, req.Msg.Value); err != nil {
+			return nil, err
+		}
+		if req.Msg.Value == "bad" {
+			return nil, connect.NewError(connect.CodeFailedPrecondition, errors.New("declined"))
+		}
+		return connect.NewResponse(req.Msg), nil
+	}
+	url := serve(t, concordat.Middleware(connect.NewUnaryHandler(procedure, add)))
+
+	for protocol, option := range map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC": connect.WithGRPC(), "gRPC-Web": connect.WithGRPCWeb()} {
+		client := connect.NewClient[message, message](services, url+procedure, option)
+		must(t, run(t, func(ctx context.Context) {
+			_, err := client.CallUnary(ctx, connect.NewRequest(wrapperspb.String("bad")))
+			same(t, protocol, fmt.Sprint(err), "failed_precondition: declined")
+
+			_, err = client.CallUnary(ctx, connect.NewRequest(wrapperspb.String("good")))
+			must(t, err)
+		}))
+		same(t, protocol, names(t, d), "good")
+	}
+}
