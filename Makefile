@@ -122,7 +122,7 @@ test-go: build
 	$(if $(ALL),cd test/sdk && $(GOTEST) . -all -mysql && $(GOTEST) ./pools -mysql)
 
 # Only a clean build is sure to pass through Error Prone.
-JAVA_TARGETS := TestTutorial|$(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres)
+JAVA_TARGETS := TestTutorial|$(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres|TestSuite/java/boot3/mariadb/Spring)
 QUICK_MVN    := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
 test-java: build
 	@.ci/deps test java $(if $(ALL),mysql)

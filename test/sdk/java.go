@@ -15,6 +15,8 @@ var quickJVM = []string{"-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"}
 func init() {
 	const withSpring, noSpring = "Spring takes the connections", "the variant does not use Spring"
 	const hook, noHooks = "L7/the framework's own hook*", "JDBC has no hooks"
+	withJPA := Skip{"JDBC/*": withSpring}
+	withTemplates := Skip{"JDBC/*": withSpring, "Spring/Hibernate*": "the variant does not use Hibernate"}
 	Languages["java"] = Language{
 		Build: buildJava,
 		Variants: []Variant{
@@ -23,10 +25,10 @@ func init() {
 				"Spring/*": noSpring, hook: noHooks,
 				"L1/outside a run the pool works as before": "the driver sets the isolation level for the session, which pgbouncer does not keep",
 			}},
-			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: Skip{"JDBC/*": withSpring}},
-			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MariaDB, MySQL}, Skip: Skip{
-				"JDBC/*": withSpring, "Spring/Hibernate*": "the variant does not use Hibernate",
-			}},
+			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: withJPA},
+			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MariaDB, MySQL}, Skip: withTemplates},
+			{Name: "jdbctemplate+webclient", On: []Engine{Postgres}, Skip: withTemplates},
+			{Name: "boot3+jpa+feign", On: []Engine{MariaDB}, Skip: withJPA},
 		},
 		Skip:  Skip{"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back"},
 		Cases: javaCases,
@@ -41,20 +43,27 @@ func buildJava(dir string) ([]string, error) {
 	if err := skip.NeedsProgram("mvn", "maven"); err != nil {
 		return nil, err
 	}
-	if err := os.CopyFS(filepath.Join(dir, "src"), os.DirFS(filepath.Join(Root(), "test/sdk/apps/java/src"))); err != nil {
+	if err := maven("sdk/java", "install", "-Dmaven.test.skip"); err != nil {
 		return nil, err
 	}
-	if err := Command("test/sdk/apps/java", "cp", "pom.xml", dir); err != nil {
-		return nil, err
+
+	// The same jars of the library serve both versions of Spring Boot.
+	for _, profile := range []string{"boot3", "boot4"} {
+		project := filepath.Join(dir, profile)
+		if err := os.CopyFS(filepath.Join(project, "src"), os.DirFS(filepath.Join(Root(), "test/sdk/apps/java/src"))); err != nil {
+			return nil, err
+		}
+		if err := Command("test/sdk/apps/java", "cp", "pom.xml", project); err != nil {
+			return nil, err
+		}
+		if err := maven(project, "-P"+profile, "compile", "dependency:copy-dependencies"); err != nil {
+			return nil, err
+		}
 	}
-	if err := maven("sdk/java", "install", "-DskipTests"); err != nil {
-		return nil, err
-	}
-	if err := maven(dir, "compile", "dependency:copy-dependencies"); err != nil {
-		return nil, err
-	}
-	classes := filepath.Join(dir, "target", "classes") + ":" + filepath.Join(dir, "target", "dependency", "*")
-	return append(append([]string{"java"}, quickJVM...), "-cp", classes, "app.Main"), nil
+
+	const start = `case $VARIANT in boot3*) target=$0/boot3/target ;; *) target=$0/boot4/target ;; esac
+		exec java "$@" -cp "$target/classes:$target/dependency/*" app.Main`
+	return append([]string{"sh", "-c", start, dir}, quickJVM...), nil
 }
 
 // maven uses the network only if something is missing.
@@ -97,10 +106,98 @@ var javaCases = []Case{
 		c.Request(Op("connection", x.Exec(1), Op("socket_timeout").With("db", "a"), endless).With("db", "a")).Fails(Any)
 		x.Unlocked()
 	}},
+	{Name: "JDBC/Druid's firewall lets a branch pass", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Request(Add("druid", x.ID, 1), Begin("druid", Add("druid", x.ID, 2)).With("end", "rollback")).OK()
+		x.Is(101)
+	}},
+	{Name: "JDBC/a connection from before the run keeps its schema, and shares it with nobody", On: []Engine{Postgres}, Run: func(c *C) {
+		schema := Query("a", "SELECT concat(current_schema())")
+		connection := func(steps ...Step) Step { return Op("connection", steps...).With("db", "a") }
+		c.Script(connection(Transaction(schema), Try(Transaction(schema, Fail(500))), schema).With("schema", "tenant")).OK("tenant", "tenant", "other", "tenant")
+		c.Script(connection(Transaction(schema, connection(schema))).With("schema", "tenant")).Fails("rollback-only", "overlap")
+	}},
+	{Name: "JDBC/a branch can end in another default database than it began", On: []Engine{MariaDB, MySQL}, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		x := c.Row("strict")
+		c.Request(x.Exec(1), Exec("strict", "USE information_schema")).OK()
+		c.Script(Exec("strict", "USE "+c.A.Name)).OK()
+		x.Is(101)
+	}},
 
-	{Name: "Spring/an annotated method commits, rolls back, and runs again", Run: func(c *C) {
+	{Name: "parameters/a large object can be the first write", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		table := Unique("notes")
+		c.A.Define(c, "CREATE TABLE "+table+" (note oid)")
+		c.Request(Begin("a", Step{"op": "bind", "db": "a", "sql": "INSERT INTO " + table + " VALUES (?)", "clob": "hello"})).OK()
+		c.Script(Query("a", "SELECT encode(lo_get(note), 'escape') FROM "+table)).OK("hello")
+	}},
+	{Name: "parameters/a setting that a parameter names ends with its local transaction", On: []Engine{Postgres}, Run: func(c *C) {
+		set := Step{"op": "bind", "db": "a", "sql": "SELECT set_config(?, 'alice', true)", "string": "app.tenant"}
+		tenant := Query("a", "SELECT current_setting('app.tenant', true)")
+		c.Transaction(Begin("a", set, tenant), tenant).OK("alice", "")
+	}},
+
+	{Name: "Spring/every HTTP client takes part, and keeps the receipts of a redirect", Run: func(c *C) {
+		for _, via := range []string{"restclient", "resttemplate", "feign", "webclient"} {
+			x := c.Row("b")
+			c.Script(c.Call(x.Add(1)).With("via", via)).OK()
+			c.Transaction(c.Call(x.Add(2)).With("via", via), Fail(500)).Fails("other", "failed on purpose")
+			c.Transaction(c.Call(Op("set_rollback_only")).With("via", via)).Fails("rollback-only", "on purpose")
+
+			postThenGet := c.Listen(func(request *Message) *Message {
+				if request.Method == "GET" {
+					return Reply(200, "none").With("results", []string{via})
+				}
+				response := c.Forward(request)
+				response.Status = 303
+				response.Header.Set("Location", "/orders/7")
+				return response
+			})
+			c.Transaction(Call(postThenGet+"/orders", x.Add(4)).With("via", via)).OK(via)
+			x.Is(105)
+		}
+	}},
+	{Name: "Spring/setRollbackOnly of the local transaction does not let its call commit", Run: func(c *C) {
 		x, y := c.Rows()
-		c.Script(Op("annotated", x.Add(1), c.Call(y.Add(1)), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
+		c.Script(Op("annotated_rollback", x.Add(1), c.Call(y.Add(1)))).Fails("rollback-only", "rolled back")
+	}},
+	{Name: "Spring/an exception handler cannot turn a failure into a commit", Run: func(c *C) {
+		c.NewRun().Post(fmt.Sprintf("/add?row=%d&end=handled", c.Row("a").ID)).Answers(500, "failed rollback-only").Says("exception handler")
+	}},
+	{Name: "Spring/Hibernate's entities from before the transaction forbid a retry", Run: func(c *C) {
+		x := c.Row("a")
+		c.Script(Op("load").With("row", x.ID), Transaction(Op("increment").With("row", x.ID), c.InRun(1, c.Replies(409, "failed conflict")))).
+			Fails("conflict", "open-in-view").Ran(1)
+	}},
+	{Name: "Spring/NOT_SUPPORTED commits alone if the property says so", BothRoles: true, Run: func(c *C) {
+		x, audit := c.Row("a"), c.Row("a")
+		c.Request(Begin("a", x.Add(1), Op("not_supported", audit.Exec(1))), Fail(500)).Fails("other", "failed on purpose")
+		audit.Is(101)
+	}},
+	{Name: "Spring/a read-only transaction cannot write, and the next one can", Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(Op("read_only", x.Exec(1))).Fails(Any, "read-only")
+		c.Transaction(Op("read_only", x.Read()), x.Add(2)).OK("100")
+		x.Is(102)
+	}},
+	{Name: "Spring/an incrementer keeps the ids that a failed run has reserved", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+		table := Unique("ids")
+		c.A.Define(c, "CREATE TABLE "+table+" (n int)", "INSERT INTO "+table+" VALUES (0)")
+		c.Script(Try(Transaction(Op("next_id").With("table", table), Fail(500))), Query("a", "SELECT n FROM "+table)).OK("other", "1")
+	}},
+	{Name: "Spring/the cache keeps nothing that was read before the commit", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		cached := Op("cached", x.Read()).With("row", x.ID)
+		c.Script(cached, Op("cached", c.Never("the value is loaded twice")).With("row", x.ID)).OK("100")
+
+		c.Request(x.Add(1), cached, Op("evict").With("row", x.ID), cached, c.Then(func() { c.Script(cached).OK("100") })).OK("101", "101")
+		c.Script(cached).OK("101")
+		x.Is(101)
+	}},
+	{Name: "Spring/an annotated method commits, rolls back, and retries only if asked", Run: func(c *C) {
+		x, y := c.Rows()
+		c.Script(Op("annotated", x.Add(4), c.InRun(1, c.Replies(409, "failed conflict")))).Fails("conflict", "maxRetries")
+		c.Script(Op("annotated_retry", x.Add(1), c.Call(y.Add(1)), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
 		c.Script(Op("annotated", x.Add(2), c.Call(y.Add(2)), Fail(500))).Fails("other", "failed on purpose")
 		x.Is(101)
 		y.Is(101)
@@ -108,16 +205,16 @@ var javaCases = []Case{
 	{Name: "Spring/a transaction cannot start inside a local one", Run: func(c *C) {
 		c.Script(Begin("a", Op("annotated", c.Never("the function runs")))).Fails("other", "outermost")
 	}},
-	{Name: "Spring/open-in-view takes part, and forgets a run that has failed", Run: func(c *C) {
+	{Name: "Spring/Hibernate's open-in-view takes part, and forgets a run that has failed", Run: func(c *C) {
 		x := c.Row("a")
 		increment := Op("increment").With("row", x.ID)
-		c.Script(Op("load").With("row", x.ID), Transaction(increment, c.Then(func() { x.Is(100) }), c.InRun(1, c.Replies(409, "failed conflict"))), increment).OK()
+		c.Script(x.Read(), Transaction(increment, c.Then(func() { x.Is(100) }), c.InRun(1, c.Replies(409, "failed conflict"))), increment).OK()
 		x.Is(102)
 	}},
 	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.local says so", BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		method, template := Op("requires_new", audit.Add(1)), Op("requires_new_template", audit.Add(10))
-		c.Request(Begin("a", template)).Fails("other", "Concordat.local")
+		c.Request(Begin("a", template)).Fails("rollback-only", "Concordat.local")
 		c.Request(method, Begin("a", x.Add(1), method, Local(template), x.Add(1)), method, x.Add(1), Fail(500)).Fails("other", "failed on purpose")
 		x.Unlocked()
 		c.Request(Begin("a", x.Add(2), method), method, x.Add(2)).OK()
@@ -125,8 +222,8 @@ var javaCases = []Case{
 		audit.Is(115)
 	}},
 	{Name: "Spring/Hibernate keeps the ids that a failed run has reserved", Run: func(c *C) {
-		tables := Exec("a", "CREATE TABLE ticket (id bigint PRIMARY KEY); CREATE TABLE ticket_ids (name text PRIMARY KEY, reserved bigint)")
-		c.Script(tables, Try(Transaction(Op("ticket"), Fail(500))), Query("a", "SELECT count(*) FROM ticket"), Query("a", "SELECT count(*) FROM ticket_ids")).OK("0", "other", "0", "1")
+		c.A.Define(c, "CREATE TABLE ticket (id bigint PRIMARY KEY)", "CREATE TABLE ticket_ids (name varchar(40) PRIMARY KEY, reserved bigint)")
+		c.Script(Try(Transaction(Op("ticket"), Fail(500))), Query("a", "SELECT count(*) FROM ticket"), Query("a", "SELECT count(*) FROM ticket_ids")).OK("other", "0", "1")
 	}},
 	{Name: "Spring/an @Async method fails with advice, which works", BothRoles: true, Run: func(c *C) {
 		x, done := c.Row("a"), c.Event("the callback has run")

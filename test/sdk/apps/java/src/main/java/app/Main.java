@@ -1,16 +1,18 @@
 package app;
 
+import com.alibaba.druid.pool.DruidDataSource;
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.json.JsonMapper;
 import com.zaxxer.hikari.HikariDataSource;
+import java.io.IOException;
 import java.util.Collection;
 import java.util.List;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.json.JsonMapper;
 
 /** The test application of test/sdk/README.md. */
 public final class Main {
-    static final JsonMapper JSON = JsonMapper.shared();
+    static final JsonMapper JSON = new JsonMapper();
     static final String VARIANT = System.getenv("VARIANT");
-    static final JsonNode POOLS = JSON.readTree(System.getenv("POOLS"));
+    static final JsonNode POOLS = parse(System.getenv("POOLS"));
     static final List<String> NAMES = List.of("a", "b", "strict");
 
     private Main() {}
@@ -24,22 +26,22 @@ public final class Main {
     }
 
     static String participant(String name) {
-        String participant = POOLS.get(name).path("participant").asString("");
+        String participant = POOLS.get(name).path("participant").asText("");
         return participant.isEmpty() ? null : participant;
     }
 
     static HikariDataSource pool(String name) {
         JsonNode p = POOLS.get(name);
-        String kind = p.get("kind").asString();
+        String kind = p.get("kind").asText();
         HikariDataSource pool = new HikariDataSource();
         pool.setJdbcUrl("jdbc:%s://%s:%s/%s"
                 .formatted(
                         kind.equals("postgres") ? "postgresql" : kind,
-                        p.get("host").asString(),
-                        p.get("port").asString(),
-                        p.get("database").asString()));
-        pool.setUsername(p.get("user").asString());
-        pool.setPassword(p.get("password").asString());
+                        p.get("host").asText(),
+                        p.get("port").asText(),
+                        p.get("database").asText()));
+        pool.setUsername(p.get("user").asText());
+        pool.setPassword(p.get("password").asText());
         pool.setMaximumPoolSize(p.get("size").asInt());
         pool.setMinimumIdle(1);
         if (kind.equals("mysql")) {
@@ -50,6 +52,28 @@ public final class Main {
             pool.addDataSourceProperty("prepareThreshold", "0");
         }
         return pool;
+    }
+
+    /** A pool whose firewall rejects statements that it does not understand. It connects at its first use. */
+    static DruidDataSource druid(String name) {
+        DruidDataSource pool = new DruidDataSource();
+        try (HikariDataSource settings = pool(name)) {
+            pool.setUrl(settings.getJdbcUrl());
+            pool.setUsername(settings.getUsername());
+            pool.setPassword(settings.getPassword());
+            pool.setConnectProperties(settings.getDataSourceProperties());
+        }
+        pool.setValidationQuery("SELECT 1");
+        Script.unchecked(() -> pool.setFilters("stat,wall"));
+        return pool;
+    }
+
+    static JsonNode parse(String text) {
+        try {
+            return JSON.readTree(text);
+        } catch (IOException e) {
+            throw new IllegalArgumentException(e);
+        }
     }
 
     static String inUse(Collection<HikariDataSource> pools) {

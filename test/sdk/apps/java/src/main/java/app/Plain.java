@@ -1,20 +1,20 @@
 package app;
 
 import com.zaxxer.hikari.HikariDataSource;
-import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatDataSource;
-import io.github.concordattx.ConcordatFilter;
-import io.github.concordattx.ConcordatHttpClient;
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Route;
+import io.github.concordattx.SigningKeys;
+import io.github.concordattx.http.ConcordatHttpClient;
+import io.github.concordattx.servlet.ConcordatFilter;
+import jakarta.servlet.ServletContext;
 import jakarta.servlet.http.HttpServlet;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.net.http.HttpClient;
 import java.net.http.HttpResponse;
-import java.sql.Connection;
-import java.sql.SQLException;
-import java.sql.Savepoint;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.HashMap;
@@ -23,25 +23,28 @@ import java.util.Map;
 import java.util.logging.Logger;
 import javax.sql.DataSource;
 import org.apache.catalina.startup.Tomcat;
-import tools.jackson.databind.JsonNode;
 
 /** The core alone: JDBC, a servlet and java.net.http. */
-final class Plain implements Variant {
-    private final Concordat client = Concordat.fromEnvironment();
-    private final HttpClient http = new ConcordatHttpClient(Script.HTTP);
+@SuppressWarnings("serial")
+final class Plain extends HttpServlet {
     private final List<HikariDataSource> pools = new ArrayList<>();
     private final Map<String, DataSource> sources = new HashMap<>();
-    private final ThreadLocal<Map<String, Connection>> open = ThreadLocal.withInitial(HashMap::new);
+    private final HttpClient http = new ConcordatHttpClient(Script.HTTP);
+    private final Variant variant = new Variant(Concordat.fromEnvironment(), new Jdbc(sources::get), via -> this::post);
 
     private Plain() {
         for (String name : Main.NAMES) {
             HikariDataSource pool = Main.pool(name);
             pools.add(pool);
-            sources.put(name, new ConcordatDataSource(pool, Main.participant(name), name.equals("strict")));
+            sources.put(
+                    name,
+                    new ConcordatDataSource(pool)
+                            .withParticipant(Main.participant(name))
+                            .withStrict(name.equals("strict")));
         }
+        sources.put("druid", new ConcordatDataSource(Main.druid("a")).withParticipant(Main.participant("a")));
     }
 
-    @SuppressWarnings("serial")
     static void start() throws Exception {
         System.setProperty("slf4j.provider", "org.slf4j.helpers.NOP_FallbackServiceProvider");
         Logger.getLogger("")
@@ -53,120 +56,40 @@ final class Plain implements Variant {
         tomcat.setPort(Integer.parseInt(System.getenv("PORT")));
         tomcat.getConnector().setProperty("address", "127.0.0.1");
         tomcat.getConnector().setProperty("maxThreads", "400");
-        tomcat.addContext("", null)
-                .addServletContainerInitializer(
-                        (classes, context) -> {
-                            context.addFilter(
-                                            "concordat",
-                                            new ConcordatFilter(
-                                                    Duration.ofSeconds(30),
-                                                    request -> request.getRequestURI()
-                                                            .equals("/required")))
-                                    .addMappingForUrlPatterns(null, false, "/*");
-                            context.addServlet("scripts", new HttpServlet() {
-                                        @Override
-                                        protected void doGet(HttpServletRequest request, HttpServletResponse response)
-                                                throws IOException {
-                                            response.getWriter().write(Main.inUse(plain.pools));
-                                        }
-
-                                        @Override
-                                        protected void doPost(HttpServletRequest request, HttpServletResponse response)
-                                                throws IOException {
-                                            Script.serve(plain, request, response);
-                                        }
-                                    })
-                                    .addMapping("/*");
-                        },
-                        null);
+        tomcat.addContext("", null).addServletContainerInitializer((classes, context) -> plain.register(context), null);
         tomcat.start();
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> Script.unchecked(tomcat::stop)));
         tomcat.getServer().await();
     }
 
-    @Override
-    public Concordat client() {
-        return client;
+    private void register(ServletContext context) {
+        context.addFilter("concordat", new ConcordatFilter(SigningKeys.fromEnvironment(), Plain::route))
+                .addMappingForUrlPatterns(null, false, "/*");
+        context.addServlet("scripts", this).addMapping("/*");
+    }
+
+    private static Route route(HttpServletRequest request) {
+        Route route = Route.DEFAULT.withMaxTimeout(Duration.ofSeconds(30));
+        return switch (request.getRequestURI()) {
+            case "/run" -> route.withAllowNoWork(true);
+            case "/required" -> route.withIncoming(Route.Incoming.REQUIRE);
+            case "/refused" -> route.withIncoming(Route.Incoming.REFUSE);
+            case "/serializable" -> route.withIsolation(Isolation.SERIALIZABLE);
+            default -> route;
+        };
     }
 
     @Override
-    public Concordat.Builder clientBuilder() {
-        return Concordat.builder();
-    }
-
-    @Override
-    public DataSource pool(String db) {
-        return sources.get(db);
-    }
-
-    @Override
-    public <T> T withConnection(String db, Sql<T> callback) throws SQLException {
-        if (open.get().containsKey(db)) {
-            return callback.apply(open.get().get(db));
-        }
-        try (Connection connection = pool(db).getConnection()) {
-            return callback.applyAndCommit(connection);
-        }
-    }
-
-    @Override
-    public void begin(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
-        if (open.get().containsKey(db)) {
-            nest(open.get().get(db), end, steps);
-            return;
-        }
-        Connection connection = pool(db).getConnection();
-        open.get().put(db, connection);
-        try (Connection closed = end.equals("nothing") ? null : connection) {
-            if (serializable) {
-                connection.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
-            }
-            connection.setAutoCommit(false);
-            steps.run();
-            if (end.equals("commit")) {
-                connection.commit();
-            } else if (end.equals("rollback")) {
-                connection.rollback();
-            }
-        } finally {
-            open.get().remove(db);
+    protected void service(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        if (request.getRequestURI().equals("/pools")) {
+            response.getWriter().write(Main.inUse(pools));
+        } else {
+            Script.serve(variant, request, response);
         }
     }
 
-    static void nest(Connection connection, String end, Action<Exception> steps) throws Exception {
-        Savepoint savepoint = connection.setSavepoint();
-        boolean keep = false;
-        try {
-            steps.run();
-            keep = !end.equals("rollback");
-        } finally {
-            if (!keep) {
-                connection.rollback(savepoint);
-            }
-        }
-        connection.releaseSavepoint(savepoint);
-    }
-
-    @Override
-    public Response post(String url, String body) throws Exception {
+    private Variant.Response post(String url, String body) throws Exception {
         HttpResponse<String> response = Script.post(http, url, body);
-        return new Response(response.statusCode(), response.body());
-    }
-
-    /** Takes a connection, which the steps then use as if they had been given it. */
-    @Override
-    public void step(JsonNode step, Action<Exception> steps) throws Exception {
-        String db = step.path("db").asString("");
-        if (step.get("op").asString().equals("socket_timeout")) {
-            open.get().get(db).setNetworkTimeout(Runnable::run, 200);
-            return;
-        } else if (!step.get("op").asString().equals("connection")) {
-            Variant.super.step(step, steps);
-        }
-        try (Connection connection = pool(db).getConnection()) {
-            open.get().put(db, connection);
-            steps.run();
-        } finally {
-            open.get().remove(db);
-        }
+        return new Variant.Response(response.statusCode(), response.body());
     }
 }

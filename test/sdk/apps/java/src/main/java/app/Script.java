@@ -1,9 +1,14 @@
 package app;
 
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.node.ArrayNode;
+import com.fasterxml.jackson.databind.node.ObjectNode;
 import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Isolation;
 import io.github.concordattx.Result;
+import io.github.concordattx.SigningKeys;
 import io.github.concordattx.Transaction;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
@@ -17,6 +22,7 @@ import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.charset.StandardCharsets;
 import java.nio.file.Path;
 import java.sql.Connection;
+import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.Statement;
 import java.time.Duration;
@@ -33,9 +39,7 @@ import java.util.concurrent.ExecutionException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.node.ArrayNode;
-import tools.jackson.databind.node.ObjectNode;
+import javax.sql.rowset.serial.SerialClob;
 
 /** Runs the steps of one request. */
 final class Script {
@@ -57,6 +61,7 @@ final class Script {
     }
 
     private final Variant variant;
+    private final Jdbc jdbc;
     private final HttpServletResponse response;
     private final ObjectNode report = Main.JSON.createObjectNode().put("runs", 0);
     private final ArrayNode results = report.putArray("results");
@@ -64,6 +69,7 @@ final class Script {
 
     private Script(Variant variant, HttpServletResponse response) {
         this.variant = variant;
+        jdbc = new Jdbc(variant.access()::pool);
         this.response = response;
     }
 
@@ -160,22 +166,23 @@ final class Script {
     }
 
     private void step(JsonNode s) throws Exception {
-        String db = s.path("db").asString("");
+        String db = s.path("db").asText("");
         long row = s.path("row").asLong(0);
         long n = s.path("n").asLong(0);
         Action<Exception> steps = () -> steps(s);
-        switch (s.get("op").asString()) {
-            case "add" -> variant.add(db, row, n);
-            case "insert" -> variant.insert(db, row, n);
-            case "read" -> give(variant.read(db, row, s.path("lock").asBoolean(false)));
-            case "exec" -> exec(db, s.get("sql").asString(), s.path("direct").asBoolean(false));
-            case "query" -> query(db, s.get("sql").asString(), steps);
-            case "begin" ->
-                variant.begin(
-                        db,
-                        !s.path("isolation").asString("").isEmpty(),
-                        s.path("end").asString("commit"),
-                        steps);
+        switch (s.get("op").asText()) {
+            case "add" -> access(db).add(db, row, n);
+            case "insert" -> access(db).insert(db, row, n);
+            case "read" -> give(access(db).read(db, row, s.path("lock").asBoolean(false)));
+            case "exec" -> exec(db, s.get("sql").asText(), s.path("direct").asBoolean(false));
+            case "query" -> query(db, s.get("sql").asText(), steps);
+            case "begin" -> begin(db, s);
+            case "connection" -> jdbc.connection(db, s.path("schema").asText(""), steps);
+            case "outer" -> access(db).outer(db, steps);
+            case "socket_timeout" -> Jdbc.held(db).peek().setNetworkTimeout(Runnable::run, 200);
+            case "bind" -> bind(db, s);
+            case "set_rollback_only" -> Concordat.setRollbackOnly("on purpose");
+            case "active" -> give(Concordat.isActive());
             case "try" -> {
                 try {
                     steps.run();
@@ -192,7 +199,7 @@ final class Script {
             case "sleep" -> Thread.sleep(n);
             case "ask" ->
                 steps(Main.JSON.readTree(
-                        post(HTTP, s.get("url").asString(), report()).body()));
+                        post(HTTP, s.get("url").asText(), report()).body()));
             case "call" -> call(s);
             case "write" -> {
                 response.getOutputStream().write(" ".repeat((int) n).getBytes(StandardCharsets.UTF_8));
@@ -205,10 +212,12 @@ final class Script {
             case "lost" -> await(THREADS.submit(() -> unchecked(steps)));
             case "transaction" -> transaction(s);
             case "cancel" -> cancel();
-            case "payload" -> Concordat.addPayload(s.get("participant").asString(), s.get("payload"));
+            case "payload" ->
+                Concordat.addPayload(
+                        s.get("participant").asText(), s.get("payload").toString());
             case "after_commit" -> {
                 if (s.path("framework").asBoolean(false)) {
-                    variant.step(s, steps);
+                    variant.access().step(s, steps);
                 } else {
                     Concordat.afterCommit(() -> unchecked(steps));
                 }
@@ -216,30 +225,60 @@ final class Script {
             case "local" -> Concordat.local(steps);
             case "independent" -> Concordat.independentCalls();
             case "submit" -> {
-                Map<String, JsonNode> payloads = new LinkedHashMap<>();
+                Map<String, String> payloads = new LinkedHashMap<>();
                 s.path("steps")
-                        .forEach(payload ->
-                                payloads.put(payload.get("participant").asString(), payload.get("payload")));
+                        .forEach(payload -> payloads.put(
+                                payload.get("participant").asText(),
+                                payload.get("payload").toString()));
                 submitted(options(s).submit(payloads));
             }
-            case "get" -> give(client(s).get(s.get("id").asString()));
-            default -> variant.step(s, steps);
+            case "get" -> give(client(s).get(s.get("id").asText()));
+            default -> variant.access().step(s, steps);
         }
     }
 
+    private Access access(String db) {
+        return Jdbc.held(db).isEmpty() ? variant.access() : jdbc;
+    }
+
+    private void begin(String db, JsonNode s) throws Exception {
+        boolean serializable = !s.path("isolation").asText("").isEmpty();
+        String end = s.path("end").asText("commit");
+        if (s.path("separate").asBoolean(false)) {
+            access(db).beginSeparate(db, serializable, end, () -> steps(s));
+        } else {
+            access(db).begin(db, serializable, end, () -> steps(s));
+        }
+    }
+
+    /** Runs a statement with one parameter, which is a string or a large object. */
+    private void bind(String db, JsonNode s) throws Exception {
+        access(db).withConnection(db, connection -> {
+            try (PreparedStatement statement =
+                    connection.prepareStatement(s.get("sql").asText())) {
+                if (s.has("clob")) {
+                    statement.setClob(1, new SerialClob(s.get("clob").asText().toCharArray()));
+                } else {
+                    statement.setString(1, s.get("string").asText());
+                }
+                return statement.execute();
+            }
+        });
+    }
+
     private void exec(String db, String sql, boolean direct) throws Exception {
-        Variant.Sql<Integer> exec = connection -> {
+        Access.Sql<Integer> exec = connection -> {
             try (Statement statement = connection.createStatement()) {
                 return statement.execute(sql) ? 0 : statement.getUpdateCount();
             }
         };
-        try (Connection connection = direct ? variant.pool(db).getConnection() : null) {
-            give(direct ? exec.apply(connection) : variant.withConnection(db, exec));
+        try (Connection connection = direct ? access(db).pool(db).getConnection() : null) {
+            give(direct ? exec.apply(connection) : access(db).withConnection(db, exec));
         }
     }
 
     private void query(String db, String sql, Action<Exception> steps) throws Exception {
-        variant.withConnection(db, connection -> {
+        access(db).withConnection(db, connection -> {
             try (Statement statement = connection.createStatement();
                     ResultSet rows = statement.executeQuery(sql)) {
                 while (rows.next()) {
@@ -252,13 +291,11 @@ final class Script {
     }
 
     private void call(JsonNode s) throws Exception {
-        Variant.Response answer = variant.post(s.get("url").asString(), s.toString());
+        Variant.Response answer =
+                variant.http().apply(s.path("via").asText("")).post(s.get("url").asText(), s.toString());
         String body = Objects.toString(answer.body(), "").strip();
         if (body.startsWith("{")) {
-            Main.JSON
-                    .readTree(body)
-                    .path("results")
-                    .forEach(result -> give(result.isNull() ? null : result.asString()));
+            Main.JSON.readTree(body).path("results").forEach(result -> give(result.isNull() ? null : result.asText()));
         }
         if (answer.status() >= 400) {
             throw new IOException("status " + answer.status() + ": " + body);
@@ -318,7 +355,7 @@ final class Script {
     private synchronized void submitted(Result<Map<String, String>> result) {
         succeeded(result);
         ObjectNode returned = report.putObject("returned");
-        result.value().forEach((participant, text) -> returned.set(participant, Main.JSON.readTree(text)));
+        result.value().forEach((participant, text) -> returned.set(participant, Main.parse(text)));
     }
 
     private synchronized void succeeded(Result<?> result) {
@@ -328,7 +365,16 @@ final class Script {
     private Transaction options(JsonNode s) {
         var transaction = client(s).transaction();
         if (s.has("id")) {
-            transaction = transaction.id(s.get("id").asString());
+            transaction = transaction.id(s.get("id").asText());
+        }
+        if (s.has("name")) {
+            transaction = transaction.name(s.get("name").asText());
+        }
+        if (s.has("max_retries")) {
+            transaction = transaction.maxRetries(s.get("max_retries").asInt());
+        }
+        if (!s.path("isolation").asText("").isEmpty()) {
+            transaction = transaction.isolation(Isolation.SERIALIZABLE);
         }
         if (s.has("timeout")) {
             transaction = transaction.timeout(Duration.ofMillis(s.get("timeout").asLong()));
@@ -343,17 +389,18 @@ final class Script {
                 ? variant.client()
                 : CLIENTS.computeIfAbsent(
                         s.get("client"),
-                        c -> variant.clientBuilder()
+                        c -> Concordat.builder()
+                                .signingKeys(SigningKeys.fromEnvironment())
                                 .nodes(c.get("nodes")
                                         .valueStream()
-                                        .map(JsonNode::asString)
+                                        .map(JsonNode::asText)
                                         .toList())
                                 .credentials(
                                         c.has("credentials")
-                                                ? Path.of(c.get("credentials").asString())
+                                                ? Path.of(c.get("credentials").asText())
                                                 : null)
-                                .token(c.path("token").asString(""))
-                                .ca(c.has("ca") ? Path.of(c.get("ca").asString()) : null)
+                                .token(c.path("token").asText(""))
+                                .ca(c.has("ca") ? Path.of(c.get("ca").asText()) : null)
                                 .build());
     }
 }

@@ -2,6 +2,7 @@ package app;
 
 import com.zaxxer.hikari.HikariDataSource;
 import io.github.concordattx.Action;
+import io.github.concordattx.Concordat;
 import io.github.concordattx.spring.ConcordatTransaction;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.servlet.http.HttpServletRequest;
@@ -20,9 +21,13 @@ import org.springframework.beans.factory.support.AbstractBeanDefinition;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.SpringBootConfiguration;
 import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
-import org.springframework.boot.data.jpa.autoconfigure.DataJpaRepositoriesAutoConfiguration;
-import org.springframework.boot.hibernate.autoconfigure.HibernateJpaAutoConfiguration;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.cache.CacheManager;
+import org.springframework.cache.annotation.CacheEvict;
+import org.springframework.cache.annotation.Cacheable;
+import org.springframework.cache.annotation.EnableCaching;
+import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
+import org.springframework.cloud.openfeign.EnableFeignClients;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
@@ -41,22 +46,28 @@ import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionPhase;
 import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.web.bind.annotation.ExceptionHandler;
 import org.springframework.web.bind.annotation.GetMapping;
 import org.springframework.web.bind.annotation.PathVariable;
 import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestMapping;
 import org.springframework.web.bind.annotation.RequestParam;
 import org.springframework.web.bind.annotation.RestController;
 import org.springframework.web.server.ResponseStatusException;
 import org.springframework.web.servlet.config.annotation.InterceptorRegistry;
 import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 
-/** The starter: JdbcTemplate with RestClient, or JPA and open-in-view with RestTemplate. */
+/** The starter: JdbcTemplate, or JPA with open-in-view. */
 @SpringBootConfiguration(proxyBeanMethods = false)
 @EnableAutoConfiguration
 @EnableAsync
+@EnableCaching
+@EnableFeignClients(clients = Clients.Scripts.class)
 @Import({Spring.Routes.class, Spring.Annotated.class})
 class Spring {
-    static final boolean JPA = Main.VARIANT.startsWith("jpa+");
+    static final boolean JPA = Main.VARIANT.contains("jpa+");
+    /** Open-in-view keeps a connection for the whole request, so a script that takes another needs room in the pool. */
+    static final boolean IN_VIEW = Main.POOLS.get("b").get("size").asInt() > 1;
 
     static void start() {
         for (String name : Main.NAMES) {
@@ -64,13 +75,11 @@ class Spring {
                 System.setProperty("concordat.data-sources." + name + ".participant", Main.participant(name));
             }
         }
-        if (!JPA) {
-            System.setProperty(
-                    "spring.autoconfigure.exclude",
-                    HibernateJpaAutoConfiguration.class.getName() + ","
-                            + DataJpaRepositoriesAutoConfiguration.class.getName());
-        }
+        System.setProperty("spring.jpa.open-in-view", String.valueOf(IN_VIEW));
         SpringApplication application = new SpringApplication(Spring.class);
+        if (!JPA) {
+            application.setAdditionalProfiles("jdbc");
+        }
         application.addInitializers((GenericApplicationContext context) -> {
             // Spring Boot configures everything for pool a.
             context.registerBean("a", HikariDataSource.class, () -> Main.pool("a"));
@@ -112,6 +121,9 @@ class Spring {
                 JpaTransactionManager.class,
                 () -> new JpaTransactionManager(entities.get()),
                 further);
+        if (!IN_VIEW) {
+            return;
+        }
         context.registerBean(name + "InView", WebMvcConfigurer.class, () -> new WebMvcConfigurer() {
             @Override
             public void addInterceptors(InterceptorRegistry registry) {
@@ -129,12 +141,17 @@ class Spring {
         return new BeanPostProcessor() {
             @Override
             public Object postProcessAfterInitialization(Object bean, String name) {
-                if (name.equals("concordatFilter")) {
+                if (name.matches("concordat.*Filter")) {
                     ((FilterRegistrationBean<?>) bean).addUrlPatterns("/balance/a");
                 }
                 return bean;
             }
         };
+    }
+
+    @Bean
+    CacheManager caches() {
+        return new ConcurrentMapCacheManager();
     }
 
     record Event(TransactionPhase phase, Action<Exception> steps) {}
@@ -151,6 +168,32 @@ class Spring {
         public void requiresNew(Action<Exception> steps) throws Exception {
             steps.run();
         }
+
+        @ConcordatTransaction(timeout = "30s", maxRetries = 1)
+        @Transactional("aTransactions")
+        public void retried(Action<Exception> steps) throws Exception {
+            steps.run();
+        }
+
+        @Transactional(transactionManager = "aTransactions", propagation = Propagation.NOT_SUPPORTED)
+        public void notSupported(Action<Exception> steps) throws Exception {
+            steps.run();
+        }
+
+        @Transactional(transactionManager = "aTransactions", readOnly = true)
+        public void readOnly(Action<Exception> steps) throws Exception {
+            steps.run();
+        }
+
+        /** The steps run only after a miss. */
+        @Cacheable(cacheNames = "rows", key = "#row")
+        public String cached(long row, Action<Exception> steps) throws Exception {
+            steps.run();
+            return "loaded";
+        }
+
+        @CacheEvict("rows")
+        public void evict(long row) {}
 
         @Async
         public Future<?> async(Action<Exception> steps) throws Exception {
@@ -180,7 +223,10 @@ class Spring {
 
         Routes(ApplicationContext context) {
             this.context = context;
-            this.variant = JPA ? new Jpa(context) : new Templates(context);
+            this.variant = new Variant(
+                    context.getBean(Concordat.class),
+                    JPA ? new Jpa(context) : new Templates(context),
+                    new Clients(context)::get);
         }
 
         @GetMapping("/pools")
@@ -188,7 +234,7 @@ class Spring {
             return Main.inUse(context.getBeansOfType(HikariDataSource.class).values());
         }
 
-        @PostMapping({"/run", "/required"})
+        @RequestMapping({"/run", "/default", "/required", "/refused", "/serializable"})
         void run(HttpServletRequest request, HttpServletResponse response) throws IOException {
             Script.serve(variant, request, response);
         }
@@ -196,7 +242,12 @@ class Spring {
         /** The service of the benchmark. */
         @GetMapping("/balance/{db}")
         Object balance(@PathVariable String db) throws Exception {
-            return variant.read(db, 1, false);
+            return variant.access().read(db, 1, false);
+        }
+
+        @ExceptionHandler(ArithmeticException.class)
+        String reportInBody() {
+            return "{}";
         }
 
         @PostMapping("/async")
@@ -207,10 +258,11 @@ class Spring {
         /** Responds through Spring's converters, and ends in the way that the query names. */
         @PostMapping("/add")
         Object add(@RequestParam long row, @RequestParam String end, HttpServletResponse response) throws Exception {
-            variant.add("a", row, 1);
+            variant.access().add("a", row, 1);
             switch (end) {
                 case "error" -> throw new ResponseStatusException(HttpStatus.NOT_FOUND);
                 case "exception" -> throw new IllegalStateException("failed on purpose");
+                case "handled" -> throw new ArithmeticException("failed on purpose");
                 case "redirect" -> response.sendRedirect("/pools");
                 case "writer" -> response.getWriter().write("{\"results\": [\"done\"]}");
                 default -> {

@@ -1,49 +1,34 @@
 package app;
 
+import com.fasterxml.jackson.databind.JsonNode;
 import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
-import java.io.IOException;
-import java.nio.charset.StandardCharsets;
 import java.util.HashMap;
 import java.util.Map;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.springframework.context.ApplicationContext;
 import org.springframework.dao.support.DataAccessUtils;
-import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.jdbc.core.ConnectionCallback;
 import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.support.incrementer.MySQLMaxValueIncrementer;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.event.TransactionPhase;
+import org.springframework.transaction.interceptor.TransactionAspectSupport;
 import org.springframework.transaction.support.DefaultTransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
-import org.springframework.util.StreamUtils;
-import org.springframework.web.client.RestClient;
-import tools.jackson.databind.JsonNode;
 
-/** JdbcTemplate, TransactionTemplate and RestClient. */
-class Templates implements Variant {
+/** JdbcTemplate and TransactionTemplate. */
+class Templates implements Access {
     final ApplicationContext context;
     private final Map<String, JdbcTemplate> jdbc = new HashMap<>();
-    private final RestClient http;
 
     Templates(ApplicationContext context) {
         this.context = context;
         Main.NAMES.forEach(name -> jdbc.put(name, new JdbcTemplate(context.getBean(name, DataSource.class))));
-        http = context.getBean(RestClient.Builder.class).build();
-    }
-
-    @Override
-    public Concordat client() {
-        return context.getBean(Concordat.class);
-    }
-
-    @Override
-    public Concordat.Builder clientBuilder() {
-        return context.getBean(Concordat.Builder.class);
     }
 
     @Override
@@ -105,19 +90,9 @@ class Templates implements Variant {
     }
 
     @Override
-    public Response post(String url, String body) {
-        return http.post().uri(url).body(body).exchange((request, response) -> response(response));
-    }
-
-    static Response response(ClientHttpResponse response) throws IOException {
-        return new Response(
-                response.getStatusCode().value(), StreamUtils.copyToString(response.getBody(), StandardCharsets.UTF_8));
-    }
-
-    @Override
     public void step(JsonNode step, Action<Exception> steps) throws Exception {
         Spring.Annotated annotated = context.getBean(Spring.Annotated.class);
-        switch (step.get("op").asString()) {
+        switch (step.get("op").asText()) {
             case "after_commit" ->
                 TransactionSynchronizationManager.registerSynchronization(new TransactionSynchronization() {
                     @Override
@@ -127,17 +102,26 @@ class Templates implements Variant {
                 });
             case "event" ->
                 context.publishEvent(new Spring.Event(
-                        TransactionPhase.valueOf(step.get("phase").asString()), steps));
+                        TransactionPhase.valueOf(step.get("phase").asText()), steps));
             case "annotated" -> annotated.transaction(steps);
             case "requires_new" -> annotated.requiresNew(steps);
             case "requires_new_template" ->
                 template("a", TransactionDefinition.PROPAGATION_REQUIRES_NEW)
                         .executeWithoutResult(status -> Script.unchecked(steps));
             case "async" -> Script.await(annotated.async(steps));
-            // Without open-in-view, there is no cache.
-            case "load" -> read("a", step.get("row").asLong(), false);
-            case "increment" -> add("a", step.get("row").asLong(), 1);
-            default -> Variant.super.step(step, steps);
+            case "annotated_retry" -> annotated.retried(steps);
+            case "annotated_rollback" ->
+                annotated.transaction(() -> {
+                    steps.run();
+                    TransactionAspectSupport.currentTransactionStatus().setRollbackOnly();
+                });
+            case "not_supported" -> annotated.notSupported(steps);
+            case "read_only" -> annotated.readOnly(steps);
+            case "cached" -> annotated.cached(step.get("row").asLong(), steps);
+            case "evict" -> annotated.evict(step.get("row").asLong());
+            case "next_id" ->
+                new MySQLMaxValueIncrementer(pool("a"), step.get("table").asText(), "n").nextLongValue();
+            default -> Access.super.step(step, steps);
         }
     }
 }

@@ -3,99 +3,65 @@ package io.github.concordattx;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
-import java.sql.Savepoint;
 import java.sql.Statement;
-import java.util.ArrayList;
-import java.util.HashSet;
-import java.util.List;
-import java.util.Map;
-import java.util.Optional;
-import java.util.Set;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.locks.ReentrantLock;
-import java.util.function.Predicate;
-import java.util.regex.Pattern;
 
 /**
- * The one local transaction of a request in one database (L1). The application's connections share it as sessions, and
- * their transactions become savepoints. The lock lets one thread at a time use the connection.
+ * The one database transaction of a request in one database, from taking a connection to returning it. The
+ * application's connections share it as {@link Session}s. The lock lets one thread at a time use the connection, and
+ * also guards the sessions and their local transactions.
  */
 final class Branch {
     private static final long POOL_WAIT = 1000;
-    /** Space, parentheses and comments, except those that MySQL executes. */
-    private static final String START = "(?is)(?:[\\s(]++|/\\*(?!M?!).*?\\*/|--[^\\n]*+)*+";
-
-    private static final Pattern READ = Pattern.compile(START + "(SELECT|SHOW|WITH)\\b");
-    private static final Pattern WRITE = Pattern.compile("(?i)\\b(UPDATE|DELETE|INSERT|SHARE)\\b");
-    private static final Pattern CHANGE = Pattern.compile(START + "(INSERT|UPDATE|DELETE)\\b");
-    private static final Pattern END =
-            Pattern.compile(START + "(COMMIT|END|ABORT|XA|PREPARE\\s+TRANSACTION|ROLLBACK(?!.*\\bTO\\b))\\b");
-    private static final Pattern NOTIFY = Pattern.compile(START + "(NOTIFY|LISTEN|.*\\bpg_notify)\\b");
-    private static final Map<Integer, String> ISOLATION = Map.of(
-            Connection.TRANSACTION_READ_UNCOMMITTED, "READ UNCOMMITTED",
-            Connection.TRANSACTION_READ_COMMITTED, "READ COMMITTED",
-            Connection.TRANSACTION_REPEATABLE_READ, "REPEATABLE READ",
-            Connection.TRANSACTION_SERIALIZABLE, "SERIALIZABLE");
-    /** The isolation level that nobody has asked for. */
-    private static final int UNSET = Connection.TRANSACTION_NONE;
-    /** The savepoint before the first statement. It is not sent, because a rollback to it can begin the branch anew. */
-    private static final String BEGINNING = "concordat_0";
-
-    /** A savepoint, or a write if it has no name. The owner identifies a transaction of the application. */
-    private record Step(Object owner, String name) implements Savepoint {
-        @Override
-        public int getSavepointId() {
-            return Integer.parseInt(name.substring(name.indexOf('_') + 1));
-        }
-
-        @Override
-        public String getSavepointName() {
-            return name;
-        }
-    }
 
     final Request request;
-    private final ConcordatDataSource source;
-    private final ReentrantLock lock = new ReentrantLock();
-    /** The open savepoints, and the writes since the first of them, in order. */
-    private final List<Step> steps = new ArrayList<>();
-    /** The sessions that have begun a transaction. An ORM may hold changes of it that it has not sent yet. */
-    private final Set<Session> unfinished = new HashSet<>();
+    final ConcordatDataSource source;
+    private final ReentrantLock lock = new ReentrantLock(true);
+    final Turns turns = new Turns(this, lock.newCondition());
+    final SessionSettings settings = new SessionSettings(this);
 
-    private Database database;
-    private Predicate<Connection> lender;
-    private boolean poolAutoCommit;
-    private int poolIsolation = UNSET;
-    private int isolation = UNSET;
-    private long lockTimeout;
-    private boolean shortened;
+    /** Null while the branch has no connection. */
+    Database database;
+
+    /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
+    private Session lender;
+
+    private boolean initialAutoCommit;
+    private Isolation isolation = Isolation.DEFAULT;
+    private Isolation connectionIsolation;
     private int savepoints;
-    /** The session whose error may have aborted the transaction in PostgreSQL. */
-    private Session suspect;
+    /** The application has set a lock timeout itself, and so expects its errors. */
+    private boolean ownLockTimeout;
 
     private volatile boolean begun;
+    /** The database transaction has ended without a rollback of the application's work. */
+    private boolean finished;
     /** Not null once the branch is prepared. */
     private volatile Receipt receipt;
 
     private String outcomeQuery;
-
     private Statement running; // guarded by this
 
-    Branch(Request request, ConcordatDataSource source, long lockTimeout) {
+    Branch(Request request, ConcordatDataSource source) {
         this.request = request;
         this.source = source;
-        this.lockTimeout = lockTimeout;
-    }
-
-    static boolean isPlainRead(String sql) {
-        return READ.matcher(sql).lookingAt() && !WRITE.matcher(sql).find();
     }
 
     boolean hasBegun() {
         return begun;
     }
 
-    private <T, E extends Throwable> T locked(Work<T, E> work) throws E {
+    boolean isPrepared() {
+        return receipt != null;
+    }
+
+    /** Returns whether the work of the branch can still commit, and can still change. */
+    boolean isUsable() {
+        return database != null && !finished && request.failure == null;
+    }
+
+    <T, E extends Throwable> T locked(Work<T, E> work) throws E {
         lock.lock();
         try {
             return work.call();
@@ -104,151 +70,159 @@ final class Branch {
         }
     }
 
-    private <E extends Throwable> void lockedRun(Action<E> action) throws E {
-        lock.lock();
-        try {
+    <E extends Throwable> void lockedRun(Action<E> action) throws E {
+        locked(() -> {
             action.run();
+            return null;
+        });
+    }
+
+    /** Does work for the application. The request does not prepare before it is done. */
+    <T> T use(Work<T, SQLException> work) throws SQLException {
+        request.beginStatement();
+        try {
+            return locked(() -> {
+                request.check();
+                return work.call();
+            });
         } finally {
-            lock.unlock();
+            request.endStatement();
+        }
+    }
+
+    /** Runs statements of the library. If one fails, the branch is in an unknown state, and the run cannot commit. */
+    <T> T own(Work<T, SQLException> statements) {
+        try {
+            return statements.call();
+        } catch (SQLException e) {
+            request.checkTimeout();
+            throw request.fail(request.failure != null ? request.failure : database.classifyOwn(e));
+        }
+    }
+
+    void ownRun(Action<SQLException> statements) {
+        own(() -> {
+            statements.run();
+            return null;
+        });
+    }
+
+    /** Runs a statement of the application, and notices a conflict however the application hides the error. */
+    <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        setRunning(statement);
+        try {
+            T result = method.call();
+            database.afterSuccess(text);
+            ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
+            return result;
+        } catch (SQLException e) {
+            Failure failure = database.classify(e);
+            boolean expectsTimeout = ownLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
+            if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
+                throw request.fail(failure);
+            }
+            if (request.failure != null) { // such as the timeout, which has cancelled the statement
+                throw request.failure.toException(request.id, e);
+            }
+            throw e;
+        } finally {
+            setRunning(null);
         }
     }
 
     /** Opens a session. If the branch has no connection yet, it borrows that of the handle, or one of the pool. */
     Session open(ConnectionHandle handle) throws SQLException {
-        return locked(() -> {
-            request.check();
+        return use(() -> {
+            Connection lent = database == null ? handle.lend() : null;
             if (database == null) {
-                Connection connection = handle.lend();
-                lender = connection == null ? null : handle::takeBack;
-                connect(connection == null ? acquire() : connection);
+                connect(handle, lent);
             }
-            return new Session(database.connection);
+            if (lent == null && (handle.hasSettings || handle.inOwnTransaction)) {
+                throw turns.overlap(
+                        "a connection has state from before this run, but the run already uses another connection");
+            }
+
+            Session session = new Session(this, handle);
+            settings.open(session, handle.hasSettings);
+            if (lent != null) {
+                lender = session;
+            }
+            return session;
         });
+    }
+
+    private void connect(ConnectionHandle handle, Connection lent) throws SQLException {
+        Connection connection = lent != null ? lent : acquire();
+        try {
+            if (ConnectionHandle.isHandle(connection)) {
+                throw request.refuse("this pool takes its connections from a wrapped data source; wrap only the pool."
+                        + " In Spring, set concordat.data-sources.BEAN.enabled=false for the inner one");
+            }
+            initialAutoCommit = connection.getAutoCommit();
+            database = Database.of(connection, source, request, handle.inOwnTransaction);
+        } finally {
+            if (database == null && !(lent != null && handle.take(lent))) {
+                connection.close();
+            }
+        }
     }
 
     private Connection acquire() throws SQLException {
-        long left = request.timeLeft();
-        boolean brief = lockTimeout < Request.LONG_WAIT && left > POOL_WAIT;
+        long wait = Math.min(request.poolWait(), request.timeLeft() + 1);
         try {
-            return Timers.within(brief ? POOL_WAIT : left, source.pool::getConnection);
+            return Timers.within(wait, source::acquire);
         } catch (TimeoutException e) {
-            if (brief) {
-                throw request.fail(Failure.conflict("the pool had no free connection for 1 s", e));
-            }
             request.check();
-            throw new SQLException("the pool had no free connection until the run's timeout", e);
+            throw request.fail(Failure.lockTimeout("the pool had no free connection for " + wait + " ms", e));
         }
     }
 
-    private void connect(Connection connection) throws SQLException {
-        try {
-            if (connection.isWrapperFor(ConnectionHandle.Wrapped.class)) {
-                throw new SQLException("this data source takes its connections from a wrapped one; wrap only the pool");
+    /** Begins the database transaction unless it has begun, and makes sure that it is at least this strict. */
+    void begin(Isolation ofLocalTransaction) {
+        Isolation wanted = request.isolation.orStricter(ofLocalTransaction);
+        if (!begun) {
+            // Later local transactions that ask for no level expect that of the connection.
+            boolean mayBeWeaker = request.isolation == Isolation.DEFAULT
+                    && wanted != Isolation.DEFAULT
+                    && wanted != Isolation.SERIALIZABLE;
+            if (mayBeWeaker) {
+                own(this::connectionIsolation);
             }
-            poolAutoCommit = connection.getAutoCommit();
-            database = Database.of(connection, source, request);
-        } finally {
-            if (database == null) {
-                giveBack(connection);
-            }
-        }
-    }
-
-    private void begin(int level) throws SQLException {
-        begun = true;
-        isolation = level;
-        lockTimeout = request.shorten(lockTimeout);
-        database.begin(lockTimeout, ISOLATION.get(level));
-    }
-
-    private void limitLockWait() throws SQLException {
-        long limit = request.shorten(lockTimeout);
-        if (limit < lockTimeout) {
-            lockTimeout = limit;
-            shortened = true;
-            database.limitLockWait(limit);
-        }
-    }
-
-    /** Runs statements of the library. If one fails, the branch is in an unknown state, and the run cannot commit. */
-    private void own(Action<SQLException> statements) {
-        try {
-            statements.run();
-        } catch (SQLException e) {
-            throw request.fail(request.failure != null ? request.failure : database.classifyOwn(e));
-        }
-    }
-
-    /** Sets a savepoint, and begins the branch with this isolation level if nothing came before. */
-    private Step savepoint(Object owner, int level) throws SQLException {
-        Step savepoint = new Step(owner, begun ? "concordat_" + ++savepoints : BEGINNING);
-        if (begun) {
-            database.send("SAVEPOINT " + savepoint.name);
-        } else {
-            begin(level);
-        }
-        steps.add(savepoint);
-        return savepoint;
-    }
-
-    /** Forgets a savepoint. The database keeps it if releasing it would destroy that of another transaction. */
-    private void release(Step savepoint) {
-        int index = steps.lastIndexOf(savepoint);
-        if (index < 0) {
+            begun = true;
+            isolation = wanted;
+            ownRun(() -> database.begin(wanted));
             return;
         }
-        List<Step> later = steps.subList(index, steps.size());
-        later.removeIf(step -> step.name != null && step.owner.equals(savepoint.owner));
-        if (suspect == null
-                && !savepoint.name.equals(BEGINNING)
-                && later.stream().allMatch(step -> step.name == null)) {
-            database.releaseSavepoint(savepoint.name);
-        }
-        if (steps.stream().allMatch(step -> step.name == null)) {
-            steps.clear();
+
+        Isolation needed = wanted == Isolation.DEFAULT && connectionIsolation != null ? connectionIsolation : wanted;
+        if (needed != Isolation.DEFAULT && needed.level > actualIsolation().level) {
+            throw request.refuse("the isolation level " + needed.sql() + " comes too late, because a request has one"
+                    + " transaction in each database. Set the option isolation of the route or of the transaction");
         }
     }
 
-    /** Undoes the work since a savepoint, and returns whether that included a write. */
-    private boolean rollbackTo(Step savepoint) {
-        List<Step> undone = steps.subList(steps.lastIndexOf(savepoint) + 1, steps.size());
-        if (undone.stream().anyMatch(step -> step.name == null && !step.owner.equals(savepoint.owner))) {
-            String message = "the rollback of a local transaction would undo the work of another connection, because"
-                    + " all connections of a request share one transaction. Finish one before the other writes";
-            throw request.fail(Failure.rollbackOnly(message, null));
-        }
-        boolean wrote = undone.stream().anyMatch(step -> step.name == null);
-        undone.clear();
-        suspect = null;
-        own(() -> {
-            if (savepoint.name.equals(BEGINNING)) {
-                database.rollback();
-                database.connection.setAutoCommit(poolAutoCommit);
-                database = Database.of(database.connection, source, request);
-                begun = false;
-                isolation = UNSET;
-                steps.clear();
-                return;
-            }
-            database.rollbackTo(savepoint.name);
-            if (shortened && database.errorsAbort()) { // PostgreSQL has undone the setting too
-                database.limitLockWait(lockTimeout);
-            }
-        });
-        return wrote;
+    private Isolation actualIsolation() {
+        return isolation != Isolation.DEFAULT ? isolation : own(this::connectionIsolation);
     }
 
-    /** Asks the database, because an error that the driver found itself leaves the transaction intact. */
-    private boolean isAborted() {
-        try {
-            if (suspect != null) {
-                database.run("SELECT 1");
-                suspect = null;
-            }
-            return false;
-        } catch (SQLException e) {
-            return true;
+    /** Returns the level of a local transaction that asks for none. */
+    Isolation defaultIsolation() throws SQLException {
+        return request.isolation != Isolation.DEFAULT ? request.isolation : connectionIsolation();
+    }
+
+    private Isolation connectionIsolation() throws SQLException {
+        if (connectionIsolation == null) {
+            connectionIsolation = Isolation.of(database.connection.getTransactionIsolation());
         }
+        return connectionIsolation;
+    }
+
+    int nextSavepoint() {
+        return ++savepoints;
+    }
+
+    boolean hasWritten() {
+        return locked(() -> begun && (!isUsable() || turns.isAborted() || own(database::hasWritten)));
     }
 
     private synchronized void setRunning(Statement statement) {
@@ -269,18 +243,15 @@ final class Branch {
     Receipt prepare(boolean watched, boolean early) {
         return locked(() -> {
             try {
-                rollbackOpenTransactions(early);
-                if (database != null && (begun || watched)) {
-                    request.triedToPrepare = true;
-                    own(() -> {
-                        if (!begun) {
-                            begin(UNSET);
-                        }
-                        if (database.prepare(watched)) {
-                            receipt = database.receipt;
-                            outcomeQuery = database.outcomeQuery();
-                        }
-                    });
+                if (isUsable()) {
+                    turns.endOpenTransactions(early);
+                    settings.verify(lender); // It gets the connection back.
+                    if (watched && !begun) {
+                        begin(Isolation.DEFAULT);
+                    }
+                    if (begun) {
+                        ownRun(() -> finish(watched));
+                    }
                 }
             } catch (ConcordatException e) {
                 Request.LOG.log(Level.DEBUG, "the prepare failed", e);
@@ -290,17 +261,20 @@ final class Branch {
         });
     }
 
-    boolean isPrepared() {
-        return receipt != null;
+    private void finish(boolean watched) throws SQLException {
+        request.triedToPrepare = true;
+        if (database.prepare(watched)) {
+            receipt = database.receipt;
+            outcomeQuery = database.outcomeQuery();
+        }
+        finished = true;
+        freeSessionLocks();
     }
 
-    private void rollbackOpenTransactions(boolean early) {
-        Optional<Step> first = steps.stream().filter(step -> step.name != null).findFirst();
-        if ((early && !unfinished.isEmpty()) || (first.isPresent() && rollbackTo(first.get()))) {
-            String message = "a transaction of the application was still open when the request ended, so its work would"
-                    + " be lost; commit it or roll it back before the handler or the transaction function returns,"
-                    + " and before you flush or redirect";
-            throw request.fail(Failure.rollbackOnly(message, null));
+    /** A borrowed connection keeps its locks, because the application may have taken them around the run. */
+    private void freeSessionLocks() throws SQLException {
+        if (lender == null) {
+            database.freeSessionLocks();
         }
     }
 
@@ -325,8 +299,8 @@ final class Branch {
         cancelStatement();
         return locked(() -> {
             try {
-                if (receipt != null) {
-                    database.settle(commit ? "COMMIT" : "ROLLBACK");
+                if (receipt != null && database != null) {
+                    database.settle(commit);
                 }
                 return true;
             } catch (SQLException e) {
@@ -344,15 +318,22 @@ final class Branch {
         return runOnPool(outcomeQuery);
     }
 
-    /** Runs a statement of the library on another connection, and returns its first cell or "". */
+    /** Runs a statement of the library, unless it is null, on another connection. Returns its first cell or "". */
     private String runOnPool(String sql) {
-        try (Connection connection = Timers.within(POOL_WAIT, source.pool::getConnection)) {
-            List<String> cells = Database.run(connection, sql);
-            if (!connection.getAutoCommit()) {
-                connection.rollback();
+        if (sql == null) {
+            return "";
+        }
+        try (Connection connection = Timers.within(POOL_WAIT, source::acquire)) {
+            try {
+                return Database.run(connection, sql).stream().findFirst().orElse("");
+            } finally {
+                if (isLost(connection)) {
+                    evict(connection);
+                } else if (!connection.getAutoCommit()) {
+                    connection.rollback();
+                }
             }
-            return cells.isEmpty() ? "" : cells.get(0);
-        } catch (SQLException | TimeoutException e) {
+        } catch (SQLException | TimeoutException | RuntimeException e) {
             Request.LOG.log(Level.DEBUG, sql + " failed", e);
             return "";
         }
@@ -363,267 +344,74 @@ final class Branch {
             return;
         }
         Connection connection = database.connection;
+        Session heir = heir();
+        boolean reusable = false;
         String kill = null;
+
         try {
-            if (begun && receipt == null) {
+            if (begun && !finished) {
                 database.rollback();
+                freeSessionLocks();
             }
-            if (connection.getAutoCommit() != poolAutoCommit) {
-                connection.setAutoCommit(poolAutoCommit);
+            if (connection.getAutoCommit() != initialAutoCommit) {
+                connection.setAutoCommit(initialAutoCommit);
             }
+            reusable = !isLost(connection) && hasIntendedSettings(heir);
         } catch (SQLException e) {
             Request.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
-            lender = null;
             kill = database.killStatement();
-            try {
-                connection.abort(Runnable::run);
-                database.run("SELECT 1"); // A pool evicts a connection once it has seen it fail.
-            } catch (SQLException expected) {
-                Request.LOG.log(Level.TRACE, "the connection is closed", expected);
-            }
         } finally {
             database = null;
-            steps.clear();
-            giveBack(connection);
+            if (!reusable) {
+                evict(connection);
+            }
+            if (!(reusable && heir != null && heir.handle.take(connection))) {
+                returnToPool(connection);
+            }
         }
-        if (kill != null) {
-            runOnPool(kill);
+        runOnPool(kill);
+    }
+
+    /**
+     * Returns the session that keeps the connection, or null. A caller's connection that outlives its run, as with
+     * open-in-view, still needs the tenant that it has chosen, and resets it later.
+     */
+    private Session heir() {
+        boolean goesOn = finished && request.role != Request.Role.SERVICE;
+        return lender == null && goesOn ? settings.soleOwner() : lender;
+    }
+
+    /** Returns false if a tenant or role could leak, because its reset was refused, undone, or has not come yet. */
+    private boolean hasIntendedSettings(Session heir) {
+        if (finished) {
+            return settings.belongOnlyTo(heir);
+        }
+        boolean rolledBackToPoolState = database.isPostgres() && lender == null;
+        return rolledBackToPoolState || !settings.wereTouched();
+    }
+
+    /** The pool has not seen the errors of the library's statements, which bypass it. */
+    private static boolean isLost(Connection connection) throws SQLException {
+        return connection.unwrap(Connection.class).isClosed();
+    }
+
+    /** JDBC cannot tell a pool to discard a connection. But every pool discards one that it has seen fail. */
+    private static void evict(Connection connection) {
+        try {
+            connection.abort(Runnable::run);
+            try (Statement statement = connection.createStatement()) {
+                statement.execute("SELECT 1");
+            }
+        } catch (SQLException expected) {
+            Request.LOG.log(Level.TRACE, "the connection is closed", expected);
         }
     }
 
-    private void giveBack(Connection connection) {
+    private static void returnToPool(Connection connection) {
         try {
-            if (lender == null || !lender.test(connection)) {
-                connection.close();
-            }
+            connection.close();
         } catch (SQLException e) {
             Request.LOG.log(Level.DEBUG, "cannot return a connection to its pool", e);
-        }
-    }
-
-    /** What one connection of the application sees of the branch. */
-    final class Session {
-        final Request request = Branch.this.request;
-        final Connection connection;
-        boolean autoCommit = poolAutoCommit;
-        boolean readOnly;
-        private int wantedIsolation = UNSET;
-        /** The savepoint at the start of the open transaction. The rollback of an earlier one may destroy it. */
-        private Step start;
-
-        private Session(Connection connection) {
-            this.connection = connection;
-        }
-
-        boolean inTransaction() {
-            return start != null || (poolAutoCommit && !autoCommit);
-        }
-
-        /** Calls a method of the driver that runs no statement. */
-        <T> T use(Work<T, SQLException> method) throws SQLException {
-            return locked(() -> {
-                request.check();
-                return method.call();
-            });
-        }
-
-        /** Runs a statement of the application. The SQL is empty if it is unknown, and the statement may be null. */
-        <T> T execute(String sql, Statement statement, Work<T, SQLException> method) throws SQLException {
-            return use(() -> {
-                checkStatement(sql);
-                boolean read = isPlainRead(sql);
-                if (isAborted()) {
-                    return watch(statement, method); // The database refuses all but ROLLBACK TO.
-                }
-                Step guard = enter(read);
-                if (!read && !steps.isEmpty()) {
-                    steps.add(new Step(start != null ? start.owner : guard != null ? guard.owner : new Object(), null));
-                }
-                try {
-                    T result = watch(statement, method);
-                    database.changedRows |= CHANGE.matcher(sql).lookingAt();
-                    return result;
-                } catch (SQLException e) {
-                    if (guard != null) {
-                        rollbackTo(guard);
-                    }
-                    throw e;
-                } finally {
-                    if (guard != null) {
-                        release(guard);
-                    }
-                }
-            });
-        }
-
-        void checkStatement(String sql) {
-            if (END.matcher(sql).lookingAt()) {
-                String message = "\"" + sql + "\" would end the branch; use the methods of Connection instead";
-                throw request.fail(Failure.rollbackOnly(message, null));
-            }
-            if (NOTIFY.matcher(sql).lookingAt()) {
-                String message =
-                        "PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; move it to Concordat.afterCommit";
-                throw request.fail(Failure.rollbackOnly(message, null));
-            }
-        }
-
-        /** Prepares for a statement. Returns the savepoint that guards the branch against its error, if it needs one. */
-        private Step enter(boolean read) throws SQLException {
-            checkIsolation(wantedIsolation);
-            boolean guarded = autoCommit && database.errorsAbort();
-            own(() -> {
-                if (guarded) {
-                    savepoint(new Object(), wantedIsolation);
-                } else if (!autoCommit && (start == null || !steps.contains(start))) {
-                    start = savepoint(new Object(), wantedIsolation);
-                } else if (!begun) {
-                    begin(wantedIsolation);
-                }
-                limitLockWait();
-                database.flush(read);
-            });
-            return guarded ? steps.get(steps.size() - 1) : null;
-        }
-
-        /** Moves in a result set, which may fetch rows. No savepoint guards that. */
-        <T> T fetch(Statement statement, Work<T, SQLException> method) throws SQLException {
-            return use(() -> {
-                try {
-                    return watch(statement, method);
-                } catch (SQLException e) {
-                    if (start == null && isAborted()) {
-                        request.failUnlessFailed("reading a result failed: " + e.getMessage(), e);
-                    }
-                    throw e;
-                }
-            });
-        }
-
-        /** Notices a conflict here, however the application wraps or hides the error (L5). */
-        private <T> T watch(Statement statement, Work<T, SQLException> method) throws SQLException {
-            setRunning(statement);
-            try {
-                return method.call();
-            } catch (SQLException e) {
-                Failure failure = database.classify(e);
-                if (failure != null) {
-                    throw request.fail(failure);
-                }
-                if (request.failure != null) { // such as the timeout, which has cancelled the statement
-                    throw request.failure.toException(request.id, e);
-                }
-                if (suspect == null && database.errorsAbort()) {
-                    suspect = this;
-                }
-                throw e;
-            } finally {
-                setRunning(null);
-            }
-        }
-
-        void setAutoCommit(boolean on) throws SQLException {
-            lockedRun(() -> {
-                if (on && start != null) {
-                    commit();
-                } else if (on) {
-                    unfinished.remove(this);
-                } else if (autoCommit) {
-                    unfinished.add(this);
-                }
-                autoCommit = on;
-            });
-        }
-
-        void commit() throws SQLException {
-            lockedRun(() -> {
-                request.check();
-                if (equals(suspect) && isAborted()) {
-                    rollback(); // as PostgreSQL does with the COMMIT of a failed transaction
-                }
-                release(start);
-                start = null;
-                unfinished.remove(this);
-            });
-        }
-
-        /** Does nothing if the whole branch is lost anyway, so that it does not hide the first error. */
-        void rollback() {
-            lockedRun(() -> {
-                Step savepoint = start;
-                start = null;
-                unfinished.remove(this);
-                if (receipt == null && request.failure == null && steps.contains(savepoint)) {
-                    rollbackTo(savepoint);
-                    release(savepoint);
-                }
-            });
-        }
-
-        Savepoint setSavepoint() throws SQLException {
-            return use(() -> {
-                if (autoCommit || isAborted()) {
-                    throw new SQLException("a savepoint needs a local transaction that has not failed", "25000");
-                }
-                enter(true);
-                own(() -> {
-                    savepoint(start.owner, wantedIsolation);
-                    database.flush(true);
-                });
-                return steps.get(steps.size() - 1);
-            });
-        }
-
-        void endSavepoint(Savepoint savepoint, boolean rollback) throws SQLException {
-            lockedRun(() -> {
-                if (request.failure != null) {
-                    return;
-                }
-                request.check();
-                if (!(savepoint instanceof Step step) || !steps.contains(step)) {
-                    throw new SQLException("the savepoint no longer exists", "3B001");
-                } else if (rollback) {
-                    rollbackTo(step);
-                } else {
-                    release(step);
-                }
-            });
-        }
-
-        int getIsolation() throws SQLException {
-            return use(() -> wantedIsolation != UNSET ? wantedIsolation : branchIsolation());
-        }
-
-        void setIsolation(int level) throws SQLException {
-            lockedRun(() -> {
-                if (wantedIsolation != UNSET && level == poolIsolation) {
-                    wantedIsolation = UNSET; // The application restores what it found.
-                    return;
-                }
-                request.check();
-                if (!ISOLATION.containsKey(level)) {
-                    throw new SQLException("unknown isolation level " + level);
-                }
-                branchIsolation();
-                checkIsolation(level);
-                wantedIsolation = level;
-            });
-        }
-
-        private int branchIsolation() throws SQLException {
-            if (isolation == UNSET && poolIsolation == UNSET) {
-                poolIsolation = connection.getTransactionIsolation();
-            }
-            return isolation != UNSET ? isolation : poolIsolation;
-        }
-
-        private void checkIsolation(int level) throws SQLException {
-            if (begun && level != UNSET && level > branchIsolation()) {
-                throw new SQLException(
-                        "the isolation level " + ISOLATION.get(level) + " comes too late: a request has one transaction"
-                                + " in each database. Ask for it before the request's first statement",
-                        "25001");
-            }
         }
     }
 }

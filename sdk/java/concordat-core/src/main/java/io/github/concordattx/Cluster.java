@@ -29,14 +29,9 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.ReentrantLock;
-import tools.jackson.core.JacksonException;
-import tools.jackson.databind.JsonNode;
-import tools.jackson.databind.json.JsonMapper;
-import tools.jackson.databind.node.ObjectNode;
 
 /** The HTTP interface of the nodes: finds the leader, and repeats requests. Times are those of {@link Timers#now}. */
 final class Cluster {
-    static final JsonMapper JSON = JsonMapper.shared();
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
     private static final long RELEASE_WAIT = 1000;
@@ -49,14 +44,22 @@ final class Cluster {
     /** What a node that knows the leader has said. The time is that of the question. */
     record Status(int node, String index, String idPrefix, String cluster, long time) {}
 
+    /** What an error tells the caller to do: send the same request again, retry the transaction, or give up. */
+    enum NextAction {
+        RESEND,
+        RETRY,
+        FAIL
+    }
+
     /** The end of a try: an answer, or an error. The status is 0 without a response. */
-    record Reply(int status, JsonNode body, boolean sent, Throwable cause) {
-        static Reply of(HttpResponse<byte[]> response) {
+    record Reply(int status, Json body, boolean sent, Throwable cause) {
+        static Reply of(HttpResponse<String> response) {
             try {
-                if (JSON.readTree(response.body()) instanceof ObjectNode body) {
+                Json body = Json.parse(response.body());
+                if (body.value() instanceof Map) {
                     return new Reply(response.statusCode(), body, true, null);
                 }
-            } catch (JacksonException e) {
+            } catch (IllegalArgumentException e) {
                 Request.LOG.log(Level.DEBUG, "a node or proxy answered without JSON", e);
             }
             String message = response.uri() + " answered " + response.statusCode() + " without JSON";
@@ -67,12 +70,20 @@ final class Cluster {
             return new Reply(0, error("no answer from " + node + ": " + e), sent, e);
         }
 
-        private static JsonNode error(String message) {
-            return JSON.createObjectNode().put("code", "UNAVAILABLE").put("message", message);
+        private static Json error(String message) {
+            return new Json(Map.of("code", "UNAVAILABLE", "message", message));
         }
 
         String text(String pointer) {
-            return body.at(pointer).asString("");
+            return body.at(pointer).text();
+        }
+
+        boolean isTrue(String pointer) {
+            return text(pointer).equals("true");
+        }
+
+        Reply part(String pointer) {
+            return new Reply(status, body.at(pointer), sent, cause);
         }
 
         String reason() {
@@ -92,23 +103,18 @@ final class Cluster {
             return status == 200 && !Set.of("", "HEURISTIC_NONE").contains(text("/heuristic"));
         }
 
+        /** Returns whether a node vouches that the try has had no effect. A proxy's error never proves that. */
         boolean rejected() {
-            return overloaded()
-                    || (status >= 400
-                            && status <= 498
-                            && !Set.of("OUTCOME_UNKNOWN", "MAY_HAVE_COMMITTED").contains(reason()));
+            return isTrue("/details/rejected");
         }
 
-        /** Returns whether this is a rejection that a proxy's copy of the try may not have got. */
-        boolean overloaded() {
-            return status == 429 || reason().equals("PARTICIPANT_UNAVAILABLE");
-        }
-
-        boolean worthRepeating() {
-            return switch (reason()) {
-                case "OUTCOME_UNKNOWN", "WRONG_CLUSTER" -> true;
-                case "PARTICIPANT_UNAVAILABLE" -> false; // or one dead agent would stop all runs (L8)
-                default -> Set.of(0, 429, 502, 503, 504).contains(status);
+        NextAction action() {
+            return switch (text("/details/action")) {
+                case "RESEND" -> NextAction.RESEND;
+                case "RETRY" -> NextAction.RETRY;
+                // No node has answered: the network or a proxy has failed.
+                case "" -> Set.of(0, 429, 502, 503, 504).contains(status) ? NextAction.RESEND : NextAction.FAIL;
+                default -> NextAction.FAIL;
             };
         }
 
@@ -130,7 +136,6 @@ final class Cluster {
         Reply last;
         boolean sent;
         boolean unanswered;
-        boolean overloaded;
     }
 
     private final List<URI> nodes;
@@ -157,7 +162,8 @@ final class Cluster {
     Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
             throw new IllegalStateException(
-                    "no nodes are configured: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces");
+                    "no nodes are configured: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
+                            + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
         }
         for (long pause = 10; ; pause = Math.min(2 * pause, 500)) {
             boolean blocked = beforeRun && unansweredSubmits.get() > 0;
@@ -182,7 +188,7 @@ final class Cluster {
                 return true;
             }
         }
-        return !error.worthRepeating();
+        return error.action() != NextAction.RESEND;
     }
 
     /** Returns the last status if it is recent, or else asks the nodes. One thread at a time does so. */
@@ -230,7 +236,7 @@ final class Cluster {
             } else if (reply != null) {
                 String cluster = reply.text("/cluster_id") + "/" + reply.text("/timeline");
                 Status found = new Status(next.getKey(), reply.text("/index"), reply.text("/id_prefix"), cluster, time);
-                if (reply.body.path("ready").asBoolean(false)) {
+                if (reply.isTrue("/ready")) {
                     return found;
                 }
                 follower = reply.text("/leader").isEmpty() ? follower : found;
@@ -275,9 +281,20 @@ final class Cluster {
         return call(status(id, deadline, false), "/v1/transactions/" + id, null, deadline, false).last;
     }
 
+    /** Asks whether an id is free, and throws a ClusterError if there is no answer. */
+    Reply check(String id, long deadline) {
+        Reply reply = call(
+                        status(id, deadline, false), SUBMIT + "/" + id + ":check", new Json(Map.of()), deadline, false)
+                .last;
+        if (reply.status != 200) {
+            throw reply.toException(id);
+        }
+        return reply;
+    }
+
     /** If it holds runs, no run starts while it is unanswered (L8). A slow vote on a payload must not have that effect. */
     Tries submit(Status start, Map<String, Object> body, long deadline, boolean holdsRuns) {
-        return call(start, SUBMIT, JSON.writeValueAsBytes(body), deadline, holdsRuns);
+        return call(start, SUBMIT, new Json(body), deadline, holdsRuns);
     }
 
     /**
@@ -293,14 +310,14 @@ final class Cluster {
     }
 
     private Outcome sendRelease(Status start, String id, String run, List<String> receipts) {
-        byte[] body = JSON.writeValueAsBytes(Map.of("run", run, "since", start.index, "receipts", receipts));
-        Reply reply = call(start, SUBMIT + "/" + id + RELEASE, body, Timers.now() + RELEASE_TIMEOUT, false).last;
-        // One foreign or ungranted receipt must not keep all locks until the timeout.
-        return reply.rejected() && !receipts.isEmpty() ? sendRelease(start, id, run, List.of()) : reply.outcome();
+        Json body = new Json(Map.of("run", run, "since", start.index, "receipts", receipts));
+        return call(start, SUBMIT + "/" + id + RELEASE, body, Timers.now() + RELEASE_TIMEOUT, false)
+                .last
+                .outcome();
     }
 
     /** Tries until there is an answer, the deadline passes, or the thread is interrupted. */
-    private Tries call(Status start, String path, byte[] body, long deadline, boolean holdsRuns) {
+    private Tries call(Status start, String path, Json body, long deadline, boolean holdsRuns) {
         Tries tries = new Tries();
         Status target = Objects.requireNonNullElse(status, start);
         int node = target.node;
@@ -314,7 +331,6 @@ final class Cluster {
                 boolean undecided = path.equals(SUBMIT) && reply.status == 200 && reply.outcome() == Outcome.UNDECIDED;
                 tries.last = reply;
                 tries.sent |= reply.sent;
-                tries.overloaded |= reply.overloaded();
                 if (reply.status == 200 && !undecided) {
                     return tries;
                 }
@@ -322,12 +338,10 @@ final class Cluster {
                     tries.unanswered = true;
                     unansweredSubmits.addAndGet(holdsRuns ? 1 : 0);
                 }
-                if (!reply.rejected()
-                        || Set.of("WRONG_CLUSTER", "EXPIRED", "WRONG_GENERATION")
-                                .contains(reply.reason())) {
+                if (!reply.rejected() || reply.action() != NextAction.FAIL) {
                     status = null;
                 }
-                if (!(undecided || reply.worthRepeating()) || Timers.now() + pause >= deadline) {
+                if (!(undecided || reply.action() == NextAction.RESEND) || Timers.now() + pause >= deadline) {
                     return tries;
                 }
                 Timers.sleep(pause);
@@ -344,15 +358,15 @@ final class Cluster {
         }
     }
 
-    private Reply send(int node, HttpRequest.Builder request, byte[] body, long timeout) {
+    private Reply send(int node, HttpRequest.Builder request, Json body, long timeout) {
         HttpClient http = http(null);
-        Body publisher = new Body(BodyPublishers.ofByteArray(body == null ? new byte[0] : body), new AtomicBoolean());
+        Body publisher = new Body(BodyPublishers.ofString(Objects.toString(body, "")), new AtomicBoolean());
         if (body != null) {
             request.header("Content-Type", "application/json").POST(publisher);
         }
         // The timeout of an HttpRequest would not cover the body of the response.
         try {
-            return Reply.of(Timers.within(timeout, () -> http.send(request.build(), BodyHandlers.ofByteArray())));
+            return Reply.of(Timers.within(timeout, () -> http.send(request.build(), BodyHandlers.ofString())));
         } catch (Exception e) {
             if (e instanceof InterruptedException) {
                 Thread.currentThread().interrupt();

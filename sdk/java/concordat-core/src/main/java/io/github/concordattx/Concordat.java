@@ -3,7 +3,6 @@ package io.github.concordattx;
 import java.net.URI;
 import java.nio.file.Path;
 import java.util.List;
-import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.function.Consumer;
@@ -14,24 +13,18 @@ import java.util.function.Consumer;
  * <p>Only a caller needs a client. It is safe for concurrent use, and needs no closing; share one in an application.
  */
 public final class Concordat {
-    private static final long DEFAULT_DEADLINE = 30_000;
+    private final Coordinator coordinator;
 
-    final Cluster cluster;
-    final Runnable onRun;
-    /** Until this time no run waits long for a lock, because the application makes parallel calls (L5). */
-    volatile long parallelUntil = Timers.now();
-
-    private Concordat(Builder builder) {
-        cluster = new Cluster(builder.nodes, builder.credentials, builder.ca, builder.token);
-        onRun = builder.onRun;
+    Concordat(Coordinator coordinator) {
+        this.coordinator = coordinator;
     }
 
     /**
      * Returns a client that is configured by {@code CONCORDAT_HTTP_NODES}, {@code CONCORDAT_CREDENTIALS}, {@code
-     * CONCORDAT_TOKEN} and {@code CONCORDAT_CA}. It connects when it is first used.
+     * CONCORDAT_TOKEN}, {@code CONCORDAT_CA} and {@code CONCORDAT_SIGNING_KEYS}. It connects when it is first used.
      */
     public static Concordat fromEnvironment() {
-        Builder builder = builder();
+        Builder builder = builder().signingKeys(SigningKeys.fromEnvironment());
         variable("HTTP_NODES").ifPresent(urls -> builder.nodes(List.of(urls.split(",", -1))));
         variable("CREDENTIALS").map(Path::of).ifPresent(builder::credentials);
         variable("TOKEN").ifPresent(builder::token);
@@ -50,7 +43,7 @@ public final class Concordat {
 
     /** Returns a transaction with the default options. */
     public Transaction transaction() {
-        return new Transaction(this, null, Request.DEFAULT_TIMEOUT, DEFAULT_DEADLINE);
+        return new Transaction(coordinator, Transaction.Options.DEFAULT);
     }
 
     /**
@@ -61,11 +54,39 @@ public final class Concordat {
      * @throws ConcordatException.UnknownOutcome if the cluster reports a heuristic
      */
     public Outcome get(String id) {
-        Cluster.Reply reply = cluster.get(Transaction.checkId(id), Timers.now() + DEFAULT_DEADLINE);
-        if (reply.status() != 200 || reply.heuristic()) {
-            throw reply.toException(id);
+        return coordinator.get(Transaction.checkId(id));
+    }
+
+    /** Returns whether this thread takes part in a transaction. */
+    public static boolean isActive() {
+        Context context = Context.current();
+        return context != null && context.joined();
+    }
+
+    /**
+     * Returns whether this thread's request may have written, in a database or through a call. What it reads may then
+     * be uncommitted, and must stay out of shared caches. This may send a query. Outside a run it returns false.
+     */
+    public static boolean hasWritten() {
+        Request request = Context.currentRequest();
+        return request != null
+                && (request.effects.commitSomething()
+                        || request.branches().stream().anyMatch(Branch::hasWritten));
+    }
+
+    /**
+     * Makes the whole transaction roll back, whatever this handler or function returns. Its further statements and
+     * calls fail, and the caller gets a {@link ConcordatException.RollbackOnly} with the reason.
+     *
+     * @throws ConcordatException.NoTransaction if there is nothing to roll back; see {@link #isActive}
+     */
+    public static void setRollbackOnly(String reason) {
+        Request request = Context.currentRequest();
+        if (request == null) {
+            throw new ConcordatException.NoTransaction(
+                    null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
         }
-        return reply.outcome();
+        request.setRollbackOnly("marked as rollback-only: " + reason);
     }
 
     /** Returns the id of the transaction that this thread takes part in. */
@@ -76,23 +97,27 @@ public final class Concordat {
     /**
      * Runs a callback after the global commit, at most once; outside a run, immediately. A caller runs it before its
      * transaction returns. A service runs it on another thread, and must have used a database in the request. An
-     * exception of the callback is logged.
+     * exception of the callback is logged. If a local transaction around this call rolls back, the callback is dropped.
      */
     public static void afterCommit(Runnable callback) {
-        afterCompletion(outcome -> {
+        addCallback(true, outcome -> {
             if (outcome == Outcome.COMMIT) {
                 callback.run();
             }
         });
     }
 
-    /** Like {@link #afterCommit}, for every outcome of the current run. */
+    /** Like {@link #afterCommit}, for every outcome of the current run. A local rollback does not drop it. */
     public static void afterCompletion(Consumer<Outcome> callback) {
+        addCallback(false, callback);
+    }
+
+    private static void addCallback(boolean droppedByLocalRollback, Consumer<Outcome> callback) {
         Request request = Context.currentRequest();
         if (request == null) {
             callback.accept(Outcome.COMMIT);
         } else {
-            request.addCallback(callback);
+            request.addCallback(callback, droppedByLocalRollback);
         }
     }
 
@@ -100,14 +125,15 @@ public final class Concordat {
      * Adds a submitted branch to the caller's run, for a participant that takes payloads. A run has at most one payload
      * for each participant.
      *
-     * @param payload a value that Jackson can write as JSON, of at most 64 KiB
+     * @param json a JSON text of at most 64 KiB
+     * @throws IllegalArgumentException if it is not JSON, or the participant has a payload already
      */
-    public static void addPayload(String participant, Object payload) {
+    public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
         if (request == null) {
             throw new ConcordatException.NoTransaction(null, "addPayload needs a transaction function; or use submit");
         }
-        request.addPayload(participant, Objects.requireNonNull(payload, "payload"));
+        request.addPayload(participant, Json.parse(json).toString());
     }
 
     /**
@@ -134,13 +160,13 @@ public final class Concordat {
 
     /** Returns a task that takes part in this thread's run, wherever it runs. Wait for it before the request ends. */
     public static Runnable propagate(Runnable task) {
-        Context context = Context.current();
+        Context context = Context.forTask(true);
         return () -> Context.run(context, task::run);
     }
 
     /** Like {@link #propagate(Runnable)}, for a task that returns a value. */
     public static <T> Callable<T> propagate(Callable<T> task) {
-        Context context = Context.current();
+        Context context = Context.forTask(true);
         return () -> Context.call(context, task::call);
     }
 
@@ -149,11 +175,8 @@ public final class Concordat {
      * committing alone, unless the task is {@link #propagate propagated} or {@link #local local}.
      */
     public static Runnable guard(Runnable task) {
-        Context context = Context.current();
-        if (context == null || context.request() == null) {
-            return task;
-        }
-        return () -> Context.run(new Context(context.request(), false), task::run);
+        Context context = Context.forTask(false);
+        return context == null ? task : () -> Context.run(context, task::run);
     }
 
     /** Configures a client. Null leaves an option unset. */
@@ -162,7 +185,7 @@ public final class Concordat {
         private Path credentials;
         private Path ca;
         private String token;
-        private Runnable onRun = () -> {};
+        private SigningKeys signingKeys = SigningKeys.parse(null);
 
         private Builder() {}
 
@@ -201,9 +224,9 @@ public final class Concordat {
             return this;
         }
 
-        /** Sets code that runs at the start of each run, inside it. A framework uses it to join its own state. */
-        public Builder onRun(Runnable hook) {
-            onRun = Objects.requireNonNull(hook, "hook");
+        /** Sets the keys that sign calls to services. Without one, a transaction can use only its own databases. */
+        public Builder signingKeys(SigningKeys keys) {
+            signingKeys = keys == null ? SigningKeys.parse(null) : keys;
             return this;
         }
 
@@ -212,7 +235,7 @@ public final class Concordat {
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
                 throw new IllegalArgumentException("a token must not be sent over http://; use https://, or no token");
             }
-            return new Concordat(this);
+            return new Concordat(new ClusterCoordinator(new Cluster(nodes, credentials, ca, token), signingKeys));
         }
     }
 }

@@ -11,32 +11,76 @@ import javax.sql.DataSource;
 /**
  * Wraps a pool of connections to PostgreSQL, MariaDB or MySQL. In a run, all its connections share one branch, and
  * their transactions become savepoints. Outside a run, it behaves like the pool. Create one wrapper for each pool.
+ *
+ * <p>Wrap the pools themselves, underneath any data source that routes or sets a tenant. A class that the library does
+ * not know as a pool is refused at its first use in a run, unless {@link #withPlainPool} vouches for it.
  */
 public final class ConcordatDataSource implements DataSource {
     final DataSource pool;
     final String participant;
     private final boolean strict;
+    private final boolean plainPool;
+
+    /** The mode in which the pool hands out connections. */
+    volatile boolean autoCommit = true;
     /** The last receipt that PostgreSQL has returned, or null. The library can derive further ones from it. */
     volatile Receipt lastReceipt;
 
+    volatile Postgres.FunctionTraits functionTraits;
+
     /** Wraps the pool of a database that has one participant. */
     public ConcordatDataSource(DataSource pool) {
-        this(pool, null, false);
+        this(Objects.requireNonNull(pool, "pool"), null, false, false);
+    }
+
+    private ConcordatDataSource(DataSource pool, String participant, boolean strict, boolean plainPool) {
+        this.pool = pool;
+        this.participant = participant;
+        this.strict = strict;
+        this.plainPool = plainPool || KnownPools.contains(pool);
+    }
+
+    /** Returns a wrapper for one of the database's several participants: 1 to 64 of [a-z0-9-], or null for the only one. */
+    public ConcordatDataSource withParticipant(String name) {
+        if (name != null && !Receipt.isParticipant(name)) {
+            throw new IllegalArgumentException("participant must be 1 to 64 of [a-z0-9-], not \"" + name + "\"");
+        }
+        return new ConcordatDataSource(pool, name, strict, plainPool);
     }
 
     /**
-     * Wraps a pool.
-     *
-     * @param participant the name of the database's participant, or null if it has only one
-     * @param strict whether to refuse statements that are neither in a run nor in {@link Concordat#local}
+     * Returns a wrapper that refuses statements which may have lost their transaction: those that are neither in a run,
+     * nor in a request without a transaction, nor in {@link Concordat#local}.
      */
-    public ConcordatDataSource(DataSource pool, String participant, boolean strict) {
-        if (participant != null && !Receipt.isParticipant(participant)) {
-            throw new IllegalArgumentException("participant must be 1 to 64 of [a-z0-9-], not \"" + participant + "\"");
+    public ConcordatDataSource withStrict(boolean on) {
+        return new ConcordatDataSource(pool, participant, on, plainPool);
+    }
+
+    /** Returns a wrapper that trusts all connections of the pool to have the same database, user and settings. */
+    public ConcordatDataSource withPlainPool(boolean on) {
+        return new ConcordatDataSource(pool, participant, strict, on);
+    }
+
+    Connection acquire() throws SQLException {
+        Connection connection = pool.getConnection();
+        try {
+            autoCommit = connection.getAutoCommit();
+            return connection;
+        } catch (SQLException e) {
+            try (connection) {
+                throw e;
+            }
         }
-        this.pool = Objects.requireNonNull(pool, "pool");
-        this.participant = participant;
-        this.strict = strict;
+    }
+
+    void checkUseInRun(Request request) {
+        if (!plainPool) {
+            throw request.refuse(
+                    pool.getClass().getName() + " is not a known pool, and may choose a database or tenant for"
+                            + " each connection. If it does, wrap the pools behind it in ConcordatDataSource, or in Spring make them"
+                            + " beans. If all its connections are alike, call withPlainPool(true), or in Spring set"
+                            + " concordat.data-sources.BEAN.plain-pool=true");
+        }
     }
 
     void checkUseOutsideRun() {
@@ -50,7 +94,16 @@ public final class ConcordatDataSource implements DataSource {
 
     @Override
     public Connection getConnection() throws SQLException {
-        return ConnectionHandle.open(this);
+        if (Concordat.isActive() && IdGenerators.isCalling()) {
+            return pool.getConnection();
+        }
+        if (plainPool) {
+            return ConnectionHandle.open(this, null);
+        }
+
+        // A router over wrapped pools needs nothing more.
+        Connection connection = pool.getConnection();
+        return ConnectionHandle.isHandle(connection) ? connection : ConnectionHandle.open(this, connection);
     }
 
     /** Returns a connection that cannot take part. So this fails in a run, and if the data source is strict. */

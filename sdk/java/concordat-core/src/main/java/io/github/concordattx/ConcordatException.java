@@ -7,6 +7,7 @@ package io.github.concordattx;
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
     private final String id;
+    private String advice;
 
     private ConcordatException(String id, String message, Throwable cause) {
         super(id == null ? message : "transaction " + id + ": " + message, cause);
@@ -18,7 +19,17 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return id;
     }
 
-    /** The run lost a lock conflict. A caller gets this only if every run until its deadline did. */
+    ConcordatException withAdvice(String sentence) {
+        advice = sentence;
+        return this;
+    }
+
+    @Override
+    public String getMessage() {
+        return advice == null ? super.getMessage() : super.getMessage() + ". " + advice;
+    }
+
+    /** A lock timeout, deadlock or serialization failure. A caller gets this when no retry is left. */
     public static final class Conflict extends ConcordatException {
         Conflict(String id, String message, Throwable cause) {
             super(id, message, cause);

@@ -1,14 +1,38 @@
 package io.github.concordattx;
 
+import java.util.HashSet;
+import java.util.Set;
+
 /**
  * What a thread works for. A thread outside any run has no context.
  *
  * @param request null for local work
  * @param joined false in a task that the request has handed to an executor without propagating itself
+ * @param parents the threads that have propagated the request to this one
  */
-record Context(Request request, boolean joined) {
-    static final Context LOCAL = new Context(null, false);
+record Context(Request request, boolean joined, Set<Thread> parents) {
+    static final Context LOCAL = new Context(null, false, Set.of());
     private static final ThreadLocal<Context> CURRENT = new ThreadLocal<>();
+
+    static Context of(Request request) {
+        return new Context(request, true, Set.of());
+    }
+
+    /** Returns the context of a task that this thread hands to another, which may be null. */
+    static Context forTask(boolean takesPart) {
+        Context context = CURRENT.get();
+        if (context == null || context.request == null) {
+            return context;
+        }
+        return new Context(context.request, context.joined && takesPart, threads());
+    }
+
+    /** Returns this thread, which must have a context, and those that it works for. */
+    static Set<Thread> threads() {
+        Set<Thread> threads = new HashSet<>(CURRENT.get().parents);
+        threads.add(Thread.currentThread());
+        return threads;
+    }
 
     static Context current() {
         return CURRENT.get();
@@ -35,7 +59,7 @@ record Context(Request request, boolean joined) {
     }
 
     /** Sets the thread's context, and returns the one to restore. */
-    static Context enter(Context context) {
+    private static Context enter(Context context) {
         Context outer = CURRENT.get();
         CURRENT.set(context);
         return outer;

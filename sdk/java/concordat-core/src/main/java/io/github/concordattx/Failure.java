@@ -9,6 +9,7 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
     /** Of several failures, a request keeps the one whose kind comes last. */
     enum Kind {
         CONFLICT("conflict"),
+        LOCK_TIMEOUT("conflict lock-timeout"),
         SECOND_CALL("second-call"),
         MISSING_RECEIPT("missing-receipt"),
         ROLLBACK_ONLY("rollback-only");
@@ -24,6 +25,10 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
         return new Failure(Kind.CONFLICT, "", "lost a lock conflict: " + message, cause);
     }
 
+    static Failure lockTimeout(String message, Throwable cause) {
+        return new Failure(Kind.LOCK_TIMEOUT, "", "lost a lock conflict by timeout: " + message, cause);
+    }
+
     static Failure rollbackOnly(String message, Throwable cause) {
         return new Failure(Kind.ROLLBACK_ONLY, "", message, cause);
     }
@@ -34,12 +39,15 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
         return new Failure(Kind.SECOND_CALL, participant, message, cause);
     }
 
-    /** Parses a receipts header that starts with "failed". The response is described by source. */
+    /** Parses a receipts header that reports a failure or refusal. The response is described by source. */
     static Failure parse(String header, String source, Supplier<String> body) {
         String[] words = header.split(" ", -1);
         String message = source + " with \"" + header + "\"";
         if (header.equals("failed conflict")) {
             return conflict(message, null);
+        }
+        if (header.equals("failed conflict lock-timeout")) {
+            return lockTimeout(message, null);
         }
         if (words.length == 3 && words[1].equals(Kind.SECOND_CALL.word) && Receipt.isParticipant(words[2])) {
             return secondCall(words[2], null);
@@ -59,15 +67,19 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
         return ("failed " + kind.word + " " + participant).strip();
     }
 
+    boolean isConflict() {
+        return kind == Kind.CONFLICT || kind == Kind.LOCK_TIMEOUT;
+    }
+
     int status() {
-        return kind == Kind.CONFLICT || kind == Kind.SECOND_CALL ? 409 : 500;
+        return isConflict() || kind == Kind.SECOND_CALL ? 409 : 500;
     }
 
     /** Returns a new exception. Its cause is the application's own, if that is not null. */
     ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
         return switch (kind) {
-            case CONFLICT -> new ConcordatException.Conflict(id, message, because);
+            case CONFLICT, LOCK_TIMEOUT -> new ConcordatException.Conflict(id, message, because);
             case SECOND_CALL -> new ConcordatException.SecondCall(id, message, because);
             case MISSING_RECEIPT -> new ConcordatException.MissingReceipt(id, message, because);
             case ROLLBACK_ONLY -> new ConcordatException.RollbackOnly(id, message, because);

@@ -26,7 +26,8 @@ record Receipt(String participant, String id, String run, String qualifier) {
     Receipt derive(Request request) {
         String owner = qualifier.split(":", -1)[0];
         String nonce = HexFormat.of().toHexDigits(Transaction.RANDOM.nextLong(), 12);
-        return new Receipt(participant, request.id, request.run, owner + ":" + request.timeLeft() + ":" + nonce);
+        return new Receipt(
+                participant, request.id, request.terms.run(), owner + ":" + request.timeLeft() + ":" + nonce);
     }
 
     String branch() {

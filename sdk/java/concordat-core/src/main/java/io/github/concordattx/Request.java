@@ -3,12 +3,11 @@ package io.github.concordattx;
 import java.lang.System.Logger.Level;
 import java.util.ArrayList;
 import java.util.LinkedHashMap;
-import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Map;
-import java.util.Set;
 import java.util.concurrent.Future;
 import java.util.function.Consumer;
+import javax.sql.DataSource;
 
 /**
  * The work of one handler, or of one run of a caller's function: its branches, calls and callbacks. Several threads
@@ -16,58 +15,51 @@ import java.util.function.Consumer;
  */
 final class Request {
     static final System.Logger LOG = System.getLogger(Request.class.getPackageName());
-    static final long MAX_TIMEOUT = 60_000;
-    static final long DEFAULT_TIMEOUT = 10_000;
-    /** A lock timeout of at least this many milliseconds is that of a first use (L5). */
-    static final long LONG_WAIT = 250;
+    static final int MAX_RECEIPTS = 64;
 
-    private static final int MAX_RECEIPTS = 64;
+    private static final long MIN_POOL_WAIT = 1000;
 
-    /** What differs between a caller and a service. */
-    interface Role {
-        /** Returns the lock timeout of a use (L5). */
-        long lockTimeout(boolean first);
-
-        /** Is told that a second use began during the first call. */
-        default void parallelCalls() {}
-
-        /** Says how to get a longer timeout. */
-        String timeoutAdvice();
+    enum Role {
+        CALLER,
+        SERVICE,
+        /** A caller in {@link TestMode}. */
+        TEST
     }
 
+    final Role role;
+    final Terms terms;
     final String id;
-    final String run;
-    /** The thread of the caller's function, or null in a service. */
-    final Thread caller;
+    final Effects effects = new Effects();
 
-    private final Role role;
-    private final long timeout;
+    private final Thread creator = Thread.currentThread();
+    private final SigningKeys keys;
     private final long deadline;
     private final Future<?> timer;
-    private final Map<ConcordatDataSource, Branch> branches = new LinkedHashMap<>();
-    private final Set<Receipt> received = new LinkedHashSet<>();
-    private final Map<String, Object> payloads = new LinkedHashMap<>();
-    private final List<Consumer<Outcome>> callbacks = new ArrayList<>();
-    private int uses;
+    private final Map<DataSource, Branch> branches = new LinkedHashMap<>();
     private int callsInProgress;
+    private int statementsInProgress;
+    private long lastCallEnded = Timers.now();
+    /** Why the request must not succeed, or null. Unlike a failure, it lets the application fail in its own way. */
+    private String obstacleToSuccess;
 
     /** Null while the run may commit. Only {@link #fail} sets it. */
     volatile Failure failure;
 
+    volatile Isolation isolation;
     volatile boolean called;
     volatile boolean triedToPrepare;
     volatile boolean independent;
     volatile boolean timedOut;
     volatile boolean ended;
 
-    Request(String id, String run, long timeout, Role role, Thread caller) {
-        this.id = id;
-        this.run = run;
-        this.timeout = timeout;
+    Request(Role role, Terms terms, SigningKeys keys, Isolation isolation) {
         this.role = role;
-        this.caller = caller;
-        deadline = Timers.now() + timeout;
-        timer = Timers.after(timeout + 1, this::expire);
+        this.terms = terms;
+        this.keys = keys;
+        this.isolation = isolation;
+        id = terms.id();
+        deadline = Timers.now() + terms.timeout();
+        timer = Timers.after(terms.timeout() + 1, this::expire);
     }
 
     /** Returns the time that is left, at least 1 ms. */
@@ -75,7 +67,12 @@ final class Request {
         return Math.max(1, deadline - Timers.now());
     }
 
-    /** Rolls back a request that exceeds its timeout (L9). */
+    /** Returns whether this thread has run the request as a transaction function, and now goes on without it. */
+    boolean hasReturnedToCaller() {
+        return ended && role != Role.SERVICE && Thread.currentThread().equals(creator);
+    }
+
+    /** Frees the locks of a request that exceeds its timeout, even if its thread hangs. */
     private void expire() {
         checkTimeout();
         branches().forEach(Branch::rollback);
@@ -84,7 +81,10 @@ final class Request {
     synchronized void checkTimeout() {
         if (failure == null && Timers.now() >= deadline) {
             timedOut = true;
-            fail(Failure.rollbackOnly("exceeded its timeout of " + timeout + " ms; " + role.timeoutAdvice(), null));
+            String advice = role == Role.SERVICE
+                    ? "raise the caller's timeout, and the route's maxTimeout if that is lower"
+                    : "raise the transaction's timeout (at most 60 s), and its deadline if that is sooner";
+            refuse("exceeded its timeout of " + terms.timeout() + " ms; " + advice);
         }
     }
 
@@ -96,11 +96,25 @@ final class Request {
         return next.toException(id, null);
     }
 
+    /** Makes the run rollback-only, so that catching the returned exception cannot lead to a partial commit. */
+    ConcordatException refuse(String message) {
+        return fail(Failure.rollbackOnly(message, null));
+    }
+
     /** Forbids the commit because of something that an earlier failure may have caused, and then keeps that one. */
     synchronized void failUnlessFailed(String message, Throwable cause) {
         if (failure == null) {
             fail(Failure.rollbackOnly(message, cause));
         }
+    }
+
+    synchronized void setRollbackOnly(String message) {
+        checkOpen();
+        failUnlessFailed(message, null);
+    }
+
+    synchronized void forbidSuccess(String message) {
+        obstacleToSuccess = message;
     }
 
     /** Throws unless the request may do more work. */
@@ -123,52 +137,70 @@ final class Request {
         }
     }
 
-    private long use() {
-        if (++uses == 2 && callsInProgress > 0) {
-            role.parallelCalls();
-        }
-        return role.lockTimeout(uses == 1);
-    }
-
-    /** Returns the lock timeout that a branch should have now, given the one that it has (L5). */
-    synchronized long shorten(long lockTimeout) {
-        return uses > 1 && lockTimeout >= LONG_WAIT ? Math.min(lockTimeout, role.lockTimeout(false)) : lockTimeout;
-    }
-
     synchronized Branch branch(ConcordatDataSource source) {
         check();
-        return branches.computeIfAbsent(source, s -> new Branch(this, s, use()));
+        return branches.computeIfAbsent(source.pool, pool -> new Branch(this, source));
     }
 
-    /** Returns the transaction header of a new call. */
-    synchronized String beginCall() {
+    synchronized List<Branch> branches() {
+        return List.copyOf(branches.values());
+    }
+
+    synchronized boolean hasWorked() {
+        return called || !branches.isEmpty();
+    }
+
+    /** Returns how long a new branch may wait for a connection. Only a run that holds something can be in a deadlock. */
+    synchronized long poolWait() {
+        boolean holdsNothing = role != Role.SERVICE && !called && branches.size() == 1;
+        return holdsNothing ? Terms.MAX_TIMEOUT : Math.max(MIN_POOL_WAIT, terms.lockTimeout());
+    }
+
+    synchronized void beginStatement() {
         check();
-        String header = id + ":" + run + ";timeout=" + timeLeft() + ";lock-timeout=" + use();
+        statementsInProgress++;
+    }
+
+    synchronized void endStatement() {
+        statementsInProgress--;
+        notifyAll();
+    }
+
+    synchronized SignedHeader beginCall() {
+        check();
+        if (keys.keys.isEmpty()) {
+            throw refuse("a call in a transaction must be signed; set " + SigningKeys.VARIABLE + " as in the services");
+        }
+
         callsInProgress++;
         called = true;
-        return header;
+        return SignedHeader.sign(terms.limit(timeLeft()), keys.keys.get(0));
     }
 
-    synchronized void endCall(List<Receipt> receipts) {
+    synchronized void endCall(Effects.Effect call, List<Receipt> receipts) {
         callsInProgress--;
+        lastCallEnded = Timers.now();
         if (!ended) {
-            received.addAll(receipts);
+            effects.addReceipts(call, receipts);
         }
     }
 
-    synchronized void addPayload(String participant, Object payload) {
+    /** Returns the last time at which a call was in progress. */
+    synchronized long lastCall() {
+        return callsInProgress > 0 ? Timers.now() : lastCallEnded;
+    }
+
+    synchronized void addPayload(String participant, String json) {
         checkOpen();
-        if (caller == null) {
+        if (role == Role.SERVICE) {
             throw new IllegalStateException("only the caller can add a payload, and this is a service");
         }
-        if (payloads.putIfAbsent(participant, Cluster.JSON.valueToTree(payload)) != null) {
-            throw new IllegalArgumentException("the run already has a payload for " + participant + "; merge them");
-        }
+        effects.addPayload(participant, json);
     }
 
-    synchronized void addCallback(Consumer<Outcome> callback) {
+    synchronized void addCallback(Consumer<Outcome> callback, boolean droppedByLocalRollback) {
         checkOpen();
-        callbacks.add(callback);
+        effects.addCallback(callback, droppedByLocalRollback);
     }
 
     synchronized void declareIndependent() {
@@ -178,21 +210,48 @@ final class Request {
         independent = true;
     }
 
+    /** A branch that has begun at a weaker level fails at its next statement. */
+    synchronized void requireIsolation(Isolation level) {
+        isolation = isolation.orStricter(level);
+    }
+
+    /** Waits for the statements that other threads have begun, and refuses further work. */
+    synchronized void finishWork() {
+        try {
+            checkTimeout();
+            while (statementsInProgress > 0 && failure == null) {
+                wait(timeLeft());
+                checkTimeout();
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            failUnlessFailed("interrupted while it waited for a statement of another thread", e);
+        }
+        ended = true;
+
+        if (callsInProgress > 0) {
+            failUnlessFailed("the request ended while one of its calls was in progress; wait for all calls", null);
+        }
+        if (obstacleToSuccess != null) {
+            failUnlessFailed(obstacleToSuccess, null);
+        }
+    }
+
     /**
-     * Ends the request and prepares its branches. If the request has a failure afterwards, the result is incomplete.
+     * Prepares the branches, after {@link #finishWork}. If the request has a failure then, the result is incomplete.
      *
      * @param watched the branch that must be prepared even if it only read, or null
      * @param early whether the application is still at work
      * @return the receipts of its own branches
      */
     List<Receipt> prepare(Branch watched, boolean early) {
-        synchronized (this) {
-            ended = true;
-            checkTimeout();
-            if (callsInProgress > 0) {
-                failUnlessFailed("the request ended while one of its calls was in progress; wait for all calls", null);
-            }
+        if (effects.wouldCommitRolledBackWork()) {
+            failUnlessFailed(
+                    "a local transaction was rolled back, but a call or payload inside it would still commit."
+                            + " Let the whole request fail, or make the call outside that local transaction",
+                    null);
         }
+
         List<Receipt> own = new ArrayList<>();
         for (Branch branch : branches()) {
             Receipt receipt = failure == null ? branch.prepare(branch.equals(watched), early) : null;
@@ -201,7 +260,8 @@ final class Request {
             }
         }
         timer.cancel(false);
-        if (own.size() + received().size() > MAX_RECEIPTS) {
+
+        if (own.size() + effects.receipts().size() > MAX_RECEIPTS) {
             failUnlessFailed("the run has more than " + MAX_RECEIPTS + " branches; merge some calls", null);
         }
         return own;
@@ -213,36 +273,31 @@ final class Request {
         timer.cancel(false);
     }
 
+    /** Commits or rolls back a caller's own branches, and returns whether all are settled. */
+    boolean settle(boolean commit) {
+        return Timers.uninterrupted(() -> {
+            boolean all = true;
+            for (Branch branch : branches()) {
+                all &= branch.settle(commit);
+            }
+            return all;
+        });
+    }
+
     /** Ends the request, rolls back what is not prepared, and returns all connections. It may be repeated. */
     void close() {
         end();
         branches().forEach(Branch::close);
     }
 
-    /** Runs the callbacks, outside the run. */
+    /** Runs the callbacks, as local work. */
     void complete(Outcome outcome) {
-        for (Consumer<Outcome> callback : callbacks()) {
+        for (Consumer<Outcome> callback : effects.callbacks()) {
             try {
-                Context.run(null, () -> callback.accept(outcome));
+                Context.run(Context.LOCAL, () -> callback.accept(outcome));
             } catch (RuntimeException e) {
                 LOG.log(Level.ERROR, "transaction " + id + ": a callback failed after the outcome " + outcome, e);
             }
         }
-    }
-
-    synchronized List<Branch> branches() {
-        return List.copyOf(branches.values());
-    }
-
-    synchronized List<Receipt> received() {
-        return List.copyOf(received);
-    }
-
-    synchronized Map<String, Object> payloads() {
-        return new LinkedHashMap<>(payloads);
-    }
-
-    synchronized List<Consumer<Outcome>> callbacks() {
-        return List.copyOf(callbacks);
     }
 }

@@ -6,23 +6,28 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Set;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
-import org.junit.jupiter.params.provider.CsvSource;
 import org.junit.jupiter.params.provider.ValueSource;
 
 class BranchTest {
     private final FakePostgres database = new FakePostgres();
-    private final ConcordatDataSource source = new ConcordatDataSource(database.pool);
-    private final Handler handler = new Handler("id:Run45678;timeout=60000", 60_000, false);
+    private final ConcordatDataSource source = new ConcordatDataSource(database.pool).withPlainPool(true);
+    private final IncomingRequest handler = Fixtures.incoming();
 
     /** Runs a handler, and returns its receipts header. */
     private String serve(Action<Exception> work) throws Exception {
-        Context.run(new Context(handler.request, true), work);
-        return handler.end(true, false).header();
+        handler.run(work);
+        return finish();
+    }
+
+    private String finish() {
+        return handler.finish(200).receipts().replaceFirst(";sig=.*", "");
     }
 
     private static void execute(Connection connection, String sql) throws SQLException {
@@ -35,6 +40,11 @@ class BranchTest {
         Connection connection = source.getConnection();
         connection.setAutoCommit(false);
         return connection;
+    }
+
+    @BeforeEach
+    void knowsTheStoredFunctions() {
+        source.functionTraits = new Postgres.FunctionTraits(Set.of(), Set.of(), Set.of(), Timers.now() + 600_000);
     }
 
     @AfterEach
@@ -55,10 +65,10 @@ class BranchTest {
         assertThat(receipts).isEqualTo("1 shop=id:Run45678:q");
         assertThat(database.trips)
                 .containsExactly(
-                        "begin_branch",
+                        "begin_branch; SAVEPOINT s1",
                         "UPDATE 1",
                         "UPDATE 2",
-                        "name_branch",
+                        "RELEASE SAVEPOINT s1; name_branch",
                         "mark_branch; PREPARE TRANSACTION 'id:Run45678:q'");
     }
 
@@ -71,68 +81,41 @@ class BranchTest {
     }
 
     @Test
-    void aRollbackOfTheFirstTransactionBeginsTheBranchAnew() throws Exception {
+    void aSavepointInSqlSurvivesASuspension() throws Exception {
         serve(() -> {
-            try (Connection connection = transaction()) {
-                execute(connection, "UPDATE 1");
-                connection.rollback();
-                execute(connection, "UPDATE 2");
-                connection.commit();
-            }
-        });
-        assertThat(database.trips).startsWith("begin_branch", "UPDATE 1", "ROLLBACK", "begin_branch", "UPDATE 2");
-    }
-
-    @Test
-    void aCommitKeepsTheSavepointOfALaterTransaction() throws Exception {
-        serve(() -> {
-            try (Connection first = transaction();
-                    Connection second = transaction()) {
-                execute(source.getConnection(), "SELECT 0");
-                execute(first, "UPDATE 1");
-                execute(second, "UPDATE 2");
-                first.commit();
-                second.rollback();
-            }
-        });
-        assertThat(database.trips).containsSequence("SAVEPOINT s2", "UPDATE 2", "ROLLBACK TO SAVEPOINT s2");
-        assertThat(handler.request.failure).isNull();
-    }
-
-    @Test
-    void aTransactionGetsANewSavepointAfterAnEarlierOneWasRolledBack() throws Exception {
-        serve(() -> {
-            try (Connection first = transaction();
-                    Connection second = transaction()) {
-                execute(source.getConnection(), "SELECT 0");
-                execute(first, "UPDATE 1");
-                execute(second, "SELECT 2");
-                first.rollback();
-                execute(second, "UPDATE 3");
-                second.rollback();
+            try (Connection reader = transaction()) {
+                execute(reader, "SAVEPOINT Mine");
+                execute(source.getConnection(), "UPDATE 1");
+                execute(reader, "ROLLBACK TO mine");
             }
         });
         assertThat(database.trips)
-                .containsSequence("RELEASE SAVEPOINT s1; SAVEPOINT s3", "UPDATE 3", "ROLLBACK TO SAVEPOINT s3");
+                .containsSequence(
+                        "UPDATE 1", "RELEASE SAVEPOINT s3; SAVEPOINT s1; SAVEPOINT \"mine\"", "ROLLBACK TO mine");
     }
 
     @Test
     void aResponseCannotBeginWhileAnOrmMayHoldChanges() throws Exception {
-        Context.call(new Context(handler.request, true), this::transaction);
-        assertThat(handler.end(true, true).header()).isEqualTo("failed rollback-only");
+        handler.run(() -> {
+            transaction();
+            assertThat(finish()).isEqualTo("failed rollback-only");
+        });
     }
 
     @Test
     void aResponseMayBeginAfterTheCommit() throws Exception {
-        Context.run(new Context(handler.request, true), () -> transaction().commit());
-        assertThat(handler.end(true, true).header()).isEqualTo("none");
+        handler.run(() -> {
+            transaction().commit();
+            assertThat(finish()).isEqualTo("none");
+        });
     }
 
     @Test
     void aCallbackNeedsABranchThatGotAConnection() throws Exception {
         DataSource down = new ConcordatDataSource(FakePostgres.fake(DataSource.class, (method, args) -> {
-            throw new IllegalStateException("the database is down");
-        }));
+                    throw new IllegalStateException("the database is down");
+                }))
+                .withPlainPool(true);
         String receipts = serve(() -> {
             assertThatThrownBy(down::getConnection).hasMessage("the database is down");
             Concordat.afterCommit(() -> {});
@@ -153,7 +136,7 @@ class BranchTest {
             }
         });
         assertThat(receipts).startsWith("1 ");
-        assertThat(database.trips).startsWith("begin_branch", "UPDATE 1");
+        assertThat(database.trips).startsWith("begin_branch; SAVEPOINT s1", "UPDATE 1");
     }
 
     @Test
@@ -168,7 +151,7 @@ class BranchTest {
 
     @Test
     void aPoolOverAWrappedDataSourceIsRefused() {
-        DataSource twice = new ConcordatDataSource(source);
+        DataSource twice = new ConcordatDataSource(source).withPlainPool(true);
         assertThatThrownBy(() -> serve(twice::getConnection)).hasMessageContaining("wrap only the pool");
     }
 
@@ -192,18 +175,5 @@ class BranchTest {
         });
         assertThat(receipts).isEqualTo("failed rollback-only");
         assertThat(database.trips).isEmpty();
-    }
-
-    @ParameterizedTest
-    @CsvSource({
-        "select last_update from t, true",
-        "/* a */ (WITH x AS (SELECT 1) SELECT * FROM x), true",
-        "SELECT 1 FOR UPDATE, false",
-        "SELECT 1 LOCK IN SHARE MODE, false",
-        "/*! CALL p() */ SELECT 1, false",
-        "CALL p(), false"
-    })
-    void recognizesPlainReads(String sql, boolean plain) {
-        assertThat(Branch.isPlainRead(sql)).isEqualTo(plain);
     }
 }

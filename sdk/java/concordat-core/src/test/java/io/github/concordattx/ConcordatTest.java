@@ -16,8 +16,8 @@ import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
 
 class ConcordatTest {
-    private final Handler handler = new Handler("id:Run45678;timeout=60000", 60_000, false);
-    private final Context run = new Context(handler.request, true);
+    private final IncomingRequest handler = Fixtures.incoming();
+    private final Context run = Context.of(handler.request);
 
     @AfterEach
     void leavesNoContext() {
@@ -69,7 +69,7 @@ class ConcordatTest {
         Transaction transaction = Concordat.builder().build().transaction();
         DataSource source = new ConcordatDataSource(new FakePostgres().pool);
         Context.run(run, () -> {
-            assertThatThrownBy(() -> transaction.submit(Map.of("kv", 1))).hasMessageContaining("addPayload");
+            assertThatThrownBy(() -> transaction.submit(Map.of("kv", "1"))).hasMessageContaining("addPayload");
             assertThatThrownBy(() -> source.getConnection("user", "")).hasMessageContaining("commit alone");
         });
     }
@@ -84,6 +84,22 @@ class ConcordatTest {
         Concordat.Builder builder =
                 Concordat.builder().nodes(List.of("https://node")).credentials(Path.of("missing.pem"));
         assertThatThrownBy(() -> builder.build().get("id")).hasMessageContaining("missing.pem");
+    }
+
+    @Test
+    void aTransactionIsNamedAfterThePlaceOfItsFunction() {
+        List<String> names = new ArrayList<>();
+        Transaction transaction = new Concordat(FakePostgres.fake(Coordinator.class, (method, args) -> {
+                    names.add(((Transaction.Options) args[0]).name());
+                    return null;
+                }))
+                .transaction();
+
+        for (String captured : List.of("a", "b")) {
+            transaction.run(() -> names.add(captured));
+        }
+        transaction.run(() -> {});
+        assertThat(names.get(0)).isEqualTo(names.get(1)).isNotEqualTo(names.get(2));
     }
 
     @Test

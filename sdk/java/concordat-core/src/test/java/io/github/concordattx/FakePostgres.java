@@ -10,6 +10,7 @@ import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.BiFunction;
 import javax.sql.DataSource;
 
@@ -22,16 +23,19 @@ final class FakePostgres {
     private Connection connect() {
         inUse.incrementAndGet();
         AtomicBoolean autoCommit = new AtomicBoolean(true);
-        return fake(Connection.class, (method, args) -> switch (method) {
+        AtomicReference<Connection> self = new AtomicReference<>();
+        self.set(fake(Connection.class, (method, args) -> switch (method) {
             case "getMetaData" -> fake(DatabaseMetaData.class, (m, a) -> "PostgreSQL");
-            case "isWrapperFor" -> false;
+            case "isWrapperFor", "isClosed" -> false;
+            case "unwrap" -> self.get();
             case "getAutoCommit" -> autoCommit.get();
             case "setAutoCommit" -> autoCommit.getAndSet((Boolean) args[0]);
             case "rollback" -> trips.add("ROLLBACK");
             case "close" -> inUse.decrementAndGet();
             case "createStatement" -> statement();
             default -> throw new UnsupportedOperationException(method);
-        });
+        }));
+        return self.get();
     }
 
     private Statement statement() {
@@ -40,7 +44,7 @@ final class FakePostgres {
                 String sql = (String) args[0];
                 trips.add(sql.replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
                         .replace("concordat_", "s"));
-                yield sql.contains("name_branch");
+                yield sql.contains("SELECT concordat.");
             }
             case "getResultSet" -> receipt();
             case "getUpdateCount" -> -1;
@@ -53,7 +57,7 @@ final class FakePostgres {
         return fake(ResultSet.class, (method, args) -> switch (method) {
             case "next" -> more.getAndSet(false);
             case "getMetaData" -> fake(ResultSetMetaData.class, (m, a) -> 1);
-            default -> "shop=id:Run45678:q";
+            default -> "shop=id:Run45678:q"; // As an answer to other queries, it means "no".
         });
     }
 

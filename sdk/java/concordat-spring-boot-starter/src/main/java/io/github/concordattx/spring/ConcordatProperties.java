@@ -1,56 +1,115 @@
 package io.github.concordattx.spring;
 
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Route;
+import io.github.concordattx.SigningKeys;
 import java.time.Duration;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import org.springframework.boot.context.properties.ConfigurationProperties;
+import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.context.properties.bind.DefaultValue;
+import org.springframework.core.env.Environment;
+import org.springframework.util.Assert;
 
 /**
- * The properties of the starter. The {@code CONCORDAT_*} variables set the first four.
+ * The properties of the starter. The {@code CONCORDAT_*} variables set those of the same name.
  *
+ * @param enabled Whether the starter does anything. If not, methods with ConcordatTransaction run without one.
  * @param httpNodes URLs of the nodes' HTTP interfaces. Only a caller needs them.
  * @param credentials PEM file with the client's certificate, CAs and key, or directory with tls.crt, tls.key and ca.crt.
  * @param token Bearer token, instead of a certificate.
  * @param ca PEM file with the CAs to trust. By default, those of the credentials, or else those of the JVM.
- * @param requiresNewCommitsAlone Whether a method with REQUIRES_NEW suspends the transaction and commits alone, as with
- *     JTA. If not, calling it in a transaction is an error.
- * @param filter The servlet filter, which makes the application a service.
+ * @param signingKeys Secret keys that callers and services share, each of at least 32 characters. The first signs.
+ * @param allowSuspension Whether a method with REQUIRES_NEW or NOT_SUPPORTED leaves the transaction and commits alone, as
+ *     with JTA. If not, it fails the transaction unless it is read-only.
+ * @param service Options of all routes.
+ * @param routes Options of some routes. The first entry that matches a request applies.
  * @param dataSources Options of each data source, by the name of its bean.
  */
 @ConfigurationProperties("concordat")
 public record ConcordatProperties(
+        @DefaultValue("true") boolean enabled,
         @DefaultValue List<String> httpNodes,
         String credentials,
         String token,
         String ca,
-        boolean requiresNewCommitsAlone,
-        @DefaultValue Filter filter,
+        @DefaultValue List<String> signingKeys,
+        boolean allowSuspension,
+        @DefaultValue Service service,
+        @DefaultValue List<RouteOverride> routes,
         @DefaultValue Map<String, Pool> dataSources) {
 
     /**
-     * The servlet filter.
+     * The options of all routes.
      *
-     * @param enabled Whether requests may take part in transactions. Turn it off in an application that is only a caller.
+     * @param incoming Whether to accept, require or refuse the transactions of callers.
+     * @param isolation Isolation level in this service's databases.
+     * @param allowNoWork Whether a POST, PUT, PATCH or DELETE may succeed without a database or a call.
      * @param maxTimeout Limit of the timeout that a caller asks for, at most 60 s.
-     * @param requiredPaths Path patterns whose requests must be part of a transaction.
      */
-    public record Filter(
-            @DefaultValue("true") boolean enabled,
-            @DefaultValue("60s") Duration maxTimeout,
-            @DefaultValue List<String> requiredPaths) {}
+    public record Service(
+            @DefaultValue("accept") Route.Incoming incoming,
+            @DefaultValue("default") Isolation isolation,
+            boolean allowNoWork,
+            @DefaultValue("60s") Duration maxTimeout) {
+
+        Route toRoute() {
+            return new Route(incoming, isolation, allowNoWork, maxTimeout);
+        }
+    }
+
+    /**
+     * The options of some routes. Those that are not set come from the {@link Service}.
+     *
+     * @param paths Path patterns, without the context path.
+     * @param methods HTTP methods. By default, all.
+     */
+    public record RouteOverride(
+            @DefaultValue List<String> paths,
+            @DefaultValue List<String> methods,
+            Route.Incoming incoming,
+            Isolation isolation,
+            Boolean allowNoWork,
+            Duration maxTimeout) {
+
+        public RouteOverride {
+            Assert.notEmpty(paths, "each entry of concordat.routes needs paths");
+        }
+
+        Route applyTo(Route defaults) {
+            return new Route(
+                    Objects.requireNonNullElse(incoming, defaults.incoming()),
+                    Objects.requireNonNullElse(isolation, defaults.isolation()),
+                    Objects.requireNonNullElse(allowNoWork, defaults.allowNoWork()),
+                    Objects.requireNonNullElse(maxTimeout, defaults.maxTimeout()));
+        }
+    }
 
     /**
      * One data source.
      *
      * @param enabled Whether it takes part in transactions. If not, its statements always commit alone.
      * @param participant Name of the participant, if the database has several.
-     * @param strict Whether to refuse statements outside a transaction, once the application has started.
+     * @param strict Whether to refuse statements that may have lost their transaction, once the application has started.
+     * @param plainPool Whether all its connections are alike, although the library does not know its class as a pool.
      */
-    public record Pool(@DefaultValue("true") boolean enabled, String participant, boolean strict) {}
+    public record Pool(@DefaultValue("true") boolean enabled, String participant, boolean strict, boolean plainPool) {
+        static final Pool DEFAULT = new Pool(true, null, false, false);
+    }
+
+    /** Post-processors and advisors are created before the bean of the properties. */
+    static ConcordatProperties bind(Environment environment) {
+        return Binder.get(environment).bindOrCreate("concordat", ConcordatProperties.class);
+    }
+
+    SigningKeys keys() {
+        return SigningKeys.parse(String.join(",", signingKeys));
+    }
 
     @Override
     public String toString() {
-        return "ConcordatProperties" + httpNodes; // without the token
+        return "ConcordatProperties" + httpNodes; // without the token and the keys
     }
 }

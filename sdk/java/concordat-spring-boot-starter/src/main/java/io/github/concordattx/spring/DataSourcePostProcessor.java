@@ -2,41 +2,52 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatDataSource;
-import java.lang.reflect.Modifier;
-import java.util.HashMap;
+import java.lang.reflect.Method;
 import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.sql.DataSource;
-import org.aopalliance.intercept.MethodInterceptor;
-import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.core.PriorityOrdered;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
+import org.springframework.util.ConcurrentReferenceHashMap;
+import org.springframework.util.ReflectionUtils;
 
-/** Wraps every data source bean. The bean keeps its class, so that it can still be injected as such. */
-final class DataSourcePostProcessor implements BeanPostProcessor, SmartInitializingSingleton {
-    private static final boolean SPRING_JDBC = ClassUtils.isPresent(
-            "org.springframework.jdbc.datasource.DelegatingDataSource", DataSourcePostProcessor.class.getClassLoader());
-    private static final String ISOLATED_WORK =
-            "org.hibernate.resource.transaction.backend.jdbc.internal.JdbcIsolationDelegate";
-    private static final boolean HIBERNATE = ClassUtils.isPresent(ISOLATED_WORK, null);
+/** Wraps the pools among and behind the data source beans. Routers and decorators stay in front of the wrappers. */
+final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
+    private static final boolean SPRING_JDBC =
+            SpringHook.isPresent("org.springframework.jdbc.datasource.DelegatingDataSource");
 
-    private final Map<String, ConcordatProperties.Pool> options;
+    private final ConcordatProperties properties;
     private final ListableBeanFactory beans;
     private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
     /** Migrations and schema checks run before this is set, also on a strict data source. */
     private volatile boolean started;
 
-    DataSourcePostProcessor(Map<String, ConcordatProperties.Pool> options, ListableBeanFactory beans) {
-        this.options = options;
+    DataSourcePostProcessor(ConcordatProperties properties, ListableBeanFactory beans) {
+        this.properties = properties;
         this.beans = beans;
+
+        // The library recognizes Hibernate's id generators by this interface. Without it, ids could be used twice.
+        Assert.state(
+                !SpringHook.isPresent("org.hibernate.Session")
+                        || SpringHook.isPresent("org.hibernate.resource.transaction.spi.IsolationDelegate"),
+                "Concordat does not know this version of Hibernate; use 6.6 or 7");
+    }
+
+    /** Precedes the post-processors that decorate data sources for logging or tracing, and so sees the pool itself. */
+    @Override
+    public int getOrder() {
+        return LOWEST_PRECEDENCE;
     }
 
     @Override
@@ -44,88 +55,92 @@ final class DataSourcePostProcessor implements BeanPostProcessor, SmartInitializ
         if (!(bean instanceof DataSource source)) {
             return bean;
         }
-        ConcordatProperties.Pool pool = options.getOrDefault(name, new ConcordatProperties.Pool(true, null, false));
-        if (!pool.enabled()) {
+        ConcordatProperties.Pool options =
+                properties.dataSources().getOrDefault(name, ConcordatProperties.Pool.DEFAULT);
+        if (!options.enabled()) {
             disabled.add(source);
         }
-        return wrap(source, pool);
+        return wrap(source, options);
     }
 
     @Override
     public void afterSingletonsInstantiated() {
         started = true;
         List<String> names = List.of(beans.getBeanNamesForType(DataSource.class));
-        for (String name : options.keySet()) {
+        for (String name : properties.dataSources().keySet()) {
             Assert.state(
                     names.contains(name),
                     () -> "concordat.data-sources." + name + " names no DataSource bean; there are " + names);
         }
     }
 
-    private DataSource wrap(DataSource source, ConcordatProperties.Pool pool) {
+    private DataSource wrap(DataSource source, ConcordatProperties.Pool options) {
         if (disabled.contains(source)
-                || isWrapped(source)
-                || (SPRING_JDBC && Delegates.wrapTargets(source, target -> wrap(target, pool)))) {
+                || source instanceof BeanProxies.Intercepted
+                || source instanceof ConcordatDataSource) {
             return source;
         }
-        DataSource wrapper = new ConcordatDataSource(source, pool.participant(), pool.strict());
-        DataSource lenient = pool.strict() ? new ConcordatDataSource(source, pool.participant(), false) : wrapper;
-        ProxyFactory factory = new ProxyFactory(source);
-        factory.setProxyTargetClass(!Modifier.isFinal(source.getClass().getModifiers()));
-        factory.addInterface(Wrapped.class);
-        factory.addAdvice((MethodInterceptor) call -> {
-            if (!call.getMethod().getName().equals("getConnection") || isIsolatedWork()) {
-                return call.proceed();
+        DataSource delegate = SPRING_JDBC ? Delegates.wrapTargets(source, target -> wrap(target, options)) : null;
+        if (delegate != null) {
+            return delegate;
+        }
+
+        ConcordatDataSource lenient = new ConcordatDataSource(source)
+                .withParticipant(options.participant())
+                .withPlainPool(options.plainPool());
+        DataSource wrapper = lenient.withStrict(options.strict());
+        return redirect(source, () -> {
+            if (SPRING_JDBC && LocalTransactions.isSuspendedInRun()) {
+                throw Suspension.refuseTemplate("NOT_SUPPORTED");
             }
-            DataSource target = started ? wrapper : lenient;
-            Object[] login = call.getArguments();
-            return login.length == 0
-                    ? target.getConnection()
-                    : target.getConnection((String) login[0], (String) login[1]);
+            return started ? wrapper : lenient;
         });
-        return (DataSource) factory.getProxy();
     }
 
-    /**
-     * Hibernate reserves ids from a table on a connection of its own, and keeps them in memory. If the run rolled that
-     * back, the same ids would be reserved again. Only the stack tells such a connection from the others.
-     */
-    private static boolean isIsolatedWork() {
-        return HIBERNATE
-                && Concordat.currentId().isPresent()
-                && StackWalker.getInstance()
-                        .walk(frames -> frames.limit(32)
-                                .anyMatch(frame -> frame.getClassName().equals(ISOLATED_WORK)));
+    /** Returns a proxy that takes each connection from the data source that is chosen at that moment. */
+    private static DataSource redirect(DataSource source, Supplier<DataSource> choice) {
+        return BeanProxies.intercept(source, "getConnection", call -> {
+            Method method = ClassUtils.getMethodIfAvailable(
+                    DataSource.class, "getConnection", call.getMethod().getParameterTypes());
+            if (method != null) {
+                return AopUtils.invokeJoinpointUsingReflection(choice.get(), method, call.getArguments());
+            }
+            Assert.state(
+                    !Concordat.isActive(),
+                    "This connection would commit alone; call getConnection() without arguments");
+            return call.proceed();
+        });
     }
 
-    private static boolean isWrapped(DataSource source) {
-        return source instanceof Wrapped || source instanceof ConcordatDataSource;
-    }
-
-    /** Marks the proxies of this class. */
-    public interface Wrapped {}
-
-    /** A request must get one branch for each target of a router, so the targets are wrapped and not the router. */
+    /** Spring's data sources that have no connections of their own. */
     private static final class Delegates {
-        static boolean wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
-            if (source instanceof DelegatingDataSource proxy && proxy.getTargetDataSource() != null) {
-                proxy.setTargetDataSource(wrap.apply(proxy.getTargetDataSource()));
-                return true;
+        /** The protected method with which a router chooses, and which its subclasses may override. */
+        private static final Method TARGET =
+                ReflectionUtils.findMethod(AbstractRoutingDataSource.class, "determineTargetDataSource");
+
+        static {
+            ReflectionUtils.makeAccessible(TARGET);
+        }
+
+        /** Returns null for any other data source. */
+        static DataSource wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
+            if (source instanceof DelegatingDataSource decorator && decorator.getTargetDataSource() != null) {
+                decorator.setTargetDataSource(wrap.apply(decorator.getTargetDataSource()));
+                return source;
             }
-            if (source instanceof AbstractRoutingDataSource router) {
-                Map<DataSource, DataSource> wrapped = new HashMap<>();
-                Map<Object, Object> targets = new HashMap<>();
-                router.getResolvedDataSources()
-                        .forEach((key, target) -> targets.put(key, wrapped.computeIfAbsent(target, wrap)));
-                router.setTargetDataSources(targets);
-                if (router.getResolvedDefaultDataSource() != null) {
-                    router.setDefaultTargetDataSource(
-                            wrapped.computeIfAbsent(router.getResolvedDefaultDataSource(), wrap));
-                }
-                router.initialize();
-                return true;
+
+            boolean onlyRoutes =
+                    ClassUtils.getMethod(source.getClass(), "getConnection").getDeclaringClass()
+                            == AbstractRoutingDataSource.class;
+            if (!onlyRoutes) {
+                return null;
             }
-            return false;
+
+            // Tenants come and go, so a target is wrapped when it is chosen. The router's own map stays as it is.
+            Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
+            return redirect(
+                    source,
+                    () -> wrapped.computeIfAbsent((DataSource) ReflectionUtils.invokeMethod(TARGET, source), wrap));
         }
     }
 }

@@ -1,5 +1,7 @@
-package io.github.concordattx;
+package io.github.concordattx.http;
 
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.net.Authenticator;
 import java.net.CookieHandler;

@@ -1,5 +1,9 @@
-package io.github.concordattx;
+package io.github.concordattx.servlet;
 
+import io.github.concordattx.Action;
+import io.github.concordattx.Concordat;
+import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.OutgoingCall;
 import jakarta.servlet.ServletOutputStream;
 import jakarta.servlet.WriteListener;
 import jakarta.servlet.http.HttpServletResponse;
@@ -9,7 +13,6 @@ import java.io.CharArrayWriter;
 import java.io.IOException;
 import java.io.PrintWriter;
 import java.io.Writer;
-import java.lang.System.Logger.Level;
 import java.nio.charset.StandardCharsets;
 
 /** Holds a response until its request is prepared or rolled back (L2). */
@@ -17,37 +20,48 @@ final class HeldResponse extends HttpServletResponseWrapper {
     private static final int LIMIT = 1 << 20;
 
     private final HttpServletResponse response;
-    private final Handler handler;
+    final IncomingRequest incoming;
     private final ByteArrayOutputStream bytes = new ByteArrayOutputStream();
     private final CharArrayWriter chars = new CharArrayWriter();
     private ServletOutputStream stream;
     private PrintWriter writer;
     /** Null while the response is held. */
-    private Handler.Ending ending;
+    private IncomingRequest.Reply reply;
     /** The response reports a failure instead, and what the handler writes is discarded. */
     private boolean replaced;
 
-    HeldResponse(HttpServletResponse response, Handler handler) {
+    private boolean ignoresFlushes;
+
+    HeldResponse(HttpServletResponse response, IncomingRequest incoming) {
         super(response);
         this.response = response;
-        this.handler = handler;
+        this.incoming = incoming;
     }
 
-    static void sendText(HttpServletResponse response, int status, String text) throws IOException {
-        byte[] body = ("concordat: " + text + "\n").getBytes(StandardCharsets.UTF_8);
-        response.setStatus(status);
+    static void sendReply(HttpServletResponse response, IncomingRequest.Reply reply) throws IOException {
+        if (reply.receipts() != null) {
+            response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
+        }
+
+        byte[] body = ("concordat: " + reply.error() + "\n").getBytes(StandardCharsets.UTF_8);
+        response.setStatus(reply.status());
         response.setContentType("text/plain;charset=UTF-8");
         response.setContentLength(body.length);
         response.getOutputStream().write(body);
     }
 
+    void ignoreFlushes() {
+        ignoresFlushes = true;
+    }
+
     /** Ends the request, and passes on what the handler has written. Returns whether it may write more. */
-    boolean release(int status, boolean early) throws IOException {
-        if (ending == null) {
-            end(status < 400, early);
-            if (ending.failure() != null && status < 400) {
-                replace(null);
-            } else if (bytes.size() > 0) {
+    boolean release(int status) throws IOException {
+        if (reply == null) {
+            // gRPC and gRPC-Web report a failure with the HTTP status 200.
+            String grpcStatus = getHeader("grpc-status");
+            finish(grpcStatus == null || grpcStatus.equals("0") ? status : SC_INTERNAL_SERVER_ERROR);
+
+            if (bytes.size() > 0) {
                 pass(() -> bytes.writeTo(response.getOutputStream()));
             } else if (chars.size() > 0) {
                 pass(() -> chars.writeTo(response.getWriter()));
@@ -57,47 +71,45 @@ final class HeldResponse extends HttpServletResponseWrapper {
     }
 
     /** Ends the request after an exception. Returns whether the response now reports a failure of the run. */
-    boolean fail(Throwable thrown) throws IOException {
-        if (ending != null) {
-            return replaced;
-        }
-        end(false, false);
-        // A container may drop the header when it handles the exception.
-        if (ending.failure() != null) {
-            replace(thrown);
+    boolean fail() throws IOException {
+        if (reply == null) {
+            finish(0);
         }
         return replaced;
     }
 
-    private void end(boolean succeeded, boolean early) {
-        ending = Timers.uninterrupted(() -> handler.end(succeeded, early));
-        response.setHeader(OutgoingCall.RECEIPTS, ending.header());
+    private void finish(int status) throws IOException {
+        reply = incoming.finish(status);
+        replaced = reply.error() != null;
+        if (replaced) {
+            discard();
+            response.reset();
+            pass(() -> sendReply(response, reply));
+        } else {
+            response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
+        }
     }
 
-    private void replace(Throwable thrown) throws IOException {
-        replaced = true;
-        Failure failure = ending.failure();
-        ConcordatException e = failure.toException(handler.request.id, thrown);
-        Request.LOG.log(failure.kind() == Failure.Kind.CONFLICT ? Level.DEBUG : Level.WARNING, e.getMessage(), e);
-        response.reset();
-        response.setHeader(OutgoingCall.RECEIPTS, ending.header());
-        pass(() -> sendText(response, failure.status(), e.getMessage()));
+    private void flushWith(Action<IOException> output) throws IOException {
+        if (reply != null || !ignoresFlushes) {
+            send(getStatus(), output);
+        }
     }
 
     /** Outer filters may act when the response is committed, for example to save a session. That is outside the run. */
     private static void pass(Action<IOException> output) throws IOException {
-        Context.run(null, output);
+        Concordat.local(output);
     }
 
     /** Sends the response before the handler has returned. */
     private void send(int status, Action<IOException> output) throws IOException {
-        if (release(status, true)) {
+        if (release(status)) {
             pass(output);
         }
     }
 
     private void write(int length, Action<IOException> hold, Action<IOException> output) throws IOException {
-        if (ending == null && (long) bytes.size() + chars.size() + length <= LIMIT) {
+        if (reply == null && (long) bytes.size() + chars.size() + length <= LIMIT) {
             hold.run();
         } else {
             send(getStatus(), output);
@@ -106,7 +118,7 @@ final class HeldResponse extends HttpServletResponseWrapper {
 
     @Override
     public void flushBuffer() throws IOException {
-        send(getStatus(), response::flushBuffer);
+        flushWith(response::flushBuffer);
     }
 
     @Override
@@ -161,8 +173,8 @@ final class HeldResponse extends HttpServletResponseWrapper {
         response.reset();
         stream = null;
         writer = null;
-        if (ending != null) {
-            response.setHeader(OutgoingCall.RECEIPTS, ending.header());
+        if (reply != null) {
+            response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
         }
     }
 
@@ -201,12 +213,12 @@ final class HeldResponse extends HttpServletResponseWrapper {
 
         @Override
         public void flush() throws IOException {
-            send(getStatus(), out::flush);
+            flushWith(out::flush);
         }
 
         @Override
         public void close() throws IOException {
-            send(getStatus(), out::close);
+            flushWith(out::close);
         }
 
         @Override
@@ -234,12 +246,12 @@ final class HeldResponse extends HttpServletResponseWrapper {
 
         @Override
         public void flush() throws IOException {
-            send(getStatus(), out::flush);
+            flushWith(out::flush);
         }
 
         @Override
         public void close() throws IOException {
-            send(getStatus(), out::close);
+            flushWith(out::close);
         }
     }
 }

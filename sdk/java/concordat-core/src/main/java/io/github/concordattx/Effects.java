@@ -1,0 +1,93 @@
+package io.github.concordattx;
+
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.function.Consumer;
+
+/**
+ * What a request has done outside its own databases: calls, payloads and callbacks. The rollback of a local transaction
+ * cannot undo these, so each remembers when and for which threads it was made.
+ */
+final class Effects {
+    /** One call, payload or callback. */
+    static final class Effect {
+        private final Set<Thread> threads = Context.threads();
+        private boolean commitsSomething;
+        private volatile boolean rolledBack;
+    }
+
+    /** The origin is null if no local rollback can drop the callback. */
+    private record Callback(Consumer<Outcome> code, Effect origin) {
+        boolean isWanted() {
+            return origin == null || !origin.rolledBack;
+        }
+    }
+
+    private final List<Effect> history = new ArrayList<>();
+    private final Set<Receipt> receipts = new LinkedHashSet<>();
+    private final Map<String, String> payloads = new LinkedHashMap<>();
+    private final List<Callback> callbacks = new ArrayList<>();
+
+    synchronized Effect begin() {
+        Effect effect = new Effect();
+        history.add(effect);
+        return effect;
+    }
+
+    synchronized void addReceipts(Effect call, List<Receipt> returned) {
+        call.commitsSomething = !returned.isEmpty();
+        receipts.addAll(returned);
+    }
+
+    synchronized void addPayload(String participant, String json) {
+        if (payloads.putIfAbsent(participant, json) != null) {
+            throw new IllegalArgumentException("the run already has a payload for " + participant + "; merge them");
+        }
+        begin().commitsSomething = true;
+    }
+
+    synchronized void addCallback(Consumer<Outcome> code, boolean droppedByLocalRollback) {
+        callbacks.add(new Callback(code, droppedByLocalRollback ? begin() : null));
+    }
+
+    synchronized int position() {
+        return history.size();
+    }
+
+    /** Notes that the application has rolled back what a thread and its tasks have done since a position. */
+    synchronized void rollBack(int position, Thread thread) {
+        for (Effect effect : history.subList(position, history.size())) {
+            if (effect.threads.contains(thread)) {
+                effect.rolledBack = true;
+            }
+        }
+    }
+
+    synchronized boolean wouldCommitRolledBackWork() {
+        return history.stream().anyMatch(effect -> effect.rolledBack && effect.commitsSomething);
+    }
+
+    synchronized boolean commitSomething() {
+        return !receipts.isEmpty() || !payloads.isEmpty();
+    }
+
+    boolean awaitOutcome() {
+        return !callbacks().isEmpty();
+    }
+
+    synchronized List<Receipt> receipts() {
+        return List.copyOf(receipts);
+    }
+
+    synchronized Map<String, String> payloads() {
+        return new LinkedHashMap<>(payloads);
+    }
+
+    synchronized List<Consumer<Outcome>> callbacks() {
+        return callbacks.stream().filter(Callback::isWanted).map(Callback::code).toList();
+    }
+}

@@ -1,0 +1,19 @@
+package io.github.concordattx;
+
+import java.util.Optional;
+import java.util.ServiceLoader;
+
+/**
+ * Lets a framework fit the state that it binds to a thread, such as a persistence context, into a caller's runs. The
+ * library finds hooks with {@link ServiceLoader}, so that no client can be built without them.
+ */
+public interface FrameworkHook {
+    /**
+     * Returns why a transaction that begins on this thread now cannot be retried safely, and what to do about it. The
+     * transaction then has one run.
+     */
+    Optional<String> obstacleToRetry();
+
+    /** Calls the function of one run, inside that run. An exception rolls the run back. */
+    <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E;
+}

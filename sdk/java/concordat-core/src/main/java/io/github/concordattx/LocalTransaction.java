@@ -1,0 +1,184 @@
+package io.github.concordattx;
+
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.util.ArrayList;
+import java.util.List;
+
+/**
+ * A transaction of the application inside a branch, or a single statement in auto-commit mode. Its savepoints exist in
+ * the database only while it has its {@link Turns turn}.
+ */
+final class LocalTransaction {
+    enum Kind {
+        STATEMENT,
+        /** Begun by turning auto-commit off. An ORM may hold changes of it that it has not sent yet. */
+        EXPLICIT,
+        /** Begun because auto-commit was off already. */
+        IMPLICIT
+    }
+
+    /** A savepoint of the application. */
+    record Mark(int id, String name, LocalScope scope) implements Savepoint {
+        @Override
+        public int getSavepointId() {
+            return id;
+        }
+
+        @Override
+        public String getSavepointName() {
+            return name;
+        }
+    }
+
+    final Kind kind;
+    final LocalScope scope;
+    final List<Mark> marks = new ArrayList<>();
+
+    /** The thread and the time of its last statement. The thread is null before the first. */
+    Thread thread;
+
+    long lastActive;
+    boolean readOnly;
+    /** Its statements have had a result that a later write may depend on. */
+    boolean hasRead;
+    /** Another transaction has written since it read. */
+    boolean stale;
+    /** Another transaction may have read its uncommitted writes. */
+    boolean wasReadBeside;
+
+    boolean hasUnknownSetting;
+
+    private final Branch branch;
+    private final String start;
+    private boolean written;
+    private boolean changedSession;
+    private boolean changedSettingsAfterMark;
+    private boolean mayBeAborted;
+    private boolean writesAreForbidden;
+    /** Null if nobody will need to ask the database. */
+    private Work<Boolean, SQLException> writeProbe;
+
+    private Runnable suspendedSettings = () -> {};
+
+    LocalTransaction(Branch branch, Kind kind) {
+        this.branch = branch;
+        this.kind = kind;
+        scope = new LocalScope(branch.request);
+        start = "concordat_" + branch.nextSavepoint();
+    }
+
+    /** Elsewhere than in PostgreSQL, the database itself undoes a failed statement and nothing more. */
+    private boolean needsSavepoint() {
+        return kind != Kind.STATEMENT || branch.database.isPostgres();
+    }
+
+    /** Sets its savepoints, before its first statement or after it was suspended. */
+    void resume(SqlText next, boolean othersHaveRead) throws SQLException {
+        Database database = branch.database;
+        boolean mayBeAsked = kind != Kind.STATEMENT || othersHaveRead;
+        writeProbe = readOnly || (mayBeAsked && !next.has(SqlText.Trait.WRITE)) ? database.watchWrites() : null;
+
+        if (needsSavepoint()) {
+            database.setSavepoint(start);
+        }
+        writesAreForbidden = readOnly && database.forbidWrites();
+        resumeSettings();
+        for (Mark mark : marks) {
+            database.setSavepoint(mark.name);
+        }
+    }
+
+    /** Releases its savepoints. That is safe only if a rollback would have nothing to undo. */
+    void suspend() throws SQLException {
+        suspendSettings();
+        branch.database.releaseSavepoint(start);
+    }
+
+    void suspendSettings() throws SQLException {
+        suspendedSettings = branch.database.suspendLocalSettings();
+    }
+
+    void resumeSettings() {
+        suspendedSettings.run();
+    }
+
+    /** A statement beside a writer is rolled back at once. Only its result and its known SET LOCAL can be kept. */
+    boolean canRunBeside(SqlText text) {
+        boolean canKeepSettings =
+                text.localSettings.isEmpty() || (marks.isEmpty() && !text.localSettings.contains(SqlText.UNKNOWN));
+        return canKeepSettings
+                && !text.has(SqlText.Trait.WRITE)
+                && !text.has(SqlText.Trait.SESSION)
+                && text.savepoints.isEmpty();
+    }
+
+    boolean hasSomethingToUndo() {
+        return changedSession || changedSettingsAfterMark || hasWritten();
+    }
+
+    /** Ask this only during its turn. */
+    boolean hasWritten() {
+        written = written || (writeProbe != null && branch.own(writeProbe));
+        return written;
+    }
+
+    /** MariaDB and MySQL cannot make a part of a transaction read-only, so this is checked afterwards. */
+    boolean violatesReadOnly() {
+        return readOnly && !writesAreForbidden && branch.own(writeProbe);
+    }
+
+    void beforeStatement(SqlText text) {
+        written |= text.has(SqlText.Trait.WRITE);
+        changedSession |= text.has(SqlText.Trait.SESSION) && branch.database.isPostgres();
+        changedSettingsAfterMark |= !text.localSettings.isEmpty() && !marks.isEmpty();
+        hasUnknownSetting |= text.localSettings.contains(SqlText.UNKNOWN);
+    }
+
+    void statementFailed() {
+        written = true; // It may have taken locks, and PostgreSQL answers no question now.
+        mayBeAborted = branch.database.isPostgres();
+    }
+
+    /** Asks the database, because an error that the driver found itself leaves the transaction intact. */
+    boolean isAborted() {
+        try {
+            if (mayBeAborted) {
+                branch.database.run("SELECT 1");
+                mayBeAborted = false;
+            }
+            return false;
+        } catch (SQLException e) {
+            return true;
+        }
+    }
+
+    Mark addMark(String name) {
+        int id = branch.nextSavepoint();
+        Mark mark = new Mark(id, name != null ? name : "concordat_" + id, new LocalScope(branch.request));
+        marks.add(mark);
+        return mark;
+    }
+
+    /** Forgets the savepoints after one that was rolled back to, or a released one with those after it. */
+    void endMark(Mark mark, boolean rolledBack) {
+        marks.subList(marks.indexOf(mark) + (rolledBack ? 1 : 0), marks.size()).clear();
+        if (rolledBack && !readOnly) {
+            mark.scope.rolledBack();
+        }
+    }
+
+    void commit() throws SQLException {
+        if (needsSavepoint()) {
+            branch.database.releaseSavepoint(start);
+        }
+        branch.database.endLocalSettings();
+    }
+
+    void rollback() throws SQLException {
+        if (needsSavepoint()) {
+            branch.database.rollbackTo(start);
+            branch.database.releaseSavepoint(start);
+        }
+    }
+}

@@ -1,0 +1,146 @@
+package io.github.concordattx;
+
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.List;
+
+/** A branch in MariaDB or MySQL, which is an XA transaction. */
+final class Mysql extends Database {
+    private static final String WRITE_COUNTERS =
+            "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')";
+
+    /** What qualifies the name of a routine. */
+    private String routines = "";
+
+    private boolean lookedLikeWrite;
+    /** Null until the first statement that looks like a read. */
+    private List<String> initialCounters;
+    /** Null if a statement has run since they were read. */
+    private List<String> counters;
+
+    Mysql(Connection connection, ConcordatDataSource source, Request request) {
+        super(connection, source, request);
+    }
+
+    @Override
+    boolean isMysql() {
+        return true;
+    }
+
+    @Override
+    boolean isPostgres() {
+        return false;
+    }
+
+    private String xid() {
+        return "'" + receipt.id() + ":" + receipt.run() + "','" + receipt.qualifier() + "'";
+    }
+
+    @Override
+    void begin(Isolation isolation) throws SQLException {
+        // The routines are in the database that the session uses now. The application may switch to a tenant's.
+        String catalog = connection.getCatalog();
+        routines = catalog == null || catalog.isEmpty() ? "" : "`" + catalog.replace("`", "``") + "`.";
+
+        setReceipt(run(call("begin_branch", beginArguments())).get(0));
+        if (isolation != Isolation.DEFAULT) {
+            run("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
+        }
+        run("XA START " + xid());
+    }
+
+    private String call(String routine, Object arguments) {
+        return "CALL " + routines + "concordat_" + routine + "(" + arguments + ")";
+    }
+
+    @Override
+    boolean prepare(boolean watched) throws SQLException {
+        if (!watched && !hasWritten()) {
+            rollback();
+            return false;
+        }
+
+        run(call("mark_branch", watched));
+        run("XA END " + xid());
+        run("XA PREPARE " + xid());
+        run(call("end_branch", ""));
+        return true;
+    }
+
+    @Override
+    void rollback() throws SQLException {
+        if (receipt != null) {
+            try {
+                run("XA END " + xid());
+            } catch (SQLException e) {
+                Request.LOG.log(Level.TRACE, "XA END fails after a deadlock", e);
+            }
+            run("XA ROLLBACK " + xid());
+        }
+        run(call("end_branch", ""));
+    }
+
+    @Override
+    void settle(boolean commit) throws SQLException {
+        run((commit ? "XA COMMIT " : "XA ROLLBACK ") + xid());
+    }
+
+    @Override
+    void freeSessionLocks() throws SQLException {
+        run(call("refuse_session_locks", ""));
+    }
+
+    @Override
+    String outcomeQuery() {
+        return call("branch_outcome", "'" + receipt.branch() + "'");
+    }
+
+    /** The server would go on with a statement, and keep its locks, after a socket timeout of the driver. */
+    @Override
+    String killStatement() {
+        return receipt == null ? null : "KILL IS_USED_LOCK('" + receipt.qualifier() + "')";
+    }
+
+    @Override
+    void beforeStatement(SqlText text) throws SQLException {
+        lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+        if (!lookedLikeWrite && initialCounters == null) {
+            initialCounters = counters();
+        }
+        counters = null;
+    }
+
+    @Override
+    boolean hasWritten() throws SQLException {
+        return lookedLikeWrite || (initialCounters != null && !counters().equals(initialCounters));
+    }
+
+    @Override
+    Work<Boolean, SQLException> watchWrites() throws SQLException {
+        List<String> before = counters();
+        return () -> !counters().equals(before);
+    }
+
+    private List<String> counters() throws SQLException {
+        if (counters == null) {
+            counters = run(WRITE_COUNTERS);
+        }
+        return counters;
+    }
+
+    @Override
+    void setSavepoint(String name) throws SQLException {
+        run("SAVEPOINT " + name);
+    }
+
+    @Override
+    void releaseSavepoint(String name) {
+        // A savepoint costs less than the round trip that would release it, and a new one replaces its namesake.
+    }
+
+    @Override
+    void rollbackTo(String name) throws SQLException {
+        run("ROLLBACK TO SAVEPOINT " + name);
+    }
+}

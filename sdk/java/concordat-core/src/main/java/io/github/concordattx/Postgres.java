@@ -1,0 +1,247 @@
+package io.github.concordattx;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Collections;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.stream.Collectors;
+
+/** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
+final class Postgres extends Database {
+    /** What the stored functions of a database do that the text of a calling statement does not show. */
+    record FunctionTraits(Set<String> locking, Set<String> notifying, Set<String> localSettings, long time) {
+        private static final long LIFE = 10_000;
+
+        static FunctionTraits parse(String words) {
+            return new FunctionTraits(
+                    names(words, "session-lock:"),
+                    names(words, "notify:"),
+                    names(words, "local-setting:"),
+                    Timers.now());
+        }
+
+        private static Set<String> names(String words, String prefix) {
+            return Arrays.stream(words.split(" ", -1))
+                    .filter(word -> word.startsWith(prefix))
+                    .map(word -> word.substring(prefix.length()))
+                    .collect(Collectors.toUnmodifiableSet());
+        }
+    }
+
+    private final List<String> pending = new ArrayList<>();
+    private FunctionTraits functions;
+    private boolean changedRows;
+    private boolean mayHaveNotified;
+    /** The current local transaction may have saved settings. */
+    private boolean savedSettings;
+    /** A local transaction that has saved settings has committed. */
+    private boolean restoreIsDue;
+    /** A savepoint was set or rolled back since the settings that functions change were saved. */
+    private boolean saveIsDue;
+
+    Postgres(Connection connection, ConcordatDataSource source, Request request) {
+        super(connection, source, request);
+    }
+
+    @Override
+    boolean isMysql() {
+        return false;
+    }
+
+    @Override
+    boolean isPostgres() {
+        return true;
+    }
+
+    @Override
+    void begin(Isolation isolation) throws SQLException {
+        connection.setAutoCommit(false);
+        if (isolation != Isolation.DEFAULT) {
+            pending.add("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
+        }
+        pending.add("CALL concordat.begin_branch(" + beginArguments() + ")");
+
+        functions = source.functionTraits;
+        if (functions == null || Timers.now() - functions.time >= FunctionTraits.LIFE) {
+            functions = FunctionTraits.parse(query("SELECT concordat.function_traits()"));
+            source.functionTraits = functions;
+        }
+    }
+
+    @Override
+    boolean prepare(boolean watched) throws SQLException {
+        restoreIfDue(); // The branch must be prepared with the role of the connection.
+
+        // The COMMIT of a branch that only read would send its notifications. The prepare refuses them.
+        boolean mustPrepare = watched || mayHaveNotified;
+        try {
+            boolean named = name(mustPrepare);
+            if (named) {
+                pending.add("CALL concordat.mark_branch('" + receipt + "', " + mustPrepare + ")");
+                pending.add("PREPARE TRANSACTION '" + receipt.branch() + "'");
+            } else {
+                pending.add("CALL concordat.end_read_only_branch()");
+                pending.add("COMMIT"); // A ROLLBACK would undo the application's reset of a tenant's schema.
+            }
+            flush();
+            connection.setAutoCommit(true);
+            return named;
+        } catch (SQLException e) {
+            source.lastReceipt = null; // Its owner may be outdated.
+            throw e;
+        }
+    }
+
+    /** Sets the receipt, or returns false if the branch needs none. */
+    private boolean name(boolean mustPrepare) throws SQLException {
+        Receipt last = source.lastReceipt;
+        if (last != null && changedRows) {
+            receipt = last.derive(request);
+            return true;
+        }
+
+        String text = query("SELECT concordat.name_branch(" + mustPrepare + ")");
+        if (text != null) {
+            setReceipt(text);
+            source.lastReceipt = receipt;
+        }
+        return text != null;
+    }
+
+    @Override
+    void rollback() throws SQLException {
+        connection.rollback();
+        connection.setAutoCommit(true);
+    }
+
+    @Override
+    void settle(boolean commit) throws SQLException {
+        run((commit ? "COMMIT" : "ROLLBACK") + " PREPARED '" + receipt.branch() + "'");
+    }
+
+    @Override
+    void freeSessionLocks() throws SQLException {
+        if (functions != null && !functions.locking.isEmpty()) {
+            run("SELECT pg_advisory_unlock_all()");
+        }
+    }
+
+    @Override
+    String outcomeQuery() {
+        return "SELECT concordat.branch_outcome('" + receipt.branch() + "')";
+    }
+
+    @Override
+    boolean hidesSessionLock(SqlText text) {
+        return !Collections.disjoint(functions.locking, text.functions);
+    }
+
+    @Override
+    void beforeStatement(SqlText text) throws SQLException {
+        mayHaveNotified |= !Collections.disjoint(functions.notifying, text.functions);
+
+        Set<String> local = new LinkedHashSet<>(text.localSettings);
+        if (saveIsDue) {
+            local.addAll(functions.localSettings);
+        }
+        if (!local.isEmpty() || (savedSettings && !text.sessionSettings.isEmpty())) {
+            pending.add("CALL concordat.save_settings('" + join(local) + "', '" + join(text.sessionSettings) + "')");
+            savedSettings = true;
+        }
+        saveIsDue = !text.sessionSettings.isEmpty(); // The new value is the one to return to.
+        flush();
+    }
+
+    private static String join(Set<String> settings) {
+        return settings.stream().filter(name -> !name.equals(SqlText.UNKNOWN)).collect(Collectors.joining(" "));
+    }
+
+    @Override
+    void afterSuccess(SqlText text) {
+        changedRows |= text.changesRows;
+    }
+
+    @Override
+    boolean hasWritten() throws SQLException {
+        return changedRows || query("SELECT pg_current_xact_id_if_assigned()") != null;
+    }
+
+    @Override
+    void setSavepoint(String name) {
+        restoreIfDue(); // This precedes the savepoint, whose rollback would bring the settings back.
+        pending.add("SAVEPOINT " + name);
+        saveIsDue = true;
+    }
+
+    @Override
+    void releaseSavepoint(String name) {
+        pending.add("RELEASE SAVEPOINT " + name);
+    }
+
+    @Override
+    void rollbackTo(String name) throws SQLException {
+        pending.add("ROLLBACK TO SAVEPOINT " + name);
+        saveIsDue = true;
+        flush();
+    }
+
+    @Override
+    Work<Boolean, SQLException> watchWrites() {
+        return () -> query("SELECT concordat.savepoint_has_written()::text").equals("true");
+    }
+
+    @Override
+    boolean forbidWrites() {
+        pending.add("SET LOCAL transaction_read_only = on");
+        return true;
+    }
+
+    @Override
+    void endLocalSettings() {
+        restoreIsDue |= savedSettings;
+        savedSettings = false;
+    }
+
+    @Override
+    Runnable suspendLocalSettings() throws SQLException {
+        if (!savedSettings) {
+            return () -> {};
+        }
+        String state = query("SELECT concordat.restore_settings()");
+        return () -> {
+            pending.add("CALL concordat.resume_settings('" + state + "')");
+            savedSettings = true;
+        };
+    }
+
+    @Override
+    String setting(String name) throws SQLException {
+        return name.equals(SqlText.UNKNOWN)
+                ? null
+                : query("SELECT coalesce(current_setting('" + name + "', true), '')");
+    }
+
+    private void restoreIfDue() {
+        if (restoreIsDue) {
+            pending.add("SELECT concordat.restore_settings()");
+            restoreIsDue = false;
+        }
+    }
+
+    /** Sends the pending statements and a query for one value. */
+    private String query(String sql) throws SQLException {
+        pending.add(sql);
+        List<String> cells = flush();
+        return cells.get(cells.size() - 1);
+    }
+
+    private List<String> flush() throws SQLException {
+        String[] statements = pending.toArray(String[]::new);
+        pending.clear();
+        return statements.length == 0 ? List.of() : run(connection, statements);
+    }
+}

@@ -1,0 +1,299 @@
+package io.github.concordattx;
+
+import io.github.concordattx.LocalTransaction.Kind;
+import io.github.concordattx.LocalTransaction.Mark;
+import io.github.concordattx.SqlText.Trait;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.sql.Statement;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+
+/** What one connection of the application sees of a branch: it maps JDBC's methods to local transactions. */
+final class Session {
+    /** What a pool may reset when the connection returns to it. */
+    private enum Namespace {
+        SCHEMA,
+        CATALOG;
+
+        String get(Connection connection) throws SQLException {
+            return this == SCHEMA ? connection.getSchema() : connection.getCatalog();
+        }
+
+        void set(Connection connection, String name) throws SQLException {
+            if (this == SCHEMA) {
+                connection.setSchema(name);
+            } else {
+                connection.setCatalog(name);
+            }
+        }
+    }
+
+    private record Switch(String from, String to) {}
+
+    final Request request;
+    final ConnectionHandle handle;
+    final Connection connection;
+
+    private final Branch branch;
+    private final Turns turns;
+    private final boolean mysql;
+    private final Map<Namespace, Switch> switches = new HashMap<>();
+    private volatile LocalTransaction transaction;
+    /** The level that the application has found on the connection, or null if it has not asked. */
+    private Isolation foundIsolation;
+
+    Session(Branch branch, ConnectionHandle handle) {
+        this.branch = branch;
+        this.handle = handle;
+        request = branch.request;
+        turns = branch.turns;
+        connection = branch.database.connection;
+        mysql = branch.database.isMysql();
+        handle.inheritAutoCommit(branch.source);
+        if (!handle.autoCommit()) {
+            transaction = turns.begin(Kind.IMPLICIT);
+            if (handle.inOwnTransaction) {
+                turns.enclose(transaction);
+            }
+        }
+    }
+
+    boolean inTransaction() {
+        LocalTransaction open = transaction;
+        return open != null && (open.kind == Kind.EXPLICIT || open.thread != null);
+    }
+
+    SqlText parse(String sql, Map<Integer, String> parameters) {
+        return SqlText.parse(sql, mysql, parameters);
+    }
+
+    /** Calls a method of the driver that runs no statement. */
+    <T> T use(Work<T, SQLException> method) throws SQLException {
+        return branch.use(method);
+    }
+
+    /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
+    <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        return use(() -> {
+            admit(text);
+            if (handle.autoCommit()) {
+                return executeAlone(text, statement, method);
+            }
+
+            LocalTransaction open = openTransaction();
+            if (open.thread == null) {
+                open.readOnly = handle.readOnly();
+            }
+            return turns.execute(this, open, text, statement, method);
+        });
+    }
+
+    private LocalTransaction openTransaction() {
+        if (transaction == null) {
+            transaction = turns.begin(Kind.IMPLICIT);
+        }
+        return transaction;
+    }
+
+    private <T> T executeAlone(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        LocalTransaction single = turns.begin(Kind.STATEMENT);
+        try {
+            T result = turns.execute(this, single, text, statement, method);
+            turns.commit(single);
+            return result;
+        } catch (Throwable e) {
+            turns.rollback(single);
+            throw e;
+        }
+    }
+
+    /** Refuses what cannot work in a branch, and begins the branch. */
+    private void admit(SqlText text) {
+        if (text.has(Trait.CONTROL)) {
+            throw request.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction;"
+                    + " use the transactions of JDBC or of your framework, which become savepoints");
+        }
+        if (text.has(Trait.NOTIFY)) {
+            throw request.refuse(
+                    "PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; move it to Concordat.afterCommit");
+        }
+
+        branch.begin(handle.isolation);
+        if (text.has(Trait.SESSION_LOCK) || branch.database.hidesSessionLock(text)) {
+            throw request.refuse("a session lock would be released before the global commit, and so protect nothing."
+                    + " Use a row lock (SELECT ... FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)");
+        }
+    }
+
+    /** Moves in a result, which may fetch rows after the statement's turn has ended. */
+    <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        return use(() -> {
+            try {
+                return branch.watch(text, statement, method);
+            } catch (SQLException e) {
+                if (turns.isCurrent(transaction)) {
+                    transaction.statementFailed();
+                } else if (branch.database.isPostgres()) { // It may have aborted the work of others.
+                    request.failUnlessFailed("reading a result failed: " + e.getMessage(), e);
+                }
+                throw e;
+            }
+        });
+    }
+
+    /** Precedes a change of the connection's auto-commit mode. */
+    void switchAutoCommit(boolean on) throws SQLException {
+        if (!on) {
+            branch.lockedRun(() -> transaction = turns.begin(Kind.EXPLICIT));
+        } else if (transaction != null) {
+            commit();
+        }
+    }
+
+    void commit() throws SQLException {
+        use(() -> {
+            if (turns.isCurrent(transaction) && transaction.isAborted()) {
+                rollback(); // as PostgreSQL does with the COMMIT of a failed transaction
+            } else if (transaction != null) {
+                turns.commit(transaction);
+                transaction = null;
+            }
+            return null;
+        });
+    }
+
+    void rollback() {
+        branch.lockedRun(() -> rollback(true));
+    }
+
+    private void rollback(boolean includesCalls) {
+        LocalTransaction open = transaction;
+        transaction = null;
+        if (open != null) {
+            if (includesCalls && !handle.readOnly() && !request.ended) {
+                open.scope.rolledBack();
+            }
+            turns.rollback(open);
+        }
+    }
+
+    void close() throws SQLException {
+        branch.lockedRun(() -> {
+            // With auto-commit off in the pool, closing a connection that has only read says nothing about its calls.
+            boolean isDeliberate = transaction != null
+                    && (transaction.kind == Kind.EXPLICIT
+                            || (turns.isCurrent(transaction) && transaction.hasWritten()));
+            rollback(isDeliberate);
+
+            if (branch.isUsable() && !request.ended) {
+                switchBack();
+            }
+            branch.settings.close(this);
+        });
+    }
+
+    Savepoint setSavepoint() throws SQLException {
+        return use(() -> {
+            if (handle.autoCommit()) {
+                throw new SQLException("a savepoint needs a local transaction", "25P01");
+            }
+            checkNotAborted();
+
+            Mark mark = openTransaction().addMark(null);
+            if (turns.isCurrent(transaction)) {
+                branch.ownRun(() -> branch.database.setSavepoint(mark.name()));
+            }
+            return mark;
+        });
+    }
+
+    void endSavepoint(Savepoint savepoint, boolean rollback) throws SQLException {
+        if (request.failure != null) {
+            return; // Everything is rolled back, and another error would hide the first.
+        }
+        use(() -> {
+            if (!(savepoint instanceof Mark mark) || transaction == null || !transaction.marks.contains(mark)) {
+                throw new SQLException("the savepoint no longer exists", "3B001");
+            }
+
+            if (turns.isCurrent(transaction) && rollback) {
+                branch.ownRun(() -> branch.database.rollbackTo(mark.name()));
+            } else if (turns.isCurrent(transaction)) {
+                checkNotAborted();
+                branch.ownRun(() -> branch.database.releaseSavepoint(mark.name()));
+            }
+            turns.endMark(transaction, mark, rollback);
+            return null;
+        });
+    }
+
+    private void checkNotAborted() throws SQLException {
+        if (turns.isCurrent(transaction) && transaction.isAborted()) {
+            throw new SQLException(
+                    "current transaction is aborted, commands ignored until end of transaction block", "25P02");
+        }
+    }
+
+    Isolation getIsolation() throws SQLException {
+        if (handle.isolation != Isolation.DEFAULT) {
+            return handle.isolation;
+        }
+        foundIsolation = use(branch::defaultIsolation);
+        return foundIsolation;
+    }
+
+    /** The level takes effect with the next statement. */
+    void setIsolation(Isolation level) {
+        handle.isolation = level == foundIsolation ? Isolation.DEFAULT : level;
+    }
+
+    /** In PostgreSQL this is a query, whose answer depends on the settings of the transaction that has the turn. */
+    String getSchema() throws SQLException {
+        return mysql || !branch.hasBegun()
+                ? use(connection::getSchema)
+                : execute(SqlText.of(), null, connection::getSchema);
+    }
+
+    void setSchema(String name) throws SQLException {
+        switchTo(Namespace.SCHEMA, name);
+    }
+
+    void setCatalog(String name) throws SQLException {
+        switchTo(Namespace.CATALOG, name);
+    }
+
+    /** This runs inside the branch, so that a rollback cannot undo the switch back without undoing the switch. */
+    private void switchTo(Namespace namespace, String name) throws SQLException {
+        if (request.failure != null || request.ended) {
+            // This is the application's cleanup, and an error would keep it from closing the connection.
+            branch.lockedRun(branch.settings::touch);
+            handle.hasSettings = true;
+            return;
+        }
+        execute(namespaceChange(), null, () -> {
+            String from = switches.containsKey(namespace) ? switches.get(namespace).from : namespace.get(connection);
+            namespace.set(connection, name);
+            return switches.put(namespace, new Switch(from, name));
+        });
+    }
+
+    /** The pool does not see this connection return, so its reset must happen here. */
+    private void switchBack() throws SQLException {
+        for (Namespace namespace : Namespace.values()) {
+            Switch last = switches.remove(namespace);
+            if (last != null && !Objects.equals(last.from, last.to)) {
+                executeAlone(namespaceChange(), null, () -> {
+                    namespace.set(connection, last.from);
+                    return null;
+                });
+            }
+        }
+    }
+
+    private SqlText namespaceChange() {
+        return SqlText.ofSessionSetting(mysql ? SqlText.CATALOG : "search_path");
+    }
+}

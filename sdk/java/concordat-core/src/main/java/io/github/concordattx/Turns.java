@@ -1,0 +1,293 @@
+package io.github.concordattx;
+
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.Condition;
+
+/**
+ * Decides which local transaction may use a branch. Two transactions on one connection do not lock each other out, and
+ * the rollback of one would undo the other. So only one, the current one, has savepoints. It gives way while it has
+ * nothing to undo, and after that others can only wait, or read beside it. Whatever no serial order of the transactions
+ * explains fails the run. All methods need the lock of the branch.
+ */
+final class Turns {
+    /** A writer that is idle for this many milliseconds is probably waiting for the statement that waits for it. */
+    private static final long IDLE_LIMIT = 1000;
+
+    private static final String BESIDE = "concordat_beside";
+
+    private final Branch branch;
+    private final Condition turnEnded;
+    private final Set<LocalTransaction> open = new HashSet<>();
+    private LocalTransaction current;
+    /** The writer that was idle for too long, and that nobody waits for any more. */
+    private LocalTransaction idleWriter;
+    /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
+    private LocalTransaction unknownSetter;
+
+    /** In test mode, the part of the test's own transaction that is inside the run, or null. */
+    private LocalTransaction enclosed;
+
+    Turns(Branch branch, Condition turnEnded) {
+        this.branch = branch;
+        this.turnEnded = turnEnded;
+    }
+
+    LocalTransaction begin(LocalTransaction.Kind kind) {
+        LocalTransaction transaction = new LocalTransaction(branch, kind);
+        open.add(transaction);
+        return transaction;
+    }
+
+    /** Nobody commits the test's own transaction, so its work in the run counts when the function returns. */
+    void enclose(LocalTransaction transaction) {
+        enclosed = transaction;
+    }
+
+    boolean isCurrent(LocalTransaction transaction) {
+        return current != null && current.equals(transaction) && branch.isUsable();
+    }
+
+    /** Returns whether PostgreSQL refuses every statement, until the current transaction rolls back. */
+    boolean isAborted() {
+        return current != null && current.isAborted();
+    }
+
+    /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
+    <T> T execute(
+            Session session,
+            LocalTransaction transaction,
+            SqlText text,
+            Statement statement,
+            Work<T, SQLException> method)
+            throws SQLException {
+        transaction.thread = Thread.currentThread();
+        boolean hasTurn = awaitTurn(transaction, text);
+        if (unknownSetter != null && !unknownSetter.equals(transaction)) {
+            throw branch.request.refuse(
+                    "another local transaction has called set_config with a computed name or scope, so its"
+                            + " setting would leak into this one. Use a literal or a parameter for both");
+        }
+        transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints.isEmpty();
+
+        // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
+        boolean ignoresFetchSize = transaction.kind == LocalTransaction.Kind.STATEMENT && branch.database.isPostgres();
+        if (statement != null && (!hasTurn || ignoresFetchSize)) {
+            statement.setFetchSize(0);
+        }
+        if (!hasTurn) {
+            return readBeside(session, transaction, text, statement, method);
+        }
+
+        if (!transaction.isAborted()) { // Otherwise the database refuses all but ROLLBACK TO.
+            beforeStatement(session, text);
+            transaction.beforeStatement(text);
+            unknownSetter = transaction.hasUnknownSetting ? transaction : null;
+        }
+        try {
+            T result = branch.watch(text, statement, method);
+            text.savepoints.forEach(command -> follow(transaction, command));
+            return result;
+        } catch (SQLException e) {
+            transaction.statementFailed();
+            throw e;
+        } finally {
+            transaction.lastActive = Timers.now();
+        }
+    }
+
+    private void beforeStatement(Session session, SqlText text) {
+        branch.settings.beforeStatement(session, text);
+        branch.ownRun(() -> branch.database.beforeStatement(text));
+    }
+
+    /** Makes a transaction the current one. Returns false if that would wait for a writer that cannot end first. */
+    private boolean awaitTurn(LocalTransaction transaction, SqlText next) throws SQLException {
+        while (current != null && !current.equals(transaction)) {
+            if (!current.hasSomethingToUndo()) {
+                branch.ownRun(current::suspend);
+                current = null;
+            } else if (current.thread.equals(Thread.currentThread()) || current.equals(idleWriter)) {
+                return false;
+            } else {
+                awaitWriter();
+            }
+        }
+
+        if (current == null) {
+            branch.ownRun(
+                    () -> transaction.resume(next, !otherReaders(transaction).isEmpty()));
+            current = transaction;
+        }
+        return true;
+    }
+
+    @SuppressWarnings("WaitNotInLoop") // The loop is in awaitTurn.
+    private void awaitWriter() throws SQLException {
+        long idle = Timers.now() - Math.max(current.lastActive, branch.request.lastCall());
+        if (idle >= IDLE_LIMIT) {
+            idleWriter = current;
+            return;
+        }
+
+        try {
+            turnEnded.await(IDLE_LIMIT - idle, TimeUnit.MILLISECONDS);
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw new SQLException("interrupted while waiting for another local transaction of this request", e);
+        }
+        branch.request.check();
+    }
+
+    /** Runs a read inside the savepoint of a writer. The database confirms that it is one: its text could lie. */
+    private <T> T readBeside(
+            Session session, LocalTransaction reader, SqlText text, Statement statement, Work<T, SQLException> method)
+            throws SQLException {
+        String twoWriters = "one would write, lock or change a setting while another has written and is still open";
+        if (!reader.canRunBeside(text)) {
+            throw overlap(twoWriters);
+        }
+        if (current.isAborted()) {
+            throw overlap("one sent a statement while another has failed and is not rolled back yet");
+        }
+        current.wasReadBeside = true;
+
+        Database database = branch.database;
+        branch.ownRun(() -> database.setSavepoint(BESIDE));
+        Work<Boolean, SQLException> wrote = database.forbidWrites() ? () -> false : branch.own(database::watchWrites);
+        branch.own(database::suspendLocalSettings); // The rollback below applies them again.
+        reader.resumeSettings();
+        beforeStatement(session, text);
+
+        T result;
+        try {
+            result = branch.watch(text, statement, method);
+        } catch (SQLException | RuntimeException e) {
+            if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
+                throw overlap(twoWriters);
+            }
+            reader.stale |= database.isPostgres(); // On its own connection, it could not commit a write now.
+            endReadBeside();
+            throw e;
+        }
+        if (branch.own(wrote)) {
+            throw overlap(twoWriters);
+        }
+        branch.ownRun(reader::suspendSettings);
+        endReadBeside();
+        return result;
+    }
+
+    private void endReadBeside() {
+        branch.ownRun(() -> {
+            branch.database.rollbackTo(BESIDE);
+            branch.database.releaseSavepoint(BESIDE);
+        });
+    }
+
+    /** Tracks the savepoints that the application sets in SQL, so that they survive a suspension. */
+    private void follow(LocalTransaction transaction, SqlText.SavepointCommand command) {
+        if (command.verb().equals("savepoint")) {
+            transaction.addMark(command.name());
+            return;
+        }
+        transaction.marks.stream()
+                .filter(mark -> mark.name().equals(command.name()))
+                .reduce((earlier, later) -> later)
+                .ifPresent(mark -> endMark(transaction, mark, command.verb().equals("rollback")));
+    }
+
+    void endMark(LocalTransaction transaction, LocalTransaction.Mark mark, boolean rolledBack) {
+        transaction.endMark(mark, rolledBack);
+        if (rolledBack) {
+            checkDirtyRead(transaction);
+        }
+    }
+
+    void commit(LocalTransaction transaction) {
+        if (isCurrent(transaction)) {
+            if (transaction.violatesReadOnly()) {
+                throw branch.request.refuse("a read-only local transaction has written; do not declare it read-only");
+            }
+            if (transaction.stale && transaction.hasWritten()) {
+                throw overlap(
+                        "one has read, another has written since, and now the first commits a write, which could be a lost update");
+            }
+            markReadersStale(transaction);
+            branch.ownRun(transaction::commit);
+        }
+        end(transaction);
+    }
+
+    private void markReadersStale(LocalTransaction writer) {
+        List<LocalTransaction> readers = otherReaders(writer);
+        if (!readers.isEmpty() && writer.hasWritten()) {
+            readers.forEach(reader -> reader.stale = true);
+        }
+    }
+
+    private List<LocalTransaction> otherReaders(LocalTransaction transaction) {
+        return open.stream()
+                .filter(other -> other.hasRead && !other.equals(transaction))
+                .toList();
+    }
+
+    /** Sends nothing if the whole branch is lost anyway, so that it does not hide the first error. */
+    void rollback(LocalTransaction transaction) {
+        try {
+            if (isCurrent(transaction)) {
+                checkDirtyRead(transaction);
+                branch.ownRun(transaction::rollback);
+                unknownSetter = transaction.equals(unknownSetter) ? null : unknownSetter;
+            }
+        } finally {
+            end(transaction);
+        }
+    }
+
+    private void checkDirtyRead(LocalTransaction writer) {
+        if (writer.wasReadBeside) {
+            branch.request.forbidSuccess(describe("one has rolled back after another may have read its writes"));
+        }
+    }
+
+    private void end(LocalTransaction transaction) {
+        open.remove(transaction);
+        if (transaction.equals(current)) {
+            current = null;
+            turnEnded.signalAll();
+        }
+    }
+
+    /** Precedes the prepare. It is early if the application is still at work, and may be about to write or commit. */
+    void endOpenTransactions(boolean early) {
+        if (isCurrent(enclosed) && !enclosed.isAborted()) {
+            commit(enclosed);
+        }
+
+        boolean mayStillWrite =
+                early && open.stream().anyMatch(transaction -> transaction.kind == LocalTransaction.Kind.EXPLICIT);
+        if (mayStillWrite || (current != null && current.hasWritten())) {
+            throw branch.request.refuse(
+                    "a transaction of the application was still open when the request ended, so its work would"
+                            + " be lost; commit it or roll it back before the handler or the transaction function returns,"
+                            + " and before you flush or redirect");
+        }
+        if (current != null) {
+            rollback(current);
+        }
+    }
+
+    ConcordatException overlap(String how) {
+        return branch.request.refuse(describe(how));
+    }
+
+    private static String describe(String how) {
+        return "two local transactions overlap: " + how + ". All connections of a request share one session in each"
+                + " database, so run the transactions one after the other, or use one";
+    }
+}

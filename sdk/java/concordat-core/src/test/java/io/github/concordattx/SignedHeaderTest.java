@@ -1,0 +1,48 @@
+package io.github.concordattx;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import java.io.IOException;
+import java.util.Optional;
+import org.junit.jupiter.api.Test;
+
+class SignedHeaderTest {
+    private final Json vectors = Fixtures.shared("headers.json");
+    private final SigningKeys keys = SigningKeys.parse(String.join(" , ", Fixtures.strings(vectors.at("/keys"))));
+
+    SignedHeaderTest() throws IOException {}
+
+    @Test
+    void verifiesTheSharedRequests() {
+        assertThat(vectors.at("/requests").elements()).isNotEmpty().allSatisfy(vector -> {
+            String header = vector.at("/header").text();
+            long now = Long.parseLong(vector.at("/now").text());
+            if (vector.at("/valid").value().equals(true)) {
+                assertThat(SignedHeader.verify(header, keys, now).value()).isEqualTo(header);
+            } else {
+                assertThatThrownBy(() -> SignedHeader.verify(header, keys, now))
+                        .isInstanceOf(IllegalArgumentException.class);
+            }
+        });
+    }
+
+    @Test
+    void verifiesAndSignsTheSharedResponses() {
+        assertThat(vectors.at("/responses").elements()).isNotEmpty().allSatisfy(vector -> {
+            SignedHeader request = SignedHeader.verify(vector.at("/request").text(), keys, 1_800_000_000_000L);
+            String header = vector.at("/header").text();
+            Optional<String> expected =
+                    vector.at("/valid").value().equals(true) ? Optional.of(header) : Optional.empty();
+            assertThat(request.verifyResponse(header).map(request::signResponse))
+                    .isEqualTo(expected);
+        });
+    }
+
+    @Test
+    void aShortKeyIsRefusedAndNotPrinted() {
+        assertThatThrownBy(() -> SigningKeys.parse("hunter2"))
+                .hasMessageContaining("CONCORDAT_SIGNING_KEYS")
+                .hasMessageNotContaining("hunter2");
+    }
+}

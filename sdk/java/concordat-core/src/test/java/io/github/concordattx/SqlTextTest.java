@@ -1,0 +1,66 @@
+package io.github.concordattx;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import java.io.IOException;
+import java.util.Collections;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.DynamicTest;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.TestFactory;
+
+class SqlTextTest {
+    @TestFactory
+    Stream<DynamicTest> agreesWithTheSharedCases() throws IOException {
+        List<Json> cases =
+                Fixtures.shared("statements.json").at("/cases").elements().toList();
+        assertThat(cases).isNotEmpty();
+        return cases.stream()
+                .flatMap(c -> c.at("/on")
+                        .elements()
+                        .map(on -> DynamicTest.dynamicTest(
+                                on.text() + ": " + c.at("/sql"),
+                                () -> check(c, on.text().equals("mysql")))));
+    }
+
+    private static void check(Json c, boolean mysql) {
+        String sql = c.at("/sql").text();
+        SqlText text = SqlText.parse(sql, mysql, Map.of());
+        List<String> traits = text.traits.stream()
+                .map(trait -> trait.name().toLowerCase(Locale.ROOT).replace('_', '-'))
+                .toList();
+        List<String> expected = Fixtures.strings(c.at("/traits"));
+
+        boolean isRefused = !Collections.disjoint(expected, List.of("control", "notify", "session-lock"));
+        if (isRefused) {
+            assertThat(traits).as(sql).containsAll(expected);
+            return;
+        }
+        assertThat(traits).as(sql).containsExactlyInAnyOrderElementsOf(expected);
+        if (!mysql) {
+            assertThat(text.localSettings)
+                    .as(sql)
+                    .containsExactlyInAnyOrderElementsOf(Fixtures.strings(c.at("/local")));
+            assertThat(text.sessionSettings)
+                    .as(sql)
+                    .containsExactlyInAnyOrderElementsOf(Fixtures.strings(c.at("/session")));
+        }
+    }
+
+    @Test
+    void parametersNameASettingButCannotInjectSql() {
+        String sql = "SELECT '?', tags ?? 'a', set_config(?, ?, ?)";
+        assertThat(SqlText.parse(sql, false, Map.of(1, "App.Tenant", 3, "true")).localSettings)
+                .containsExactly("app.tenant");
+        assertThat(SqlText.parse(sql, false, Map.of(1, "a'); --", 3, "true")).localSettings)
+                .containsExactly(SqlText.UNKNOWN);
+    }
+
+    @Test
+    void anEscapedCallMayWrite() {
+        assertThat(SqlText.parse("{? = call debit(?)}", false, Map.of()).traits).containsExactly(SqlText.Trait.WRITE);
+    }
+}

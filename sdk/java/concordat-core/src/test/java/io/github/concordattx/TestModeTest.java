@@ -1,0 +1,76 @@
+package io.github.concordattx;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.UUID;
+import javax.sql.DataSource;
+import org.h2.jdbcx.JdbcDataSource;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+
+class TestModeTest {
+    private final TestMode mode = new TestMode();
+    private final Transaction transaction = mode.client().transaction();
+    private final JdbcDataSource h2 = new JdbcDataSource();
+    private final DataSource source = new ConcordatDataSource(h2);
+
+    @BeforeEach
+    void createTable() throws SQLException {
+        h2.setURL("jdbc:h2:mem:" + UUID.randomUUID() + ";DB_CLOSE_DELAY=-1");
+        execute("CREATE TABLE t (n int)");
+    }
+
+    private void execute(String sql) throws SQLException {
+        try (Connection connection = source.getConnection();
+                Statement statement = connection.createStatement()) {
+            statement.execute(sql);
+        }
+    }
+
+    private List<String> rows() throws SQLException {
+        try (Connection connection = h2.getConnection()) {
+            return Database.run(connection, "SELECT n FROM t");
+        }
+    }
+
+    @Test
+    void aForcedRetryRepeatsOnlyTheSideEffects() throws SQLException {
+        List<String> events = new ArrayList<>();
+        mode.forceRetry(true);
+        transaction.run(() -> {
+            events.add("run");
+            execute("INSERT INTO t VALUES (1)");
+            Concordat.addPayload("kv", "{\"n\": [1.50, null, \"a\"]}");
+            Concordat.afterCommit(() -> events.add("commit"));
+        });
+        transaction.maxRetries(0).run(() -> events.add("once"));
+
+        assertThat(events).containsExactly("run", "run", "commit", "once");
+        assertThat(rows()).containsExactly("1");
+        assertThat(mode.payloads()).containsExactly(new TestMode.Payload("kv", "{\"n\":[1.50,null,\"a\"]}"));
+    }
+
+    @Test
+    void aFailedRunLeavesNothing() throws SQLException {
+        assertThatThrownBy(() -> transaction.run(() -> {
+                    execute("INSERT INTO t VALUES (1)");
+                    Concordat.setRollbackOnly("declined");
+                }))
+                .isInstanceOf(ConcordatException.RollbackOnly.class)
+                .hasMessageContaining("declined");
+        assertThat(rows()).isEmpty();
+    }
+
+    @Test
+    void callsTakeNoPartAndAChosenIdCommitsOnce() {
+        assertThat(transaction.id("a").call(OutgoingCall::begin).value()).isNull();
+        assertThatThrownBy(() -> transaction.id("a").run(() -> {}))
+                .isInstanceOf(ConcordatException.AlreadyCommitted.class);
+    }
+}

@@ -1,0 +1,43 @@
+package io.github.concordattx.spring;
+
+import java.lang.reflect.Modifier;
+import org.aopalliance.intercept.MethodInterceptor;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.util.ReflectionUtils;
+
+/** Intercepts one method of a bean. The bean keeps its class, so that the application can still inject it as such. */
+final class BeanProxies {
+    /** Marks these proxies. */
+    public interface Intercepted {}
+
+    private BeanProxies() {}
+
+    @SuppressWarnings("unchecked")
+    static <T> T intercept(T bean, String method, MethodInterceptor advice) {
+        if (bean instanceof Intercepted) {
+            return bean;
+        }
+
+        ProxyFactory factory = new ProxyFactory(bean);
+        factory.setProxyTargetClass(!Modifier.isFinal(bean.getClass().getModifiers()));
+        factory.addInterface(Intercepted.class);
+        factory.addAdvice((MethodInterceptor)
+                call -> call.getMethod().getName().equals(method) ? advice.invoke(call) : call.proceed());
+        T proxy = (T) factory.getProxy();
+
+        if (bean.getClass().isInstance(proxy)) {
+            shareFinalFields(bean, proxy);
+        }
+        return proxy;
+    }
+
+    /** A proxy cannot intercept a final method or the access to a field, such as a router's map of tenants. */
+    private static void shareFinalFields(Object bean, Object proxy) {
+        ReflectionUtils.doWithFields(
+                bean.getClass(),
+                field -> field.set(proxy, field.get(bean)),
+                field -> Modifier.isFinal(field.getModifiers())
+                        && !Modifier.isStatic(field.getModifiers())
+                        && field.trySetAccessible());
+    }
+}

@@ -1,0 +1,85 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.Outcome;
+import java.util.List;
+import org.springframework.transaction.event.TransactionalEventListener;
+import org.springframework.transaction.support.ResourceHolderSynchronization;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
+
+/**
+ * Makes the after-commit hooks of one local transaction wait for the global commit, by replacing them before Spring
+ * calls them.
+ */
+final class CommitHooks implements TransactionSynchronization {
+    @Override
+    public int getOrder() {
+        return HIGHEST_PRECEDENCE;
+    }
+
+    @Override
+    public void beforeCompletion() {
+        replace();
+    }
+
+    /** The flush in the commit may have published more events. */
+    @Override
+    public void afterCommit() {
+        replace();
+    }
+
+    private void replace() {
+        List<TransactionSynchronization> all = TransactionSynchronizationManager.getSynchronizations();
+        TransactionSynchronizationManager.clearSynchronization();
+        TransactionSynchronizationManager.initSynchronization();
+        for (TransactionSynchronization s : all) {
+            TransactionSynchronizationManager.registerSynchronization(mustWait(s) ? new Deferred(s) : s);
+        }
+    }
+
+    /**
+     * Spring has one interface for commit hooks and for the cleanup of this thread's resources, which cannot wait. Hooks
+     * are those that override afterCommit, and those of {@code @TransactionalEventListener}, whose class is not public.
+     */
+    private static boolean mustWait(TransactionSynchronization s) {
+        if (s instanceof CommitHooks || s instanceof ResourceHolderSynchronization) {
+            return false;
+        }
+        return s.getClass().getPackage().equals(TransactionalEventListener.class.getPackage())
+                || ClassUtils.getMethod(s.getClass(), "afterCommit").getDeclaringClass()
+                        != TransactionSynchronization.class;
+    }
+
+    private record Deferred(TransactionSynchronization target) implements TransactionSynchronization {
+        @Override
+        public int getOrder() {
+            return target.getOrder();
+        }
+
+        @Override
+        public void afterCompletion(int status) {
+            if (status == STATUS_COMMITTED) {
+                Concordat.afterCompletion(this::complete);
+            } else {
+                target.afterCompletion(status);
+            }
+        }
+
+        private void complete(Outcome outcome) {
+            try {
+                if (outcome == Outcome.COMMIT) {
+                    target.afterCommit();
+                }
+            } finally {
+                target.afterCompletion(
+                        switch (outcome) {
+                            case COMMIT -> STATUS_COMMITTED;
+                            case ABORT -> STATUS_ROLLED_BACK;
+                            case UNDECIDED -> STATUS_UNKNOWN;
+                        });
+            }
+        }
+    }
+}

@@ -1,0 +1,138 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.OutgoingCall;
+import java.io.IOException;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.Callable;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.function.Supplier;
+import java.util.function.UnaryOperator;
+import org.reactivestreams.Publisher;
+import org.springframework.http.HttpHeaders;
+import org.springframework.http.HttpMethod;
+import org.springframework.http.client.reactive.ClientHttpConnector;
+import org.springframework.web.reactive.function.BodyInserters;
+import org.springframework.web.reactive.function.client.ClientRequest;
+import org.springframework.web.reactive.function.client.ClientResponse;
+import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
+import org.springframework.web.reactive.function.client.ExchangeFunction;
+import org.springframework.web.reactive.function.client.WebClient;
+import reactor.core.publisher.Flux;
+import reactor.core.publisher.Hooks;
+import reactor.core.publisher.Mono;
+import reactor.util.context.Context;
+
+/**
+ * Lets the calls of a {@code WebClient} take part in the run of the thread that subscribes, usually with {@code
+ * block()}. Spring Boot's builder has it already. Add it to a client that you create without that, and leave redirects
+ * off in its connector. Statements inside reactive operators run on other threads, and take no part.
+ */
+public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
+    /** Begins calls in the subscriber's run, on any thread. */
+    private record Caller(Callable<OutgoingCall> begin) {}
+
+    /** One call. The connector sets the flag if the application expects it to follow redirects. */
+    private record Exchange(OutgoingCall call, Redirects redirects, AtomicBoolean followsRedirects) {}
+
+    static {
+        // A call after flatMap or a retry starts on a thread of the HTTP client, where it would commit alone. Only
+        // Reactor's context reaches that thread, and only this hook sees the subscription at the end of the chain.
+        Hooks.onLastOperator(ConcordatExchangeFilter.class.getName(), ConcordatExchangeFilter::captureRun);
+    }
+
+    private static Publisher<Object> captureRun(Publisher<Object> chain) {
+        if (!Concordat.isActive()) {
+            return chain;
+        }
+
+        Caller caller = new Caller(Concordat.propagate((Callable<OutgoingCall>) OutgoingCall::begin));
+        UnaryOperator<Context> capture =
+                context -> context.hasKey(Caller.class) ? context : context.put(Caller.class, caller);
+        if (chain instanceof Mono<Object> mono) {
+            return mono.contextWrite(capture);
+        }
+        return chain instanceof Flux<Object> flux ? flux.contextWrite(capture) : chain;
+    }
+
+    static void addTo(Object builder) {
+        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter());
+    }
+
+    /** Combines a connector that follows redirects with its twin that does not. */
+    static Object switchInRun(Object connector, Supplier<Object> twin) {
+        return (ClientHttpConnector) (method, uri, callback) -> Mono.deferContextual(context -> {
+            Optional<Exchange> exchange = context.getOrEmpty(Exchange.class);
+            exchange.ifPresent(inRun -> inRun.followsRedirects.set(true));
+            return ((ClientHttpConnector) (exchange.isPresent() ? twin.get() : connector))
+                    .connect(method, uri, callback);
+        });
+    }
+
+    @Override
+    public Mono<ClientResponse> filter(ClientRequest request, ExchangeFunction next) {
+        boolean installedTwice = request.attribute(Exchange.class.getName()).isPresent();
+        if (installedTwice) {
+            return next.exchange(request);
+        }
+
+        return Mono.deferContextual(context -> {
+            Caller caller = context.getOrDefault(Caller.class, new Caller(OutgoingCall::begin));
+            return Mono.using(
+                    () -> Optional.ofNullable(caller.begin.call()),
+                    call -> call.isPresent() ? exchange(call.get(), request, next) : next.exchange(request),
+                    call -> call.ifPresent(OutgoingCall::close));
+        });
+    }
+
+    private static Mono<ClientResponse> exchange(OutgoingCall call, ClientRequest request, ExchangeFunction next) {
+        Exchange exchange =
+                new Exchange(call, new Redirects(request.url(), request.method().name()), new AtomicBoolean());
+        return send(exchange, request, next).contextWrite(Context.of(Exchange.class, exchange));
+    }
+
+    private static Mono<ClientResponse> send(Exchange exchange, ClientRequest first, ExchangeFunction next) {
+        Redirects redirects = exchange.redirects;
+        ClientRequest.Builder request = ClientRequest.from(first)
+                .url(redirects.uri())
+                .method(HttpMethod.valueOf(redirects.method()))
+                .attribute(Exchange.class.getName(), exchange)
+                .headers(headers -> headers.set(OutgoingCall.TRANSACTION, exchange.call.header()));
+        if (!redirects.keepsBody()) {
+            request.body(BodyInserters.empty()).headers(headers -> headers.setContentLength(0));
+        }
+
+        return next.exchange(request.build())
+                .flatMap(response -> receive(exchange, response))
+                .flatMap(response -> {
+                    int status = response.statusCode().value();
+                    String location = response.headers().asHttpHeaders().getFirst(HttpHeaders.LOCATION);
+                    if (!exchange.followsRedirects.get() || !Redirects.isRedirect(status, location)) {
+                        return Mono.just(response);
+                    }
+                    exchange.call.follow();
+                    return response.releaseBody().then(Mono.defer(() -> {
+                        try {
+                            redirects.follow(status, location);
+                            return send(exchange, first, next);
+                        } catch (IOException e) {
+                            return Mono.error(e);
+                        }
+                    }));
+                });
+    }
+
+    /** The body may explain a failure, but this thread must not block for it. So it is read first where it may be needed. */
+    private static Mono<ClientResponse> receive(Exchange exchange, ClientResponse response) {
+        int status = response.statusCode().value();
+        List<String> receipts = response.headers().header(OutgoingCall.RECEIPTS);
+        Mono<String> body = exchange.call.needsBody(status, receipts)
+                ? response.bodyToMono(String.class).onErrorComplete()
+                : Mono.empty();
+        return body.defaultIfEmpty("")
+                .doOnNext(text -> exchange.call.receive(exchange.redirects.uri(), status, receipts, () -> text))
+                .onErrorResume(e -> response.releaseBody().onErrorComplete().then(Mono.error(e)))
+                .thenReturn(response);
+    }
+}

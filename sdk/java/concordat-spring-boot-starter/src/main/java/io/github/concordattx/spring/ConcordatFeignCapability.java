@@ -1,0 +1,93 @@
+package io.github.concordattx.spring;
+
+import feign.Capability;
+import feign.Client;
+import feign.Request;
+import feign.Response;
+import io.github.concordattx.OutgoingCall;
+import java.io.IOException;
+import java.net.URI;
+import java.nio.charset.StandardCharsets;
+import java.util.Collection;
+import java.util.List;
+import java.util.Map;
+import java.util.TreeMap;
+
+/**
+ * Lets the calls of a Feign client take part in the run of their thread. Every {@code @FeignClient} has it already; add
+ * it to any other with {@code Feign.builder().addCapability}.
+ */
+public final class ConcordatFeignCapability implements Capability {
+    @Override
+    public Client enrich(Client client) {
+        return (request, options) -> {
+            try (OutgoingCall call = OutgoingCall.begin()) {
+                return call == null ? client.execute(request, options) : execute(call, client, request, options);
+            }
+        };
+    }
+
+    private static Response execute(OutgoingCall call, Client client, Request request, Request.Options options)
+            throws IOException {
+        Request.Options withoutRedirects = new Request.Options(
+                options.connectTimeout(),
+                options.connectTimeoutUnit(),
+                options.readTimeout(),
+                options.readTimeoutUnit(),
+                false);
+        Redirects redirects =
+                new Redirects(URI.create(request.url()), request.httpMethod().name());
+
+        while (true) {
+            Response response = client.execute(join(call, request, redirects), withoutRedirects);
+            try {
+                call.receive(
+                        redirects.uri(),
+                        response.status(),
+                        header(response, OutgoingCall.RECEIPTS),
+                        () -> start(response));
+            } catch (RuntimeException e) {
+                response.close();
+                throw e;
+            }
+
+            String location = header(response, "Location").stream().findFirst().orElse(null);
+            if (!options.isFollowRedirects() || !Redirects.isRedirect(response.status(), location)) {
+                return response;
+            }
+            response.close();
+            call.follow();
+            redirects.follow(response.status(), location);
+        }
+    }
+
+    private static Request join(OutgoingCall call, Request request, Redirects redirects) {
+        Map<String, Collection<String>> headers = new TreeMap<>(String.CASE_INSENSITIVE_ORDER);
+        headers.putAll(request.headers());
+        headers.put(OutgoingCall.TRANSACTION, List.of(call.header()));
+        if (!redirects.keepsBody()) {
+            headers.remove("Content-Length");
+        }
+        return Request.create(
+                Request.HttpMethod.valueOf(redirects.method()),
+                redirects.uri().toString(),
+                headers,
+                redirects.keepsBody() ? request.body() : null,
+                request.charset(),
+                request.requestTemplate());
+    }
+
+    private static List<String> header(Response response, String name) {
+        return List.copyOf(response.headers().getOrDefault(name, List.of()));
+    }
+
+    private static String start(Response response) {
+        try {
+            return response.body() == null
+                    ? ""
+                    : new String(response.body().asInputStream().readNBytes(2000), StandardCharsets.UTF_8);
+        } catch (IOException e) {
+            return "";
+        }
+    }
+}

@@ -1,0 +1,142 @@
+package io.github.concordattx.spring;
+
+import feign.Capability;
+import java.lang.reflect.Method;
+import java.util.Arrays;
+import java.util.List;
+import java.util.Objects;
+import java.util.function.BiFunction;
+import java.util.function.Consumer;
+import java.util.function.Supplier;
+import org.aopalliance.intercept.MethodInterceptor;
+import org.springframework.aop.framework.ProxyFactory;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.support.BeanDefinitionRegistry;
+import org.springframework.beans.factory.support.RootBeanDefinition;
+import org.springframework.boot.SpringBootVersion;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
+import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
+import org.springframework.core.convert.support.DefaultConversionService;
+import org.springframework.core.type.AnnotationMetadata;
+import org.springframework.util.Assert;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
+import org.springframework.util.function.SingletonSupplier;
+
+/**
+ * Adds the adapters to the HTTP clients that Spring Boot and Spring Cloud build. Spring Boot 4 has moved the types for
+ * that to other packages without changing their methods, so they are found by name.
+ */
+@Configuration(proxyBeanMethods = false)
+@Import(HttpClientConfiguration.Customizers.class)
+final class HttpClientConfiguration {
+    private static final String BOOT = "org.springframework.boot.";
+
+    static final class Customizers implements ImportBeanDefinitionRegistrar {
+        @Override
+        public void registerBeanDefinitions(AnnotationMetadata metadata, BeanDefinitionRegistry registry) {
+            // With another version the names below might match nothing, and calls would silently commit alone.
+            String version = SpringBootVersion.getVersion();
+            Assert.state(
+                    version.startsWith("3.5.") || version.startsWith("4."),
+                    "Concordat needs Spring Boot 3.5 or 4, not " + version);
+
+            if (SpringHook.isPresent("org.springframework.web.client.RestClient")) {
+                for (String place : List.of("web.client.", "restclient.")) {
+                    register(registry, place + "RestClientCustomizer", ConcordatInterceptor::addTo);
+                    register(registry, place + "RestTemplateCustomizer", ConcordatInterceptor::addTo);
+                }
+            }
+            if (SpringHook.isPresent("org.springframework.web.reactive.function.client.WebClient")) {
+                for (String place : List.of("web.reactive.function.client.", "webclient.")) {
+                    register(registry, place + "WebClientCustomizer", ConcordatExchangeFilter::addTo);
+                }
+            }
+        }
+
+        private static void register(BeanDefinitionRegistry registry, String name, Consumer<Object> customizer) {
+            Class<?> type = bootType(name);
+            if (type == null) {
+                return;
+            }
+
+            MethodInterceptor customize = call -> {
+                if (AopUtils.isToStringMethod(call.getMethod())) {
+                    return "Concordat's " + type.getSimpleName();
+                }
+                customizer.accept(call.getArguments()[0]);
+                return null;
+            };
+            RootBeanDefinition bean = new RootBeanDefinition(type);
+            bean.setInstanceSupplier(() -> ProxyFactory.getProxy(type, customize));
+            registry.registerBeanDefinition("concordat" + type.getSimpleName(), bean);
+        }
+    }
+
+    private static Class<?> bootType(String name) {
+        return SpringHook.isPresent(BOOT + name)
+                ? ClassUtils.resolveClassName(BOOT + name, HttpClientConfiguration.class.getClassLoader())
+                : null;
+    }
+
+    /** Gives each transport that follows redirects a twin that does not, for calls in a run; see {@link Redirects}. */
+    @Bean
+    static BeanPostProcessor concordatRedirects() {
+        Class<?> factoryBuilder = bootType("http.client.ClientHttpRequestFactoryBuilder");
+        Class<?> connectorBuilder = bootType("http.client.reactive.ClientHttpConnectorBuilder");
+        return new BeanPostProcessor() {
+            @Override
+            public Object postProcessAfterInitialization(Object bean, String name) {
+                if (factoryBuilder != null && factoryBuilder.isInstance(bean)) {
+                    return withTwin(bean, factoryBuilder, ConcordatInterceptor::switchInRun);
+                }
+                if (connectorBuilder != null && connectorBuilder.isInstance(bean)) {
+                    return withTwin(bean, connectorBuilder, ConcordatExchangeFilter::switchInRun);
+                }
+                return bean;
+            }
+        };
+    }
+
+    private static Object withTwin(
+            Object builder, Class<?> type, BiFunction<Object, Supplier<Object>, Object> combine) {
+        Method build = Arrays.stream(type.getMethods())
+                .filter(method -> method.getName().equals("build") && method.getParameterCount() == 1)
+                .findAny()
+                .orElseThrow();
+        Class<?> settingsType = build.getParameterTypes()[0];
+        Object defaults = ReflectionUtils.invokeMethod(ClassUtils.getMethod(settingsType, "defaults"), null);
+        Class<?> redirects = ClassUtils.getMethod(settingsType, "redirects").getReturnType();
+        Method withRedirects = ClassUtils.getMethod(settingsType, "withRedirects", redirects);
+        Object dontFollow = DefaultConversionService.getSharedInstance().convert("DONT_FOLLOW", redirects);
+
+        return BeanProxies.intercept(builder, "build", call -> {
+            Object settings = Arrays.stream(call.getArguments())
+                    .filter(Objects::nonNull)
+                    .findAny()
+                    .orElse(defaults);
+            Object twinSettings = ReflectionUtils.invokeMethod(withRedirects, settings, dontFollow);
+            Object transport = call.proceed();
+            return twinSettings.equals(settings)
+                    ? transport
+                    : combine.apply(
+                            transport,
+                            SingletonSupplier.of(() -> ReflectionUtils.invokeMethod(build, builder, twinSettings)));
+        });
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(Capability.class)
+    static final class Feign {
+        @Bean
+        @ConditionalOnMissingBean
+        ConcordatFeignCapability concordatFeignCapability() {
+            return new ConcordatFeignCapability();
+        }
+    }
+}

@@ -1,0 +1,56 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.Outcome;
+import jakarta.persistence.EntityManager;
+import java.util.List;
+import java.util.stream.Stream;
+import org.hibernate.Session;
+import org.springframework.orm.jpa.EntityManagerHolder;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** The entity managers that are bound to this thread, by open-in-view or by a transaction. */
+final class PersistenceContexts {
+    private static final boolean HIBERNATE = SpringHook.isPresent("org.hibernate.Session");
+
+    private PersistenceContexts() {}
+
+    private static Stream<EntityManager> bound() {
+        return List.copyOf(TransactionSynchronizationManager.getResourceMap().values()).stream()
+                .filter(EntityManagerHolder.class::isInstance)
+                .map(holder -> ((EntityManagerHolder) holder).getEntityManager());
+    }
+
+    /** JPA itself cannot tell, so this is true for another provider than Hibernate. */
+    static boolean mayHaveEntities() {
+        return bound().anyMatch(manager -> !(HIBERNATE
+                && manager.getDelegate() instanceof Session session
+                && session.getStatistics().getEntityCount() == 0));
+    }
+
+    /** An entity manager that outlives a run must forget what the run did, as it does after a local rollback. */
+    static void clearUnlessCommitted() {
+        bound().forEach(manager -> Concordat.afterCompletion(outcome -> {
+            if (outcome != Outcome.COMMIT) {
+                manager.clear();
+            }
+        }));
+    }
+
+    static void flush() {
+        bound().filter(EntityManager::isJoinedToTransaction).forEach(EntityManager::flush);
+    }
+
+    /** Hibernate updates its shared cache at the local commit, so other requests would see work that may roll back. */
+    static void refuseSecondLevelCache() {
+        boolean cached = HIBERNATE
+                && bound().anyMatch(manager -> manager.getDelegate() instanceof Session session
+                        && session.isJoinedToTransaction()
+                        && session.getSessionFactory().getStatistics().getSecondLevelCacheRegionNames().length > 0);
+        if (cached) {
+            Concordat.setRollbackOnly(
+                    "Hibernate's second-level cache would publish this transaction's writes before they commit."
+                            + " Set hibernate.cache.use_second_level_cache and use_query_cache to false, and use Spring's cache");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.FrameworkHook;
+import io.github.concordattx.Work;
+import java.util.Optional;
+import java.util.ServiceLoader;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.util.ClassUtils;
+
+/** Fits what Spring has bound to a caller's thread into its runs. It is public only for {@link ServiceLoader}. */
+public final class SpringHook implements FrameworkHook {
+    static final boolean TRANSACTIONS = isPresent("org.springframework.transaction.TransactionExecutionListener");
+    static final boolean JPA = isPresent("org.springframework.orm.jpa.EntityManagerHolder")
+            && isPresent("jakarta.persistence.EntityManager");
+
+    static boolean isPresent(String className) {
+        return ClassUtils.isPresent(className, SpringHook.class.getClassLoader());
+    }
+
+    /** A failed run detaches all entities. A retry would change a detached one, and commit without that change. */
+    @Override
+    public Optional<String> obstacleToRetry() {
+        if (JPA && !inLocalTransaction() && PersistenceContexts.mayHaveEntities()) {
+            return Optional.of(
+                    "the persistence context had entities from before the transaction, and changes to them would be lost."
+                            + " Load them inside the transaction, or set spring.jpa.open-in-view=false");
+        }
+        return Optional.empty();
+    }
+
+    @Override
+    public <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E {
+        if (JPA) {
+            PersistenceContexts.clearUnlessCommitted();
+        }
+        if (!inLocalTransaction()) {
+            return function.call();
+        }
+        if (!testMode) {
+            throw new IllegalStateException(
+                    "A Concordat transaction cannot start inside a local one, which would commit alone."
+                            + " Put @ConcordatTransaction on the outermost @Transactional method. In a test, use @ConcordatTestMode");
+        }
+
+        // The run is a savepoint in the test's transaction. The fixtures belong before it, and its own changes inside.
+        Concordat.local(SpringHook::flush);
+        T result = function.call();
+        flush();
+        return result;
+    }
+
+    private static void flush() {
+        if (JPA) {
+            PersistenceContexts.flush();
+        }
+    }
+
+    private static boolean inLocalTransaction() {
+        return TRANSACTIONS && TransactionSynchronizationManager.isActualTransactionActive();
+    }
+}

@@ -1,0 +1,20 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.TestMode;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Primary;
+
+/** The beans of {@link ConcordatTestMode}. It is no {@code @Configuration}, so that no component scan finds it. */
+final class TestModeConfiguration {
+    @Bean
+    TestMode concordatTestMode() {
+        return new TestMode();
+    }
+
+    @Bean
+    @Primary
+    Concordat concordatTestClient(TestMode mode) {
+        return mode.client();
+    }
+}

@@ -1,0 +1,266 @@
+package io.github.concordattx.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import io.github.concordattx.Action;
+import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.TestMode;
+import jakarta.persistence.Entity;
+import jakarta.persistence.EntityManager;
+import jakarta.persistence.EntityManagerFactory;
+import jakarta.persistence.Id;
+import jakarta.persistence.PersistenceContext;
+import jakarta.persistence.SharedCacheMode;
+import java.io.IOException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Map;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.cache.CacheManager;
+import org.springframework.cache.annotation.CachePut;
+import org.springframework.cache.annotation.Cacheable;
+import org.springframework.cache.annotation.EnableCaching;
+import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Import;
+import org.springframework.jdbc.core.JdbcTemplate;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.orm.jpa.JpaTransactionManager;
+import org.springframework.orm.jpa.LocalContainerEntityManagerFactoryBean;
+import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
+import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
+import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
+import org.springframework.test.context.transaction.TestTransaction;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionDefinition;
+import org.springframework.transaction.annotation.EnableTransactionManagement;
+import org.springframework.transaction.annotation.Propagation;
+import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionTemplate;
+
+/** Annotations, JPA and caches, tested as an application would test them. */
+@SpringJUnitConfig
+@ConcordatTestMode
+class SpringTransactionsTest {
+    @Entity(name = "t")
+    static class Row {
+        @Id
+        String v;
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @EnableTransactionManagement
+    @EnableCaching
+    @Import({Shop.class, Annotated.class})
+    static class Beans {
+        @Bean
+        DataSource dataSource() {
+            return new H2();
+        }
+
+        @Bean
+        LocalContainerEntityManagerFactoryBean entities(DataSource source) {
+            LocalContainerEntityManagerFactoryBean factory = new LocalContainerEntityManagerFactoryBean();
+            factory.setDataSource(source);
+            factory.setManagedTypes(PersistenceManagedTypes.of(Row.class.getName()));
+            factory.setJpaVendorAdapter(new HibernateJpaVendorAdapter());
+            return factory;
+        }
+
+        @Bean
+        JpaTransactionManager transactions(EntityManagerFactory entities) {
+            return new JpaTransactionManager(entities);
+        }
+
+        @Bean
+        CacheManager caches() {
+            return new ConcurrentMapCacheManager();
+        }
+    }
+
+    @ConcordatTransaction(timeout = "${shop.timeout:60s}", maxRetries = 1, noRollbackFor = IOException.class)
+    static class Shop {
+        public void run(Action<Exception> work) throws Exception {
+            work.run();
+        }
+    }
+
+    static class Annotated {
+        @PersistenceContext
+        EntityManager entities;
+
+        @Transactional
+        public void save(String value) {
+            Row row = new Row();
+            row.v = value;
+            entities.persist(row);
+        }
+
+        @Transactional
+        public void required(Runnable work) {
+            work.run();
+        }
+
+        @Transactional(propagation = Propagation.REQUIRES_NEW)
+        public void requiresNew() {}
+
+        @Transactional(propagation = Propagation.NOT_SUPPORTED)
+        public void notSupported() {}
+
+        @Transactional(propagation = Propagation.REQUIRES_NEW, readOnly = true)
+        public void readApart(Runnable work) {
+            work.run();
+        }
+
+        @Cacheable(cacheNames = "rows", key = "#key")
+        public String cached(String key, String loaded) {
+            return loaded;
+        }
+
+        @CachePut(cacheNames = "rows", key = "#key")
+        public String update(String key, String value) {
+            return value;
+        }
+    }
+
+    @Autowired
+    Shop shop;
+
+    @Autowired
+    Annotated annotated;
+
+    @Autowired
+    DataSource source;
+
+    @Autowired
+    PlatformTransactionManager manager;
+
+    @Autowired
+    TestMode mode;
+
+    @AfterEach
+    void reset() {
+        mode.reset();
+        new JdbcTemplate(source).update("DELETE FROM t");
+    }
+
+    private void decline(Runnable work) {
+        assertThatThrownBy(() -> shop.run(() -> {
+                    work.run();
+                    throw new Exception("declined");
+                }))
+                .hasMessage("declined");
+    }
+
+    @Test
+    @Transactional
+    void runsAreSavepointsInATransactionalTest() throws Exception {
+        annotated.save("fixture");
+        decline(() -> H2.insert(source, "declined"));
+
+        List<List<String>> seen = new ArrayList<>();
+        mode.forceRetry(true);
+        shop.run(() -> {
+            seen.add(H2.rows(source));
+            annotated.save("order");
+        });
+        assertThat(seen).containsExactly(List.of("fixture"), List.of("fixture"));
+        assertThat(H2.rows(source)).containsExactly("fixture", "order");
+
+        TestTransaction.end();
+        assertThat(H2.rows(source)).isEmpty();
+    }
+
+    @Test
+    void aCaughtErrorRollsBackOnlyItsOwnTransaction() throws Exception {
+        shop.run(() -> {
+            annotated.save("a");
+            assertThatThrownBy(() -> annotated.save("a")).hasMessageContaining("primary key");
+            annotated.save("b");
+        });
+        assertThat(H2.rows(source)).containsExactly("a", "b");
+    }
+
+    @Test
+    void onlyAListedExceptionCommits() {
+        decline(() -> annotated.save("declined"));
+        assertThatThrownBy(() -> shop.run(() -> {
+                    annotated.save("kept");
+                    throw new IOException();
+                }))
+                .isInstanceOf(IOException.class);
+        assertThat(H2.rows(source)).containsExactly("kept");
+    }
+
+    @Test
+    void aSuspensionFailsTheRunUnlessItIsReadOnly() throws Exception {
+        for (Runnable method : List.<Runnable>of(annotated::requiresNew, annotated::notSupported)) {
+            assertThatThrownBy(() -> shop.run(method::run))
+                    .isInstanceOf(ConcordatException.RollbackOnly.class)
+                    .hasMessageContaining("concordat.allow-suspension=true");
+        }
+
+        shop.run(() -> annotated.required(() -> {
+            H2.insert(source, "order");
+            annotated.readApart(() -> H2.rows(source));
+        }));
+        assertThat(H2.rows(source)).containsExactly("order");
+    }
+
+    @Test
+    void aTemplateWithNotSupportedMustBeLocal() {
+        TransactionTemplate template = new TransactionTemplate(manager);
+        template.setPropagationBehavior(TransactionDefinition.PROPAGATION_NOT_SUPPORTED);
+        Runnable audit = () -> template.executeWithoutResult(status -> H2.insert(source, "audit"));
+
+        assertThatThrownBy(() -> shop.run(() -> annotated.required(audit))).hasMessageContaining("Concordat.local");
+        decline(() -> annotated.required(() -> Concordat.local(audit::run)));
+        assertThat(H2.rows(source)).containsExactly("audit");
+    }
+
+    @Test
+    void aRollbackCountsEvenIfItsTransactionTookNoConnection() {
+        JdbcTransactionManager lazy = new JdbcTransactionManager(new LazyConnectionDataSourceProxy(source));
+        lazy.addListener(new LocalTransactions());
+        assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(lazy).executeWithoutResult(status -> {
+                    Concordat.addPayload("kv", "{}");
+                    status.setRollbackOnly();
+                })))
+                .hasMessageContaining("would still commit");
+    }
+
+    @Test
+    void theCacheServesAReaderButKeepsNoUncommittedValue() throws Exception {
+        shop.run(() -> annotated.cached("key", "old"));
+        decline(() -> {
+            assertThat(annotated.cached("key", "miss")).isEqualTo("old");
+            annotated.required(() -> annotated.update("unflushed", "new"));
+            annotated.save("order");
+            assertThat(annotated.cached("key", "new")).isEqualTo("new");
+        });
+
+        assertThat(annotated.cached("key", "old")).isEqualTo("old");
+        assertThat(annotated.cached("unflushed", "miss")).isEqualTo("miss");
+    }
+
+    @Test
+    void hibernatesSecondLevelCacheIsRefused() {
+        LocalContainerEntityManagerFactoryBean factory = new Beans().entities(source);
+        factory.setSharedCacheMode(SharedCacheMode.ALL);
+        factory.setJpaPropertyMap(Map.of("hibernate.javax.cache.missing_cache_strategy", "create"));
+        factory.afterPropertiesSet();
+        try (EntityManagerFactory entities = factory.getObject()) {
+            JpaTransactionManager cached = new JpaTransactionManager(entities);
+            cached.addListener(new LocalTransactions());
+            assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(cached).executeWithoutResult(status -> {})))
+                    .hasMessageContaining("use_second_level_cache");
+        }
+    }
+}

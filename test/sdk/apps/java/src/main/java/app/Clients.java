@@ -1,0 +1,96 @@
+package app;
+
+import feign.FeignException;
+import java.io.IOException;
+import java.net.URI;
+import java.nio.charset.StandardCharsets;
+import java.time.Duration;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import org.springframework.cloud.openfeign.FeignClient;
+import org.springframework.context.ApplicationContext;
+import org.springframework.http.HttpMethod;
+import org.springframework.http.client.ClientHttpResponse;
+import org.springframework.util.ReflectionUtils;
+import org.springframework.util.StreamUtils;
+import org.springframework.web.bind.annotation.PostMapping;
+import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.client.NoOpResponseErrorHandler;
+import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
+import org.springframework.web.reactive.function.client.WebClient;
+import reactor.core.publisher.Mono;
+
+/** The HTTP clients that Spring builds. Each is built at its first use. */
+final class Clients {
+    @FeignClient(name = "scripts", url = "http://replaced.invalid")
+    interface Scripts {
+        @PostMapping(consumes = "text/plain")
+        String post(URI url, @RequestBody String body);
+    }
+
+    private final ApplicationContext context;
+    private final Map<String, Variant.Http> built = new ConcurrentHashMap<>();
+
+    Clients(ApplicationContext context) {
+        this.context = context;
+    }
+
+    /** The default is the last word of the variant. */
+    Variant.Http get(String via) {
+        return built.computeIfAbsent(via.isEmpty() ? Main.VARIANT.replaceAll(".*[+]", "") : via, name -> switch (name) {
+            case "restclient" -> restClient();
+            case "resttemplate" -> restTemplate();
+            case "feign" -> feign();
+            case "webclient" -> webClient();
+            default -> throw new IllegalArgumentException(name);
+        });
+    }
+
+    private Variant.Http restClient() {
+        RestClient http = context.getBean(RestClient.Builder.class).build();
+        return (url, body) -> http.post().uri(url).body(body).exchange((request, response) -> read(response));
+    }
+
+    @SuppressWarnings("removal")
+    private Variant.Http restTemplate() {
+        Object builder = context.getBean("restTemplateBuilder"); // Its package differs between Spring Boot 3 and 4.
+        RestTemplate http = (RestTemplate)
+                ReflectionUtils.invokeMethod(ReflectionUtils.findMethod(builder.getClass(), "build"), builder);
+        http.setErrorHandler(new NoOpResponseErrorHandler());
+        return (url, body) -> http.execute(url, HttpMethod.POST, http.httpEntityCallback(body), Clients::read);
+    }
+
+    private static Variant.Response read(ClientHttpResponse response) throws IOException {
+        return new Variant.Response(
+                response.getStatusCode().value(), StreamUtils.copyToString(response.getBody(), StandardCharsets.UTF_8));
+    }
+
+    private Variant.Http feign() {
+        Scripts http = context.getBean(Scripts.class);
+        return (url, body) -> {
+            try {
+                return new Variant.Response(200, http.post(URI.create(url), body));
+            } catch (FeignException e) {
+                if (e.status() < 0) {
+                    throw e;
+                }
+                return new Variant.Response(e.status(), e.contentUTF8());
+            }
+        };
+    }
+
+    /** The call starts on another thread, as the second call of a chain does. */
+    private Variant.Http webClient() {
+        WebClient http = context.getBean(WebClient.Builder.class)
+                .codecs(codecs -> codecs.defaultCodecs().maxInMemorySize(-1))
+                .build();
+        return (url, body) -> Mono.delay(Duration.ZERO)
+                .flatMap(tick -> http.post()
+                        .uri(url)
+                        .bodyValue(body)
+                        .exchangeToMono(response -> response.toEntity(String.class)))
+                .map(response -> new Variant.Response(response.getStatusCode().value(), response.getBody()))
+                .block();
+    }
+}

@@ -1,0 +1,97 @@
+package app;
+
+import io.github.concordattx.Action;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.util.ArrayDeque;
+import java.util.Deque;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.function.Function;
+import javax.sql.DataSource;
+
+/** Plain JDBC. Every variant uses it for the steps that hold a connection of their own. */
+record Jdbc(Function<String, DataSource> pools) implements Access {
+    /** The connections that this thread holds in each pool, the innermost first. */
+    private static final ThreadLocal<Map<String, Deque<Connection>>> HELD = ThreadLocal.withInitial(HashMap::new);
+
+    static Deque<Connection> held(String db) {
+        return HELD.get().computeIfAbsent(db, name -> new ArrayDeque<>());
+    }
+
+    @Override
+    public DataSource pool(String db) {
+        return pools.apply(db);
+    }
+
+    @Override
+    public <T> T withConnection(String db, Sql<T> callback) throws SQLException {
+        if (!held(db).isEmpty()) {
+            return callback.apply(held(db).peek());
+        }
+        try (Connection connection = pool(db).getConnection()) {
+            return callback.applyAndCommit(connection);
+        }
+    }
+
+    @Override
+    public void begin(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
+        if (held(db).isEmpty()) {
+            beginSeparate(db, serializable, end, steps);
+        } else {
+            nest(held(db).peek(), end, steps);
+        }
+    }
+
+    @Override
+    public void beginSeparate(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
+        Connection connection = pool(db).getConnection();
+        held(db).push(connection);
+        try (Connection closed = end.equals("nothing") ? null : connection) {
+            if (serializable) {
+                connection.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
+            }
+            connection.setAutoCommit(false);
+            steps.run();
+            if (end.equals("commit")) {
+                connection.commit();
+            } else if (end.equals("rollback")) {
+                connection.rollback();
+            }
+        } finally {
+            held(db).pop();
+        }
+    }
+
+    static void nest(Connection connection, String end, Action<Exception> steps) throws Exception {
+        Savepoint savepoint = connection.setSavepoint();
+        boolean keep = false;
+        try {
+            steps.run();
+            keep = !end.equals("rollback");
+        } finally {
+            if (!keep) {
+                connection.rollback(savepoint);
+            }
+        }
+        connection.releaseSavepoint(savepoint);
+    }
+
+    void connection(String db, String schema, Action<Exception> steps) throws Exception {
+        try (Connection connection = pool(db).getConnection()) {
+            held(db).push(connection);
+            try {
+                if (!schema.isEmpty()) {
+                    connection.setSchema(schema);
+                }
+                steps.run();
+            } finally {
+                held(db).pop();
+                if (!schema.isEmpty()) {
+                    connection.setSchema("public");
+                }
+            }
+        }
+    }
+}
