@@ -61,7 +61,7 @@ func TestCheck(t *testing.T) {
 	check("30s").Expect(t, http.StatusOK, `{"free":true}`)
 
 	release := env.hold("payments")
-	env.eventually("Check reports the undecided transaction", func() bool {
+	eventually.True(env.t, "Check reports the undecided transaction", func() bool {
 		env.submitWith(env.leader(), http.Header{"Request-Timeout": {"200ms"}}, `"id": "checked", "timeout": "60s", `, put)
 		started := time.Now()
 		return strings.Contains(check("1s").Body, `"state":"STATE_PREPARING"`) && time.Since(started) > 500*time.Millisecond
