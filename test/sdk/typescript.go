@@ -120,6 +120,11 @@ var typeScriptCases = []Case{
 		c.Transaction(readOnly, x.Add(2), readOnly).OK("other", Any, Any, "102", Any)
 		x.Is(102)
 	}},
+	{Name: "TypeScript/a stricter isolation level for the session is not ignored", Run: func(c *C) {
+		x := c.Row("a")
+		set := c.Dialect("SET default_transaction_isolation = 'serializable'", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+		c.Transaction(x.Read(), Exec("a", set), Begin("a", x.Add(1))).Fails("rollback-only", "isolation")
+	}},
 	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit", Run: func(c *C) {
 		special(c, "typeorm")
 		app, x := c.StartApp(c.Pools, "TYPEORM_SUBSCRIBER=1"), c.Row("a")

@@ -4,7 +4,7 @@ import { messageOf } from "../errors.js";
 import { MAX_TIMEOUT, millis, qualifierOf } from "../names.js";
 import type { Request } from "../request.js";
 import { codes, isConflict, isLockTimeout } from "../sql/codes.js";
-import { ISOLATION_LEVELS, type IsolationLevel, isStricter } from "../sql/control.js";
+import { type IsolationLevel, isolationIn, isStricter } from "../sql/control.js";
 import type { Statement } from "../sql/statement.js";
 import type { Dialect } from "../sql/tokens.js";
 import { race, within } from "../time.js";
@@ -289,8 +289,7 @@ export class Branch {
         ? "SHOW default_transaction_isolation"
         : "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')",
     );
-    const words = shown.toLowerCase().replaceAll("-", " ");
-    return ISOLATION_LEVELS.find((level) => words.startsWith(level)) ?? "read uncommitted";
+    return isolationIn(shown) ?? "read uncommitted";
   }
 
   /** Returns a value that changes whenever a session of MariaDB or MySQL writes a row. */

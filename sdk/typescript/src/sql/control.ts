@@ -3,7 +3,7 @@
 import { outline, type Token } from "./tokens.js";
 
 /** From the weakest to the strictest. */
-export const ISOLATION_LEVELS = ["read uncommitted", "read committed", "repeatable read", "serializable"] as const;
+const ISOLATION_LEVELS = ["read uncommitted", "read committed", "repeatable read", "serializable"] as const;
 export type IsolationLevel = (typeof ISOLATION_LEVELS)[number];
 
 export function isStricter(level: IsolationLevel, other: IsolationLevel): boolean {
@@ -17,8 +17,10 @@ export function checkIsolation(level: IsolationLevel | undefined): void {
   }
 }
 
-export function isolationIn(words: string): IsolationLevel | undefined {
-  return ISOLATION_LEVELS.find((level) => words.includes(`isolation level ${level}`));
+/** Returns the strictest level that a text names. MariaDB and MySQL also write them with a hyphen. */
+export function isolationIn(text: string): IsolationLevel | undefined {
+  const words = text.toLowerCase().replace(/[\s-]+/g, " ");
+  return ISOLATION_LEVELS.findLast((level) => words.includes(level));
 }
 
 export interface Mode {

@@ -39,7 +39,7 @@ export class Statement {
   /** The PostgreSQL settings that it changes for the session. */
   readonly sessionSettings: string[] = [];
   /** The isolation level that it sets for later transactions. */
-  isolation?: IsolationLevel;
+  readonly isolation?: IsolationLevel;
 
   constructor(
     readonly text: string,
@@ -56,12 +56,14 @@ export class Statement {
       if (CONTROL[dialect].test(words)) this.traits.add("control");
       if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
 
-      if (SETTING.test(words)) this.isolation ??= isolationIn(words);
-      else if (!READ.test(words) || WRITING_CLAUSE.test(words)) this.traits.add("write");
+      const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words);
+      if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");
 
       if (dialect === "postgres") this.#readPostgres(command);
       else this.#readMysql(words);
     }
+
+    if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
 
   #readMysql(words: string): void {
@@ -70,7 +72,7 @@ export class Statement {
     if (/^set .*lock_wait_timeout\b/.test(words)) this.traits.add("own-wait");
   }
 
-  /** Reads a command, or the body of a DO block. */
+  /** Reads one command, also inside a DO block. */
   #readPostgres(tokens: Token[]): void {
     const isBlock = keyword(tokens[0]) === "do";
 
