@@ -1,8 +1,6 @@
 import type { Knex } from "knex";
 import { outside } from "./context.js";
 import { joinPool } from "./drivers/custom.js";
-import { instrumentMysql2 } from "./drivers/mysql2.js";
-import { instrumentPg } from "./drivers/pg.js";
 import { checkNotReplaced, closeAfterCallbacks, type PoolOptions } from "./drivers/pool.js";
 import { globals, markWrapped } from "./globals.js";
 
@@ -19,6 +17,9 @@ interface Connection {
  */
 export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptions = {}): K {
   const { client } = knex;
+  if (!["pg", "mysql2"].includes(client.driverName)) {
+    throw new TypeError(`the client of Knex must be pg or mysql2, got ${client.driverName}`);
+  }
   if (globals.wrapped.has(client)) return knex;
   checkNotReplaced(client, "acquireConnection");
 
@@ -28,7 +29,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
 
   const joined = joinPool<Connection>(
     {
-      driver: client.driverName,
+      driver: client.driver,
       acquire,
       exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
       release(connection, discard) {
@@ -43,9 +44,6 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
     },
     options,
   );
-
-  if (postgres) instrumentPg(client.driver);
-  else instrumentMysql2(client.driver);
 
   client.acquireConnection = () => joined.acquire() ?? outside(acquire);
   client.releaseConnection = async (connection: Connection) => {

@@ -1,12 +1,12 @@
 import type { EventEmitter } from "node:events";
-import { mysql2Driver } from "./mysql2.js";
-import { pgDriver } from "./pg.js";
+import { instrumentMysql2, mysql2Driver } from "./mysql2.js";
+import { instrumentPg, pgDriver } from "./pg.js";
 import { type Driver, type JoinedPool, join, type PoolOptions } from "./pool.js";
 
 /** The pool of an ORM, with connections to one database. */
 export interface CustomPool<Connection> {
-  /** A connection is a `Client` of pg, or a `Connection` of mysql2 with callbacks. */
-  driver: "pg" | "mysql2";
+  /** The module `pg` or `mysql2` that the ORM has loaded. The connections of `mysql2/promise` do not work. */
+  driver: object;
   acquire(): Promise<Connection>;
   /** With discard, it must close the connection at once, also during a statement. */
   release(connection: Connection, discard: boolean): void;
@@ -19,8 +19,18 @@ export function joinPool<Connection extends object>(
   pool: CustomPool<Connection>,
   options: PoolOptions = {},
 ): JoinedPool<Connection> {
-  const driver: Driver<EventEmitter> | undefined = { pg: pgDriver, mysql2: mysql2Driver }[pool.driver];
-  if (!driver) throw new TypeError(`the driver must be pg or mysql2, got ${pool.driver}`);
-
+  const driver = driverOf(pool.driver);
   return join(driver, pool as CustomPool<Connection & EventEmitter>, options) as JoinedPool<Connection & EventEmitter>;
+}
+
+function driverOf(module: object): Driver<EventEmitter> {
+  if ("Client" in module && "DatabaseError" in module) {
+    instrumentPg(module as typeof import("pg"));
+    return pgDriver;
+  }
+  if ("createConnectionPromise" in module) {
+    instrumentMysql2(module);
+    return mysql2Driver;
+  }
+  throw new TypeError("the driver of the pool must be the module pg or mysql2");
 }

@@ -4,19 +4,26 @@ import { afterCommit, isActive, type PoolOptions } from "concordat";
 import { joinPool } from "concordat/adapter";
 import { type Sequelize, Transaction } from "sequelize";
 
+interface PrivateParts {
+  lib?: object;
+  pool?: { waiting: number; using: number; maxSize: number };
+}
+
 /** Makes a Sequelize instance take part in transactions. Before you close it, await `waitForCallbacks()`. */
 export function wrap(sequelize: Sequelize, options?: PoolOptions): Sequelize {
   if (sequelize.config.replication) throw new TypeError("this adapter does not route reads to replicas");
 
   const manager = sequelize.connectionManager;
-  const { pool } = manager as unknown as { pool: { waiting: number; using: number; maxSize: number } };
+  const { lib, pool } = manager as unknown as PrivateParts;
+  if (!lib || !pool) throw new TypeError("this adapter needs Sequelize 6");
+
   const get = manager.getConnection.bind(manager);
   const release = manager.releaseConnection.bind(manager);
   const destroy = manager.destroyConnection.bind(manager);
 
   const joined = joinPool<{ destroy?(): void }>(
     {
-      driver: sequelize.getDialect() === "postgres" ? "pg" : "mysql2",
+      driver: lib,
       acquire: () => get({ type: "write" }),
       exhausted: () => pool.waiting > 0 && pool.using >= pool.maxSize,
       release(connection, discard) {
