@@ -58,6 +58,7 @@ test("a branch that has written names itself after the last one, unless a prepar
 });
 
 test("a statement that nobody awaits is waited for, and its rollback does not end the process", async (t) => {
+  t.mock.timers.enable({ apis: ["setTimeout"] }); // a failed request waits only briefly
   const cases = [
     [200, false, `1 ${RECEIPT}`],
     [404, false, "none"],
