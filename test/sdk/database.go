@@ -158,6 +158,16 @@ func (d *Database) Prepared(t testing.TB) []string {
 	return d.Column(t, "XA RECOVER")
 }
 
+// acceptsBranches reports whether each agent has stored the owner of new branches, without which none can be prepared.
+func (d *Database) acceptsBranches(t testing.TB) bool {
+	t.Helper()
+	table := "concordat_owner"
+	if d.Server.Engine == Postgres {
+		table = "concordat.participant"
+	}
+	return len(d.Column(t, "SELECT owner FROM "+table+" WHERE owner <> ''")) == len(d.Participants)
+}
+
 // Markers returns the markers that no service watches.
 func (d *Database) Markers(t testing.TB) []string {
 	t.Helper()

@@ -52,9 +52,12 @@ func (g *generator) sequentialHandler() (parts []part) {
 		next := oneOf(g, g.statement, g.connection, g.transaction, g.transaction)
 		parts = append(parts, part{steps: []Step{next(), g.settings()}})
 	}
-	if g.seed%5 == 0 { // the features take turns, so that a short run has them all
+
+	// The features take turns, so that a short run has them all. Such a handler does not fail by itself, which would
+	// hide the refusal.
+	if g.seed%5 == 0 {
 		refusable := g.refusable()
-		parts = slices.Insert(parts, g.IntN(len(parts)), refusable[g.seed/5%len(refusable)])
+		return slices.Insert(parts, g.IntN(len(parts)), refusable[g.seed/5%len(refusable)])
 	}
 
 	switch g.IntN(6) {

@@ -51,6 +51,10 @@ func Start(t testing.TB, cfg local.Config, databases ...*Database) *System {
 	}
 	s := &System{Cluster: cluster.Start(t, cfg), Databases: databases}
 	s.Reachable(len(cfg.Participants))
+	for _, d := range databases {
+		cluster.Eventually(t, cluster.Patience, "database "+d.Name+" accepts branches", func() bool { return d.acceptsBranches(t) })
+	}
+
 	_, err := s.Client.SetGrant(cluster.Within(t, cluster.Patience), &pb.Grant{Identity: Identity.String(), Participants: []string{"*"}})
 	must(t, err)
 	credentials := certs.For(Identity)
