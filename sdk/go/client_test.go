@@ -63,7 +63,7 @@ func TestEndOfARun(t *testing.T) {
 		{"a", "", "", "OUTCOME_UNSPECIFIED,OUTCOME_UNSPECIFIED,ABORT REQUESTED", "check check check", "aborted REQUESTED"},
 		{"a", "", "", "409 MAY_HAVE_COMMITTED", "check", "unknown outcome MAY_HAVE_COMMITTED"},
 		{"a", "409 ID_REUSED RETRY rejected", "ABORT", "free,COMMIT", "check prepare submit release rollback check", "already committed"},
-		{"a", "400 RUN_REFUSED RETRY rejected,COMMIT", "", "", "check prepare submit release rollback check prepare submit commit", "<nil>"},
+		{"a", "400 RUN_REFUSED RETRY rejected,COMMIT", "", "", "check prepare submit release rollback check check prepare submit commit", "<nil>"},
 		{"a'", "", "", "", "", "error INVALID_ARGUMENT"},
 		{"", `{"outcome": "COMMIT"; "heuristic": "HEURISTIC_NONE"}`, "", "", "prepare submit commit", "<nil>"},
 		{"", `{"outcome": "COMMIT"; "heuristic": "HEURISTIC_MAYBE_MIXED"}`, "", "", "prepare submit commit", "unknown outcome HEURISTIC_MAYBE_MIXED"},

@@ -175,7 +175,7 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 	}
 
 	t.forget(st, "")
-	if t.chosen && !t.submitted && !t.mayRetry() { // another call may have committed the id, and no retry will find out
+	if t.chosen && !t.submitted { // another call may have committed the id, and there may be no retry to find that out
 		r.Close()
 		if used := t.checkID(ctx, st); used != nil {
 			return result, false, used

@@ -90,14 +90,14 @@ var faults = []fault{
 	{"a conflict that the application hides is missed", also(statementFile, "f != nil && f.LockTimeout && s.ownWait"),
 		MariaDB, "L5/a conflict of a locking read counts too", `want status 409`},
 	{"all transactions have one name", before(transactionFile, `if t.name == ""`, `t.name = "all"`),
-		Postgres, "L5/a lock timeout shortens the waits only of its own name and client", "lock timeout"},
+		Postgres, "L5/a lock timeout shortens the waits only of its own name and client", "another name"},
 	{"the session keeps the branch's timeouts", before(mysqlFile, "if p.mariaDB", "statements = statements[:len(statements)-2]"),
 		MariaDB, "L6/the session goes back to the pool as the application left it", "want the results"},
 	{"a service's callback runs before the decision", before(core+"watch.go", "switch outcome {", `outcome = "committed"`),
 		Postgres, "L7/a service's callback waits for the decision, even if it only read", "before the decision"},
 	{"a run starts while a Submit is unanswered", unless(clientFile, "c.unanswered > 0"),
 		Postgres, "L8/no run starts while a Submit is unanswered", "a run has started"},
-	{"a chosen id is not looked up", replace(transactionFile, "else if !t.submitted", "else if !FAULT && !t.submitted"),
+	{"a chosen id is not looked up before the first run", replace(transactionFile, "else if !t.submitted", "else if (!FAULT || t.retries > 0) && !t.submitted"),
 		Postgres, "L10/a chosen id commits once", "want 0 runs"},
 	{"a caller rolls back after a rejection", before(commitFile, "failed := ", "r.Settle(false)"),
 		Postgres, "cluster/a rejection does not undo a copy of the Submit that is under way", "has 100, want 101"},
@@ -112,8 +112,10 @@ var faults = []fault{
 // differences are faults that the differential test must find in PostgreSQL. foundBy is the kind of handler.
 var differences = []fault{
 	{name: "writers interleave", foundBy: "overlapping", edits: also(overlapFile, "current == nil || current == tx")},
-	{name: "the end of a reader undoes the last writer", foundBy: "overlapping",
-		edits: before(txFile, "tx.rewind(tx.start)", `if b.current == nil { b.current = tx }`)},
+	{name: "the end of a reader undoes what others have written", foundBy: "overlapping",
+		edits: append(
+			before(overlapFile, "b.savepoint = used", "if tx.read || slices.ContainsFunc(b.open, func(o *Tx) bool { return o.read }) { statements = nil }"),
+			before(txFile, "tx.rewind(tx.start)", "if tx.read { b.current = tx }")...)},
 	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(core+"session.go", "!needed")},
 	{name: "a failed local transaction commits", foundBy: "sequential", edits: before(txFile, `return b.send("ROLLBACK TO`, "if !tx.aborted { return nil }")},
 }

@@ -29,7 +29,7 @@ import (
 // If the context of a statement ends while it runs, pgx closes the connection by default, and the request cannot commit.
 //
 // The pool's PrepareConn or BeforeAcquire may set a tenant from the context. If a request uses several contexts, that
-// hook runs again on the shared connection. AfterRelease runs only at the end, so the hook must set all that it relies on.
+// hook runs again on the shared connection. AfterRelease runs only at the end, so a later context without a tenant fails the run.
 type Pool struct {
 	pool         *pgxpool.Pool
 	db           db
@@ -38,7 +38,7 @@ type Pool struct {
 
 // Wrap wraps a pool. Keep that pool to close it, and for Ping and Stat.
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
-	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
+	p := &request.Pool{Key: pool, KnownDriver: true, RepeatsHook: true, Connect: connector(pool)}
 	for _, option := range options {
 		option(p)
 	}

@@ -64,6 +64,40 @@ func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
 	same(t, "outside a run", names(t, d), "a b a b")
 	must(t, run(t, work))
 	same(t, "in a run", names(t, d), "a b a b")
+
+	// The same hook behind database/sql cannot be called again.
+	hook := func(ctx context.Context, conn *pgx.Conn) error { _, err := config.PrepareConn(ctx, conn); return err }
+	std := concordat.WrapDB(stdlib.OpenDB(*config.ConnConfig, stdlib.OptionAfterConnect(hook), stdlib.OptionResetSession(hook)))
+	defer std.Close()
+
+	for second, want := range map[string]error{"a": nil, "b": concordat.ErrRollbackOnly} {
+		err := run(t, func(ctx context.Context) {
+			for _, name := range []string{"a", second} {
+				ctx, cancel := context.WithCancel(context.WithValue(ctx, tenant{}, name))
+				_, _ = std.ExecContext(ctx, "SELECT 1")
+				cancel()
+			}
+		})
+		is(t, "database/sql, then tenant "+second, err, want)
+	}
+
+	err = run(t, func(ctx context.Context) { work(ctx); _, _ = db.Exec(ctx, "SELECT 1") })
+	is(t, "pgx, then no tenant", err, concordat.ErrRollbackOnly)
+}
+
+// A transaction without options expects the session's isolation level, not the weaker one of an earlier transaction.
+func testDefaultIsolation(t *testing.T, d *sdk.Database, driver string, run runner) {
+	_, db := open(t, driver, d.DSN)
+	for first, want := range map[sql.IsolationLevel]error{sql.LevelRepeatableRead: nil, sql.LevelReadUncommitted: concordat.ErrRollbackOnly} {
+		err := run(t, func(ctx context.Context) {
+			for _, options := range []*sql.TxOptions{{Isolation: first}, nil} {
+				if tx, err := db.BeginTx(ctx, options); err == nil {
+					must(t, tx.Commit())
+				}
+			}
+		})
+		is(t, "after "+first.String(), err, want)
+	}
 }
 
 // A read-only transaction cannot write through a procedure, and leaves the branch writable.

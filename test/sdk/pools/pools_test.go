@@ -258,6 +258,7 @@ func TestPools(t *testing.T) {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
 	}
 	for name, d := range map[string]*sdk.Database{"pgx": postgres, "mysql": innoDB} {
+		t.Run("default isolation "+name, func(t *testing.T) { testDefaultIsolation(t, d, name, run) })
 		t.Run("read-only "+name, func(t *testing.T) { empty(t, d); testReadOnly(t, d, name, run) })
 	}
 

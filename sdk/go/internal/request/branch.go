@@ -42,17 +42,19 @@ const (
 
 // Branch is the one real transaction of a request in one database. The request's turn guards it.
 type Branch struct {
-	r           *Request
-	pool        *Pool
-	protocol    protocol
-	postgres    bool
-	functions   functionTraits
-	independent bool
-	isolation   string // empty while it is the session's default, and unknown
+	r            *Request
+	pool         *Pool
+	protocol     protocol
+	postgres     bool
+	functions    functionTraits
+	independent  bool
+	isolation    string // empty while it is the session's default, and unknown
+	maybeLowered bool   // a local transaction has chosen it, so it may be below that default
 
-	conn       Conn            // nil when it is released
-	connectCtx context.Context // with which it was taken
-	discard    bool            // conn must not go back to the pool
+	conn        Conn            // nil when it is released
+	connectCtx  context.Context // with which it was taken
+	routingKeys []any           // that the pool has read from it
+	discard     bool            // conn must not go back to the pool
 
 	state   state
 	receipt header.Receipt // once it is known
@@ -87,11 +89,12 @@ func (r *Request) branch(ctx context.Context, p *Pool, isolation string) (*Branc
 	r.mu.Lock()
 	r.usedPool = true
 	isolation, independent := strictest(isolation, r.isolation), r.independent
+	maybeLowered := r.isolation == "" && isolation != "" && isolation != "SERIALIZABLE"
 	r.mu.Unlock()
 
 	// Nothing has run yet, so the next connection may replace one that broke while it was idle.
 	for tries := 1; ; tries++ {
-		b := &Branch{r: r, pool: p, isolation: isolation, independent: independent, connectCtx: ctx}
+		b := &Branch{r: r, pool: p, isolation: isolation, maybeLowered: maybeLowered, independent: independent, connectCtx: ctx}
 		if err := b.connect(ctx); err != nil {
 			return nil, err
 		}
@@ -135,7 +138,10 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 		defer cancel()
 	}
 
-	b.conn, err = b.pool.Connect(limited)
+	routing := &routingContext{Context: limited}
+	b.conn, err = b.pool.Connect(routing)
+	b.routingKeys = routing.keysRead()
+
 	var refusal *Failure
 	switch {
 	case errors.As(err, &refusal):

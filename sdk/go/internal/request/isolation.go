@@ -48,18 +48,10 @@ func (b *Branch) requireIsolation(level string) error {
 	}
 
 	if b.isolation == "" {
-		show := "SHOW transaction_isolation"
-		if !b.postgres {
-			show = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
+		var err error
+		if b.isolation, err = b.defaultIsolation(); b.isolation == "" {
+			return err
 		}
-		value, err := first(b.conn.Query(b.r.ctx, show))
-		if err != nil && b.r.config.Test { // another database, or a mock
-			return nil
-		}
-		if err != nil {
-			return b.loseAfter(err)
-		}
-		b.isolation = strings.ToUpper(strings.ReplaceAll(value, "-", " "))
 	}
 
 	if strictest(level, b.isolation) != b.isolation {
@@ -67,4 +59,37 @@ func (b *Branch) requireIsolation(level string) error {
 			"set the level from the start, with Route.Isolation in a service or WithIsolation in a caller", b.isolation, level), nil))
 	}
 	return nil
+}
+
+// requireDefaultIsolation is for a transaction that names no level, and so expects that of the session.
+func (b *Branch) requireDefaultIsolation() error {
+	if !b.maybeLowered {
+		return nil
+	}
+	b.maybeLowered = false
+
+	level, err := b.defaultIsolation()
+	if err != nil {
+		return err
+	}
+	return b.requireIsolation(level)
+}
+
+// defaultIsolation asks for the session's level. In test mode it is empty if the database, or the mock, does not tell.
+func (b *Branch) defaultIsolation() (string, error) {
+	var show string
+	switch {
+	case !b.postgres:
+		show = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
+	case b.isolation == "": // as it was at the begin, whatever the application has set since
+		show = "SHOW transaction_isolation"
+	default:
+		show = "SHOW default_transaction_isolation"
+	}
+
+	value, err := first(b.conn.Query(b.r.ctx, show))
+	if b.r.config.Test {
+		err = nil
+	}
+	return strings.ToUpper(strings.ReplaceAll(value, "-", " ")), b.loseAfter(err)
 }

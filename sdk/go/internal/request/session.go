@@ -1,6 +1,7 @@
 package request
 
 import (
+	"context"
 	"encoding/hex"
 	"fmt"
 	"strings"
@@ -36,15 +37,17 @@ func (s *sessionState) changed() bool { return s.changes > 0 }
 // resetIsPending reports whether the application still holds the connection on which it has changed the session.
 func (s *sessionState) resetIsPending() bool { return s.changed() && !s.changedBy.released.Load() }
 
-func (s *sessionState) attach(h *Handle) {
-	if !h.attached {
-		h.attached, h.changes = true, s.changes
+// attach gives a handle the branch's session, where the application expects a connection fresh from the pool.
+func (b *Branch) attach(ctx context.Context, h *Handle) error {
+	if h.attached {
+		return nil
 	}
+	h.attached, h.changes = true, b.session.changes
+	return b.checkRouting(ctx)
 }
 
 // use records a statement. It returns a failure if that would run with a state that was meant for other statements.
 func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
-	s.attach(h)
 	if h.changes != s.changes || s.resetIsPending() && s.changedBy != h {
 		return overlap("one has changed the state of the session, which the other would inherit")
 	}

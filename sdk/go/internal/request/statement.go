@@ -138,6 +138,9 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 	if err := s.tx.checkOpen(); err != nil {
 		return err
 	}
+	if err := b.attach(s.Ctx, from.Handle); err != nil {
+		return err
+	}
 	if f := b.session.use(from.Handle, s.tx, s.traits); f != nil {
 		return r.Fail(f)
 	}

@@ -73,7 +73,14 @@ func (r *Request) Begin(ctx context.Context, from Source, mode sqltext.Mode) (tx
 		if err := b.requireIsolation(mode.Isolation); err != nil {
 			return err
 		}
-		b.session.attach(from.Handle)
+		if mode.Isolation == "" {
+			if err := b.requireDefaultIsolation(); err != nil {
+				return err
+			}
+		}
+		if err := b.attach(ctx, from.Handle); err != nil {
+			return err
+		}
 
 		tx = &Tx{Request: r, Branch: b, readOnly: mode.ReadOnly, goroutine: goroutineID(), ended: make(chan struct{})}
 		tx.start = tx.mark("")
