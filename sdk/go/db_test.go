@@ -186,12 +186,22 @@ func TestMismatchedContexts(t *testing.T) {
 	})
 	must(t, err)
 	is(t, w.write(ended), ErrNoTransaction)
-	equal(t, "the error advises Local", strings.Contains(fmt.Sprint(w.write(ended)), "concordat.Local"), true)
 	_, err = tx.Exec("UPDATE a")
 	is(t, err, ErrNoTransaction)
 	is(t, tx.Commit(), ErrNoTransaction)
 	is(t, AfterCommit(ended, func() { t.Error("called") }), ErrNoTransaction)
 	equal(t, "statements", w.matching("UPDATE"), "UPDATE")
+}
+
+func TestBackgroundWorkIsToldToUseLocal(t *testing.T) {
+	w := newWorld(t)
+	for _, end := range []func(context.Context) error{w.write, SetRollbackOnly} {
+		var detached context.Context
+		_, _ = w.Transaction(background, func(ctx context.Context) error { detached = context.WithoutCancel(ctx); return end(ctx) })
+
+		equal(t, "the error advises Local", strings.Contains(fmt.Sprint(w.write(detached)), "concordat.Local"), true)
+		must(t, w.write(Local(detached)))
+	}
 }
 
 func TestStrictPool(t *testing.T) {

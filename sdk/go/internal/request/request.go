@@ -148,12 +148,15 @@ func (r *Request) interruption() error {
 	return r.refusal(r.ended)
 }
 
-// refusal needs mu.
+// refusal returns why work is refused, or nil. It needs mu.
 func (r *Request) refusal(tooLate bool) error {
-	if r.failure != nil {
-		return r.failure
-	}
 	cause := r.ctx.Err()
+	if r.failure != nil {
+		if !tooLate {
+			return r.failure
+		}
+		cause = r.failure
+	}
 	if !tooLate && cause == nil {
 		return nil
 	}
