@@ -83,7 +83,7 @@ var pythonCases = []Case{
 		c.UseStrict()
 		c.Request(c.Row("a").Add(1), c.Row("strict").Exec(1)).Fails("second-call", "two engines")
 	}},
-	{Name: "Python/a job queue whose trigger notifies is refused with advice", On: onPostgres, Run: func(c *C) {
+	{Name: "Python/a job queue whose trigger notifies is refused with advice", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
 		jobs := Unique("jobs")
 		c.A.Define(c, fmt.Sprintf(`CREATE TABLE %[1]s (n int);
 			CREATE FUNCTION %[1]s_added() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN NOTIFY jobs; RETURN NULL; END $$;
