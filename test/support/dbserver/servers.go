@@ -31,8 +31,14 @@ func newPostgres(p *database.Postgres, err error) (*Postgres, error) {
 
 // Standby starts a streaming replica of p.
 func (p *Postgres) Standby(ctx context.Context) (*Postgres, error) {
+	// A directory in $PATH may have links to only some of the server's programs.
+	server, err := filepath.EvalSymlinks(filepath.Join(p.Bin, "postgres"))
+	if err != nil {
+		return nil, err
+	}
+
 	return newPostgres(database.StartPostgresWith(ctx, p.Bin, p.Password(), func(s *database.Postgres) error {
-		return s.Run(ctx, filepath.Join(p.Bin, "pg_basebackup"), "--pgdata", s.Dir(), "--write-recovery-conf", "--checkpoint", "fast",
+		return s.Run(ctx, filepath.Join(filepath.Dir(server), "pg_basebackup"), "--pgdata", s.Dir(), "--write-recovery-conf", "--checkpoint", "fast",
 			"--no-sync", "--dbname", p.AdminDSN("postgres"))
 	}))
 }
