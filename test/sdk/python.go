@@ -15,7 +15,7 @@ func init() {
 	)
 	blocking := Skip{"L9/cancellation*": uncancellable, "cluster/cancellation*": uncancellable, "asyncio/*": uncancellable}
 	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
-	sqlalchemy := Skip{"Django/*": "another ORM", "L7/the framework's own hook*": "SQLAlchemy calls after_commit itself, and offers no way to delay it"}
+	sqlalchemy := Skip{"Django/*": "another ORM", "L7/the framework's own hook*": "listeners of SQLAlchemy's after_commit cannot be delayed, and are refused"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
 	withoutPool := Skip{"L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
 	skip := func(parts ...Skip) Skip {
@@ -169,6 +169,13 @@ var pythonCases = []Case{
 		x := c.Row("a")
 		c.Request(Op("reader", x.Add(1), Begin("a", x.Add(2))).With("db", "a").With("sql", x.Select())).OK("100")
 		x.Is(103)
+	}},
+	{Name: "SQLAlchemy/an engine that connects to another database within a request is refused", On: []Engine{Postgres, MariaDB, MySQL}, Run: func(c *C) {
+		y := c.Row("b")
+		toA, toB, add := Op("route").With("db", "a"), Op("route").With("db", "b"), Exec("routed", y.Update(1))
+		c.Transaction(toB, add, toA, Try(add)).Fails("rollback-only", "one engine for each")
+		c.Transaction(toB, add, add).OK()
+		y.Is(102)
 	}},
 	{Name: "SQLAlchemy/closing after reads keeps the calls made meanwhile, and a rollback does not", Run: func(c *C) {
 		x, y := c.Rows()

@@ -11,6 +11,11 @@ def pytest_configure() -> None:
         DATABASES={"default": sqlite, "apart": {**sqlite, "CONCORDAT": {"LOCAL": True}}},
         INSTALLED_APPS=["concordat.django"],
         MIDDLEWARE=["concordat.django.Middleware", "test_django.Forgiving"],
+        REST_FRAMEWORK={
+            "DEFAULT_AUTHENTICATION_CLASSES": [],
+            "EXCEPTION_HANDLER": "test_django.forgive",
+            "UNAUTHENTICATED_USER": None,
+        },
         ROOT_URLCONF="test_django",
     )
     django.setup()

@@ -8,6 +8,7 @@ from django.http import HttpRequest, HttpResponse
 from django.test import Client, TestCase
 from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
+from rest_framework.decorators import api_view  # type: ignore[import-untyped]
 from support import receipts, signed
 
 import concordat
@@ -19,7 +20,12 @@ class Forgiving(MiddlewareMixin):
         return HttpResponse("sorry") if isinstance(exception, ValueError) else None
 
 
+def forgive(exception: Exception, context: object) -> HttpResponse:
+    return HttpResponse("sorry")
+
+
 urlpatterns = [
+    path("rest", api_view()(lambda request: 1 / 0)),
     path("fail", lambda request: HttpResponse(int("no number"))),
     path("query/<alias>", lambda request, alias: HttpResponse(connections[alias].cursor().execute("SELECT 1"))),
 ]
@@ -40,9 +46,10 @@ def table() -> Iterator[None]:
     assert rows() == []
 
 
-def test_a_middleware_cannot_turn_an_exception_into_a_success() -> None:
-    assert receipts(Client().get("/fail", headers=signed())) == "failed rollback-only"
-    assert Client().get("/fail").content == b"sorry"
+@pytest.mark.parametrize("url", ["/fail", "/rest"])
+def test_an_exception_cannot_be_turned_into_a_success(url: str) -> None:
+    assert receipts(Client().get(url, headers=signed())) == "failed rollback-only"
+    assert Client().get(url).content == b"sorry"
 
 
 def test_the_advice_for_the_default_database_reaches_the_caller_and_works() -> None:

@@ -3,14 +3,17 @@
 import asyncio
 import subprocess
 import sys
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy.orm import Session
 from support import handle, signed
 
 import concordat.sqlalchemy
+import concordat.testing
 
 
 def test_an_engine_stays_wrapped_after_dispose() -> None:
@@ -57,3 +60,21 @@ print(*concordat.wsgi.Middleware(lambda *_: engine.connect().exec_driver_sql("SE
 def test_an_asyncio_engine_is_refused_in_a_blocking_request() -> None:
     engine = concordat.sqlalchemy.wrap(create_async_engine("postgresql+asyncpg://"))
     assert "ASGI middleware" in handle(lambda: asyncio.run(engine.connect().start())).text
+
+
+@pytest.mark.parametrize("allowed", [False, True])
+@concordat.testing.enable()
+def test_a_commit_listener_is_not_told_of_the_local_commit_unless_it_expects_that(allowed: bool) -> None:
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    session, events = Session(concordat.sqlalchemy.wrap(engine, allow_commit_listeners=allowed)), []
+    sqlalchemy.event.listen(session, "after_commit", lambda _: concordat.after_commit(lambda: events.append("sent")))
+
+    @concordat.transaction
+    def work() -> None:
+        with session.begin():
+            session.execute(sqlalchemy.text("CREATE TABLE t (n int)"))
+        events.append("returned")
+
+    with nullcontext() if allowed else pytest.raises(concordat.RollbackOnlyError, match="allow_commit_listeners"):
+        work()
+    assert events == (["returned", "sent"] if allowed else [])

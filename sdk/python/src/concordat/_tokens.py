@@ -18,17 +18,17 @@ class Token(NamedTuple):
         return self.text if self.kind in ("word", "symbol") else ""
 
 
-_LETTER = r"A-Za-z_\x80-\U0010ffff"
+_LETTER = r"(?:[A-Za-z_]|[^\x00-\x7f])"
 _COMMON = rf"""
     | (?P<parameter> %[sbt] | %\([^()'"]*\)[sbt] | \$[0-9]+ )
-    | (?P<word> [{_LETTER}][{_LETTER}0-9$]* | [0-9]+ )
+    | (?P<word> {_LETTER}(?:{_LETTER}|[0-9$])* | [0-9]+ )
     | (?P<symbol> :: | := | %% | . )
 """
 _POSTGRES = re.compile(
     rf"""
       (?P<space> [ \t\n\r\f\v]+ | --[^\n\r]* )
     | (?P<comment> /\* )
-    | (?P<dollar> \$(?:[{_LETTER}][{_LETTER}0-9]*)?\$ )
+    | (?P<dollar> \$(?:{_LETTER}(?:{_LETTER}|[0-9])*)?\$ )
     | (?P<literal> [Ee]'[^'\\]*(?:(?:\\.|'')[^'\\]*)*' | '[^']*(?:''[^']*)*' )
     | (?P<name> "[^"]*(?:""[^"]*)*" )
     {_COMMON}""",

@@ -21,6 +21,9 @@ import concordat
 
 urlpatterns = []
 
+# PyMySQL would load the system's certificates for every connection, which takes longer than most requests.
+MYSQL_OPTIONS = {} if importlib.util.find_spec("MySQLdb") else {"ssl_disabled": True}
+
 
 def entry(name, pool):
     postgres = pool["kind"] == "postgres"
@@ -28,7 +31,7 @@ def entry(name, pool):
         "ENGINE": "django.db.backends." + ("postgresql" if postgres else "mysql"),
         "NAME": pool["database"],
         **{key.upper(): pool[key] for key in ("user", "password", "host", "port")},
-        "OPTIONS": {"pool": {"min_size": 1, "max_size": pool["size"]}} if postgres else {},
+        "OPTIONS": {"pool": {"min_size": 1, "max_size": pool["size"]}} if postgres else MYSQL_OPTIONS,
         "DISABLE_SERVER_SIDE_CURSORS": bool(pool.get("pooler")),
         "CONCORDAT": {"PARTICIPANT": pool.get("participant") or None, "STRICT": name == "strict"},
     }

@@ -4,7 +4,7 @@ import contextlib
 import contextvars
 
 from script import done
-from sqlalchemy import URL, BigInteger, create_engine, event, select, text, update
+from sqlalchemy import URL, BigInteger, NullPool, create_engine, event, select, text, update
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
@@ -19,6 +19,7 @@ DRIVERS = {
 }
 
 schema = contextvars.ContextVar("schema", default="public")
+destination = contextvars.ContextVar("destination")
 
 
 class Base(DeclarativeBase):
@@ -73,17 +74,28 @@ class Database:
         )
         event.listen(tenants.pool, "checkout", set_schema)
 
-    def create(self, pool, postgres, mysql):
+        # A listener gives each connection the address of another engine.
+        routed = self.engines["routed"] = concordat.sqlalchemy.wrap(
+            self.create(pools["b"], *DRIVERS[access], poolclass=NullPool)
+        )
+
+        @event.listens_for(routed.dialect, "do_connect")
+        def route(dialect, record, args, options):
+            return dialect.connect(*args, **options | dialect.create_connect_args(destination.get())[1])
+
+    def create(self, pool, postgres, mysql, **pooling):
         driver = f"postgresql+{postgres}" if pool["kind"] == "postgres" else f"mysql+{mysql}"
         url = URL.create(driver, pool["user"], pool["password"], pool["host"], pool["port"], pool["database"])
         options = {"prepare_threshold": None} if pool.get("pooler") and postgres == "psycopg" else {}
         if self.asynchronous and driver == "postgresql+psycopg":
             options = {"prepare_threshold": 0}  # the library must not send two statements as one
+        if driver == "mysql+pymysql":
+            options = {"ssl_disabled": True}  # it would load the system's certificates for every connection
         create = create_async_engine if self.asynchronous else create_engine
-        return create(url, pool_size=pool["size"], max_overflow=0, connect_args=options)
+        return create(url, connect_args=options, **pooling or {"pool_size": pool["size"], "max_overflow": 0})
 
     def in_use(self):
-        return sum(engine.pool.checkedout() for engine in self.engines.values())
+        return sum(engine.pool.checkedout() for name, engine in self.engines.items() if name != "routed")
 
     def apart(self, scope):
         return contextlib.nullcontext()
@@ -168,6 +180,10 @@ class Database:
     async def tenant(self, scope, step):
         """Choose the schema of the pool tenants."""
         schema.set(step["schema"])
+
+    async def route(self, scope, step):
+        """Let the pool routed connect to the database of another."""
+        destination.set(self.engines[step["db"]].url)
 
     async def unwrapped(self, scope, step):
         """Run SQL on an engine that is not wrapped."""

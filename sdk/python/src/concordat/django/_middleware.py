@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import importlib.util
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractContextManager
@@ -76,7 +77,10 @@ class Middleware:
 
     def _begin(self, request: HttpRequest) -> IncomingRequest | Reply | None:
         header = request.META.get("HTTP_CONCORDAT_TRANSACTION")
-        return self._service.begin(request.method or "", request.path_info, header, asynchronous=self._async)
+        incoming = self._service.begin(request.method or "", request.path_info, header, asynchronous=self._async)
+        if isinstance(incoming, IncomingRequest):
+            _watch_rest_framework()  # not at the start, where it would change the order of the application's imports
+        return incoming
 
 
 @functools.cache
@@ -98,6 +102,22 @@ def _watch_exceptions() -> None:
         return original(self, exception, request)
 
     BaseHandler.process_exception_by_middleware = process  # type: ignore[method-assign]
+
+
+@functools.cache
+def _watch_rest_framework() -> None:
+    """Django REST framework handles exceptions inside its views, so Django does not see them."""
+    if not importlib.util.find_spec("rest_framework"):
+        return
+    view = importlib.import_module("rest_framework.views").APIView
+    original = view.handle_exception
+
+    @functools.wraps(original)
+    def handle(self: object, exc: Exception) -> Any:
+        report_exception(exc)
+        return original(self, exc)
+
+    view.handle_exception = handle
 
 
 def _response(reply: Reply) -> HttpResponse:

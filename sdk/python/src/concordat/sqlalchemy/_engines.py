@@ -6,6 +6,7 @@ SQLAlchemy's events can watch a checkout, but not replace it. So the pool gets a
 from __future__ import annotations
 
 import asyncio
+import copy
 import functools
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -15,14 +16,14 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import sqlalchemy.pool
-from sqlalchemy import Engine, Pool, QueuePool, exc, util
+from sqlalchemy import Engine, NullPool, Pool, QueuePool, exc, util
 
 from .._branch import Branch
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection
-from .._driver import Lease, PoolTimeoutError
+from .._driver import Lease, PoolTimeoutError, query
 from .._errors import Error
-from .._request import Request, Scope, current
+from .._request import LOCAL, Bound, Request, Scope, current
 from .._runtime import Asyncio, Runtime
 from .._savepoints import LocalTransaction
 
@@ -43,16 +44,25 @@ _DRIVERS: dict[str, Dialect] = {
     "asyncmy": "mysql",
 }
 
+_DESTINATION = {
+    "postgres": "SELECT inet_server_addr(), inet_server_port(), current_database(), current_user, current_schema",
+    "mysql": "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER()",
+}
+
 _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
 
 
-def wrap(engine: EngineT, *, participant: str | None = None, strict: bool = False) -> EngineT:
+def wrap(
+    engine: EngineT, *, participant: str | None = None, strict: bool = False, allow_commit_listeners: bool = False
+) -> EngineT:
     """Make an engine take part in transactions, and return it. Outside a run it works as before.
 
     Args:
         engine: An engine for PostgreSQL, MariaDB or MySQL. Another is refused in a transaction, except in test mode.
         participant: The participant's name. It is needed only if the database has several.
         strict: Refuse work outside a run unless it is local, so that a lost context cannot commit alone.
+        allow_commit_listeners: Let a session commit in a run although its event after_commit has listeners. They are
+            called at the local commit, so they must give their effects to ``concordat.after_commit``.
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
@@ -60,7 +70,7 @@ def wrap(engine: EngineT, *, participant: str | None = None, strict: bool = Fals
     _check_private_parts(sync)
 
     dialect: Any = sync.dialect
-    database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant)
+    database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, allow_commit_listeners)
     sync.pool.__class__ = _joining(type(sync.pool), database, strict)  # Engine.dispose creates the next pool from it
 
     dialect.do_begin = _intercept(dialect.do_begin, _begin)
@@ -70,13 +80,14 @@ def wrap(engine: EngineT, *, participant: str | None = None, strict: bool = Fals
     return engine
 
 
-def wrapped_database(engine: Engine) -> Database | None:
+def wrapped_database(engine: Engine) -> _Engine | None:
     return getattr(engine.pool, "_concordat", None)
 
 
 def _check_private_parts(engine: Engine) -> None:
     fairy = getattr(sqlalchemy.pool, "_ConnectionFairy", None)
     parts = [(engine.dialect, "_on_connect_isolation_level"), (fairy, "_close_special"), (fairy, "_connection_record")]
+    parts.append((engine.pool, "_creator"))
     if isinstance(engine.pool, QueuePool):
         parts.append((engine.pool, "_timeout"))
 
@@ -85,7 +96,7 @@ def _check_private_parts(engine: Engine) -> None:
 
 
 class _Engine(Database):
-    def __init__(self, engine: Engine, participant: str | None) -> None:
+    def __init__(self, engine: Engine, participant: str | None, allow_commit_listeners: bool) -> None:
         super().__init__(
             _DRIVERS.get(engine.driver, "other"),
             participant,
@@ -93,6 +104,17 @@ class _Engine(Database):
             f"{', '.join(_DRIVERS)}, or use this engine in concordat.local()",
         )
         self.engine = engine
+        self.allow_commit_listeners = allow_commit_listeners
+        self._destination: object = None
+
+    @property
+    def may_route(self) -> bool:
+        """Whether the application's code opens a connection for each checkout, and so could choose its database."""
+        pool = self.engine.pool
+        if not isinstance(pool, NullPool) or self.dialect not in _DESTINATION:
+            return False
+        has_creator = getattr(pool._creator, "__module__", None) != sqlalchemy.create_engine.__module__
+        return has_creator or bool(self.engine.dialect.dispatch.do_connect)
 
     def lease(self, wait: float) -> Lease:
         token = _pool_wait.set(wait)
@@ -102,7 +124,24 @@ class _Engine(Database):
             raise PoolTimeoutError from error
         finally:
             _pool_wait.reset(token)
-        return Lease(pooled.dbapi_connection, pooled.close, pooled.invalidate, pooled)
+
+        lease = Lease(pooled.dbapi_connection, pooled.close, pooled.invalidate, pooled)
+        if self.may_route:
+            try:
+                self._check_destination(lease.connection)
+            except BaseException:
+                lease.discard()
+                raise
+        return lease
+
+    def _check_destination(self, connection: Any) -> None:
+        destination = query(connection, _DESTINATION[self.dialect])
+        self._destination = self._destination or destination
+        if destination != self._destination:
+            raise Error(
+                "the engine's creator or do_connect listener has chosen another database, user or schema, but a "
+                "request has one connection for each engine: use one engine for each"
+            )
 
 
 class _AsyncEngine(_Engine):
@@ -158,6 +197,16 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 
 
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
+    if database.may_route:
+        # What is known about one request's database says nothing about that of the next.
+        database = request.storage.setdefault(database, copy.copy(database))
+        if database in request.branches:
+            try:
+                with Bound(LOCAL):
+                    database.lease(request.remaining()).release()  # to see where this checkout would go
+            except Error as error:
+                raise request.forbid(str(error)) from None
+
     branch = database.join(request, database.lease)
     connection = PooledConnection(branch, autocommit=True)
 
@@ -187,6 +236,7 @@ class PooledConnection(Connection):
         super().__init__(branch, autocommit)
         self.is_valid = True
         self.session_scope: Scope | None = None  # of the session that has opened this connection
+        self.before_commit: Callable[[], None] | None = None
         self._rolled_back: LocalTransaction | None = None
 
         self._pooled = pooled = branch.lease.pooled
@@ -207,6 +257,11 @@ class PooledConnection(Connection):
         if not soft:
             self.is_valid = False
             self.close()
+
+    def commit(self) -> None:
+        if self.before_commit:
+            self.before_commit()
+        super().commit()
 
     def rollback(self) -> None:
         transaction = self._rolled_back = self._transaction

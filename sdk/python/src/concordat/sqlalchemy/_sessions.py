@@ -141,8 +141,24 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
     if request := current():
         scope = _refuse_older(request, session).scopes.get(transaction)
         pooled: object = connection.connection
-        if isinstance(pooled, PooledConnection) and not transaction.nested and session.bind is not connection:
+        database = wrapped_database(connection.engine)
+        if not database or not isinstance(pooled, PooledConnection) or transaction.nested:
+            return
+
+        if session.bind is not connection:
             pooled.session_scope = scope
+        if not database.allow_commit_listeners:
+            pooled.before_commit = lambda: _refuse_commit_listeners(request, session)
+
+
+def _refuse_commit_listeners(request: Request, session: Session) -> None:
+    # They cannot be delayed: they usually read state of the session, which is gone by the time of the global commit.
+    has_listeners = len(session.dispatch.after_commit) > 1  # one is this module's
+    if has_listeners and not request.ended:
+        raise request.forbid(
+            "the session's event after_commit has listeners, which would be told of a commit that may never happen: "
+            "let them give their effects to concordat.after_commit, and pass allow_commit_listeners=True to wrap"
+        )
 
 
 @event.listens_for(Session, "after_attach", raw=True)
