@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any
+from unittest.mock import AsyncMock
 
 import fastapi
 import flask
@@ -10,11 +11,14 @@ import httpx
 import pytest
 import sqlalchemy
 from fastapi.middleware.gzip import GZipMiddleware
+from sqlalchemy.orm import Session
+from starlette.background import BackgroundTask
 from support import application, handle, receipts, signed, wsgi_client
 
 import concordat
 import concordat.asgi
 import concordat.sqlalchemy
+import concordat.testing
 import concordat.wsgi
 
 
@@ -175,3 +179,20 @@ def test_a_second_middleware_cannot_lose_its_receipts() -> None:
     response = wsgi_client(inner).get("/", headers=signed())
     assert receipts(response) == "failed rollback-only"
     assert "installed twice" in response.text
+
+
+@concordat.testing.enable()
+def test_a_background_task_survives_the_rollback_of_a_dependency() -> None:
+    events = []
+    concordat.asgi.Middleware(fastapi.FastAPI())
+    response = fastapi.Response(background=BackgroundTask(lambda: events.append("task")))
+
+    @concordat.transaction
+    async def respond() -> None:
+        with Session().begin() as dependency:
+            await response({"type": "http"}, AsyncMock(), AsyncMock())
+            dependency.rollback()
+        events.append("returned")
+
+    asyncio.run(respond())
+    assert events == ["returned", "task"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
@@ -18,7 +18,7 @@ from ._calls import REDIRECTS_WITHOUT_EFFECT
 from ._errors import ConflictError, RollbackOnlyError, SecondCallError
 from ._headers import MAX_TIMEOUT, RECEIPTS_HEADER, TRANSACTION_HEADER, Signature, load_keys, verify_request
 from ._isolation import Isolation, check_level
-from ._request import Bound, Failure, Request, current, logger, milliseconds
+from ._request import Bound, Failure, Request, current, logger, milliseconds, require_request
 from ._runtime import Asyncio, Backoff, Threads, drive
 
 if TYPE_CHECKING:
@@ -308,6 +308,14 @@ def report_exception(error: BaseException) -> None:
     """
     if (incoming := _current_incoming()) and error is not incoming._older_exception:
         incoming._exception = error
+
+
+def add_background_task(task: Callable[[], object]) -> None:
+    """Delay what a framework would run after the response until the global commit. The task may be async.
+
+    It belongs to the whole request. So unlike an after_commit callback, it survives a local rollback.
+    """
+    require_request("add_background_task").add_callback(task)
 
 
 def must_send(headers: Headers, held_bytes: int) -> bool:

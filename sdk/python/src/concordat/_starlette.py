@@ -15,8 +15,8 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from . import after_commit, in_transaction
-from .adapters import report_exception
+from . import in_transaction
+from .adapters import add_background_task, report_exception
 
 
 def install() -> None:
@@ -67,7 +67,7 @@ def _join(response: Response) -> Response:
     # A background task expects the handler's work to be committed. FastAPI also passes empty lists of them.
     background = getattr(response, "background", None)
     if background is not None and getattr(background, "tasks", None) != []:
-        after_commit(background.__call__)
+        add_background_task(background.__call__)
         response = copy.copy(response)  # the application may use it again
         response.background = None
     return response

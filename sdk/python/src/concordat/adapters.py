@@ -6,7 +6,16 @@ every request while ``concordat.in_transaction()`` is true; examples/aiohttp_cli
 
 from ._calls import OutgoingCall
 from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
-from ._service import IncomingRequest, Reply, Route, Service, ServiceOptions, must_send, report_exception
+from ._service import (
+    IncomingRequest,
+    Reply,
+    Route,
+    Service,
+    ServiceOptions,
+    add_background_task,
+    must_send,
+    report_exception,
+)
 
 __all__ = [
     "RECEIPTS_HEADER",
@@ -17,6 +26,7 @@ __all__ = [
     "Route",
     "Service",
     "ServiceOptions",
+    "add_background_task",
     "must_send",
     "report_exception",
 ]
