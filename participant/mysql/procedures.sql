@@ -7,6 +7,11 @@
 --   CALL concordat_mark_branch(...);
 --   XA END ...; XA PREPARE ...;
 --   CALL concordat_end_branch();
+--   CALL concordat_refuse_session_locks();
+--
+-- The agent, a process of Concordat beside this database, then runs XA COMMIT or XA ROLLBACK, unless the application
+-- that began the distributed transaction has done so. A participant is a name under which Concordat knows this
+-- database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
 --
 -- The procedures run with their caller's privileges, and use only the tables concordat_owner and concordat_marker.
 -- They keep the state of a branch in the user variables @concordat_*.

@@ -8,11 +8,15 @@
 --   CALL concordat.mark_branch(...);
 --   PREPARE TRANSACTION '...';
 --
+-- The agent, a process of Concordat beside this database, then runs COMMIT PREPARED or ROLLBACK PREPARED, unless the
+-- application that began the distributed transaction has done so. A participant is a name under which Concordat knows
+-- this database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
+--
 -- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
 --
--- Privileges: applications can read the names of the participants, and have no other access to the tables above. The
--- routines with SECURITY DEFINER use those tables for them. Each has a fixed search path, builds no dynamic SQL, and
--- touches no table of an application.
+-- Privileges: applications can read the names of the participants, and have no other access to the tables of the schema
+-- concordat. The routines with SECURITY DEFINER use those tables for them. Each has a fixed search path, builds no
+-- dynamic SQL, and touches no table of an application.
 --
 -- All settings and locks end with the transaction, so the routines work through a pooler in transaction mode.
 -- The agent replaces the routines when it starts, if a body differs.
