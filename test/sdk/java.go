@@ -15,7 +15,6 @@ var quickJVM = []string{"-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"}
 func init() {
 	const withSpring, noSpring = "Spring takes the connections", "the variant does not use Spring"
 	const hook, noHooks = "L7/the framework's own hook*", "JDBC has no hooks"
-	withJPA := Skip{"JDBC/*": withSpring}
 	withTemplates := Skip{"JDBC/*": withSpring, "Spring/Hibernate*": "the variant does not use Hibernate"}
 	Languages["java"] = Language{
 		Build: buildJava,
@@ -25,10 +24,12 @@ func init() {
 				"Spring/*": noSpring, hook: noHooks,
 				"L1/outside a run the pool works as before": "the driver sets the isolation level for the session, which pgbouncer does not keep",
 			}},
-			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: withJPA},
+			{Name: "jpa+resttemplate", On: []Engine{Postgres}, Skip: Skip{"JDBC/*": withSpring}},
 			{Name: "jdbctemplate+restclient", Main: true, On: []Engine{Postgres, MariaDB, MySQL}, Skip: withTemplates},
 			{Name: "jdbctemplate+webclient", On: []Engine{Postgres}, Skip: withTemplates},
-			{Name: "boot3+jpa+feign", On: []Engine{MariaDB}, Skip: withJPA},
+			{Name: "boot3+jpa+feign", On: []Engine{MariaDB}, Skip: Skip{
+				"JDBC/*": withSpring, "L5/cancellation of a parallel call*": "Feign's default client cannot be interrupted",
+			}},
 		},
 		Skip:  Skip{"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back"},
 		Cases: javaCases,

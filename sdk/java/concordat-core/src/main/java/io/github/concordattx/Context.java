@@ -1,21 +1,21 @@
 package io.github.concordattx;
 
-import java.util.HashSet;
-import java.util.Set;
+import java.util.Map;
 
 /**
  * What a thread works for. A thread outside any run has no context.
  *
  * @param request null for local work
  * @param joined false in a task that the request has handed to an executor without propagating itself
- * @param parents the threads that have propagated the request to this one
+ * @param parents the threads that have propagated the request to this one, each with the
+ *     position in its {@link Effects} at which they did
  */
-record Context(Request request, boolean joined, Set<Thread> parents) {
-    static final Context LOCAL = new Context(null, false, Set.of());
+record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
+    static final Context LOCAL = new Context(null, false, Map.of());
     private static final ThreadLocal<Context> CURRENT = new ThreadLocal<>();
 
     static Context of(Request request) {
-        return new Context(request, true, Set.of());
+        return new Context(request, true, Map.of());
     }
 
     /** Returns the context of a task that this thread hands to another, which may be null. */
@@ -24,14 +24,7 @@ record Context(Request request, boolean joined, Set<Thread> parents) {
         if (context == null || context.request == null) {
             return context;
         }
-        return new Context(context.request, context.joined && takesPart, threads());
-    }
-
-    /** Returns this thread, which must have a context, and those that it works for. */
-    static Set<Thread> threads() {
-        Set<Thread> threads = new HashSet<>(CURRENT.get().parents);
-        threads.add(Thread.currentThread());
-        return threads;
+        return new Context(context.request, context.joined && takesPart, context.request.effects.begin().origins);
     }
 
     static Context current() {

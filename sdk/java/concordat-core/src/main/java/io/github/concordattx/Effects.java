@@ -1,6 +1,7 @@
 package io.github.concordattx;
 
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
@@ -13,9 +14,11 @@ import java.util.function.Consumer;
  * cannot undo these, so each remembers when and for which threads it was made.
  */
 final class Effects {
-    /** One call, payload or callback. */
+    /** One call, payload, callback, or task for another thread. */
     static final class Effect {
-        private final Set<Thread> threads = Context.threads();
+        /** The threads that have led to it, each with the position at which it did. */
+        final Map<Thread, Integer> origins = new HashMap<>(Context.current().parents());
+
         private boolean commitsSomething;
         private volatile boolean rolledBack;
     }
@@ -34,6 +37,7 @@ final class Effects {
 
     synchronized Effect begin() {
         Effect effect = new Effect();
+        effect.origins.put(Thread.currentThread(), history.size());
         history.add(effect);
         return effect;
     }
@@ -58,10 +62,10 @@ final class Effects {
         return history.size();
     }
 
-    /** Notes that the application has rolled back what a thread and its tasks have done since a position. */
+    /** Notes that the application has rolled back what a thread has done or started since a position. */
     synchronized void rollBack(int position, Thread thread) {
         for (Effect effect : history.subList(position, history.size())) {
-            if (effect.threads.contains(thread)) {
+            if (effect.origins.getOrDefault(thread, -1) >= position) {
                 effect.rolledBack = true;
             }
         }

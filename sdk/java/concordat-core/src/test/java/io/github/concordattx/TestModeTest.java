@@ -9,6 +9,7 @@ import java.sql.Statement;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.UUID;
+import java.util.function.Function;
 import javax.sql.DataSource;
 import org.h2.jdbcx.JdbcDataSource;
 import org.junit.jupiter.api.BeforeEach;
@@ -65,6 +66,23 @@ class TestModeTest {
                 .isInstanceOf(ConcordatException.RollbackOnly.class)
                 .hasMessageContaining("declined");
         assertThat(rows()).isEmpty();
+    }
+
+    @Test
+    void aLocalRollbackDropsOnlyTheCallbacksOfTasksThatItHasStarted() throws InterruptedException {
+        List<String> ran = new ArrayList<>();
+        Function<String, Thread> task =
+                name -> new Thread(Concordat.propagate(() -> Concordat.afterCommit(() -> ran.add(name))));
+        transaction.run(() -> {
+            Thread earlier = task.apply("earlier");
+            LocalScope scope = LocalScope.begin();
+            for (Thread thread : List.of(earlier, task.apply("inside"))) {
+                thread.start();
+                thread.join();
+            }
+            scope.rolledBack();
+        });
+        assertThat(ran).containsExactly("earlier");
     }
 
     @Test

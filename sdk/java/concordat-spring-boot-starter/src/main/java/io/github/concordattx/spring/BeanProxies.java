@@ -32,7 +32,7 @@ final class BeanProxies {
     }
 
     /** A proxy cannot intercept a final method or the access to a field, such as a router's map of tenants. */
-    private static void shareFinalFields(Object bean, Object proxy) {
+    static void shareFinalFields(Object bean, Object proxy) {
         ReflectionUtils.doWithFields(
                 bean.getClass(),
                 field -> field.set(proxy, field.get(bean)),

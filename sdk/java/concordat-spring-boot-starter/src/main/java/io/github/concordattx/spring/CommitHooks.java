@@ -14,6 +14,12 @@ import org.springframework.util.ClassUtils;
  * calls them.
  */
 final class CommitHooks implements TransactionSynchronization {
+    private final List<String> cleanupClasses;
+
+    CommitHooks(List<String> cleanupClasses) {
+        this.cleanupClasses = cleanupClasses;
+    }
+
     @Override
     public int getOrder() {
         return HIGHEST_PRECEDENCE;
@@ -28,6 +34,32 @@ final class CommitHooks implements TransactionSynchronization {
     @Override
     public void afterCommit() {
         replace();
+    }
+
+    @Override
+    public void beforeCommit(boolean readOnly) {
+        if (!readOnly) {
+            TransactionSynchronizationManager.getSynchronizations().forEach(this::refuseIfAmbiguous);
+        }
+    }
+
+    /** afterCompletion may announce the commit, which must wait, or clean up this thread, which must not. */
+    private void refuseIfAmbiguous(TransactionSynchronization s) {
+        String name = s.getClass().getName();
+        // Only what is bound to a thread needs to be suspended.
+        boolean cleansUp = overrides(s, "suspend") || cleanupClasses.contains(name);
+        if (!mustWait(s) && !cleansUp && overrides(s, "afterCompletion", int.class)) {
+            String message = name
+                    + ".afterCompletion would be told of a commit that has not happened yet. To wait for the global outcome,"
+                    + " let it also override afterCommit. If it only cleans up, list it in concordat.cleanup-synchronizations";
+            Concordat.setRollbackOnly(message);
+            throw new IllegalStateException(message); // After a TransactionException, Spring would not roll back.
+        }
+    }
+
+    private static boolean overrides(TransactionSynchronization s, String method, Class<?>... parameters) {
+        return ClassUtils.getMethod(s.getClass(), method, parameters).getDeclaringClass()
+                != TransactionSynchronization.class;
     }
 
     private void replace() {
@@ -48,8 +80,7 @@ final class CommitHooks implements TransactionSynchronization {
             return false;
         }
         return s.getClass().getPackage().equals(TransactionalEventListener.class.getPackage())
-                || ClassUtils.getMethod(s.getClass(), "afterCommit").getDeclaringClass()
-                        != TransactionSynchronization.class;
+                || overrides(s, "afterCommit");
     }
 
     private record Deferred(TransactionSynchronization target) implements TransactionSynchronization {

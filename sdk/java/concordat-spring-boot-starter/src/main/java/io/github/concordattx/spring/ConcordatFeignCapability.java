@@ -12,6 +12,7 @@ import java.util.Collection;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
+import java.util.concurrent.TimeUnit;
 
 /**
  * Lets the calls of a Feign client take part in the run of their thread. Every {@code @FeignClient} has it already; add
@@ -29,12 +30,11 @@ public final class ConcordatFeignCapability implements Capability {
 
     private static Response execute(OutgoingCall call, Client client, Request request, Request.Options options)
             throws IOException {
+        // Feign's default client ignores interrupts, so only this keeps a call from outlasting its run.
+        long left = call.timeLeft().toMillis() + 1;
+        long readTimeout = options.readTimeoutMillis() == 0 ? left : Math.min(left, options.readTimeoutMillis());
         Request.Options withoutRedirects = new Request.Options(
-                options.connectTimeout(),
-                options.connectTimeoutUnit(),
-                options.readTimeout(),
-                options.readTimeoutUnit(),
-                false);
+                options.connectTimeout(), options.connectTimeoutUnit(), readTimeout, TimeUnit.MILLISECONDS, false);
         Redirects redirects =
                 new Redirects(URI.create(request.url()), request.httpMethod().name());
 

@@ -24,6 +24,8 @@ import org.springframework.util.Assert;
  * @param signingKeys Secret keys that callers and services share, each of at least 32 characters. The first signs.
  * @param allowSuspension Whether a method with REQUIRES_NEW or NOT_SUPPORTED leaves the transaction and commits alone, as
  *     with JTA. If not, it fails the transaction unless it is read-only.
+ * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
+ *     so may run at the end of the local transaction.
  * @param service Options of all routes.
  * @param routes Options of some routes. The first entry that matches a request applies.
  * @param dataSources Options of each data source, by the name of its bean.
@@ -37,6 +39,7 @@ public record ConcordatProperties(
         String ca,
         @DefaultValue List<String> signingKeys,
         boolean allowSuspension,
+        @DefaultValue List<String> cleanupSynchronizations,
         @DefaultValue Service service,
         @DefaultValue List<RouteOverride> routes,
         @DefaultValue Map<String, Pool> dataSources) {

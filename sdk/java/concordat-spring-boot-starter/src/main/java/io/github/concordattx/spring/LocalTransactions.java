@@ -2,7 +2,9 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.LocalScope;
+import java.util.Collection;
 import java.util.IdentityHashMap;
+import java.util.List;
 import java.util.Map;
 import org.springframework.transaction.TransactionExecution;
 import org.springframework.transaction.TransactionExecutionListener;
@@ -16,10 +18,22 @@ final class LocalTransactions implements TransactionExecutionListener {
     private static final ThreadLocal<Map<TransactionExecution, Open>> OPEN =
             ThreadLocal.withInitial(IdentityHashMap::new);
 
+    private final List<String> cleanupClasses;
+
+    LocalTransactions(List<String> cleanupClasses) {
+        this.cleanupClasses = cleanupClasses;
+    }
+
+    /** Spring tells no listener of the end if a synchronization throws a TransactionException before the commit. */
+    private static Collection<Open> unfinished() {
+        OPEN.get().keySet().removeIf(TransactionExecution::isCompleted);
+        return OPEN.get().values();
+    }
+
     /** Returns whether code with NOT_SUPPORTED, which may write, has suspended a local transaction of a run. */
     static boolean isSuspendedInRun() {
         return Concordat.isActive()
-                && !OPEN.get().isEmpty()
+                && !unfinished().isEmpty()
                 && TransactionSynchronizationManager
                         .isSynchronizationActive() // false while the next transaction begins
                 && !TransactionSynchronizationManager.isActualTransactionActive()
@@ -30,7 +44,7 @@ final class LocalTransactions implements TransactionExecutionListener {
     @Override
     public void beforeBegin(TransactionExecution transaction) {
         boolean mayWriteAlone = Concordat.isActive() && !transaction.isNested() && !transaction.isReadOnly();
-        if (mayWriteAlone && OPEN.get().values().stream().anyMatch(open -> equals(open.manager))) {
+        if (mayWriteAlone && unfinished().stream().anyMatch(open -> equals(open.manager))) {
             throw Suspension.refuseTemplate("REQUIRES_NEW");
         }
     }
@@ -43,7 +57,7 @@ final class LocalTransactions implements TransactionExecutionListener {
 
         OPEN.get().put(transaction, new Open(this, LocalScope.begin()));
         if (!transaction.isNested() && TransactionSynchronizationManager.isSynchronizationActive()) {
-            TransactionSynchronizationManager.registerSynchronization(new CommitHooks());
+            TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses));
         }
     }
 

@@ -23,7 +23,8 @@ import org.springframework.transaction.TransactionExecutionListener;
 final class TransactionConfiguration {
     /** Spring Boot would add a listener only to the manager that it creates itself. */
     @Bean
-    static BeanPostProcessor concordatTransactionManagerPostProcessor() {
+    static BeanPostProcessor concordatTransactionManagerPostProcessor(Environment environment) {
+        List<String> cleanupClasses = ConcordatProperties.bind(environment).cleanupSynchronizations();
         return new BeanPostProcessor() {
             @Override
             public Object postProcessBeforeInitialization(Object bean, String name) {
@@ -31,7 +32,7 @@ final class TransactionConfiguration {
                         && bean instanceof ConfigurableTransactionManager manager) {
                     List<TransactionExecutionListener> listeners =
                             new ArrayList<>(manager.getTransactionExecutionListeners());
-                    listeners.add(new LocalTransactions());
+                    listeners.add(new LocalTransactions(cleanupClasses));
                     manager.setTransactionExecutionListeners(listeners);
                 }
                 return bean;

@@ -14,8 +14,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 final class TransactionalCache implements Cache {
     private final Cache target;
     private final PendingEvictions pending;
-    /** The key of the last miss. A put for it stores what was read, and does not announce a change. */
-    private volatile Object missed;
+    /** The key of this thread's last miss. A put for it stores what was read, and does not announce a change. */
+    private static final ThreadLocal<Object> MISSED = new ThreadLocal<>();
 
     TransactionalCache(Cache target, PendingEvictions pending) {
         this.target = target;
@@ -23,13 +23,12 @@ final class TransactionalCache implements Cache {
     }
 
     private static boolean mayRead() {
-        return !Concordat.isActive() || !Concordat.hasWritten();
+        return !Concordat.hasWritten();
     }
 
     /** In a local transaction, a value may have changes that the ORM has not written yet. */
     private static boolean mayFill() {
-        boolean mayHaveUnflushedChanges = Concordat.isActive()
-                && SpringHook.TRANSACTIONS
+        boolean mayHaveUnflushedChanges = SpringHook.TRANSACTIONS
                 && TransactionSynchronizationManager.isActualTransactionActive()
                 && !TransactionSynchronizationManager.isCurrentTransactionReadOnly();
         return !mayHaveUnflushedChanges && mayRead();
@@ -47,7 +46,7 @@ final class TransactionalCache implements Cache {
 
     private <T> T lookUp(Object key, Supplier<T> lookup) {
         T found = mayRead() ? lookup.get() : null;
-        missed = found == null ? key : null;
+        MISSED.set(found == null ? key : null);
         return found;
     }
 
@@ -89,14 +88,17 @@ final class TransactionalCache implements Cache {
 
     @Override
     public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
-        return Concordat.isActive() ? loader.get() : target.retrieve(key, loader);
+        return loader.get();
     }
 
     @Override
     public void put(Object key, Object value) {
+        boolean followsMiss = key.equals(MISSED.get());
+        MISSED.remove();
+
         if (mayFill()) {
             target.put(key, value);
-        } else if (!key.equals(missed) || Concordat.hasWritten()) {
+        } else if (!followsMiss || Concordat.hasWritten()) {
             evict(key);
         }
     }

@@ -25,6 +25,7 @@ import org.springframework.cache.CacheManager;
 import org.springframework.cache.annotation.CachePut;
 import org.springframework.cache.annotation.Cacheable;
 import org.springframework.cache.annotation.EnableCaching;
+import org.springframework.cache.concurrent.ConcurrentMapCache;
 import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
@@ -38,11 +39,14 @@ import org.springframework.orm.jpa.persistenceunit.PersistenceManagedTypes;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
 import org.springframework.test.context.transaction.TestTransaction;
+import org.springframework.transaction.IllegalTransactionStateException;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionDefinition;
 import org.springframework.transaction.annotation.EnableTransactionManagement;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
 
 /** Annotations, JPA and caches, tested as an application would test them. */
@@ -228,7 +232,7 @@ class SpringTransactionsTest {
     @Test
     void aRollbackCountsEvenIfItsTransactionTookNoConnection() {
         JdbcTransactionManager lazy = new JdbcTransactionManager(new LazyConnectionDataSourceProxy(source));
-        lazy.addListener(new LocalTransactions());
+        lazy.addListener(new LocalTransactions(List.of()));
         assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(lazy).executeWithoutResult(status -> {
                     Concordat.addPayload("kv", "{}");
                     status.setRollbackOnly();
@@ -251,6 +255,54 @@ class SpringTransactionsTest {
     }
 
     @Test
+    void aCacheFromBeforeTheRunKeepsItsClassAndTakesPart(@Autowired CacheManager caches) {
+        ConcurrentMapCache cache = (ConcurrentMapCache) caches.getCache("held");
+        cache.put("kept", "old");
+        decline(() -> {
+            annotated.save("order");
+            cache.put("uncommitted", "new");
+        });
+        assertThat(cache.getNativeCache()).containsOnlyKeys("kept");
+    }
+
+    @Test
+    void afterCompletionHearsOfNoLocalCommitUnlessItIsListedAsCleanup() throws Exception {
+        List<Integer> heard = new ArrayList<>();
+        TransactionSynchronization hook = new TransactionSynchronization() {
+            @Override
+            public void afterCompletion(int status) {
+                heard.add(status);
+            }
+        };
+        Runnable register = () -> TransactionSynchronizationManager.registerSynchronization(hook);
+        assertThatThrownBy(() -> shop.run(() -> annotated.required(register)))
+                .hasMessageContaining("cleanup-synchronizations");
+
+        JdbcTransactionManager listed = new JdbcTransactionManager(source);
+        listed.addListener(new LocalTransactions(List.of(hook.getClass().getName())));
+        shop.run(() -> new TransactionTemplate(listed).executeWithoutResult(status -> register.run()));
+        assertThat(heard)
+                .containsExactly(
+                        TransactionSynchronization.STATUS_ROLLED_BACK, TransactionSynchronization.STATUS_COMMITTED);
+    }
+
+    @Test
+    void aCommitThatSpringReportsToNoListenerLeavesNothingOnTheThread() throws Exception {
+        TransactionSynchronization veto = new TransactionSynchronization() {
+            @Override
+            public void beforeCommit(boolean readOnly) {
+                throw new IllegalTransactionStateException("vetoed");
+            }
+        };
+        assertThatThrownBy(() -> shop.run(() ->
+                        annotated.required(() -> TransactionSynchronizationManager.registerSynchronization(veto))))
+                .hasMessage("vetoed");
+
+        shop.run(() -> annotated.save("next"));
+        assertThat(H2.rows(source)).containsExactly("next");
+    }
+
+    @Test
     void hibernatesSecondLevelCacheIsRefused() {
         LocalContainerEntityManagerFactoryBean factory = new Beans().entities(source);
         factory.setSharedCacheMode(SharedCacheMode.ALL);
@@ -258,7 +310,7 @@ class SpringTransactionsTest {
         factory.afterPropertiesSet();
         try (EntityManagerFactory entities = factory.getObject()) {
             JpaTransactionManager cached = new JpaTransactionManager(entities);
-            cached.addListener(new LocalTransactions());
+            cached.addListener(new LocalTransactions(List.of()));
             assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(cached).executeWithoutResult(status -> {})))
                     .hasMessageContaining("use_second_level_cache");
         }
