@@ -330,7 +330,8 @@ END
 $$;
 
 -- Lists what the application's functions do that the text of a calling statement does not show, as the words
--- session-lock:FUNCTION, notify:FUNCTION and local-setting:NAME. It reads their source, because PostgreSQL can list
+-- session-lock:FUNCTION, must-prepare:FUNCTION, unknown-scope:FUNCTION and local-setting:NAME.
+-- It reads their source, because PostgreSQL can list
 -- neither a session's custom settings nor its pending notifications. Libraries cache the result for some seconds.
 CREATE OR REPLACE FUNCTION concordat.function_traits()
 RETURNS text STABLE SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = '5s' SET standard_conforming_strings = on
@@ -341,31 +342,43 @@ LANGUAGE sql AS $$
 		WHERE oid >= 16384 -- lower ones are built in
 			AND pronamespace <> 'concordat'::regnamespace
 	),
+
+	-- Each call of set_config, with its first and last argument. NULL stands for one that is computed.
+	configured (function, setting, is_local) AS (
+		SELECT name,
+			substring(arguments FROM '^''([\w.]+)''(?:::text)?\s*,'),
+			-- This skips the other arguments, which may have two levels of parentheses.
+			substring(arguments FROM '^(?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*''?(true|false|t(?='')|f(?=''))''?\s*\)')::boolean
+		FROM functions, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
+		WHERE strpos(source, 'set_config') > 0 AND number > 1
+	),
+
+	-- The settings that functions change until the end of the transaction. NULL is a computed name.
+	settings (name) AS (
+		SELECT setting FROM configured WHERE is_local
+		UNION
+		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
+		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
+	),
+
 	traits (trait, name) AS (
-		SELECT trait, name
-		FROM functions JOIN (VALUES
-			('session-lock', '\mpg_(try_)?advisory_lock(_shared)?\s*\('),
-			('notify', '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)')
-		) AS patterns (trait, pattern) ON source ~ pattern
+		SELECT 'session-lock', name FROM functions WHERE source ~ '\mpg_(try_)?advisory_lock(_shared)?\s*\('
+		UNION
+		-- A branch that has only notified or taken an advisory lock would otherwise count as a read, and end early.
+		SELECT 'must-prepare', name FROM functions WHERE source ~ '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)'
+		UNION
+		SELECT 'must-prepare', unnest(ARRAY['pg_advisory_xact_lock', 'pg_advisory_xact_lock_shared', 'pg_try_advisory_xact_lock', 'pg_try_advisory_xact_lock_shared'])
+		UNION
+		-- restore_settings would undo a change for the session if another function changes the same setting locally.
+		SELECT 'unknown-scope', function FROM configured
+		WHERE is_local IS NULL OR (NOT is_local AND (setting IN (SELECT name FROM settings)) IS NOT FALSE)
 		UNION
 		-- A function has the traits of those that it calls.
 		SELECT callee.trait, caller.name
 		FROM traits callee JOIN functions caller ON strpos(caller.source, callee.name) > 0
 		WHERE callee.name IN (SELECT (regexp_matches(caller.source, '(\w+)"?\s*\(', 'g'))[1])
 	),
-	-- The first argument of each set_config whose last argument is not false.
-	configured (argument) AS (
-		SELECT split_part(part, ',', 1)
-		FROM functions, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS parts (part, number)
-		WHERE strpos(source, 'set_config') > 0 AND number > 1 AND part !~ '^([^()]|\(([^()]|\([^()]*\))*\))*,\s*(false|''f'')\s*\)'
-	),
-	-- The names of the settings that functions change until the end of the transaction. NULL is a computed name.
-	settings (name) AS (
-		SELECT substring(argument FROM '^''([\w.]+)''(?:::text)?\s*$') FROM configured
-		UNION
-		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
-		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
-	),
+
 	-- A computed name can be that of any setting that the database reads.
 	readers (source) AS (
 		SELECT source FROM functions

@@ -77,13 +77,17 @@ func TestFunctionTraits(t *testing.T) {
 	a := app{t, b.direct()}
 	a.do("CREATE POLICY p ON counts USING (key = current_setting('app.policy'))")
 	a.do("CREATE FUNCTION caller() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.f (); END'")
+	a.want("SELECT split_part(concordat.function_traits(), ' ', 1)", "must-prepare:pg_advisory_xact_lock")
 	const computed = "local-setting:app.policy local-setting:role local-setting:search_path"
 
 	for body, want := range map[string]string{
-		"PERFORM pg_advisory_xact_lock(1)":                           "",
-		"PERFORM pg_try_advisory_lock(1)":                            "session-lock:caller session-lock:f",
-		"PERFORM pg_notify('a', 'b')":                                "notify:caller notify:f",
-		"NOTIFY jobs":                                                "notify:caller notify:f",
+		"PERFORM pg_advisory_xact_lock(1)":                             "must-prepare:caller must-prepare:f",
+		"PERFORM set_config('app.a', '1', is_local)":                   "unknown-scope:caller unknown-scope:f",
+		"SET LOCAL app.a = 1; PERFORM set_config('app.a', '1', false)": "local-setting:app.a unknown-scope:caller unknown-scope:f",
+		"PERFORM 1":                       "",
+		"PERFORM pg_try_advisory_lock(1)": "session-lock:caller session-lock:f",
+		"PERFORM pg_notify('a', 'b')":     "must-prepare:caller must-prepare:f",
+		"NOTIFY jobs":                     "must-prepare:caller must-prepare:f",
 		"PERFORM set_config('App.Tenant', coalesce(a, false), true)": "local-setting:app.tenant",
 		"PERFORM set_config('app.tenant', lower('A'), false)":        "",
 		"SET LOCAL ROLE clerk; SET LOCAL TIME ZONE 'UTC'":            "local-setting:role local-setting:timezone",
@@ -92,6 +96,6 @@ func TestFunctionTraits(t *testing.T) {
 		"PERFORM set_config('app.' || 'a', '1', true)":               computed,
 	} {
 		a.do("CREATE OR REPLACE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $$ BEGIN " + body + "; END $$")
-		a.want("SELECT concordat.function_traits() -- "+body, want)
+		a.want("SELECT trim(regexp_replace(concordat.function_traits(), ' ?must-prepare:pg_\\w+', '', 'g')) -- "+body, want)
 	}
 }
