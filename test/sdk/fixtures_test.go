@@ -33,6 +33,7 @@ func defineFixtures(t testing.TB, a, b *Database) {
 	}
 	b.Define(t,
 		"CREATE FUNCTION log_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, true); RETURN 1; END $$",
+		"CREATE FUNCTION stay_logged_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, false); RETURN 1; END $$",
 		"CREATE FUNCTION take_lock(id bigint) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(id); RETURN 1; END $$",
 		"CREATE FUNCTION announce() RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_notify('orders', ''); RETURN 1; END $$")
 }

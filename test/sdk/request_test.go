@@ -21,6 +21,17 @@ func isSerializable(c *C, pool string, x *Row) []Step {
 	})}
 }
 
+// lockThenRead returns steps that read a user, and later lock a show to read its free seats. In between, somebody else
+// books a seat, so they must yield 99.
+func lockThenRead(c *C) []Step {
+	user, show, seats := c.Row("a"), c.Row("a"), c.Row("a")
+	book := c.Then(func() {
+		c.A.Do(c, seats.Update(-1))
+		seats.Is(99)
+	})
+	return []Step{user.Read(), book, Begin("a", show.Read().With("lock", true), seats.Read())}
+}
+
 var requestCases = []Case{
 	{Name: "L1/a request sees its own work, also after its local commits", BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.AbsentRow("a")
@@ -73,6 +84,22 @@ var requestCases = []Case{
 		x := c.Row("a")
 		c.Request(x.Add(1), serializable("a", x.Add(1))).Fails("rollback-only", "isolation")
 		c.Request(x.Read(), Try(serializable("a", x.Add(1)))).Fails("rollback-only")
+	}},
+	{Name: "L1/a read after a lock does not use the snapshot of an earlier read", BothRoles: true, Run: func(c *C) {
+		c.Request(lockThenRead(c)...).OK("99")
+	}},
+	{Name: "L1/a read after a lock is current or refused, if the branch has written before", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		for _, write := range []Step{x.Add(1), credit(x, 1)} {
+			before := x.Balance()
+			r := c.Request(append([]Step{write}, lockThenRead(c)...)...)
+			if r.Error.Kind != "" && !c.Engine.IsPostgres() {
+				r.Fails("rollback-only", "snapshot")
+				continue
+			}
+			r.OK("99")
+			x.Is(before + 1)
+		}
 	}},
 	{Name: "L1/outside a run the pool works as before", Run: func(c *C) {
 		x, y := c.Row("a"), c.AbsentRow("a")

@@ -113,6 +113,11 @@ var tenantCases = []Case{
 		c.Transaction(computed).OK("alice")
 		c.Transaction(computed, Try(visibleDocuments("a"))).Fails("rollback-only", "literal")
 	}},
+	{Name: "L6/a function's setting for the session is not undone as if it were local", On: []Engine{Postgres}, Run: func(c *C) {
+		// The function log_in changes the same setting locally. Carol has no documents, so a leak affects no other case.
+		logIn, login := Query("b", "SELECT stay_logged_in('carol')"), Query("b", "SELECT current_setting('app.login', true)")
+		c.Transaction(onConnection("b", logIn), Try(login)).Fails("rollback-only")
+	}},
 	{Name: "L6/a connection's schema does not reach the pool's next user", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		schema := Query("strict", "SELECT concat(current_schema())")
@@ -166,11 +171,10 @@ var sessionLockCases = []Case{
 		allOrNothing(c.Request(take, x.Add(1)), x)
 		sessionLockIsFreed(c, lock)
 	}},
-	{Name: "L6/a transaction lock lasts until the global commit", On: onPostgres, Run: func(c *C) {
-		x, lock, run := c.Row("b"), Unique(""), c.NewRun()
-		run.Call(Begin("b", Query("b", "SELECT concat(pg_advisory_xact_lock("+lock+"))"), x.Add(1))).OK()
-		c.Check(c.B.Column(c, "SELECT pg_try_advisory_xact_lock("+lock+")")[0] == "false", "the lock has ended with the local transaction")
+	{Name: "L6/a transaction lock lasts until the global commit, even in a branch that has not written", On: onPostgres, Run: func(c *C) {
+		lock, run := Unique(""), c.NewRun()
+		run.Call(Begin("a", Query("a", "SELECT concat(pg_advisory_xact_lock("+lock+"))"))).OK()
+		c.Check(c.A.Column(c, "SELECT pg_try_advisory_xact_lock("+lock+")")[0] == "false", "the lock has ended before the global commit")
 		run.Commit(1)
-		x.Is(101)
 	}},
 }
