@@ -8,11 +8,12 @@ Put it last, so that it sees each retry of another middleware. A request with it
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
 
 import concordat
-from concordat.adapters import RECEIPTS_HEADER, OutgoingCall
+from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, OutgoingCall
 
 
 async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     if not concordat.in_transaction():
+        request.headers.popall(TRANSACTION_HEADER, None)  # a copied one would prepare work that nobody commits
         return await handler(request)
 
     # aiohttp calls this again for each redirect, whose response may have receipts too.

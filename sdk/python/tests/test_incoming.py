@@ -148,6 +148,8 @@ def test_a_grpc_status_is_a_failure() -> None:
     ("method", "path", "status"),
     [
         ("GET", "/other", 403),
+        ("POST", "/api/", 200),
+        ("GET", "/api/book%0A", 403),
         ("GET", "/api/a/b", 200),
         ("GET", "/api//book/", 403),
         ("HEAD", "/api/book", 403),
@@ -167,7 +169,13 @@ def test_routes_do_not_include_the_root_path() -> None:
 
 @pytest.mark.parametrize(
     "options",
-    [{"incoming": "deny"}, {"isolation": "1; DROP"}, {"routes": {"book": {}}}, {"routes": {"/": {"refuse": True}}}],
+    [
+        {"incoming": "deny"},
+        {"isolation": "1; DROP"},
+        {"routes": {"book": {}}},
+        {"routes": {"/orders/{id}": {}}},
+        {"routes": {"/": {"refuse": True}}},
+    ],
 )
 def test_a_mistyped_option_is_an_error(options: Any) -> None:
     with pytest.raises((TypeError, ValueError)):
@@ -196,3 +204,14 @@ def test_a_background_task_survives_the_rollback_of_a_dependency() -> None:
 
     asyncio.run(respond())
     assert events == ["returned", "task"]
+
+
+def test_a_missing_part_of_a_framework_is_an_error_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(fastapi.Response, "__call__")
+    with pytest.raises(RuntimeError, match="needs Starlette"):
+        concordat.asgi.Middleware(fastapi.FastAPI())
+
+    monkeypatch.delattr(flask.Flask, "handle_user_exception")
+    concordat.wsgi._watch_flask.cache_clear()
+    with pytest.raises(AttributeError, match="handle_user_exception"):
+        concordat.wsgi.Middleware(application(int))

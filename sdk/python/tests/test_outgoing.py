@@ -4,6 +4,7 @@ import asyncio
 import re
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import aiohttp
 import httpx
@@ -12,7 +13,7 @@ import pytest
 import requests
 from aiohttp import test_utils, web
 from aiohttp_client import join_transaction
-from support import answer, handle, receipts
+from support import answer, handle, receipts, signed
 
 import concordat.httpx
 import concordat.requests
@@ -114,3 +115,15 @@ def test_an_adapter_that_ignores_the_response_fails_the_run() -> None:
 def test_the_http_adapters_use_only_the_public_interface(module: str) -> None:
     source = (Path(concordat.__file__).parent / f"{module}.py").read_text()
     assert set(re.findall(r"from \.+(\w*) import", source)) == {"", "adapters"}
+
+
+def test_local_work_does_not_send_a_copied_header() -> None:
+    transport = Mock()
+    transport.send.side_effect = transport.handle_request.side_effect = EOFError
+    session = concordat.requests.wrap(requests.Session())
+    session.mount("http://", transport)
+
+    for client in session, concordat.httpx.wrap(httpx.Client(transport=transport)):
+        with concordat.local(), pytest.raises(EOFError):
+            client.post("http://other", headers=signed())
+        assert "Concordat-Transaction" not in transport.method_calls[-1].args[0].headers

@@ -14,7 +14,7 @@ from ._errors import ConflictError, Error, SecondCallError
 from ._headers import PARTICIPANT
 from ._isolation import Isolation, parse_level, strictest
 from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, milliseconds
-from ._savepoints import Scheduler
+from ._savepoints import LocalTransaction, Scheduler
 from ._statements import Statement
 
 if TYPE_CHECKING:
@@ -154,11 +154,12 @@ class Branch(ABC):
         if self._broken:
             raise self._lost()
 
-    def begin(self, isolation: Isolation | None) -> None:
+    def begin(self, isolation: Isolation | None, single_statement: bool = False) -> None:
         """Begin the transaction, or check that the one that has begun is strict enough."""
         isolation = strictest(isolation, self.request.isolation)
         if self._open:
-            self._require(isolation)
+            if isolation or not single_statement:  # a transaction that names no level expects the session's
+                self._require(isolation)
             return
 
         try:
@@ -211,6 +212,9 @@ class Branch(ABC):
             self.request.fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, detail))
         elif code == "YC003":  # the transaction is gone, so a further statement would commit by itself
             self.request.forbid(str(error), error)
+        elif code == 1399:  # without a transaction it would have succeeded, so no application expects this error
+            advice = "run DDL, TRUNCATE and procedures that commit outside the transaction, or in concordat.local()"
+            self.request.forbid(f"a statement has tried to commit: {advice} ({error})", error)
 
     def defer(self, *statements: str) -> None:
         """Send statements before the next one, and in one round trip if the driver can."""
@@ -233,6 +237,10 @@ class Branch(ABC):
         except BaseException as error:
             self._broken = self._broken or error
             raise
+
+    def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
+        """Apply this database's own rules before a statement. Return it with all the traits that are known."""
+        return statement
 
     def write_counters(self) -> object:
         """Return what ``has_written`` needs to know about the start of a local transaction."""

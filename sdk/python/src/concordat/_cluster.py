@@ -28,9 +28,9 @@ class _TryError(Exception):
     """A try has failed. Its status is 0 without a response."""
 
     def __init__(self, message: str, *, sent: bool = True, status: int = 0, details: Json | None = None) -> None:
-        super().__init__(message)
-        self.sent = sent
         self.details = details or {}
+        super().__init__(f"{message} ({self.details['reason']})" if self.details.get("reason") else message)
+        self.sent = sent
         self.unanswered = sent and self.details.get("rejected") != "true"
 
         # An error without an action comes from the network or a proxy.

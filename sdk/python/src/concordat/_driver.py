@@ -50,5 +50,11 @@ class Lease:
         return "psycopg" in type(self._driver).__module__ and getattr(self._driver, "prepare_threshold", None) != 0
 
     @property
+    def left_postgres_transaction(self) -> bool:
+        """Whether the server has told the driver that no transaction is open. This needs no round trip."""
+        # Only psycopg has the methods commit and rollback, with which an application may do that by accident.
+        return "psycopg" in type(self._driver).__module__ and self._driver.info.transaction_status == 0
+
+    @property
     def _driver(self) -> Any:
         return getattr(self.connection, "driver_connection", self.connection)

@@ -6,7 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ._branch import Branch
-from ._isolation import Isolation
+from ._isolation import Isolation, strictest
+from ._savepoints import LocalTransaction
 from ._statements import Statement
 
 _COUNTERS = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
@@ -19,6 +20,32 @@ class MySQLBranch(Branch):
     _counters: object = None  # the latest, until the application's next statement
     _changed_session = False
     _succeeded = False
+    _has_snapshot = False
+
+    def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
+        """Code that locks a row and then reads relies on a snapshot from after that lock.
+
+        But at REPEATABLE READ, the default, the branch's first plain read has fixed the snapshot of all the rest.
+        """
+        writes = "write" in statement.traits
+        begins = transaction.scope and not transaction.last_statement
+        if begins and self._has_snapshot and (writes or transaction.isolation == "READ COMMITTED"):
+            if self.scheduler.idle and self._only_read():
+                self._restart(strictest(transaction.isolation, self.request.isolation))
+            else:
+                transaction.old_snapshot = True
+
+        is_plain_read = not writes and not statement.outline.startswith(("set ", "use "))
+        may_miss_commits = is_plain_read and transaction.locked_rows and transaction.old_snapshot
+        if may_miss_commits and (self._isolation or self._session_level()) == "REPEATABLE READ":
+            raise self.request.forbid(
+                "this read follows a lock, but would use a snapshot from before it, which an earlier local transaction "
+                'of the request has taken: give the route or transaction the option isolation="READ COMMITTED"'
+            )
+
+        transaction.locked_rows |= writes and statement.outline.lstrip("( ").startswith(("select ", "with "))
+        self._has_snapshot |= is_plain_read
+        return statement
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -46,7 +73,20 @@ class MySQLBranch(Branch):
     def _begin(self, isolation: Isolation | None) -> None:
         receipt = self.query(f"CALL concordat_begin_branch({self._begin_arguments()})")[0][0]
         self._participant, self.name = receipt.split("=")
+        self._start(isolation)
 
+    def _restart(self, isolation: Isolation | None) -> None:
+        self._deferred.clear()
+        with self.fragile():
+            self.query(f"XA END {self._xid}")
+            self.query(f"XA ROLLBACK {self._xid}")
+        self._start(isolation)
+        self._isolation, self._has_snapshot = isolation, False
+
+    def _only_read(self) -> bool:
+        return not self._looked_like_write and not self.has_written(self._first_counters)
+
+    def _start(self, isolation: Isolation | None) -> None:
         with self.fragile():
             if isolation:
                 self.query(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
@@ -55,7 +95,7 @@ class MySQLBranch(Branch):
 
     def _prepare(self) -> None:
         self._deferred.clear()  # they only release savepoints
-        if self.watched or self._looked_like_write or self.has_written(self._first_counters):
+        if self.watched or not self._only_read():
             self.query(f"CALL concordat_mark_branch({str(self.watched).lower()})")
             self.query(f"XA END {self._xid}")
             self.receipt = f"{self._participant}={self.name}"

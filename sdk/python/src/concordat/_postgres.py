@@ -7,13 +7,15 @@ import secrets
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from dataclasses import replace
 
 from ._branch import SESSION_LOCK, Branch
 from ._driver import error_code
 from ._errors import ConflictError
 from ._isolation import Isolation, parse_level
 from ._request import Failure, milliseconds
-from ._statements import Statement
+from ._savepoints import LocalTransaction
+from ._statements import UNKNOWN, Statement
 
 _TRAITS_LIFETIME = 10.0
 
@@ -24,7 +26,8 @@ class FunctionTraits:
     def __init__(self, words: str = "", expires: float = -math.inf) -> None:
         pairs = [word.partition(":") for word in words.split()]
         self.locking = {name for trait, _, name in pairs if trait == "session-lock"}
-        self.notifying = {name for trait, _, name in pairs if trait == "notify"}
+        self.must_prepare = {name for trait, _, name in pairs if trait == "must-prepare"}
+        self.unknown_scope = {name for trait, _, name in pairs if trait == "unknown-scope"}
         self.settings = [name for trait, _, name in pairs if trait == "local-setting"]
         self.expires = expires
 
@@ -34,15 +37,28 @@ class PostgresBranch(Branch):
     _had_autocommit = True
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
 
-    @contextmanager
-    def executing(self, statement: Statement) -> Iterator[None]:
+    def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
+        # The statement would commit by itself.
+        if self.lease.left_postgres_transaction:
+            raise self.request.forbid(
+                "the application has ended the transaction on the driver's own connection, as with "
+                "cursor.connection.rollback(): end local transactions through the ORM"
+            )
+
         traits = self.database.function_traits
         if locking := statement.functions & traits.locking:
             raise self.request.forbid(f"the function {min(locking)} is refused, because {SESSION_LOCK}")
 
-        # A branch that has only notified looks like one that only read. Its prepare fails, where a COMMIT would not.
-        self.watched |= bool(statement.functions & traits.notifying)
+        # A branch that has only notified or taken an advisory lock looks like one that only read. Ending it as such
+        # would send the notification, or release the lock, before the global commit.
+        self.watched |= bool(statement.functions & traits.must_prepare)
 
+        if statement.functions & traits.unknown_scope:
+            return replace(statement, traits={*statement.traits, "session"}, local=[*statement.local, UNKNOWN])
+        return statement
+
+    @contextmanager
+    def executing(self, statement: Statement) -> Iterator[None]:
         with super().executing(statement):
             yield
         self._changed_rows |= statement.outline.startswith(("insert ", "update ", "delete "))

@@ -69,6 +69,9 @@ class LocalTransaction:
     stale: bool = False  # another has written since its first read
     read_beside: bool = False  # another has seen its uncommitted writes
 
+    old_snapshot: bool = False  # in MariaDB and MySQL, it is left with that of an earlier transaction
+    locked_rows: bool = False  # with a SELECT
+
     worker: object = None  # the thread or task of its last statement
     idle_since: float = 0.0
     stalled: bool = False  # it has reached the idle limit
@@ -105,12 +108,14 @@ class Scheduler:
             if transaction.aborted and transaction is not self._current:  # its read beside a writer has failed
                 raise Error("the current transaction is aborted: roll it back first", self._request.id)
 
+            if not transaction.aborted:
+                self._branch.begin(transaction.isolation, single_statement=not transaction.scope)
+            statement = self._branch.admit(transaction, statement)
+
             writer = self._current if self._current is not transaction else None
             if writer and (writer.aborted or "write" in statement.traits or "session" in statement.traits):
                 problem = "has failed and is not yet rolled back" if writer.aborted else "has written and is still open"
                 raise self._overlap(f"one {problem}, and cannot end while the other waits")
-            if not transaction.aborted:
-                self._branch.begin(transaction.isolation)
 
             self._count(transaction, statement)
             try:
@@ -120,6 +125,11 @@ class Scheduler:
                 transaction.idle_since = time.monotonic()
                 if not transaction.scope:
                     self._end(transaction, commit=True)
+
+    @property
+    def idle(self) -> bool:
+        """Whether no open transaction has sent a statement."""
+        return not self._open
 
     def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
         with self._branch.lock:

@@ -79,8 +79,8 @@ def _check_options(options: Route, known: Iterable[str]) -> None:
 
 
 def _normalize(path: str) -> str:
-    """Routers tolerate extra slashes, which must not evade a route's options."""
-    return "/" + "/".join(filter(None, path.split("/")))
+    """Routers tolerate extra slashes, or a final line feed, which must not evade a route's options."""
+    return "/" + "/".join(filter(None, path.rstrip("\n").split("/")))
 
 
 class Service:
@@ -98,7 +98,7 @@ class Service:
         self._routes: list[tuple[str | None, str, Route]] = []
         for pattern, route in options.get("routes", {}).items():
             _check_options(route, Route.__optional_keys__)
-            match = re.fullmatch("(?:([A-Z]+) )?(/.*)", pattern)
+            match = re.fullmatch("(?:([A-Z]+) )?(/[^{<]*)", pattern)  # a router's own placeholders would never match
             if not match:
                 raise ValueError(f"the route {pattern!r} is not a pattern such as '/orders/*' or 'POST /bookings'")
             self._routes.append((match[1], _normalize(match[2]), self._default | route))
@@ -155,7 +155,7 @@ class Service:
     def _route(self, method: str, path: str) -> Route:
         methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers give HEAD to a GET handler
         for wanted, pattern, route in self._routes:
-            if wanted in methods and fnmatchcase(_normalize(path), pattern):
+            if wanted in methods and any(fnmatchcase(_normalize(path) + end, pattern) for end in ("", "/")):
                 return route
         return self._default
 

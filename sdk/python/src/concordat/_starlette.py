@@ -20,6 +20,8 @@ from .adapters import add_background_task, report_exception
 
 
 def install() -> None:
+    if "__call__" not in vars(Response) or not hasattr(Response(), "background"):
+        raise RuntimeError("concordat needs Starlette 1.x: this version sends responses in another way")
     _watch_exceptions()
 
     classes = [Response]

@@ -1,7 +1,8 @@
 """The interface with which to connect another web framework or HTTP client. This library's own adapters use only this.
 
 A framework's middleware calls ``Service.begin`` for every request. A client's adapter makes an ``OutgoingCall`` for
-every request while ``concordat.in_transaction()`` is true; examples/aiohttp_client.py is a complete one.
+every request while ``concordat.in_transaction()`` is true. Otherwise it removes a TRANSACTION_HEADER that the
+application has copied, because nobody would commit that call's receipts. See examples/aiohttp_client.py.
 """
 
 from ._calls import OutgoingCall

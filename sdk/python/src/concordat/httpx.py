@@ -7,7 +7,7 @@ from contextlib import aclosing, closing, contextmanager, suppress
 from typing import Any, TypeVar
 
 from . import in_transaction
-from .adapters import RECEIPTS_HEADER, OutgoingCall
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, OutgoingCall
 
 __all__ = ["wrap"]
 
@@ -30,7 +30,7 @@ def wrap(client: ClientT) -> ClientT:
 
     def select_joining(url: object) -> object:
         transport = select(url)
-        return _Transport(transport) if in_transaction() and not isinstance(transport, _Transport) else transport
+        return transport if isinstance(transport, _Transport) else _Transport(transport)
 
     vars(client)["_transport_for_url"] = select_joining
     return client
@@ -50,11 +50,23 @@ def _call(request: Any) -> Iterator[OutgoingCall]:
             request.headers, request.extensions = headers, extensions
 
 
+def _without_header(request: Any) -> Any:
+    """With a header that is copied from the incoming request, the service would prepare work that nobody commits."""
+    request.headers.pop(TRANSACTION_HEADER, None)
+    return request
+
+
 class _Transport:
     def __init__(self, transport: Any) -> None:
         self._transport = transport
 
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._transport, name)
+
     def handle_request(self, request: Any) -> Any:
+        if not in_transaction():
+            return self._transport.handle_request(_without_header(request))
+
         with _call(request) as call:
             response = self._transport.handle_request(request)
             if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
@@ -66,6 +78,9 @@ class _Transport:
         raise call.error(body)
 
     async def handle_async_request(self, request: Any) -> Any:
+        if not in_transaction():
+            return await self._transport.handle_async_request(_without_header(request))
+
         with _call(request) as call:
             response = await self._transport.handle_async_request(request)
             if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):

@@ -9,7 +9,7 @@ import requests
 from requests.adapters import BaseAdapter
 
 from . import in_transaction
-from .adapters import RECEIPTS_HEADER, OutgoingCall
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, OutgoingCall
 
 __all__ = ["wrap"]
 
@@ -21,13 +21,18 @@ def wrap(session: SessionT) -> SessionT:
 
     A call then waits at most until the run's timeout, and raises MissingReceiptError if its service takes no part.
     """
-    get_adapter = session.get_adapter
+    get_adapter, send = session.get_adapter, session.send
 
     def get_joining_adapter(url: str) -> Any:
         adapter = get_adapter(url)
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
-    vars(session)["get_adapter"] = get_joining_adapter
+    def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
+        # In local work, the service would prepare what nobody commits. In a run, the adapter adds a new header.
+        request.headers.pop(TRANSACTION_HEADER, None)
+        return send(request, **options)
+
+    vars(session).update(get_adapter=get_joining_adapter, send=send_without_copied_header)
     return session
 
 

@@ -212,6 +212,9 @@ class Database:
         """Run SQL on the driver's own connection."""
         await orm(scope, lambda: connections[step["db"]].cursor().connection.cursor().execute(step["sql"]))
 
+    async def driver_rollback(self, scope, step):
+        await orm(scope, lambda: connections[step["db"]].cursor().connection.rollback())
+
     async def iterate(self, scope, step):
         """Read with QuerySet.iterator, whose cursor WITH HOLD could not be prepared."""
         self.kept = self.account(step).iterator()
