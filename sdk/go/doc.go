@@ -82,8 +82,8 @@
 //   - a session lock, or NOTIFY.
 //
 // A request takes one connection from each pool, with the context of its first statement. So a connector or driver hook
-// that chooses a database or tenant from the context is asked once. If a string, integer or UUID that it has read changes
-// within the request, the run fails. A tenant of another type is not compared, so use one in a request, or SET LOCAL.
+// that chooses a database or tenant from the context is asked once. If a value that it has read changes within the
+// request, the run fails.
 //
 // # Frameworks
 //

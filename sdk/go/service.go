@@ -4,10 +4,12 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
 	"path"
+	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -74,8 +76,12 @@ type routeEntry struct {
 	route Route
 }
 
-// NewService returns an error for an invalid key or isolation level. Like [http.ServeMux.Handle], it panics if a pattern
-// is invalid or conflicts with another.
+// neverMatches finds the patterns that a ServeMux accepts, but that would silently apply to no request: those with a
+// host, or with a wildcard of another router.
+var neverMatches = regexp.MustCompile(`^[^/]*[^/\s]/|/[:*]`)
+
+// NewService returns an error for an invalid key or isolation level, and for a pattern with a host or with a wildcard
+// such as :id. Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts with another.
 func NewService(config ServiceConfig) (*Service, error) {
 	keys, err := header.LoadKeys(config.SigningKeys)
 	if err != nil {
@@ -93,6 +99,10 @@ func NewService(config ServiceConfig) (*Service, error) {
 		if err := request.CheckIsolation(levelName(route.Isolation)); err != nil {
 			return nil, err
 		}
+		if neverMatches.MatchString(pattern) {
+			return nil, fmt.Errorf("concordat: the route %q would never match; use no host, and write wildcards as {id} or {rest...}", pattern)
+		}
+
 		route.Incoming = cmp.Or(route.Incoming, config.Default.Incoming)
 		route.Isolation = cmp.Or(route.Isolation, config.Default.Isolation)
 		route.MaxTimeout = cmp.Or(route.MaxTimeout, config.Default.MaxTimeout)
@@ -102,22 +112,45 @@ func NewService(config ServiceConfig) (*Service, error) {
 }
 
 // route finds the options of a request. Routers disagree about unusual paths, and a caller must not use that to get past
-// a route that refuses. So a trailing or doubled slash is ignored, and no transaction may have "." or ".." in its path.
+// a route that refuses or requires transactions. So if two readings of the path have different options, neither is trusted.
 func (s *Service) route(method, escapedPath string, inTransaction bool) Route {
 	if s.routes == nil {
 		return s.fallback
 	}
-	if segments := strings.Split(escapedPath, "/"); inTransaction && (slices.Contains(segments, ".") || slices.Contains(segments, "..")) {
+
+	// Some routers, such as gin, take %2F for a slash. Not all resolve "." and "..".
+	decoded, _ := url.PathUnescape(escapedPath)
+	asSent, asDecoded := s.match(method, escapedPath), s.match(method, (&url.URL{Path: decoded}).EscapedPath())
+	hasDots := slices.ContainsFunc(strings.Split(decoded, "/"), func(segment string) bool { return segment == "." || segment == ".." })
+
+	switch {
+	case inTransaction && (hasDots || asSent != asDecoded):
 		return Route{Incoming: Refuse}
+	case asDecoded.Incoming == Require:
+		return asDecoded
+	}
+	return asSent
+}
+
+// match ignores a doubled slash, and a trailing one unless a pattern names just that.
+func (s *Service) match(method, escapedPath string) Route {
+	find := func(escaped string) (routeEntry, string, bool) {
+		unescaped, _ := url.PathUnescape(escaped)
+		handler, pattern := s.routes.Handler(&http.Request{Method: method, URL: &url.URL{Path: unescaped, RawPath: escaped}})
+		entry, ok := handler.(routeEntry)
+		return entry, pattern, ok
 	}
 
 	clean := path.Clean("/" + escapedPath)
-	for _, candidate := range []string{clean, clean + "/"} {
-		unescaped, _ := url.PathUnescape(candidate)
-		handler, _ := s.routes.Handler(&http.Request{Method: method, URL: &url.URL{Path: unescaped, RawPath: candidate}})
-		if entry, ok := handler.(routeEntry); ok {
-			return entry.route
-		}
+	plain, _, hasPlain := find(clean)
+	slashed, pattern, hasSlashed := find(clean + "/")
+	slashIsMeant := strings.HasSuffix(escapedPath, "/") && strings.Count(pattern, "/") > strings.Count(clean, "/")
+
+	switch {
+	case hasSlashed && (slashIsMeant || !hasPlain):
+		return slashed.route
+	case hasPlain:
+		return plain.route
 	}
 	return s.fallback
 }
@@ -140,14 +173,17 @@ func (s *Service) Join(ctx context.Context, method, path string, transaction []s
 	outer := request.From(ctx)
 	joined := outer != nil && (outer.Serves(transaction) || len(transaction) == 0)
 
+	refuse := func(why error) error {
+		if joined {
+			_ = outer.SetRollbackOnly("the request has reached a route that does not join", why)
+		}
+		return fmt.Errorf("%w: %w", ErrRefused, why)
+	}
+
 	switch {
 	case route.Incoming == Refuse && (joined || len(transaction) > 0):
-		err := fmt.Errorf("%w: this route refuses its callers' transactions; call it outside the transaction, or as local work", ErrRefused)
-		if joined {
-			_ = outer.SetRollbackOnly("the request has reached a route that does not join", err)
-		}
-		return ctx, nil, err
-	case joined:
+		return ctx, nil, refuse(errors.New("this route refuses its callers' transactions; call it outside the transaction, or as local work"))
+	case joined && (len(transaction) == 0 || len(s.keys) == 0):
 		return ctx, nil, outer.Apply(options)
 	case len(transaction) == 0 && route.Incoming == Require:
 		return ctx, nil, fmt.Errorf("%w: this request must be part of one, and has no header %s", ErrNoTransaction, TransactionHeader)
@@ -157,8 +193,12 @@ func (s *Service) Join(ctx context.Context, method, path string, transaction []s
 
 	run, signed, err := s.keys.Verify(transaction, time.Now())
 	if err != nil {
-		return ctx, nil, fmt.Errorf("%w: %w", ErrRefused, err)
+		return ctx, nil, refuse(err)
 	}
+	if joined { // the keys of this service have verified it too
+		return ctx, nil, outer.Apply(options)
+	}
+
 	r := request.Start(ctx, request.Config{Run: run, Keys: s.keys, Incoming: &signed})
 	_ = r.Apply(options) // fails only if the request has ended already, which its statements and Finish report
 	return r.Context(), &IncomingRequest{request: r, method: method}, nil

@@ -16,6 +16,8 @@ func TestRoutes(t *testing.T) {
 			"/open/":           {Incoming: Accept},
 			"/open/checkout":   {},
 			"POST /items/{id}": {Incoming: Accept, AllowNoWork: true},
+			"/open/list":       {Incoming: Accept},
+			"/open/list/":      {},
 			"/required":        {Incoming: Require},
 		},
 	})
@@ -31,7 +33,12 @@ func TestRoutes(t *testing.T) {
 		"GET /open/%63heckout": 403,
 		"GET /open/../other":   403,
 		"GET /other/../open/a": 403,
-		"POST /items/a%2Fb":    200,
+		"POST /items/a":        200,
+		"POST /items/a%2Fb":    403,
+		"GET /open/a%2Fb":      200,
+		"GET /open/list%2Fall": 403,
+		"GET /open/list":       200,
+		"GET /open/list/":      403,
 		"DELETE /items/1":      403,
 		"GET /required":        500,
 	} {
@@ -43,6 +50,22 @@ func TestRoutes(t *testing.T) {
 		equal(t, request, resp.Code, want)
 		equal(t, request+" has run", ran, want != 403)
 	}
+}
+
+func TestPatternsThatWouldNeverMatch(t *testing.T) {
+	for _, pattern := range []string{"example.com/a", "POST example.com/a", "/orders/:id", "/files/*"} {
+		_, err := NewService(ServiceConfig{Routes: map[string]Route{pattern: {}}})
+		equal(t, pattern+" is rejected", err != nil, true)
+	}
+}
+
+func TestInnerServiceVerifiesWithItsOwnKeys(t *testing.T) {
+	inner, err := NewService(ServiceConfig{SigningKeys: []string{strings.Repeat("x", 32)}})
+	must(t, err)
+
+	resp, _, err := fetch(background, serve(t, Middleware(inner.Middleware(http.NotFoundHandler()))), newHeader())
+	must(t, err)
+	equal(t, "status", resp.StatusCode, http.StatusForbidden)
 }
 
 func TestOuterMiddlewareSeesThePattern(t *testing.T) {

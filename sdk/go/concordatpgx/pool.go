@@ -28,8 +28,8 @@ import (
 // If a statement starts while rows are open, those rows are read into memory; the results of a batch always are.
 // If the context of a statement ends while it runs, pgx closes the connection by default, and the request cannot commit.
 //
-// The pool's PrepareConn or BeforeAcquire may set a tenant from the context. If a request uses several contexts, that
-// hook runs again on the shared connection. AfterRelease runs only at the end, so a later context without a tenant fails the run.
+// The pool's PrepareConn or BeforeAcquire may set a tenant from the context. It runs once for a request, so the run
+// fails if a later context has another tenant.
 type Pool struct {
 	pool         *pgxpool.Pool
 	db           db
@@ -38,7 +38,7 @@ type Pool struct {
 
 // Wrap wraps a pool. Keep that pool to close it, and for Ping and Stat.
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
-	p := &request.Pool{Key: pool, KnownDriver: true, RepeatsHook: true, Connect: connector(pool)}
+	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
 	for _, option := range options {
 		option(p)
 	}
@@ -110,8 +110,8 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 		return nil, err
 	}
 	if r != nil {
-		handle := &request.Handle{}
-		return acquired{&Pool{db: db{pool: p.db.pool, held: true, request: r, handle: handle, acquirer: ctx}}, handle.Release}, nil
+		handle := &request.Handle{AcquiredWith: ctx}
+		return acquired{&Pool{db: db{pool: p.db.pool, held: true, request: r, handle: handle}}, handle.Release}, nil
 	}
 
 	conn, err := p.pool.Acquire(ctx)
@@ -153,7 +153,6 @@ type db struct {
 	// For a connection or a transaction in a run:
 	request   *request.Request
 	handle    *request.Handle
-	acquirer  context.Context   // with which it was taken from the pool
 	savepoint *request.Tx       // the transaction, also while a connection has one
 	prepared  map[string]string // texts by name
 	closed    bool
@@ -190,20 +189,7 @@ func (d *db) do(ctx context.Context, r *request.Request, batch []sqltext.SQL, f 
 	}
 
 	from := request.Source{Pool: d.pool, Handle: d.handle, Tx: d.savepoint}
-	return translate(r.Do(withAcquirer(ctx), from, batch, func(s *request.Statement) error {
-		session := s.Conn.(*session)
-		if err := session.prepareFor(s.Ctx, d.acquirerOr(ctx)); err != nil {
-			return r.Fail(request.RollbackOnly("the pool's hook has refused the request's connection for another context; use one tenant in a request", err))
-		}
-		return f(s, session.conn.Conn())
-	}))
-}
-
-func (d *db) acquirerOr(ctx context.Context) context.Context {
-	if d.held {
-		return d.acquirer
-	}
-	return ctx
+	return translate(r.Do(ctx, from, batch, func(s *request.Statement) error { return f(s, s.Conn.(*session).conn.Conn()) }))
 }
 
 // statement looks through the name of a prepared statement, which pgx accepts in place of its text.

@@ -28,12 +28,12 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 	}
 
 	handle := cmp.Or(d.handle, &request.Handle{})
-	savepoint, err := r.Begin(withAcquirer(ctx), request.Source{Pool: d.pool, Handle: handle}, mode)
+	savepoint, err := r.Begin(ctx, request.Source{Pool: d.pool, Handle: handle}, mode)
 	if err != nil {
 		return nil, err
 	}
 
-	inner := db{pool: d.pool, held: true, request: r, handle: handle, acquirer: d.acquirerOr(ctx), savepoint: savepoint, prepared: map[string]string{}}
+	inner := db{pool: d.pool, held: true, request: r, handle: handle, savepoint: savepoint, prepared: map[string]string{}}
 	t := &tx{db: inner, savepoints: new(int), release: handle.Release}
 	if d.held { // the connection's own statements run in its transaction, and it stays acquired afterwards
 		d.savepoint, t.release = savepoint, func() { d.savepoint = nil }

@@ -37,52 +37,55 @@ func testRaw(t *testing.T, d *sdk.Database, run runner) {
 	same(t, "items", names(t, d), "outside committed")
 }
 
-// Row-level security with pgx often takes the tenant from the context with which a connection is acquired.
+// Row-level security often takes the tenant from the context with which a connection is acquired.
 func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
-	type tenant struct{}
+	type tenant struct{ name string }
+	as := func(ctx context.Context, name string) context.Context {
+		ctx, cancel := context.WithCancel(context.WithValue(ctx, tenant{}, &tenant{name}))
+		t.Cleanup(cancel)
+		return ctx
+	}
+	hook := func(ctx context.Context, conn *pgx.Conn) error {
+		_, err := conn.Exec(ctx, "SELECT set_config('app.tenant', $1, false)", ctx.Value(tenant{}).(*tenant).name)
+		return err
+	}
+
 	config, err := pgxpool.ParseConfig(d.DSN)
 	must(t, err)
-	config.PrepareConn = func(ctx context.Context, conn *pgx.Conn) (bool, error) {
-		_, err := conn.Exec(ctx, "SELECT set_config('app.tenant', $1, false)", ctx.Value(tenant{}))
-		return true, err
-	}
+	config.PrepareConn = func(ctx context.Context, conn *pgx.Conn) (bool, error) { return true, hook(ctx, conn) }
 	inner, err := pgxpool.NewWithConfig(t.Context(), config)
 	must(t, err)
 	defer inner.Close()
 	db := concordatpgx.Wrap(inner)
-
-	work := func(ctx context.Context) {
-		const insert = "INSERT INTO item (name) VALUES (current_setting('app.tenant'))"
-		a, b := context.WithValue(ctx, tenant{}, "a"), context.WithValue(ctx, tenant{}, "b")
-		for _, ctx := range []context.Context{a, b, a} {
-			_, err := db.Exec(ctx, insert)
-			must(t, err)
-		}
-		must(t, pgx.BeginFunc(b, db, func(tx pgx.Tx) error { _, err := tx.Exec(a, insert); return err }))
-	}
-	work(t.Context())
-	same(t, "outside a run", names(t, d), "a b a b")
-	must(t, run(t, work))
-	same(t, "in a run", names(t, d), "a b a b")
-
-	// The same hook behind database/sql cannot be called again.
-	hook := func(ctx context.Context, conn *pgx.Conn) error { _, err := config.PrepareConn(ctx, conn); return err }
 	std := concordat.WrapDB(stdlib.OpenDB(*config.ConnConfig, stdlib.OptionAfterConnect(hook), stdlib.OptionResetSession(hook)))
 	defer std.Close()
 
-	for second, want := range map[string]error{"a": nil, "b": concordat.ErrRollbackOnly} {
-		err := run(t, func(ctx context.Context) {
-			for _, name := range []string{"a", second} {
-				ctx, cancel := context.WithCancel(context.WithValue(ctx, tenant{}, name))
-				_, _ = std.ExecContext(ctx, "SELECT 1")
-				cancel()
-			}
-		})
-		is(t, "database/sql, then tenant "+second, err, want)
+	const insert = "INSERT INTO item (name) VALUES (current_setting('app.tenant'))"
+	for name, add := range map[string]func(context.Context){
+		"database/sql": func(ctx context.Context) { _, _ = std.ExecContext(ctx, insert) },
+		"pgx":          func(ctx context.Context) { _, _ = db.Exec(ctx, insert) },
+		"Acquire": func(ctx context.Context) {
+			conn, err := db.Acquire(ctx)
+			must(t, err)
+			defer conn.Release()
+			_, _ = conn.Exec(as(ctx, "ignored"), insert)
+		},
+	} {
+		must(t, run(t, func(ctx context.Context) { add(as(ctx, "a")); add(as(ctx, "a")) }))
+		is(t, name, run(t, func(ctx context.Context) { add(as(ctx, "a")); add(as(ctx, "b")) }), concordat.ErrRollbackOnly)
+		same(t, name, names(t, d), "a a")
 	}
 
-	err = run(t, func(ctx context.Context) { work(ctx); _, _ = db.Exec(ctx, "SELECT 1") })
-	is(t, "pgx, then no tenant", err, concordat.ErrRollbackOnly)
+	must(t, run(t, func(ctx context.Context) {
+		_, err := db.Exec(as(ctx, "a"), insert)
+		must(t, err)
+		must(t, pgx.BeginFunc(as(ctx, "a"), db, func(tx pgx.Tx) error {
+			_, setErr := tx.Exec(ctx, "SET LOCAL app.tenant = 'own'")
+			_, err := tx.Exec(ctx, insert)
+			return errors.Join(setErr, err)
+		}))
+	}))
+	same(t, "SET LOCAL overrides the hook", names(t, d), "a own")
 }
 
 // A transaction without options expects the session's isolation level, not the weaker one of an earlier transaction.

@@ -88,13 +88,13 @@ func (r *Request) branch(ctx context.Context, p *Pool, isolation string) (*Branc
 
 	r.mu.Lock()
 	r.usedPool = true
-	isolation, independent := strictest(isolation, r.isolation), r.independent
-	maybeLowered := r.isolation == "" && isolation != "" && isolation != "SERIALIZABLE"
+	independent := r.independent
 	r.mu.Unlock()
 
 	// Nothing has run yet, so the next connection may replace one that broke while it was idle.
 	for tries := 1; ; tries++ {
-		b := &Branch{r: r, pool: p, isolation: isolation, maybeLowered: maybeLowered, independent: independent, connectCtx: ctx}
+		b := &Branch{r: r, pool: p, independent: independent, connectCtx: ctx}
+		b.chooseIsolation(isolation)
 		if err := b.connect(ctx); err != nil {
 			return nil, err
 		}
@@ -155,10 +155,7 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 // connectAgain takes another connection until ctx ends. The pool's hooks get the values of the first context, because
 // they may insist on a tenant.
 func (b *Branch) connectAgain(ctx context.Context) (Conn, error) {
-	withValues, cancel := context.WithCancel(context.WithoutCancel(b.connectCtx))
-	defer cancel()
-	defer context.AfterFunc(ctx, cancel)()
-	return b.pool.Connect(withValues)
+	return b.pool.Connect(withValues{ctx, b.connectCtx})
 }
 
 func (b *Branch) begin(ctx context.Context) error {

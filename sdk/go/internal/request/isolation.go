@@ -24,6 +24,23 @@ func strictest(a, b string) string {
 	return b
 }
 
+// chooseIsolation sets the level of a branch that starts. asked is that of its first local transaction, or empty.
+func (b *Branch) chooseIsolation(asked string) {
+	r := b.r
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	b.isolation = strictest(asked, r.isolation)
+	b.maybeLowered = r.isolation == "" && asked != "" && asked != "SERIALIZABLE"
+}
+
+func (b *Branch) learnIsolation() (err error) {
+	if b.isolation == "" {
+		b.isolation, err = b.defaultIsolation()
+	}
+	return err
+}
+
 // RaiseIsolation makes level, unless it is empty, the minimum for all branches of the request.
 func (r *Request) RaiseIsolation(level string) error {
 	if level == "" {
@@ -47,13 +64,9 @@ func (b *Branch) requireIsolation(level string) error {
 		return nil
 	}
 
-	if b.isolation == "" {
-		var err error
-		if b.isolation, err = b.defaultIsolation(); b.isolation == "" {
-			return err
-		}
+	if err := b.learnIsolation(); b.isolation == "" {
+		return err
 	}
-
 	if strictest(level, b.isolation) != b.isolation {
 		return b.r.Fail(RollbackOnly(fmt.Sprintf("the request runs at isolation level %s already, and cannot change to %s; "+
 			"set the level from the start, with Route.Isolation in a service or WithIsolation in a caller", b.isolation, level), nil))

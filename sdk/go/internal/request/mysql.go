@@ -10,10 +10,11 @@ import (
 
 // mysqlProtocol makes a branch an XA transaction of MariaDB or MySQL.
 type mysqlProtocol struct {
-	b        *Branch
-	mariaDB  bool
-	xid      string   // once the branch has a name
-	counters []string // before the first statement, if that looked like a read
+	b           *Branch
+	mariaDB     bool
+	xid         string   // once the branch has a name
+	counters    []string // before the first statement, if that looked like a read
+	hasSnapshot bool     // a plain read has run
 }
 
 // showCounters returns the session's write counters. Only they tell whether a stored function has written.
@@ -29,7 +30,11 @@ func (p *mysqlProtocol) begin(ctx context.Context) error {
 		return err
 	}
 	p.xid = "'" + b.receipt.Run + "','" + b.receipt.Qualifier + "'"
+	return p.start(ctx)
+}
 
+func (p *mysqlProtocol) start(ctx context.Context) error {
+	b := p.b
 	if b.isolation != "" {
 		return b.exec(ctx, "SET TRANSACTION ISOLATION LEVEL "+b.isolation, "XA START "+p.xid)
 	}

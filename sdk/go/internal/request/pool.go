@@ -27,7 +27,6 @@ type Pool struct {
 	Connect     func(context.Context) (Conn, error)
 	Strict      bool
 	Participant string
-	RepeatsHook bool // the adapter sets the connection up again for a statement with another context
 	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
 
 	// What earlier branches have learned about the database. Each is nil at first.

@@ -17,7 +17,8 @@ type postgresProtocol struct{ b *Branch }
 // functionTraits is what the database's stored functions do, which the text of a statement that calls them hides.
 type functionTraits struct {
 	locking       []string // the functions that take a session lock
-	notifying     []string
+	mustPrepare   []string // notify, or take a lock until the transaction ends
+	unknownScope  []string // change a setting that cannot be restored
 	localSettings []string // that any function changes for its transaction
 	read          time.Time
 }
@@ -38,8 +39,10 @@ func (p postgresProtocol) functionTraits(ctx context.Context) (functionTraits, e
 		switch trait, name, _ := strings.Cut(word, ":"); {
 		case trait == "session-lock":
 			traits.locking = append(traits.locking, name)
-		case trait == "notify":
-			traits.notifying = append(traits.notifying, name)
+		case trait == "unknown-scope":
+			traits.unknownScope = append(traits.unknownScope, name)
+		case trait == "must-prepare":
+			traits.mustPrepare = append(traits.mustPrepare, name)
 		case trait == "local-setting" && sqltext.ValidSetting(name):
 			traits.localSettings = append(traits.localSettings, name)
 		}

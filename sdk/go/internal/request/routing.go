@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"reflect"
+	"regexp"
 	"sync"
 )
 
@@ -35,11 +36,11 @@ func (c *routingContext) keysRead() []any {
 func (b *Branch) checkRouting(ctx context.Context) error {
 	for _, key := range b.routingKeys {
 		then, now := b.connectCtx.Value(key), ctx.Value(key)
-		if b.pool.RepeatsHook && now != nil { // the hook overwrites what it has set
+		if isPlumbing(key) || isPlumbing(then) || isPlumbing(now) {
 			continue
 		}
 
-		if (isIdentifier(then) || isIdentifier(now)) && !reflect.DeepEqual(then, now) {
+		if !reflect.DeepEqual(then, now) {
 			return b.r.Fail(RollbackOnly(fmt.Sprintf("the pool sets up its connections from a value of the context (key %T), which has changed "+
 				"since the request took its one connection; use one value in a request, or set the tenant with SET LOCAL", key), nil))
 		}
@@ -47,9 +48,31 @@ func (b *Branch) checkRouting(ctx context.Context) error {
 	return nil
 }
 
-// isIdentifier accepts strings, integers and UUIDs. Drivers also read spans, loggers and cancellations from a context,
-// which differ between statements without harm.
-func isIdentifier(value any) bool {
-	v := reflect.ValueOf(value)
-	return v.Kind() == reflect.String || v.Kind() == reflect.Array || v.CanInt() || v.CanUint()
+// plumbing matches the packages of cancellations, spans and loggers. Drivers read those from a context too, and they
+// differ between statements without harm. One that is missing here causes an error, never wrong data.
+var plumbing = regexp.MustCompile(`^(context|net|internal|log|runtime|go\.opentelemetry\.io|go\.opencensus\.io|go\.elastic\.co|go\.uber\.org/zap|` +
+	`(github\.com|gopkg\.in)/(DataDog|getsentry|newrelic|opentracing|aws/aws-xray-sdk-go|go-logr|rs/zerolog|sirupsen))(/|$)`)
+
+func isPlumbing(keyOrValue any) bool {
+	t := reflect.TypeOf(keyOrValue)
+	if t != nil && t.Kind() == reflect.Pointer {
+		t = t.Elem()
+	}
+	return t != nil && (t == reflect.TypeFor[key]() || plumbing.MatchString(t.PkgPath()))
+}
+
+// withValues ends with one context, and has the values of another.
+type withValues struct {
+	context.Context
+	values context.Context
+}
+
+func (c withValues) Value(key any) any { return context.WithoutCancel(c.values).Value(key) }
+
+// routing returns the context that the pool would have seen for this handle.
+func (h *Handle) routing(ctx context.Context) context.Context {
+	if h.AcquiredWith == nil {
+		return ctx
+	}
+	return withValues{ctx, h.AcquiredWith}
 }

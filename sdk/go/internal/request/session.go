@@ -13,6 +13,9 @@ import (
 // A Handle is a connection as the application sees it, from taking it out of the wrapped pool to putting it back.
 // The application expects each to have a session of its own, but all handles of a branch share one.
 type Handle struct {
+	// AcquiredWith is the context with which the application has taken it. If nil, that of its first use counts.
+	AcquiredWith context.Context
+
 	attached bool
 	changes  int // of the session, when the handle last used it
 
@@ -43,7 +46,7 @@ func (b *Branch) attach(ctx context.Context, h *Handle) error {
 		return nil
 	}
 	h.attached, h.changes = true, b.session.changes
-	return b.checkRouting(ctx)
+	return b.checkRouting(h.routing(ctx))
 }
 
 // use records a statement. It returns a failure if that would run with a state that was meant for other statements.
@@ -53,7 +56,7 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
 		return RollbackOnly("an earlier local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
-			"use a literal or a positional parameter for the name and scope of set_config, and send SET and SET LOCAL separately", nil)
+			"use a literal or a positional parameter for the name and scope of set_config, also in stored functions, and give each setting one scope", nil)
 	}
 
 	if traits.Session {

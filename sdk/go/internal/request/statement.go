@@ -119,7 +119,7 @@ func (r *Request) Do(ctx context.Context, from Source, batch []sqltext.SQL, send
 
 // start makes the branch ready for a statement.
 func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
-	b, err := r.branch(s.Ctx, from.Pool, "")
+	b, err := r.branch(from.Handle.routing(s.Ctx), from.Pool, "")
 	if err != nil {
 		return err
 	}
@@ -127,6 +127,9 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 		s.tx = &Tx{Request: r, Branch: b, implicit: true}
 	}
 	s.Branch, s.Conn, s.traits = b, b.conn, sqltext.Analyze(b.postgres, batch...)
+	if s.callsAny(b.functions.unknownScope) {
+		s.traits.Session, s.traits.UnknownSetting = true, true
+	}
 
 	if err := s.checkText(batch); err != nil {
 		return err
@@ -148,6 +151,9 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 		return err
 	}
 
+	if err := s.checkSnapshot(); err != nil {
+		return err
+	}
 	if err := s.enter(writer); err != nil {
 		return err
 	}
@@ -222,8 +228,8 @@ func (s *Statement) enter(writer *Tx) (err error) {
 func (s *Statement) record() error {
 	b, tx, traits := s.Branch, s.tx, s.traits
 
-	// A notification leaves no trace that the library could ask for. But PostgreSQL refuses to prepare it.
-	b.watched = b.watched || s.callsAny(b.functions.notifying)
+	// Neither a notification nor an advisory lock counts as a write. The prepare refuses the first, and keeps the second.
+	b.watched = b.watched || s.callsAny(b.functions.mustPrepare)
 
 	s.ownWait = traits.OwnWait || b.ownWait
 	if traits.Session || len(traits.LocalSettings) > 0 {

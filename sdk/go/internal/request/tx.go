@@ -32,6 +32,7 @@ type Tx struct {
 
 	implicit  bool // it is one statement outside the application's transactions
 	readOnly  bool
+	isolation string        // that it has asked for, or empty
 	goroutine string        // that has begun it
 	ended     chan struct{} // is closed when the application has ended it
 	start     savepoint
@@ -42,6 +43,9 @@ type Tx struct {
 	counters []string // the write counters of MariaDB or MySQL before its reads
 	aborted  bool     // a statement has failed, and PostgreSQL accepts only a rollback
 	settings localSettings
+
+	oldSnapshot bool // it needed a snapshot of its own, and has that of an earlier transaction
+	lockingRead bool // it has run SELECT … FOR UPDATE or the like
 
 	stale       bool // another transaction has committed a write since this one has read
 	stalled     bool // it has kept another one waiting while it was idle
@@ -66,7 +70,7 @@ func (r *Request) Begin(ctx context.Context, from Source, mode sqltext.Mode) (tx
 	defer cancel()
 
 	err = r.inTurn(ctx, func() error {
-		b, err := r.branch(ctx, from.Pool, mode.Isolation)
+		b, err := r.branch(from.Handle.routing(ctx), from.Pool, mode.Isolation)
 		if err != nil {
 			return err
 		}
@@ -82,7 +86,7 @@ func (r *Request) Begin(ctx context.Context, from Source, mode sqltext.Mode) (tx
 			return err
 		}
 
-		tx = &Tx{Request: r, Branch: b, readOnly: mode.ReadOnly, goroutine: goroutineID(), ended: make(chan struct{})}
+		tx = &Tx{Request: r, Branch: b, readOnly: mode.ReadOnly, isolation: mode.Isolation, goroutine: goroutineID(), ended: make(chan struct{})}
 		tx.start = tx.mark("")
 		b.open = append(b.open, tx)
 		return nil

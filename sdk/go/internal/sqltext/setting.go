@@ -36,6 +36,19 @@ func (a *analysis) set(ts tokens) {
 	a.setting(name, local)
 }
 
+// isolation finds the level in any form of SET.
+func (a *analysis) isolation(ts tokens) {
+	for i, t := range ts {
+		switch value := ts.at(i + 2); {
+		case t.is("isolation"):
+			mode, _ := transactionMode(ts[i:])
+			a.Isolation = mode.Isolation
+		case t.is("default_transaction_isolation", "transaction_isolation", "tx_isolation") && (value.kind == literal || value.is("serializable")):
+			a.Isolation = strings.ToUpper(strings.ReplaceAll(value.text, "-", " "))
+		}
+	}
+}
+
 // setConfig looks at the arguments of set_config(name, value, is_local).
 func (a *analysis) setConfig(arguments []tokens) {
 	var name, isLocal string

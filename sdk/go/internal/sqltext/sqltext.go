@@ -30,7 +30,7 @@ type Traits struct {
 	LocalSettings, SessionSettings []string
 	UnknownSetting                 bool // one may be changed for the transaction, but its name or scope is computed
 
-	Isolation  string   // the level of SET TRANSACTION
+	Isolation  string   // the level that SET gives the transaction or the session
 	Functions  []string // the names before a parenthesis, in lower case
 	Savepoints []Savepoint
 }
@@ -81,6 +81,9 @@ func (a *analysis) command(ts tokens) {
 		ts = ts[1:]
 	}
 	verb, second := ts.at(0), ts.at(1)
+	if verb.is("set") {
+		a.isolation(ts)
+	}
 
 	switch {
 	case len(ts) == 0:
@@ -97,8 +100,7 @@ func (a *analysis) command(ts tokens) {
 	case verb.is("commit", "rollback"), verb.is("begin") && !second.is("not"), verb.is("start", "prepare") && second.is("transaction"):
 		a.Control = true
 	case verb.is("set") && second.is("transaction"):
-		mode, _ := transactionMode(ts.from(2))
-		a.Write, a.Isolation = true, mode.Isolation
+		a.Write = true
 	case a.postgres:
 		a.postgresCommand(ts)
 	default:

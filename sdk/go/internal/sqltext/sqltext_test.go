@@ -101,3 +101,20 @@ func TestParseControl(t *testing.T) {
 		}
 	}
 }
+
+func TestIsolationInSet(t *testing.T) {
+	for text, want := range map[string]string{
+		"SET TRANSACTION READ ONLY, ISOLATION LEVEL SERIALIZABLE":                    "SERIALIZABLE",
+		"SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE":                       "SERIALIZABLE",
+		"SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL REPEATABLE READ": "REPEATABLE READ",
+		"SET default_transaction_isolation TO serializable":                          "SERIALIZABLE",
+		"SET @@session.tx_isolation = 'REPEATABLE-READ'":                             "REPEATABLE READ",
+		"SET transaction_isolation = DEFAULT":                                        "",
+	} {
+		for _, postgres := range []bool{true, false} {
+			if got := Analyze(postgres, SQL{Text: text}).Isolation; got != want {
+				t.Errorf("%q: got %q, want %q", text, got, want)
+			}
+		}
+	}
+}
