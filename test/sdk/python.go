@@ -83,7 +83,7 @@ var pythonCases = []Case{
 		c.UseStrict()
 		c.Request(c.Row("a").Add(1), c.Row("strict").Exec(1)).Fails("second-call", "two engines")
 	}},
-	{Name: "Python/a caught attempt to commit fails the run", On: onInnoDB, Run: func(c *C) {
+	{Name: "Python/a caught attempt to commit fails the run", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		c.Transaction(c.Row("a").Add(1), Try(Exec("a", "CREATE TABLE "+Unique("t")+" (n int)"))).Fails("rollback-only", "tried to commit")
 	}},
 	{Name: "Python/a job queue whose trigger notifies is refused with advice", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
@@ -232,7 +232,7 @@ var pythonCases = []Case{
 		x := c.Row("a")
 		c.Script(Begin("a", x.Add(1), Transaction(x.Add(1)))).Fails("rollback-only", "non_atomic_requests").Ran(1)
 	}},
-	{Name: "Django/nothing commits alone after a rollback on the driver's own connection", On: onPostgres, Run: func(c *C) {
+	{Name: "Django/nothing commits alone after a rollback on the driver's own connection", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(Begin("a", x.Add(1), Op("driver_rollback").With("db", "a"), x.Add(2))).Fails("rollback-only", "through the ORM")
 		x.Is(100)

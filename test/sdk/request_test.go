@@ -101,6 +101,11 @@ var requestCases = []Case{
 			x.Is(before + 1)
 		}
 	}},
+	{Name: "L1/a transaction does not inherit a level below the session's", On: onPostgres, BothRoles: true, Run: func(c *C) {
+		// A library that does not take BEGIN as a text refuses it, which is safe too.
+		weaker := onConnection("a", Exec("a", "BEGIN ISOLATION LEVEL READ UNCOMMITTED"), Query("a", "SELECT 1"), Exec("a", "COMMIT"))
+		c.Request(weaker, Begin("a", c.Row("a").Add(1))).Fails("rollback-only")
+	}},
 	{Name: "L1/outside a run the pool works as before", Run: func(c *C) {
 		x, y := c.Row("a"), c.AbsentRow("a")
 		c.Script(x.Add(1), c.Then(func() { x.Is(101) }), Begin("a", x.Add(2), c.Then(func() { x.Is(101) })), rolledBack("a", x.Add(4)), y.Insert(7),
