@@ -76,7 +76,8 @@ export async function waitForCallbacks(): Promise<void> {
  * once; they are lost if the process dies, and their errors become process warnings. In a caller they run before
  * `transaction` returns. A service must use a wrapped pool, because it learns the outcome from its database.
  *
- * The rollback of a local transaction or savepoint drops the callbacks that were registered while it was open.
+ * The rollback of a local transaction or savepoint drops the callbacks inside it. If one may as well belong to a
+ * concurrent task, the run fails instead.
  *
  * Outside a run it calls back immediately, and returns the callback's promise.
  */
@@ -84,7 +85,7 @@ export function afterCommit(callback: () => unknown): Promise<unknown> {
   const request = current();
   if (!request) return Promise.resolve(callback());
   request.check();
-  request.callbacks.push({ run: callback, scopes: request.openScopes });
+  request.callbacks.push({ run: callback, scopes: request.openScopes, inside: request.ownership.known });
   return Promise.resolve();
 }
 

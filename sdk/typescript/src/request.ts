@@ -2,8 +2,9 @@ import { setMaxListeners } from "node:events";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import { local, outside, type Payload } from "./context.js";
 import { Branch, type Source } from "./database/branch.js";
-import type { Scope } from "./database/local-transaction.js";
+import type { LocalTransaction, Scope } from "./database/local-transaction.js";
 import { MysqlProtocol } from "./database/mysql.js";
+import { Ownership } from "./database/ownership.js";
 import { PostgresProtocol } from "./database/postgres.js";
 import { TestProtocol } from "./database/test-mode.js";
 import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
@@ -28,6 +29,8 @@ interface Callback {
   run(): unknown;
   /** The local transactions and savepoints that were open when it was registered. */
   scopes: Scope[];
+  /** The transactions that it is known to be inside. The others may belong to concurrent tasks. */
+  inside: readonly LocalTransaction[];
 }
 
 /** The work of one handler, or of one run of the caller's function. It must be closed. */
@@ -49,6 +52,7 @@ export class Request {
   /** The local transactions and savepoints that were open during a call with receipts, or when a payload was added. */
   readonly scopesWithRemoteWork = new Set<Scope>();
   callbacks: Callback[] = [];
+  readonly ownership = new Ownership();
 
   failure?: ConcordatError<FailureKind>;
   /** One of its conflicts was a lock timeout. */
@@ -259,15 +263,20 @@ export class Request {
   }
 
   #dropUndoneCallbacks(): void {
-    const undone = this.callbacks.flatMap(({ scopes }) => scopes).filter((scope) => scope.undone);
-    this.callbacks = this.callbacks.filter(({ scopes }) => !scopes.some((scope) => scope.undone));
+    this.callbacks = this.callbacks.filter(({ scopes, inside }) => {
+      const undone = scopes.filter((scope) => scope.undone).map((scope) => scope.transaction);
+      if (undone.length === 0) return true;
 
-    if (undone.some((scope) => scope.transaction.overlapped)) {
-      this.forbidSuccess(
-        "a local transaction that overlapped other work was rolled back, and a callback of afterCommit() may belong to either; " +
-          "run them one after the other, or call afterCommit() when no local transaction is open",
-      );
-    }
+      // Dropping the callback of another task would lose, say, the mail for work that commits.
+      const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
+      if (!certainlyUndone) {
+        this.forbidSuccess(
+          "a local transaction was rolled back, and a callback of afterCommit() may belong to it or to work that overlapped it; " +
+            "call afterCommit() after the local commit, when no local transaction is open",
+        );
+      }
+      return false;
+    });
   }
 
   /** Returns why the work of a request that has no failure must not commit. */

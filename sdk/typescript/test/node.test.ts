@@ -79,17 +79,43 @@ test("a statement that nobody awaits is waited for, and its rollback does not en
   }
 });
 
-test("a callback is not dropped silently because another task's transaction rolls back", async (t) => {
+test("a local rollback drops its own callbacks, but never silently those of another task", async (t) => {
   const { pool } = database();
-  const call = await serve(t, async (_req, res) => {
-    const other = await pool.connect();
-    await other.query("BEGIN");
-    await pool.query("UPDATE t");
-    await concordat.afterCommit(() => {});
-    await other.query("ROLLBACK");
+  const register = () => concordat.afterCommit(() => assert.fail());
+  const rolledBack = async (work: () => Promise<unknown>) => {
+    const client = await pool.connect();
+    await client.query("BEGIN");
+    await work();
+    await client.query("ROLLBACK");
+  };
+
+  const own = await serve(t, (_req, res) => rolledBack(register).then(() => res.end()));
+  assert.deepEqual(await own(), [200, "none", ""]);
+
+  const concurrent = await serve(t, async (_req, res) => {
+    const events = new EventEmitter();
+    const otherTask = once(events, "wake").then(register);
+    await rolledBack(() => {
+      setImmediate(() => events.emit("wake"));
+      return otherTask;
+    });
     res.end();
   });
-  assert.match(String(await call()), /^500,failed rollback-only,.*may belong to either/);
+  assert.match(String(await concurrent()), /^500,failed rollback-only,.*may belong to it/);
+});
+
+test("a write that would wait for its own task fails without a long wait", async (t) => {
+  const { pool } = database();
+  const call = await serve(t, async (_req, res) => {
+    const client = await pool.connect();
+    for (const text of ["BEGIN", "UPDATE t"]) await client.query(text);
+
+    const timers = t.mock.method(globalThis, "setTimeout");
+    await pool.query("SELECT 1");
+    await assert.rejects(pool.query("UPDATE u"), /overlap/);
+    res.status(400).json(timers.mock.calls.some((timer) => [100, 1000].includes(Number(timer.arguments[1]))));
+  });
+  assert.deepEqual(await call(), [400, "failed rollback-only", "false"]);
 });
 
 test("a transaction that is left open forbids the commit if it has written", async (t) => {

@@ -3,7 +3,7 @@
 // Two transactions on one connection do not lock each other out, and the rollback of one would undo the other. So only
 // one of them, the current one, has savepoints, and the statements of the others wait until it ends.
 //
-// But the current one may itself be awaiting such a statement, and JavaScript cannot tell which task awaits what. So a
+// But the current one may itself be awaiting such a statement, and the library cannot always tell that. So a
 // statement waits only while the request makes progress. Then a current transaction that has only read is suspended.
 // Beside one that has written, only a read can run; anything else fails the run.
 
@@ -37,6 +37,8 @@ export function overlapMessage(problem: string): string {
 export interface Job<T = unknown> {
   scope: Scope;
   statement: Statement;
+  /** The transactions that its sender is known to be inside. They are probably waiting for it. */
+  inside: readonly LocalTransaction[];
   /** Is called when the statement's turn has come, and may refuse it. */
   admit(): void;
   query(): Promise<T>;
@@ -68,10 +70,14 @@ export class Scheduler {
   /** Runs a statement when its transaction may use the connection. It takes the request's turn itself. */
   run<T>(job: Job<T>): Promise<T> {
     const { transaction } = job.scope;
-    if (transaction === this.#current) return this.#runWhenPossible(job);
+    if (transaction === this.#current || this.#comesFromCurrent(job)) return this.#runWhenPossible(job);
 
     const queue = transaction.singleStatement && canRunBeside(job) ? this.#singleReads : this.#otherStatements;
     return queue.run(() => this.#runWhenPossible(job));
+  }
+
+  #comesFromCurrent({ inside }: Job): boolean {
+    return this.#current !== undefined && inside.includes(this.#current);
   }
 
   async #runWhenPossible<T>(job: Job<T>): Promise<T> {
@@ -82,7 +88,8 @@ export class Scheduler {
 
     // Progress is counted and not timed, so that a slow machine does not make a busy transaction look idle.
     const attempt = () => {
-      const idleFor = progress === request.progress && request.calls === 0 ? waited : 0;
+      const idle = progress === request.progress && request.calls === 0 && request.ownership.delivering === 0;
+      const idleFor = idle ? waited : 0;
       progress = request.progress;
       return branch.interruptible(() => this.#attempt(job, idleFor));
     };
@@ -135,6 +142,7 @@ export class Scheduler {
   }
 
   #patience(job: Job): number {
+    if (this.#comesFromCurrent(job)) return PATIENCE.minimum;
     if (!canRunBeside(job)) return PATIENCE.maximum;
     if (this.#readsBesideWriters) return PATIENCE.minimum;
 

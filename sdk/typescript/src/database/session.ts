@@ -48,8 +48,9 @@ export class Session {
 
     const statement = new Statement(query.text, source.dialect, query.parameters);
     const { control } = statement;
+    const inside = request.ownership.known;
 
-    return this.#inOrder(async () => {
+    const result = this.#order.run(async () => {
       // The whole branch is rolled back anyway, and an error here would hide the cause.
       if (control?.command === "ROLLBACK" && (request.failure || request.ended)) return query.reply("ROLLBACK");
       request.check();
@@ -59,15 +60,17 @@ export class Session {
         const message = "current transaction is aborted, commands ignored until end of transaction block";
         throw databaseError(message, { code: "25P02", severity: "ERROR" });
       }
-      return control ? query.reply(await this.#control(control, query.text)) : this.#run(statement, query);
+      return control ? query.reply(await this.#control(control, query.text)) : this.#run(statement, query, inside);
     });
+
+    const resume = () => {
+      const open = request.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
+      return request.ownership.resume(open.map((scope) => scope.transaction));
+    };
+    return request.track(result.finally(resume));
   }
 
-  #inOrder<T>(work: () => Promise<T>): Promise<T> {
-    return this.branch.request.track(this.#order.run(work));
-  }
-
-  async #run<T>(statement: Statement, { send }: Query<T>): Promise<T> {
+  async #run<T>(statement: Statement, { send }: Query<T>, inside: readonly LocalTransaction[]): Promise<T> {
     const { branch } = this;
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement, scope);
@@ -83,7 +86,7 @@ export class Session {
       return result;
     };
     try {
-      return await branch.scheduler.run({ scope, statement, query, admit: () => this.#admit() });
+      return await branch.scheduler.run({ scope, statement, query, inside, admit: () => this.#admit() });
     } catch (error) {
       if (this.#postgres && codes(error).state) scope.failed = true;
       throw error;
@@ -212,12 +215,13 @@ export class Session {
     const leave = () => (discard && this.changedState) || branch.sessions.delete(this);
     if (!this.scope && !branch.request.ended) leave();
 
-    this.#inOrder(async () => {
+    const ended = this.#order.run(async () => {
       if (branch.request.ended) return;
 
       if (this.scope && discard) await this.#end(this.scope.transaction.root, "rollBack");
       if (this.scope) await branch.request.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
       leave();
-    }).catch(() => {}); // the branch is then lost, which fails the request
+    });
+    branch.request.track(ended).catch(() => {}); // the branch is then lost, which fails the request
   }
 }
