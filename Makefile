@@ -139,7 +139,7 @@ test-python: build
 
 test-typescript: build
 	@.ci/deps test node $(if $(ALL),mysql)
-	$(MAKE) -C sdk/typescript $(if $(ALL),prisma) check
+	$(MAKE) -C sdk/typescript check
 	cd test/sdk && $(GOTEST) . -run '^Test(Suite|Tutorial)$$' -languages typescript $(if $(ALL),-all)
 	$(if $(ALL),cd test/sdk && $(GOTEST) . -run '^TestSuite$$' -languages typescript -all -mysql)
 

@@ -2,7 +2,7 @@
 
 INSTALLED := node_modules/.package-lock.json
 
-.PHONY: check fmt prisma
+.PHONY: check fmt
 
 concordat.tgz: $(INSTALLED) $(wildcard src/*.ts src/*/*.ts) package.json tsconfig.json
 	rm -rf dist
@@ -16,10 +16,6 @@ check: concordat.tgz
 fmt: $(INSTALLED)
 	npm run --silent format
 
-prisma: $(INSTALLED)
-	test -e node_modules/.bin/prisma || npm ci --prefer-offline
-
-# This leaves Prisma out, although it is an optional peer of Drizzle.
 $(INSTALLED): package-lock.json
 	@node -e 'process.exit(parseInt(process.versions.node) < 20 ? 1 : 0)' || { echo "Node 20 or newer is needed, got $$(node -v)"; exit 1; }
-	npm ci --prefer-offline --workspaces=false --legacy-peer-deps
+	npm ci --prefer-offline

@@ -15,12 +15,12 @@ func init() {
 		Variants: []Variant{
 			{Name: "drizzle+express", Main: true, On: everywhere},
 			{Name: "typeorm+fastify", Main: true, On: []Engine{Postgres}},
+			{Name: "prisma+fastify", Main: true, On: []Engine{Postgres}},
 			{Name: "promises+fastify", On: []Engine{Postgres, MariaDB, Pgbouncer}},
 			{Name: "callbacks+express", On: []Engine{Postgres, MariaDB}},
 			{Name: "knex+express", On: []Engine{Postgres, MariaDB}},
 			{Name: "typeorm+express", On: []Engine{MariaDB}},
 			{Name: "sequelize+express", On: []Engine{Postgres, MariaDB}},
-			{Name: "prisma+fastify", On: []Engine{Postgres}},
 		},
 		Cases: typeScriptCases,
 	}
@@ -45,15 +45,9 @@ func buildTypeScript(dir string) ([]string, error) {
 			return nil, err
 		}
 	}
-	// 'make prisma' installs Prisma. It would download an engine that only migrations need, and report its use.
+	// Without these variables, Prisma would download an engine that only migrations need, and report its use.
 	prisma := filepath.Join(modules, ".bin", "prisma")
-	_, err := os.Stat(prisma)
-	if err != nil {
-		err = os.Remove(filepath.Join(dir, "with-prisma.ts"))
-	} else {
-		err = Command(dir, "env", "PRISMA_SCHEMA_ENGINE_BINARY=/bin/false", "CHECKPOINT_DISABLE=1", prisma, "generate")
-	}
-	if err != nil {
+	if err := Command(dir, "env", "PRISMA_SCHEMA_ENGINE_BINARY=/bin/false", "CHECKPOINT_DISABLE=1", prisma, "generate"); err != nil {
 		return nil, err
 	}
 	node, err := exec.LookPath("node")

@@ -344,8 +344,7 @@ const sequelize: Open = async (config, options) => {
   };
 };
 
-/** Only some installations have Prisma, so the compiler must not follow this import. */
-const prisma: Open = async (config, options) => (await import(String("./with-prisma.js"))).open(config, options);
+const prisma: Open = async (config, options) => (await import("./with-prisma.js")).open(config, options);
 
 /** Runs a statement through a Knex instance that nobody has wrapped. */
 export async function unwrapped(config: Config, sql: string): Promise<void> {
