@@ -85,7 +85,7 @@ export function afterCommit(callback: () => unknown): Promise<unknown> {
   const request = current();
   if (!request) return Promise.resolve(callback());
   request.check();
-  request.callbacks.push({ run: callback, scopes: request.openScopes, inside: request.ownership.known });
+  request.addCallback(callback);
   return Promise.resolve();
 }
 

@@ -1,4 +1,3 @@
-import { subscribe } from "node:diagnostics_channel";
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { Service, type ServiceOptions } from "./adapter.js";
 import { incomingOf, serve } from "./http.js";
@@ -18,34 +17,34 @@ export function middleware(options: ServiceOptions = {}): Middleware {
 
   return (req, res, next) => {
     const handler = () => {
-      if (incomingOf(req)?.joined) watchErrors();
+      if (incomingOf(req)?.joined) watchErrors(req);
       next();
     };
     serve(service, req, res, handler, options).catch(next);
   };
 }
 
+type Router = { stack?: object[] };
+const watchedLayers = new WeakSet<object>();
+
 /**
- * Keeps a failed handler from committing if an error handler answers with a status below 400. Put it before your own
- * error handlers. It is needed only with an Express that does not publish errors on its diagnostics channel, such as 4.
+ * An error handler may answer with a redirect or 200, and the half-done work of the failed handler must not commit.
+ * Most versions of Express have no hook for errors, so this observes the private method that passes one to a handler.
  */
-export function reportErrors(
-  error: unknown,
-  req: IncomingMessage,
-  _res: ServerResponse,
-  next: (error: unknown) => void,
-): void {
-  incomingOf(req)?.fail();
-  next(error);
-}
+function watchErrors(req: IncomingMessage & { app?: { _router?: Router; router?: Router } }): void {
+  if (!req.app) return; // another framework uses this middleware
 
-let watching = false;
+  // The first of each two names is that of Express 4.
+  const layer = Object.getPrototypeOf((req.app._router ?? req.app.router)?.stack?.[0] ?? {});
+  const method = ["handle_error", "handleError"].find((name) => name in layer);
+  if (!method)
+    throw new TypeError("concordat cannot see the errors of this version of Express; install version 4 or 5");
+  if (watchedLayers.has(layer)) return;
 
-/** A subscriber makes Express trace every request, so this waits for the first transaction. */
-function watchErrors(): void {
-  if (watching) return;
-  watching = true;
-  subscribe("tracing:express.router.request:error", (message) => {
-    incomingOf((message as { req: IncomingMessage }).req)?.fail();
-  });
+  watchedLayers.add(layer);
+  const handleError = layer[method];
+  layer[method] = function (this: unknown, error: unknown, failed: IncomingMessage, ...rest: unknown[]) {
+    incomingOf(failed)?.fail();
+    return handleError.call(this, error, failed, ...rest);
+  };
 }

@@ -13,6 +13,8 @@ interface Globals {
   storage: AsyncLocalStorage<Context>;
   /** The pools, clients and drivers that are wrapped already. */
   wrapped: WeakSet<object>;
+  /** The connections of wrapped pools, each with the number of statements that it was given. */
+  connections: WeakMap<object, { statements: number }>;
   /** One promise for each request of a service whose afterCommit callbacks have neither run nor been dropped. */
   pendingCallbacks: Set<Promise<void>>;
   /** Set in test mode. */
@@ -25,6 +27,7 @@ holder[KEY] ??= {
   version: VERSION,
   storage: new AsyncLocalStorage(),
   wrapped: new WeakSet(),
+  connections: new WeakMap(),
   pendingCallbacks: new Set(),
 };
 

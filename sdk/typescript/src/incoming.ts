@@ -49,7 +49,7 @@ export interface IncomingRequest {
   /** Calls work in the request's transaction, or else as local work. */
   run<T>(work: () => T): T;
   /** Applies the options of a route that was not known at the start. Look at `rejection` again afterwards. */
-  configure(route: RouteOptions): void;
+  configure(route: ServiceOptions): void;
   /** Reports an exception of the handler. Its work then cannot commit, even if an error handler answers 200. */
   fail(): void;
   /** Rolls back, for example because the caller has disconnected. */
@@ -180,12 +180,22 @@ class JoinedRequest implements IncomingRequest {
     return enter(this.request, work);
   }
 
-  configure(route: RouteOptions): void {
+  configure(route: ServiceOptions): void {
     this.options = mergeOptions(this.options, route);
 
-    if (route.incoming === "refuse") {
-      this.rejection = refusal(ROUTE_REFUSES);
-      this.cancel(new Error(ROUTE_REFUSES));
+    if (route.maxTimeout !== undefined && route.maxTimeout < this.request.remaining) {
+      throw new TypeError(
+        "maxTimeout cannot shorten a request that has begun; set it on the request's first middleware",
+      );
+    }
+
+    const hasOtherKeys = route.signingKeys && !route.signingKeys.includes(this.call.key);
+    if (route.incoming === "refuse" || hasOtherKeys) {
+      const reason = hasOtherKeys
+        ? "this route has its own signingKeys; sign the call with one of them"
+        : ROUTE_REFUSES;
+      this.rejection = refusal(reason);
+      this.cancel(new Error(reason));
     } else if (route.isolation) {
       this.request.setIsolation(route.isolation);
     }

@@ -24,7 +24,12 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   checkNotReplaced(client, "acquireConnection");
 
   const postgres = client.driverName === "pg";
-  const acquire = client.acquireConnection.bind(client);
+  const acquireConnection = client.acquireConnection.bind(client);
+  const acquire = async () => {
+    const connection = await acquireConnection();
+    globals.connections.set(connection, { statements: 0 });
+    return connection;
+  };
   const release = client.releaseConnection.bind(client);
 
   const joined = joinPool<Connection>(

@@ -1,3 +1,4 @@
+import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
 import { local, outside, type Payload } from "./context.js";
@@ -341,10 +342,15 @@ export class Request {
     });
   }
 
+  /** The callback will run as local work, with the application's own context of this moment, such as its tenant. */
+  addCallback(callback: () => unknown, scopes = this.openScopes): void {
+    this.callbacks.push({ run: AsyncResource.bind(() => local(callback)), scopes, inside: this.ownership.known });
+  }
+
   async runCallbacks(): Promise<void> {
     for (const callback of this.callbacks) {
       try {
-        await local(callback.run);
+        await callback.run();
       } catch (error) {
         process.emitWarning(`a callback of transaction ${this.id} failed: ${messageOf(error)}`, "ConcordatWarning");
       }

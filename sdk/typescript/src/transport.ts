@@ -59,7 +59,8 @@ export class TryError extends Error {
 
   as(kind: ErrorKind, id?: string): ConcordatError {
     const prefix = kind === "unknown-outcome" ? `the outcome of transaction ${id} is unknown; ask with get(): ` : "";
-    return new ConcordatError(kind, prefix + this.message, { id, reason: this.details.reason });
+    const { reason } = this.details;
+    return new ConcordatError(kind, prefix + this.message + (reason ? ` (${reason})` : ""), { id, reason });
   }
 }
 

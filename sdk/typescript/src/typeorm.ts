@@ -61,6 +61,6 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
       const later = Object.assign(dataSource.createQueryRunner(), { data }); // the original is released by now
       await later.broadcaster.broadcast("AfterTransactionCommit").finally(() => later.release());
     };
-    request.callbacks.push({ run, scopes, inside: request.ownership.known });
+    request.addCallback(run, scopes);
   };
 }

@@ -6,7 +6,7 @@ import { test } from "node:test";
 import * as concordat from "concordat";
 import { makeCall, Service } from "concordat/adapter";
 import { wrap as wrapAxios } from "concordat/axios";
-import { middleware, reportErrors } from "concordat/express";
+import { middleware } from "concordat/express";
 import { plugin } from "concordat/fastify";
 import { serve as serveHttp } from "concordat/http";
 import { enableTestMode } from "concordat/testing";
@@ -37,16 +37,6 @@ const frameworks: Record<string, (t: test.TestContext, work: () => Promise<strin
           .use(hide),
       ),
     );
-  },
-
-  async "Express without its diagnostics channel"(t, work) {
-    const url = await listenAsService(t, (req, res) =>
-      work().then(
-        (body) => res.send(body),
-        (error) => reportErrors(error, req, res, () => res.send("sorry")),
-      ),
-    );
-    return at(url);
   },
 
   async Fastify(t, work) {
@@ -96,6 +86,14 @@ for (const [name, start] of Object.entries(frameworks)) {
     assert.equal(log.at(-1), "ROLLBACK");
   });
 }
+
+test("a second middleware does not ignore its own keys or its maxTimeout", async (t) => {
+  const withKeys = await serve(t, middleware({ signingKeys: ["k".repeat(32)] }));
+  assert.match(String(await withKeys()), /^403,refused,.*its own signingKeys/);
+
+  const withTimeout = await serve(t, middleware({ maxTimeout: 1 }));
+  assert.match(String(await withTimeout()), /^500,none,.*maxTimeout cannot shorten/s);
+});
 
 test("glue that loses the context between the middleware and the handler is noticed", async (t) => {
   const { pool } = database();

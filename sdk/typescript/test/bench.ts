@@ -15,7 +15,7 @@ const PROCESSES = 3; // of each mode, because two processes with the same code d
 const WARM_UP = 2000; // ms
 const SLICE = 50; // ms of one process in one round
 const ROUNDS = 41;
-// After the first transaction, Express traces every request, so that the middleware learns of errors.
+// The first transaction installs further hooks, such as the one for the errors of Express.
 const MODES = ["without", "with", "with, after a transaction"];
 
 async function serve(web: string, mode: string): Promise<void> {

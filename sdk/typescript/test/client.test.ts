@@ -1,4 +1,5 @@
 import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import * as concordat from "concordat";
 import { enableTestMode } from "concordat/testing";
@@ -30,6 +31,16 @@ test("only an explicit call turns test mode on, and it needs no routines", async
 
   mode.disable();
   await assert.rejects(client.transaction(work), /no nodes/);
+});
+
+test("a callback keeps the application's own context", async (t) => {
+  t.after(enableTestMode().disable);
+  const tenant = new AsyncLocalStorage<string>();
+  const seen: unknown[] = [];
+
+  const callback = () => seen.push(tenant.getStore(), concordat.isActive());
+  await new concordat.Client().transaction(() => tenant.run("ann", () => concordat.afterCommit(callback)));
+  assert.deepEqual(seen, ["ann", false]);
 });
 
 test("a lock timeout shortens the waits only of the same function", async (t) => {

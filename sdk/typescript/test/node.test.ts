@@ -222,6 +222,7 @@ test("a statement that is interrupted in MariaDB or MySQL is killed from another
     });
   const pool = Object.create({
     _connectionQueue: [],
+    emit() {},
     getConnection: (done: (...args: unknown[]) => void) => done(null, connection()),
     releaseConnection() {},
   });
@@ -257,6 +258,51 @@ test("a short wait ends in a conflict if the pool is exhausted, but not if it op
   assert.equal(await call(exhausted.pool), "failed conflict lock-timeout");
   open();
   assert.equal(await slow, `1 ${RECEIPT}`);
+});
+
+test("even a read is refused on a connection that a wrapped pool has handed out before the run", async (t) => {
+  const client = new pg.Client();
+  database().pool.emit("acquire", client);
+  const call = await serve(t, (_req, res) => {
+    client.query("SELECT debit(1)", () => {});
+    res.end();
+  });
+  assert.match(String(await call()), /^500,failed rollback-only,.*taken outside the run/);
+});
+
+test("a listener that prepares each checkout is not skipped silently", async (t) => {
+  const { pool } = database();
+  const call = await serve(t, (_req, res) => pool.query("CALL a()", () => pool.query("CALL b()", () => res.end())));
+  pool.on("acquire", () => {});
+  assert.equal((await call())[0], 200);
+
+  pool.once("acquire", (client) => void client.query("SET app.tenant = 1")).emit("acquire", new pg.Client());
+  assert.match(String(await call()), /^500,failed rollback-only,a listener/);
+});
+
+test("local work cannot use a connection of the run", async (t) => {
+  const { pool } = database();
+  const call = await serve(t, async (_req, res) => {
+    const client = await pool.connect();
+    await concordat.local(() => client.query("INSERT audit", () => res.end()));
+  });
+  assert.match(String(await call()), /^500,failed rollback-only,.*use the pool inside local/);
+});
+
+test("parameters may be reused as soon as the statement is given", async (t) => {
+  const { pool, options } = database();
+  const query = t.mock.method((options.Client as typeof pg.Client).prototype, "query");
+  const call = await serve(t, async (_req, res) => {
+    const client = await pool.connect();
+    for (const row = { n: 1 }; row.n <= 2; row.n++) void client.query("INSERT t", [row]);
+    res.end();
+  });
+
+  await call();
+  assert.deepEqual(
+    query.mock.calls.flatMap((sent) => sent.arguments[1] ?? []),
+    [{ n: 1 }, { n: 2 }],
+  );
 });
 
 test("a cursor is refused with advice", async (t) => {

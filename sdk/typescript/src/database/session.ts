@@ -1,4 +1,4 @@
-import { current } from "../context.js";
+import { current, isLocal } from "../context.js";
 import { Mutex } from "../mutex.js";
 import { codes, databaseError } from "../sql/codes.js";
 import type { Control, Mode } from "../sql/control.js";
@@ -44,6 +44,12 @@ export class Session {
     if (caller && caller !== request) {
       const message = "a statement used a connection of another request; take the connection inside this request";
       throw caller.fail("rollback-only", message);
+    }
+
+    if (isLocal() && !this.scope && !request.ended) {
+      const message =
+        "local work used a connection of the transaction, so it cannot commit alone; use the pool inside local()";
+      throw request.fail("rollback-only", message);
     }
 
     const statement = new Statement(query.text, source.dialect, query.parameters);

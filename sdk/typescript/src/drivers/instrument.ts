@@ -3,6 +3,7 @@
 // pool instruments its driver's classes, as tracing libraries do.
 
 import { bind, current, outside } from "../context.js";
+import { globals } from "../globals.js";
 import { Statement } from "../sql/statement.js";
 import type { Dialect } from "../sql/tokens.js";
 import type { Callback } from "./pool.js";
@@ -29,11 +30,16 @@ export function refuseEscapes(
 ): void {
   const original = Reflect.get(prototype, method);
 
-  Reflect.set(prototype, method, function (this: unknown, ...args: unknown[]) {
+  Reflect.set(prototype, method, function (this: object, ...args: unknown[]) {
+    const pooled = globals.connections.get(this);
+    if (pooled) pooled.statements++;
+
     const request = current();
     // The handler of a cancelled request goes on, although its caller has been told that it left nothing.
     const inRun = request && (!request.ended || request.signal.aborted);
-    if (!inRun || !new Statement(textOf(args[0]), dialect).traits.has("write")) return original.apply(this, args);
+    // A pool that is not wrapped may serve reads, as from a replica. A wrapped one is meant to take part in everything.
+    const escapes = inRun && (pooled || new Statement(textOf(args[0]), dialect).traits.has("write"));
+    if (!escapes) return original.apply(this, args);
 
     const message =
       "a statement would commit alone, because its pool is not wrapped or its connection was taken outside the run; " +

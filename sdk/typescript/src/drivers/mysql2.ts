@@ -16,6 +16,7 @@ import {
   join,
   type PoolOptions,
 } from "./pool.js";
+import { copyValues } from "./values.js";
 
 /** A query of mysql2, with its private parts. A pool passes one to its connection instead of the arguments. */
 interface Command extends EventEmitter {
@@ -83,9 +84,10 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       (method: "query" | "execute") =>
       (...args: unknown[]) => {
         const command = commandOf(connection.constructor as unknown as ConnectionClass, args, connection.config);
+        const options = { ...command._queryOptions, values: copyValues(command._queryOptions.values) };
         const result = session.execute({
           text: command.sql,
-          send: () => send(connection, method, command._queryOptions),
+          send: () => send(connection, method, options),
           reply: (): Result => [{ ...OK }],
         });
         return deliver(result, command);
@@ -151,6 +153,7 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   const joined = join<mysql.PoolConnection>(
     mysql2Driver,
     {
+      events: pool,
       acquire: promisify(getConnection) as () => Promise<mysql.PoolConnection>,
       release: (connection, discard) => (discard ? connection.destroy() : connection.release()),
       exhausted: () => waiters.length > 0,

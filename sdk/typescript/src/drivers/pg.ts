@@ -13,6 +13,7 @@ import {
   type PoolOptions,
   tolerateRollback,
 } from "./pool.js";
+import { copyValues } from "./values.js";
 
 /** The first argument of `query`. A string has none of these. */
 type Config = { values?: unknown[]; callback?: Callback; submit?: unknown } | undefined;
@@ -45,15 +46,20 @@ export const pgDriver: Driver<Client> = {
           throw new Error("a cursor or stream would block the connection of the branch; read in pages, or in local()");
         }
 
-        const values = typeof args[1] === "function" ? undefined : (args[1] as unknown[] | undefined);
-        const withoutCallback =
-          typeof config === "string"
-            ? { text: config }
-            : Object.create(config as object, { callback: { writable: true } });
+        const text = textOf(config);
+        const given = typeof args[1] === "function" ? undefined : (args[1] as unknown[] | undefined);
+        const values = copyValues(given ?? (config as Config)?.values);
+
+        // It inherits the other options, some of which may be getters.
+        const withoutCallback = Object.create(typeof config === "string" ? {} : (config as object), {
+          text: { value: text, enumerable: true },
+          values: { writable: true, enumerable: true },
+          callback: { writable: true },
+        });
 
         const result = session.execute({
-          text: textOf(config),
-          parameters: values ?? (config as Config)?.values ?? [],
+          text,
+          parameters: values ?? [],
           send: () => client.query(withoutCallback, values),
           reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
         });
@@ -93,7 +99,12 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   const connect = pool.connect.bind(pool) as (callback?: Callback) => Promise<Client & PoolClient>;
   const joined = join<Client & PoolClient>(
     pgDriver,
-    { acquire: connect, release: (client, discard) => client.release(discard), exhausted: () => pool.waitingCount > 0 },
+    {
+      events: pool,
+      acquire: connect,
+      release: (client, discard) => client.release(discard),
+      exhausted: () => pool.waitingCount > 0,
+    },
     options,
   );
 

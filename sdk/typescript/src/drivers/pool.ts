@@ -39,7 +39,7 @@ export type Callback = (error: unknown, ...results: unknown[]) => void;
 
 export function join<Connection extends EventEmitter>(
   driver: Driver<Connection>,
-  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted">,
+  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted"> & { events?: EventEmitter },
   { participant, strict }: PoolOptions,
 ): JoinedPool<Connection> {
   if (participant !== undefined && !isParticipant(participant)) {
@@ -54,10 +54,22 @@ export function join<Connection extends EventEmitter>(
     exhausted: () => pool.exhausted(),
   };
   const sessions = new WeakMap<Connection, Session>();
+  const listeners = pool.events && watchCheckouts(pool.events);
+  const checkedOut = new WeakSet<Branch>();
 
   const createStandIn = (branch: Branch): Connection => {
     branch.request.check();
     if (!branch.connection) throw branch.lost;
+
+    // The pool sees one checkout for the whole branch, so a later one would keep, say, the tenant of the first.
+    if (listeners?.sendStatements && checkedOut.has(branch)) {
+      throw branch.request.fail(
+        "rollback-only",
+        "a listener of the pool's event acquire or release sends statements, but a transaction takes its connection only once; " +
+          "send them yourself after you take a connection, or once when the pool opens it",
+      );
+    }
+    checkedOut.add(branch);
 
     const connection = branch.connection as Connection;
     const session = new Session(branch);
@@ -83,6 +95,23 @@ export function join<Connection extends EventEmitter>(
       return sessions.has(connection);
     },
   };
+}
+
+/** Registers the connections that a pool hands out, and notices listeners that prepare or reset them. */
+function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
+  const listeners = { sendStatements: false };
+  const emit = pool.emit.bind(pool);
+
+  pool.emit = (event, ...args) => {
+    if (event !== "acquire" && event !== "release") return emit(event, ...args);
+
+    const usage = { statements: 0 };
+    globals.connections.set(args.at(-1), usage);
+    const hadListeners = emit(event, ...args);
+    listeners.sendStatements ||= usage.statements > 0;
+    return hadListeners;
+  };
+  return listeners;
 }
 
 /** A branch asks its pool only once. So the application's own logic, such as the choice of a tenant, must come on top. */

@@ -24,7 +24,11 @@ export function wrap(sequelize: Sequelize, options?: PoolOptions): Sequelize {
   const joined = joinPool<{ destroy?(): void }>(
     {
       driver: lib,
-      acquire: () => get({ type: "write" }),
+      async acquire() {
+        if (sequelize.hasHook("afterPoolAcquire" as never))
+          throw new TypeError("a transaction would run afterPoolAcquire only once; use afterConnect");
+        return get({ type: "write" });
+      },
       exhausted: () => pool.waiting > 0 && pool.using >= pool.maxSize,
       release(connection, discard) {
         if (!discard) return release(connection);
