@@ -8,6 +8,7 @@ import { type IsolationLevel, isolationIn, isStricter } from "../sql/control.js"
 import type { Statement } from "../sql/statement.js";
 import type { Dialect } from "../sql/tokens.js";
 import { race, within } from "../time.js";
+import type { LocalTransaction } from "./local-transaction.js";
 import { Scheduler } from "./scheduler.js";
 import type { Session } from "./session.js";
 
@@ -26,8 +27,10 @@ export interface Source<Connection extends EventEmitter = EventEmitter> {
 /** The statements that differ between PostgreSQL, MariaDB and MySQL, and test mode. */
 export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
-  /** Sees each statement of the application, in the running branch, before it is sent. */
-  beforeStatement?(statement: Statement): Promise<void>;
+  /** Adds the traits of the stored functions that a statement calls, or refuses it. */
+  inspect?(statement: Statement): void;
+  /** Is called when a statement's turn has come. `alone` means that no other open transaction has run one. */
+  beforeStatement?(statement: Statement, transaction: LocalTransaction, alone: boolean): Promise<void>;
   /** Prepares the branch and returns true. If it only read and is not watched, it ends it and returns false. */
   prepare(watched: boolean): Promise<boolean>;
   rollBack(): Promise<void>;
@@ -257,11 +260,8 @@ export class Branch {
     let level = wanted === "default" ? undefined : wanted;
 
     if (this.state === "new") {
-      if (!level || (request.isolation && isStricter(request.isolation, level))) level = request.isolation;
-      this.#isolation = level;
-      this.#isolationIsLocal = level !== undefined && !request.isolation;
       this.state = "running";
-      return this.protocol.begin(level).catch((error: Error) => {
+      return this.protocol.begin(this.chooseIsolation(level)).catch((error: Error) => {
         this.lost ??= error; // outside a transaction, later statements would commit by themselves
         throw error;
       });
@@ -273,8 +273,7 @@ export class Branch {
     }
     if (!level) return;
 
-    this.#isolation ??= await this.#defaultIsolation();
-    if (isStricter(level, this.#isolation)) {
+    if (isStricter(level, await this.isolation())) {
       throw request.fail(
         "rollback-only",
         `a local transaction needs the isolation level ${level}, but the request's first statement has fixed it at ${this.#isolation}; ` +
@@ -283,11 +282,26 @@ export class Branch {
     }
   }
 
+  /** Returns the level with which the branch starts: the stricter of the route's and its first local transaction's. */
+  chooseIsolation(wanted?: IsolationLevel): IsolationLevel | undefined {
+    const route = this.request.isolation;
+    this.#isolation = !wanted || (route && isStricter(route, wanted)) ? route : wanted;
+    this.#isolationIsLocal = wanted !== undefined && !route;
+    return this.#isolation;
+  }
+
+  /** Returns the level of the running branch. */
+  async isolation(): Promise<IsolationLevel> {
+    this.#isolation ??= await this.#defaultIsolation();
+    return this.#isolation;
+  }
+
   async #defaultIsolation(): Promise<IsolationLevel> {
+    // SHOW VARIABLES may fill a temporary table, which would change the write counters.
     const shown = await this.step(
       this.source.dialect === "postgres"
         ? "SHOW default_transaction_isolation"
-        : "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')",
+        : "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */",
     );
     return isolationIn(shown) ?? "read uncommitted";
   }

@@ -1,12 +1,17 @@
 import type { IsolationLevel } from "../sql/control.js";
 import type { Statement } from "../sql/statement.js";
 import type { Branch, Protocol } from "./branch.js";
+import type { LocalTransaction } from "./local-transaction.js";
 
 /** A branch as an XA transaction of MariaDB or MySQL. The agent creates the procedures concordat_*. */
 export class MysqlProtocol implements Protocol {
   #looksLikeWriter = false;
   /** The write counters before the first statement. A SELECT can write through a stored function. */
   #counters?: string;
+  /** A plain read may have fixed the snapshot. */
+  #hasRead = false;
+  /** The transactions that needed a new snapshot and got none, and whether each has made a locking read since. */
+  readonly #withOldSnapshot = new WeakMap<LocalTransaction, { locked: boolean }>();
 
   constructor(private readonly branch: Branch) {}
 
@@ -17,18 +22,59 @@ export class MysqlProtocol implements Protocol {
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
     branch.setReceipt(await branch.step(`CALL concordat_begin_branch(${branch.beginArguments})`));
-    if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
-    await branch.step(`XA START ${this.#xid}`);
+    await this.#start(isolation);
   }
 
-  async beforeStatement({ traits }: Statement): Promise<void> {
-    this.#looksLikeWriter ||= traits.has("write");
+  async #start(isolation?: IsolationLevel): Promise<void> {
+    if (isolation) await this.branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
+    await this.branch.step(`XA START ${this.#xid}`);
+    this.#hasRead = false;
+  }
+
+  async beforeStatement(statement: Statement, transaction: LocalTransaction, alone: boolean): Promise<void> {
+    const writes = statement.traits.has("write");
+    const begins = !transaction.singleStatement && transaction.firstStatement === transaction.lastStatement;
+    const needsNewSnapshot = begins && this.#hasRead && (writes || transaction.mode.isolation === "read committed");
+    if (needsNewSnapshot) await this.#renewSnapshot(transaction, alone);
+
+    const old = statement.isQuery && this.#withOldSnapshot.get(transaction);
+    if (old && writes) old.locked = true;
+    if (old && !writes && old.locked) {
+      throw this.branch.request.fail(
+        "rollback-only",
+        "a read after a lock would use the snapshot of an earlier local transaction, and miss what was committed before the lock; " +
+          'give the route or the transaction function the option isolation: "read committed"',
+      );
+    }
+
+    this.#hasRead ||= !writes;
+    this.#looksLikeWriter ||= writes;
     if (!this.#looksLikeWriter) this.#counters ??= await this.branch.writeCounters();
+  }
+
+  /**
+   * At REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But code that locks a row and then
+   * reads relies on a snapshot from after that lock. So the branch starts again, if that loses nothing.
+   */
+  async #renewSnapshot(transaction: LocalTransaction, alone: boolean): Promise<void> {
+    const { branch } = this;
+    if ((await branch.isolation()) !== "repeatable read") return;
+
+    if (alone && (await this.#onlyRead())) {
+      await branch.step(`XA END ${this.#xid}`, `XA ROLLBACK ${this.#xid}`);
+      await this.#start(branch.chooseIsolation(transaction.mode.isolation));
+    } else {
+      this.#withOldSnapshot.set(transaction, { locked: false });
+    }
+  }
+
+  async #onlyRead(): Promise<boolean> {
+    return !this.#looksLikeWriter && this.#counters === (await this.branch.writeCounters());
   }
 
   async prepare(watched: boolean): Promise<boolean> {
     const { branch } = this;
-    if (!watched && !this.#looksLikeWriter && this.#counters === (await branch.writeCounters())) {
+    if (!watched && (await this.#onlyRead())) {
       await this.rollBack();
       return false;
     }

@@ -1,7 +1,7 @@
 import { randomBytes } from "node:crypto";
 import { millis } from "../names.js";
 import type { IsolationLevel } from "../sql/control.js";
-import type { Statement } from "../sql/statement.js";
+import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
 import type { Branch, PostgresSavepoints, Protocol, Source } from "./branch.js";
 
 /** For how long a pool relies on what it has learned about the stored functions, in ms. */
@@ -17,8 +17,9 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   hiddenSettings: string[] = [];
 
   #lockingFunctions: string[] = [];
-  #notifyingFunctions: string[] = [];
-  #mayHaveNotified = false;
+  #mustPrepareFunctions: string[] = [];
+  #unknownScopeFunctions: string[] = [];
+  #mustPrepare = false;
 
   constructor(private readonly branch: Branch) {}
 
@@ -47,22 +48,28 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
       known.words.filter((word) => word.startsWith(prefix)).map((word) => word.slice(prefix.length));
     this.hiddenSettings = names("local-setting:");
     this.#lockingFunctions = names("session-lock:");
-    this.#notifyingFunctions = names("notify:");
+    this.#mustPrepareFunctions = names("must-prepare:");
+    this.#unknownScopeFunctions = names("unknown-scope:");
   }
 
-  async beforeStatement({ functions, traits }: Statement): Promise<void> {
+  inspect({ functions, traits, localSettings }: Statement): void {
     if (this.#lockingFunctions.some((name) => functions.has(name))) throw this.branch.request.failSessionLock();
 
-    if (this.#notifyingFunctions.some((name) => functions.has(name))) {
-      this.#mayHaveNotified = true;
-      traits.add("write"); // a read beside a writer is rolled back, which would drop the notification
+    if (this.#mustPrepareFunctions.some((name) => functions.has(name))) {
+      this.#mustPrepare = true;
+      traits.add("write"); // a read beside a writer is rolled back, which would drop the lock or notification
+    }
+
+    if (this.#unknownScopeFunctions.some((name) => functions.has(name))) {
+      traits.add("session");
+      localSettings.push(UNKNOWN_SETTING);
     }
   }
 
   async prepare(hasCallbacks: boolean): Promise<boolean> {
     const { branch } = this;
-    // The COMMIT of a branch that only read would deliver a notification before the decision. PREPARE refuses it.
-    const watched = hasCallbacks || this.#mayHaveNotified;
+    // The COMMIT of a branch that only read would free an advisory lock, or deliver a notification, before the decision.
+    const watched = hasCallbacks || this.#mustPrepare;
 
     try {
       const receipt = this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched})`));

@@ -124,7 +124,7 @@ export class Scheduler {
 
     const isolation = job.statement.isolation ?? transaction.mode.isolation;
     await branch.ensureRunning(isolation ?? (transaction.singleStatement ? undefined : "default"));
-    await branch.protocol.beforeStatement?.(job.statement);
+    branch.protocol.inspect?.(job.statement);
 
     let other = this.#current === transaction ? undefined : this.#current;
     if (other && idleFor < PATIENCE.minimum) return { wait: PATIENCE.minimum };
@@ -134,6 +134,7 @@ export class Scheduler {
     job.admit();
     this.#start(transaction);
     try {
+      await branch.protocol.beforeStatement?.(job.statement, transaction, this.#started.size === 1);
       return { result: await (other ? this.#runBeside(other, job) : this.#runAsCurrent(job)) };
     } finally {
       branch.request.progress++;

@@ -32,6 +32,8 @@ export class Statement {
   readonly control?: Control;
   /** It starts with INSERT, UPDATE, DELETE or REPLACE. */
   readonly modifiesRows: boolean;
+  /** It starts with SELECT or WITH. */
+  readonly isQuery: boolean;
   /** The names before an opening parenthesis, which include the functions that it calls. */
   readonly functions = new Set<string>();
   /** The PostgreSQL settings that it changes until the end of the transaction. */
@@ -49,6 +51,7 @@ export class Statement {
     const commands = splitCommands(tokenize(text, dialect));
     const [first = []] = commands;
     this.control = commands.length === 1 ? parseControl(first) : undefined;
+    this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
     this.modifiesRows = ["insert", "update", "delete", "replace"].includes(keyword(first[0]));
 
     for (const command of commands) {
