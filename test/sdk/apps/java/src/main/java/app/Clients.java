@@ -1,6 +1,7 @@
 package app;
 
 import feign.FeignException;
+import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
@@ -21,11 +22,11 @@ import org.springframework.web.client.RestTemplate;
 import org.springframework.web.reactive.function.client.WebClient;
 import reactor.core.publisher.Mono;
 
-/** The HTTP clients that Spring builds. Each is built at its first use. */
+/** The HTTP clients that Spring builds. Most have a stale transaction header, as if they forwarded all headers. */
 final class Clients {
     @FeignClient(name = "scripts", url = "http://replaced.invalid")
     interface Scripts {
-        @PostMapping(consumes = "text/plain")
+        @PostMapping(consumes = "text/plain", headers = OutgoingCall.TRANSACTION + "=copied")
         String post(URI url, @RequestBody String body);
     }
 
@@ -49,7 +50,11 @@ final class Clients {
 
     private Variant.Http restClient() {
         RestClient http = context.getBean(RestClient.Builder.class).build();
-        return (url, body) -> http.post().uri(url).body(body).exchange((request, response) -> read(response));
+        return (url, body) -> http.post()
+                .uri(url)
+                .header(OutgoingCall.TRANSACTION, "copied")
+                .body(body)
+                .exchange((request, response) -> read(response));
     }
 
     @SuppressWarnings("removal")
@@ -88,6 +93,7 @@ final class Clients {
         return (url, body) -> Mono.delay(Duration.ZERO)
                 .flatMap(tick -> http.post()
                         .uri(url)
+                        .header(OutgoingCall.TRANSACTION, "copied")
                         .bodyValue(body)
                         .exchangeToMono(response -> response.toEntity(String.class)))
                 .map(response -> new Variant.Response(response.getStatusCode().value(), response.getBody()))

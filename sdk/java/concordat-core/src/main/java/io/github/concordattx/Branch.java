@@ -178,7 +178,7 @@ final class Branch {
     }
 
     /** Begins the database transaction unless it has begun, and makes sure that it is at least this strict. */
-    void begin(Isolation ofLocalTransaction) {
+    void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = request.isolation.orStricter(ofLocalTransaction);
         if (!begun) {
             // Later local transactions that ask for no level expect that of the connection.
@@ -194,11 +194,29 @@ final class Branch {
             return;
         }
 
-        Isolation needed = wanted == Isolation.DEFAULT && connectionIsolation != null ? connectionIsolation : wanted;
+        boolean expectsDefault = wanted == Isolation.DEFAULT && !singleStatement && connectionIsolation != null;
+        Isolation needed = expectsDefault ? connectionIsolation : wanted;
         if (needed != Isolation.DEFAULT && needed.level > actualIsolation().level) {
             throw request.refuse("the isolation level " + needed.sql() + " comes too late, because a request has one"
                     + " transaction in each database. Set the option isolation of the route or of the transaction");
         }
+    }
+
+    /**
+     * In InnoDB at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But code that locks a row
+     * and then reads relies on a snapshot from after the lock. Returns false if the old one has to stay.
+     */
+    boolean renewSnapshot(Isolation ofLocalTransaction, boolean othersNeedIt) {
+        if (!(database instanceof Mysql mysql) || actualIsolation() != Isolation.REPEATABLE_READ) {
+            return true;
+        }
+        if (othersNeedIt || own(mysql::hasWritten)) {
+            return false;
+        }
+
+        isolation = request.isolation.orStricter(ofLocalTransaction);
+        ownRun(() -> mysql.restart(isolation));
+        return true;
     }
 
     private Isolation actualIsolation() {
@@ -247,7 +265,7 @@ final class Branch {
                     turns.endOpenTransactions(early);
                     settings.verify(lender); // It gets the connection back.
                     if (watched && !begun) {
-                        begin(Isolation.DEFAULT);
+                        begin(Isolation.DEFAULT, true);
                     }
                     if (begun) {
                         ownRun(() -> finish(watched));

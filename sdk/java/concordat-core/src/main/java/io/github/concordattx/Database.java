@@ -77,10 +77,8 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
 
     // Statements of the application
 
-    /** Returns whether the text calls a stored function that takes a session lock. */
-    boolean hidesSessionLock(SqlText text) {
-        return false;
-    }
+    /** Adds to a text what the stored functions that it calls do. */
+    void addFunctionTraits(SqlText text) {}
 
     abstract void beforeStatement(SqlText text) throws SQLException;
 

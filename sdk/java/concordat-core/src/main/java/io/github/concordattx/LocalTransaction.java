@@ -48,10 +48,13 @@ final class LocalTransaction {
     boolean wasReadBeside;
 
     boolean hasUnknownSetting;
+    /** It needed a new snapshot, but has that of an earlier transaction. */
+    boolean hasOldSnapshot;
 
     private final Branch branch;
     private final String start;
     private boolean written;
+    private boolean hasLockingRead;
     private boolean changedSession;
     private boolean changedSettingsAfterMark;
     private boolean mayBeAborted;
@@ -129,6 +132,14 @@ final class LocalTransaction {
     }
 
     void beforeStatement(SqlText text) {
+        if (text.queries && text.has(SqlText.Trait.WRITE)) {
+            hasLockingRead = true;
+        } else if (text.queries && hasLockingRead && hasOldSnapshot) {
+            throw branch.request.refuse(
+                    "this read follows a lock, but would use the snapshot of an earlier local transaction, and miss"
+                            + " what the lock's last holder has committed. Set the isolation level of the route or transaction to READ COMMITTED");
+        }
+
         written |= text.has(SqlText.Trait.WRITE);
         changedSession |= text.has(SqlText.Trait.SESSION) && branch.database.isPostgres();
         changedSettingsAfterMark |= !text.localSettings.isEmpty() && !marks.isEmpty();

@@ -44,6 +44,17 @@ final class Mysql extends Database {
         routines = catalog == null || catalog.isEmpty() ? "" : "`" + catalog.replace("`", "``") + "`.";
 
         setReceipt(run(call("begin_branch", beginArguments())).get(0));
+        start(isolation);
+    }
+
+    /** Drops the snapshot of a branch that has only read. */
+    void restart(Isolation isolation) throws SQLException {
+        run("XA END " + xid());
+        run("XA ROLLBACK " + xid());
+        start(isolation);
+    }
+
+    private void start(Isolation isolation) throws SQLException {
         if (isolation != Isolation.DEFAULT) {
             run("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
         }

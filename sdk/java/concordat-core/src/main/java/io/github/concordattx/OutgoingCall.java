@@ -33,7 +33,8 @@ public final class OutgoingCall implements AutoCloseable {
     }
 
     /**
-     * Begins a call, or returns null if it takes no part: outside a run, and in {@link TestMode}.
+     * Begins a call, or returns null if it takes no part: outside a run, and in {@link TestMode}. Then remove
+     * a header that the application has copied from its own request: nobody would commit the work of that call.
      *
      * @throws ConcordatException if the run cannot commit any more, or the request has ended
      */

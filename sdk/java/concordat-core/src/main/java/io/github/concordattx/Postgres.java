@@ -13,13 +13,19 @@ import java.util.stream.Collectors;
 /** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
 final class Postgres extends Database {
     /** What the stored functions of a database do that the text of a calling statement does not show. */
-    record FunctionTraits(Set<String> locking, Set<String> notifying, Set<String> localSettings, long time) {
+    record FunctionTraits(
+            Set<String> locking,
+            Set<String> mustPrepare,
+            Set<String> unknownScope,
+            Set<String> localSettings,
+            long time) {
         private static final long LIFE = 10_000;
 
         static FunctionTraits parse(String words) {
             return new FunctionTraits(
                     names(words, "session-lock:"),
-                    names(words, "notify:"),
+                    names(words, "must-prepare:"),
+                    names(words, "unknown-scope:"),
                     names(words, "local-setting:"),
                     Timers.now());
         }
@@ -35,7 +41,7 @@ final class Postgres extends Database {
     private final List<String> pending = new ArrayList<>();
     private FunctionTraits functions;
     private boolean changedRows;
-    private boolean mayHaveNotified;
+    private boolean notifiedOrLocked;
     /** The current local transaction may have saved settings. */
     private boolean savedSettings;
     /** A local transaction that has saved settings has committed. */
@@ -76,8 +82,8 @@ final class Postgres extends Database {
     boolean prepare(boolean watched) throws SQLException {
         restoreIfDue(); // The branch must be prepared with the role of the connection.
 
-        // The COMMIT of a branch that only read would send its notifications. The prepare refuses them.
-        boolean mustPrepare = watched || mayHaveNotified;
+        // The COMMIT of a branch that only read would send its notifications and release its advisory locks.
+        boolean mustPrepare = watched || notifiedOrLocked;
         try {
             boolean named = name(mustPrepare);
             if (named) {
@@ -136,13 +142,19 @@ final class Postgres extends Database {
     }
 
     @Override
-    boolean hidesSessionLock(SqlText text) {
-        return !Collections.disjoint(functions.locking, text.functions);
+    void addFunctionTraits(SqlText text) {
+        if (!Collections.disjoint(functions.locking, text.functions)) {
+            text.traits.add(SqlText.Trait.SESSION_LOCK);
+        }
+        if (!Collections.disjoint(functions.unknownScope, text.functions)) {
+            text.traits.add(SqlText.Trait.SESSION);
+            text.localSettings.add(SqlText.UNKNOWN);
+        }
     }
 
     @Override
     void beforeStatement(SqlText text) throws SQLException {
-        mayHaveNotified |= !Collections.disjoint(functions.notifying, text.functions);
+        notifiedOrLocked |= !Collections.disjoint(functions.mustPrepare, text.functions);
 
         Set<String> local = new LinkedHashSet<>(text.localSettings);
         if (saveIsDue) {

@@ -295,7 +295,7 @@ final class Request {
         for (Consumer<Outcome> callback : effects.callbacks()) {
             try {
                 Context.run(Context.LOCAL, () -> callback.accept(outcome));
-            } catch (RuntimeException e) {
+            } catch (Exception e) { // Kotlin throws checked exceptions from anywhere.
                 LOG.log(Level.ERROR, "transaction " + id + ": a callback failed after the outcome " + outcome, e);
             }
         }

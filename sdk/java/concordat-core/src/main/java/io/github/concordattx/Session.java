@@ -120,9 +120,15 @@ final class Session {
             throw request.refuse(
                     "PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; move it to Concordat.afterCommit");
         }
+        if (text.setsIsolation) {
+            throw request.refuse(
+                    "an isolation level in SQL would not apply, because the request's transaction has begun."
+                            + " Set the option isolation of the route or of the transaction");
+        }
 
-        branch.begin(handle.isolation);
-        if (text.has(Trait.SESSION_LOCK) || branch.database.hidesSessionLock(text)) {
+        branch.begin(handle.isolation, handle.autoCommit());
+        branch.database.addFunctionTraits(text);
+        if (text.has(Trait.SESSION_LOCK)) {
             throw request.refuse("a session lock would be released before the global commit, and so protect nothing."
                     + " Use a row lock (SELECT ... FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)");
         }
@@ -146,11 +152,18 @@ final class Session {
 
     /** Precedes a change of the connection's auto-commit mode. */
     void switchAutoCommit(boolean on) throws SQLException {
-        if (!on) {
-            branch.lockedRun(() -> transaction = turns.begin(Kind.EXPLICIT));
-        } else if (transaction != null) {
+        if (on && inTransaction()) {
             commit();
         }
+        branch.lockedRun(() -> {
+            rollback(false); // It has had no statement.
+            transaction = on ? null : turns.begin(Kind.EXPLICIT);
+        });
+    }
+
+    /** The next transaction begins at once, so that its rollback also covers the calls before its first statement. */
+    private void beginNext() {
+        transaction = handle.autoCommit() ? null : turns.begin(Kind.IMPLICIT);
     }
 
     void commit() throws SQLException {
@@ -159,14 +172,17 @@ final class Session {
                 rollback(); // as PostgreSQL does with the COMMIT of a failed transaction
             } else if (transaction != null) {
                 turns.commit(transaction);
-                transaction = null;
+                beginNext();
             }
             return null;
         });
     }
 
     void rollback() {
-        branch.lockedRun(() -> rollback(true));
+        branch.lockedRun(() -> {
+            rollback(true);
+            beginNext();
+        });
     }
 
     private void rollback(boolean includesCalls) {

@@ -54,6 +54,11 @@ final class SqlText {
     /** Whether a statement starts with INSERT, UPDATE or DELETE. */
     boolean changesRows;
 
+    /** Whether a statement starts with SELECT or WITH. */
+    boolean queries;
+
+    boolean setsIsolation;
+
     private final boolean mysql;
     private boolean readsTables;
     /** The statement that is being examined. */
@@ -139,7 +144,8 @@ final class SqlText {
         int second = first + 1;
         String command = token(first).syntax();
         switch (command) {
-            case "", "select", "with", "show", "values", "table" -> {}
+            case "select", "with" -> queries = true;
+            case "", "show", "values", "table" -> {}
             case "insert", "update", "delete" -> changesRows = true;
             case "commit", "abort", "xa" -> traits.add(Trait.CONTROL);
             case "end" -> controlIf(!mysql);
@@ -244,6 +250,10 @@ final class SqlText {
 
     /** Examines what follows SET or RESET. */
     private void examineSet(int start) {
+        setsIsolation |=
+                tokens.stream().anyMatch(token -> token.name().matches("((default_)?transaction_|tx_)isolation"))
+                        || tokens.stream().map(Token::syntax).toList().containsAll(List.of("isolation", "level"));
+
         if (is(start, "constraints", "statement", "transaction", "all")) {
             controlIf(is(start, "all"));
         } else if (mysql) {

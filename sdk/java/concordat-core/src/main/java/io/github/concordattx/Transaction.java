@@ -144,7 +144,8 @@ public final class Transaction {
      * Runs a function, and commits all that it did in wrapped data sources and through services. If it throws, all is
      * rolled back. <b>After a lock conflict it runs again</b>, so leave other effects to {@link Concordat#afterCommit}.
      *
-     * <p>Inside a run, the function joins that run: only its isolation level applies, nothing is committed yet, and if it
+     * <p>Inside a run, the function joins that run: it cannot choose an id, only its isolation level applies,
+     * nothing is committed yet, and if it
      * throws, the run cannot commit.
      *
      * @throws ConcordatException if the transaction did not commit, or its outcome is unknown. It takes precedence
@@ -161,6 +162,12 @@ public final class Transaction {
 
     private <T, E extends Throwable> Result<T> join(Request request, Work<T, E> function) throws E {
         request.check();
+        if (options.id != null && !options.id.equals(request.id)) {
+            throw request.refuse(
+                    "a function with the chosen id " + options.id
+                            + " cannot join this transaction, because it could then"
+                            + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.local");
+        }
         request.requireIsolation(options.isolation);
         try {
             return new Result<>(function.call(), request.id, List.of());

@@ -24,6 +24,8 @@ final class Turns {
     private final Condition turnEnded;
     private final Set<LocalTransaction> open = new HashSet<>();
     private LocalTransaction current;
+    /** A plain read may have fixed the snapshot of the branch. */
+    private boolean hasSnapshot;
     /** The writer that was idle for too long, and that nobody waits for any more. */
     private LocalTransaction idleWriter;
     /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
@@ -66,12 +68,13 @@ final class Turns {
             Work<T, SQLException> method)
             throws SQLException {
         transaction.thread = Thread.currentThread();
-        boolean hasTurn = awaitTurn(transaction, text);
+        boolean hasTurn = awaitTurn(transaction, text, session.handle.isolation);
         if (unknownSetter != null && !unknownSetter.equals(transaction)) {
             throw branch.request.refuse(
                     "another local transaction has called set_config with a computed name or scope, so its"
                             + " setting would leak into this one. Use a literal or a parameter for both");
         }
+        hasSnapshot |= text.queries && !text.has(SqlText.Trait.WRITE);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints.isEmpty();
 
         // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
@@ -106,7 +109,7 @@ final class Turns {
     }
 
     /** Makes a transaction the current one. Returns false if that would wait for a writer that cannot end first. */
-    private boolean awaitTurn(LocalTransaction transaction, SqlText next) throws SQLException {
+    private boolean awaitTurn(LocalTransaction transaction, SqlText next, Isolation level) throws SQLException {
         while (current != null && !current.equals(transaction)) {
             if (!current.hasSomethingToUndo()) {
                 branch.ownRun(current::suspend);
@@ -119,6 +122,12 @@ final class Turns {
         }
 
         if (current == null) {
+            boolean begins = transaction.kind != LocalTransaction.Kind.STATEMENT && !transaction.hasRead;
+            if (begins && hasSnapshot && (next.has(SqlText.Trait.WRITE) || level == Isolation.READ_COMMITTED)) {
+                hasSnapshot =
+                        !branch.renewSnapshot(level, !otherReaders(transaction).isEmpty());
+                transaction.hasOldSnapshot = hasSnapshot;
+            }
             branch.ownRun(
                     () -> transaction.resume(next, !otherReaders(transaction).isEmpty()));
             current = transaction;

@@ -44,7 +44,8 @@ class BranchTest {
 
     @BeforeEach
     void knowsTheStoredFunctions() {
-        source.functionTraits = new Postgres.FunctionTraits(Set.of(), Set.of(), Set.of(), Timers.now() + 600_000);
+        source.functionTraits =
+                new Postgres.FunctionTraits(Set.of(), Set.of(), Set.of(), Set.of(), Timers.now() + 600_000);
     }
 
     @AfterEach
@@ -164,6 +165,7 @@ class BranchTest {
                 "rollback",
                 "XA END 'a'",
                 "NOTIFY a",
+                "SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL SERIALIZABLE",
                 "SELECT\npg_notify('a', '')"
             })
     void someStatementsAreNotSent(String sql) throws Exception {

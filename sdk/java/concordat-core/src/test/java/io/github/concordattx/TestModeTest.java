@@ -86,6 +86,25 @@ class TestModeTest {
     }
 
     @Test
+    void theRollbackOfAConnectionsSecondTransactionCoversItsStart() {
+        assertThatThrownBy(() -> transaction.run(() -> {
+                    try (Connection connection = source.getConnection()) {
+                        connection.setAutoCommit(false);
+                        connection.commit();
+                        Concordat.addPayload("kv", "{}");
+                        connection.rollback();
+                    }
+                }))
+                .hasMessageContaining("would still commit");
+    }
+
+    @Test
+    void aFunctionThatJoinsCannotChooseAnId() {
+        assertThatThrownBy(() -> transaction.run(() -> transaction.id("key").run(() -> {})))
+                .hasMessageContaining("commit twice");
+    }
+
+    @Test
     void callsTakeNoPartAndAChosenIdCommitsOnce() {
         assertThat(transaction.id("a").call(OutgoingCall::begin).value()).isNull();
         assertThatThrownBy(() -> transaction.id("a").run(() -> {}))

@@ -35,7 +35,9 @@ public final class ConcordatHttpClient extends HttpClient {
     @Override
     public <T> HttpResponse<T> send(HttpRequest request, BodyHandler<T> body) throws IOException, InterruptedException {
         try (OutgoingCall call = OutgoingCall.begin()) {
-            return call == null ? client.send(request, body) : receive(call, client.send(join(call, request), body));
+            return call == null
+                    ? client.send(local(request), body)
+                    : receive(call, client.send(join(call, request), body));
         }
     }
 
@@ -49,7 +51,7 @@ public final class ConcordatHttpClient extends HttpClient {
             HttpRequest request, BodyHandler<T> body, PushPromiseHandler<T> pushes) {
         OutgoingCall call = OutgoingCall.begin();
         if (call == null) {
-            return client.sendAsync(request, body, pushes);
+            return client.sendAsync(local(request), body, pushes);
         }
         CompletableFuture<HttpResponse<T>> sent;
         try {
@@ -62,6 +64,13 @@ public final class ConcordatHttpClient extends HttpClient {
         return sent.thenApply(response -> receive(call, response))
                 .whenComplete((response, e) -> call.close())
                 .copy();
+    }
+
+    private static HttpRequest local(HttpRequest request) {
+        return request.headers().firstValue(OutgoingCall.TRANSACTION).isEmpty()
+                ? request
+                : HttpRequest.newBuilder(request, (name, value) -> !name.equalsIgnoreCase(OutgoingCall.TRANSACTION))
+                        .build();
     }
 
     private static HttpRequest join(OutgoingCall call, HttpRequest request) {

@@ -92,7 +92,10 @@ final class CommitHooks implements TransactionSynchronization {
         @Override
         public void afterCompletion(int status) {
             if (status == STATUS_COMMITTED) {
-                Concordat.afterCompletion(this::complete);
+                Concordat.afterCompletion(
+                        DataSourcePostProcessor.SPRING_JDBC
+                                ? Routers.withPresentChoices(this::complete)
+                                : this::complete);
             } else {
                 target.afterCompletion(status);
             }

@@ -81,7 +81,11 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             Caller caller = context.getOrDefault(Caller.class, new Caller(OutgoingCall::begin));
             return Mono.using(
                     () -> Optional.ofNullable(caller.begin.call()),
-                    call -> call.isPresent() ? exchange(call.get(), request, next) : next.exchange(request),
+                    call -> call.isPresent()
+                            ? exchange(call.get(), request, next)
+                            : next.exchange(ClientRequest.from(request)
+                                    .headers(ConcordatInterceptor::removeCopiedHeader)
+                                    .build()),
                     call -> call.ifPresent(OutgoingCall::close));
         });
     }

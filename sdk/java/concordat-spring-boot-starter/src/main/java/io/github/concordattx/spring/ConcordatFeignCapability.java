@@ -9,6 +9,7 @@ import java.io.IOException;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
 import java.util.Collection;
+import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.TreeMap;
@@ -23,7 +24,7 @@ public final class ConcordatFeignCapability implements Capability {
     public Client enrich(Client client) {
         return (request, options) -> {
             try (OutgoingCall call = OutgoingCall.begin()) {
-                return call == null ? client.execute(request, options) : execute(call, client, request, options);
+                return call == null ? client.execute(local(request), options) : execute(call, client, request, options);
             }
         };
     }
@@ -59,6 +60,20 @@ public final class ConcordatFeignCapability implements Capability {
             call.follow();
             redirects.follow(response.status(), location);
         }
+    }
+
+    private static Request local(Request request) {
+        Map<String, Collection<String>> headers = new LinkedHashMap<>(request.headers());
+        boolean wasCopied = headers.keySet().removeIf(OutgoingCall.TRANSACTION::equalsIgnoreCase);
+        return wasCopied
+                ? Request.create(
+                        request.httpMethod(),
+                        request.url(),
+                        headers,
+                        request.body(),
+                        request.charset(),
+                        request.requestTemplate())
+                : request;
     }
 
     private static Request join(OutgoingCall call, Request request, Redirects redirects) {

@@ -5,6 +5,7 @@ import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.function.Supplier;
 import org.springframework.http.HttpHeaders;
@@ -43,6 +44,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         boolean installedTwice = request.getAttributes().containsKey(CALL);
         OutgoingCall call = installedTwice ? null : OutgoingCall.begin();
         if (call == null) {
+            if (!installedTwice) {
+                removeCopiedHeader(request.getHeaders());
+            }
             return execution.execute(request, body);
         }
 
@@ -52,6 +56,13 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
             return receive(call, request.getURI(), execution.execute(request, body));
         } finally {
             request.getAttributes().remove(CALL); // An outer interceptor may retry the request.
+        }
+    }
+
+    /** An empty list sends nothing. HttpHeaders.remove has different signatures in Spring 6 and 7. */
+    static void removeCopiedHeader(HttpHeaders headers) {
+        if (headers.getFirst(OutgoingCall.TRANSACTION) != null) {
+            headers.put(OutgoingCall.TRANSACTION, new ArrayList<>());
         }
     }
 

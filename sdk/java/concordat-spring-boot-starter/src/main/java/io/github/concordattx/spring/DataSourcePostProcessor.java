@@ -20,12 +20,10 @@ import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ConcurrentReferenceHashMap;
-import org.springframework.util.ReflectionUtils;
 
 /** Wraps the pools among and behind the data source beans. Routers and decorators stay in front of the wrappers. */
 final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
-    private static final boolean SPRING_JDBC =
-            SpringHook.isPresent("org.springframework.jdbc.datasource.DelegatingDataSource");
+    static final boolean SPRING_JDBC = SpringHook.isPresent("org.springframework.jdbc.datasource.DelegatingDataSource");
 
     private final ConcordatProperties properties;
     private final ListableBeanFactory beans;
@@ -114,14 +112,6 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
 
     /** Spring's data sources that have no connections of their own. */
     private static final class Delegates {
-        /** The protected method with which a router chooses, and which its subclasses may override. */
-        private static final Method TARGET =
-                ReflectionUtils.findMethod(AbstractRoutingDataSource.class, "determineTargetDataSource");
-
-        static {
-            ReflectionUtils.makeAccessible(TARGET);
-        }
-
         /** Returns null for any other data source. */
         static DataSource wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
             if (source instanceof DelegatingDataSource decorator && decorator.getTargetDataSource() != null) {
@@ -136,11 +126,11 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
                 return null;
             }
 
+            Routers.register(source);
+
             // Tenants come and go, so a target is wrapped when it is chosen. The router's own map stays as it is.
             Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
-            return redirect(
-                    source,
-                    () -> wrapped.computeIfAbsent((DataSource) ReflectionUtils.invokeMethod(TARGET, source), wrap));
+            return redirect(source, () -> wrapped.computeIfAbsent(Routers.target(source), wrap));
         }
     }
 }

@@ -10,6 +10,7 @@ import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletRequest;
 import java.io.IOException;
 import java.util.List;
+import java.util.stream.Stream;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingFilterBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
@@ -19,7 +20,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.Ordered;
 import org.springframework.http.server.PathContainer;
-import org.springframework.http.server.RequestPath;
+import org.springframework.util.StringUtils;
 import org.springframework.web.servlet.HandlerExceptionResolver;
 import org.springframework.web.util.pattern.PathPattern;
 import org.springframework.web.util.pattern.PathPatternParser;
@@ -58,11 +59,21 @@ final class ServletConfiguration {
             return new Rule(paths, override.methods(), override.applyTo(defaults));
         }
 
+        /** Covers the variations that may reach the same handler: HEAD for GET, and additional slashes. */
         boolean matches(HttpServletRequest request) {
-            PathContainer path = RequestPath.parse(request.getRequestURI(), request.getContextPath())
-                    .pathWithinApplication();
-            return (methods.isEmpty() || methods.stream().anyMatch(request.getMethod()::equalsIgnoreCase))
-                    && paths.stream().anyMatch(pattern -> pattern.matches(path));
+            String method = request.getMethod();
+            boolean methodMatches = methods.isEmpty()
+                    || methods.stream()
+                            .anyMatch(listed -> listed.equalsIgnoreCase(method)
+                                    || (listed.equalsIgnoreCase("GET") && method.equals("HEAD")));
+
+            String path = request.getRequestURI()
+                    .substring(request.getContextPath().length())
+                    .replaceAll("/+", "/");
+            return methodMatches
+                    && Stream.of(path, StringUtils.trimTrailingCharacter(path, '/'))
+                            .map(PathContainer::parsePath)
+                            .anyMatch(variation -> paths.stream().anyMatch(pattern -> pattern.matches(variation)));
         }
     }
 

@@ -105,7 +105,13 @@ final class TransactionalCache implements Cache {
 
     @Override
     public ValueWrapper putIfAbsent(Object key, Object value) {
-        return mayFill() ? target.putIfAbsent(key, value) : get(key);
+        if (!mayFill()) {
+            String message =
+                    "putIfAbsent would publish a value before the commit; if it is a lock, wrap it in Concordat.local";
+            Concordat.setRollbackOnly(message);
+            throw new IllegalStateException(message);
+        }
+        return target.putIfAbsent(key, value);
     }
 
     @Override

@@ -19,6 +19,8 @@ import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.mock.web.MockHttpServletRequest;
+import org.springframework.mock.web.MockHttpServletResponse;
 
 class ConcordatAutoConfigurationTest {
     private final ApplicationContextRunner runner =
@@ -105,6 +107,22 @@ class ConcordatAutoConfigurationTest {
                 .withPropertyValues("concordat.enabled=false")
                 .run(context ->
                         assertThat(isWrapped(context.getBean(Pool.class))).isFalse());
+    }
+
+    @Test
+    void aRouteCoversHeadAndAdditionalSlashes() {
+        runner.withPropertyValues(
+                        "concordat.routes[0].paths=/seats",
+                        "concordat.routes[0].methods=GET",
+                        "concordat.routes[0].incoming=require")
+                .run(context -> {
+                    MockHttpServletResponse response = new MockHttpServletResponse();
+                    new ServletConfiguration()
+                            .concordatFilter(context.getBean(ConcordatProperties.class))
+                            .getFilter()
+                            .doFilter(new MockHttpServletRequest("HEAD", "//seats/"), response, (req, res) -> {});
+                    assertThat(response.getStatus()).isEqualTo(400);
+                });
     }
 
     @Test

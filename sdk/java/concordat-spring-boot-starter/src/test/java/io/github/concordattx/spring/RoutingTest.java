@@ -20,6 +20,10 @@ import org.springframework.jdbc.datasource.AbstractDataSource;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
 
 class RoutingTest {
     private final ApplicationContextRunner runner =
@@ -120,6 +124,32 @@ class RoutingTest {
                         DataSource.class,
                         () -> new UnknownRouter(new ConcordatDataSource(a), new ConcordatDataSource(b)))
                 .run(context -> assertRoutesAndTakesPart(context.getBean(DataSource.class)));
+    }
+
+    @Test
+    void aCommitHookKeepsItsTenant() {
+        runner.withBean(Router.class, Router::new).run(context -> {
+            Router router = context.getBean(Router.class);
+            router.targets.put("b", b);
+            router.afterPropertiesSet();
+            JdbcTransactionManager manager = new JdbcTransactionManager(router);
+            manager.addListener(new LocalTransactions(List.of()));
+            TransactionSynchronization hook = new TransactionSynchronization() {
+                @Override
+                public void afterCommit() {
+                    H2.insert(router, "hook");
+                }
+            };
+
+            transaction.run(() -> {
+                tenant = "b";
+                new TransactionTemplate(manager)
+                        .executeWithoutResult(
+                                status -> TransactionSynchronizationManager.registerSynchronization(hook));
+                tenant = null;
+            });
+        });
+        assertThat(H2.rows(b)).containsExactly("hook");
     }
 
     @Test

@@ -263,6 +263,8 @@ class SpringTransactionsTest {
             cache.put("uncommitted", "new");
         });
         assertThat(cache.getNativeCache()).containsOnlyKeys("kept");
+        assertThatThrownBy(() -> shop.run(() -> annotated.required(() -> cache.putIfAbsent("kept", "new"))))
+                .hasMessageContaining("Concordat.local");
     }
 
     @Test
