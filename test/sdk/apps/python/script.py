@@ -50,7 +50,9 @@ def configure(access, client, asynchronous):
     global database, ASYNC, plain, joining
     database, ASYNC = access, asynchronous
     httpx = importlib.import_module("httpx2" if client == "httpx2" else "httpx")
-    limits = httpx.Limits(max_connections=None, max_keepalive_connections=16)
+
+    # When the pool of httpx trims its idle connections, it can close one that it has just assigned to a request.
+    limits = httpx.Limits(max_connections=None, max_keepalive_connections=16 if client == "httpx2" else 0)
     new = functools.partial(
         httpx.AsyncClient if ASYNC else httpx.Client, timeout=None, limits=limits, follow_redirects=True, verify=False
     )
