@@ -323,8 +323,8 @@ class Branch(ABC):
             of_driver = parse_level(self.lease.setting("isolation_level"))
             return of_driver or parse_level(self.query("SHOW default_transaction_isolation")[0][0])
         if self.database.dialect == "mysql":
-            rows = self.query("SHOW VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')")
-            return parse_level(rows[0][1])
+            # SHOW VARIABLES would fill a temporary table, which MySQL's write counters may include.
+            return parse_level(self.query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */")[0][0])
         return "SERIALIZABLE"  # SQLite, in test mode
 
     def _require(self, isolation: Isolation | None) -> None:
