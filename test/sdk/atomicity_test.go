@@ -18,6 +18,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
@@ -219,19 +220,19 @@ func (b *testbed) outages() (list []outage) {
 
 // settle waits until nothing can change the databases any more.
 func (b *testbed) settle(workloads ...*workload) {
-	cluster.Eventually(b.t, cluster.Patience, "the proxies have delivered everything", func() bool { return b.proxies.underWay.Load() == 0 })
+	eventually.True(b.t, "the proxies have delivered everything", func() bool { return b.proxies.underWay.Load() == 0 })
 	for _, w := range workloads {
 		for _, m := range w.members {
-			cluster.Eventually(b.t, cluster.Patience, "every connection of "+m.language+" is back in its pool", func() bool {
+			eventually.True(b.t, "every connection of "+m.language+" is back in its pool", func() bool {
 				n, err := m.InUse(b.t.Context())
 				return err == nil && n == 0
 			})
 		}
 	}
 	for _, d := range b.Databases {
-		cluster.Eventually(b.t, cluster.Patience, "no branch is prepared at "+d.Participants[0], func() bool { return len(d.Prepared(b.t)) == 0 })
+		eventually.True(b.t, "no branch is prepared at "+d.Participants[0], func() bool { return len(d.Prepared(b.t)) == 0 })
 	}
-	cluster.Eventually(b.t, cluster.Patience, "every transaction is finished", func() bool {
+	eventually.True(b.t, "every transaction is finished", func() bool {
 		list, err := b.Client.List(b.t.Context(), &pb.ListRequest{Unfinished: true})
 		return err == nil && len(list.GetTransactions()) == 0
 	})
@@ -347,7 +348,7 @@ func (w *workload) start(clients int) (stop func()) {
 
 func (w *workload) awaitCommits(n int64) {
 	n += w.commits.Load()
-	cluster.Eventually(w.t, 2*cluster.Patience, "more transactions commit", func() bool { return w.commits.Load() >= n })
+	eventually.Within(w.t, 2*cluster.Patience, "more transactions commit", func() bool { return w.commits.Load() >= n })
 }
 
 // missing returns what has not happened at all, and the kinds of commits that have not happened since before.

@@ -18,6 +18,7 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var (
@@ -114,7 +115,7 @@ func (c *C) Check(ok bool, format string, args ...any) {
 // Eventually waits for a condition.
 func (c *C) Eventually(what string, ok func() bool) {
 	c.Helper()
-	cluster.Eventually(c, cluster.Patience, what, ok)
+	eventually.True(c, what, ok)
 }
 
 // Dialect returns one of two texts, by the engine.

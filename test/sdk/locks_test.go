@@ -17,7 +17,7 @@ var bars = flag.Bool("bars", false, "run the tests of locks and contention at fu
 // With -bars, such tests run one at a time.
 func measured(t *testing.T) []Engine {
 	if !*bars {
-		if !testsGo() || !*all && !*rest {
+		if !testsGo() || !*all {
 			t.Skip("runs with -all or -bars, for Go")
 		}
 		t.Parallel()

@@ -7,7 +7,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Absent is the balance of a row that does not exist.
@@ -107,7 +107,7 @@ func (r *Row) Unlocked() {
 // UnlockedWithin waits until the row is unlocked.
 func (r *Row) UnlockedWithin(limit time.Duration) {
 	r.c.Helper()
-	cluster.Eventually(r.c, limit, "the row in pool "+r.pool+" is unlocked", func() bool { return !r.Locked() })
+	eventually.Within(r.c, limit, "the row in pool "+r.pool+" is unlocked", func() bool { return !r.Locked() })
 }
 
 // Hold locks the row in a transaction of the suite.

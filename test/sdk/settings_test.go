@@ -4,7 +4,7 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // setSession changes the one session of the strict pool until the case ends.
@@ -148,7 +148,7 @@ var tenantCases = []Case{
 func sessionLockIsFreed(c *C, lock string) {
 	c.Helper()
 	holders := fmt.Sprintf(c.Dialect("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = 0 AND objid = %s", "SELECT 1 - IS_FREE_LOCK('%s')"), lock)
-	cluster.Eventually(c, *Free, "the session lock is free", func() bool { return c.B.Column(c, holders)[0] == "0" })
+	eventually.Within(c, *Free, "the session lock is free", func() bool { return c.B.Column(c, holders)[0] == "0" })
 }
 
 var sessionLockCases = []Case{

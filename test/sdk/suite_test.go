@@ -12,15 +12,14 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 var (
 	languages = flag.String("languages", "go", "the libraries to test, separated by commas, or all")
 	all       = flag.Bool("all", false, "test every variant, not only the main ones")
-	rest      = flag.Bool("rest", false, "test only what -all adds")
 	onMySQL   = flag.Bool("mysql", false, "test on MySQL instead of PostgreSQL and MariaDB")
 	targets   = flag.Int("targets", 3, "how many applications are tested at a time")
 	width     = flag.Int("cases", 12, "how many cases run at a time in each application")
@@ -106,7 +105,7 @@ func limited(n int, functions []func()) {
 // selected reports whether the flags select a variant.
 func selected(main bool, engine Engine) bool {
 	main = main && engine != Pgbouncer
-	return (engine == MySQL) == *onMySQL && (*all || main != *rest)
+	return (engine == MySQL) == *onMySQL && (*all || main)
 }
 
 func languageNames() []string {
@@ -160,7 +159,7 @@ func TestSuite(t *testing.T) {
 			}
 		}
 	}
-	if testsGo() && (*all || *rest) {
+	if testsGo() && *all {
 		if !*onMySQL {
 			engines = append(engines, Pgbouncer)
 		}
@@ -222,7 +221,7 @@ func testTarget(t *testing.T, target *Target, v Variant, once bool) {
 
 func poolsAreFull(c *C) {
 	c.Helper()
-	cluster.Eventually(c, *Free, "every connection is back in its pool", func() bool {
+	eventually.Within(c, *Free, "every connection is back in its pool", func() bool {
 		n, err := c.App.InUse(c.Context())
 		return err == nil && n == 0
 	})

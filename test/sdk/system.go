@@ -19,6 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Identity is that of all test applications. Its grant covers every participant, and the ids that start with IDPrefix.
@@ -52,7 +53,7 @@ func Start(t testing.TB, cfg local.Config, databases ...*Database) *System {
 	s := &System{Cluster: cluster.Start(t, cfg), Databases: databases}
 	s.Reachable(len(cfg.Participants))
 	for _, d := range databases {
-		cluster.Eventually(t, cluster.Patience, "database "+d.Name+" accepts branches", func() bool { return d.acceptsBranches(t) })
+		eventually.True(t, "database "+d.Name+" accepts branches", func() bool { return d.acceptsBranches(t) })
 	}
 
 	_, err := s.Client.SetGrant(cluster.Within(t, cluster.Patience), &pb.Grant{Identity: Identity.String(), Participants: []string{"*"}})
@@ -112,7 +113,7 @@ func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, e
 // Ready waits until the application answers.
 func (a *App) Ready(t testing.TB) {
 	t.Helper()
-	cluster.Eventually(t, 3*cluster.Patience, "the application answers", func() bool {
+	eventually.Within(t, 3*cluster.Patience, "the application answers", func() bool {
 		must(t, a.Crashed())
 		_, err := a.InUse(t.Context())
 		return err == nil
@@ -176,7 +177,7 @@ func newProcess(t testing.TB, name string, command, env []string, asNobody bool)
 
 func awaitListener(t testing.TB, p *local.Process, address string) {
 	t.Helper()
-	cluster.Eventually(t, cluster.Patience, p.Name+" listens", func() bool {
+	eventually.True(t, p.Name+" listens", func() bool {
 		must(t, p.Crashed())
 		conn, err := net.Dial("tcp", address)
 		return err == nil && conn.Close() == nil

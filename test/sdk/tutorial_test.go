@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // TestTutorial follows the tutorial of each language, and looks into the console where the reader does.
@@ -161,7 +162,7 @@ func (c *console) call(method, path, body string, result any) error {
 func (c *console) shows(endpoint, want string, fields any) {
 	c.t.Helper()
 	var last string
-	cluster.Eventually(c.t, cluster.Patience, "the console's "+endpoint+" has "+want, func() bool {
+	eventually.True(c.t, "the console's "+endpoint+" has "+want, func() bool {
 		err := c.call("GET", "api/"+endpoint, "", fields)
 		if got := fmt.Sprint(fields, err); got != last {
 			last = got

@@ -24,6 +24,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
 	"github.com/concordat-tx/concordat/test/sdk"
 	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var onMySQL = flag.Bool("mysql", false, "test on MySQL instead of MariaDB")
@@ -333,7 +334,7 @@ func testOutside(t *testing.T, d *sdk.Database, name string) {
 	_, err = wrapped.BeginTx(cancelled, nil)
 	cancel()
 	must(t, err)
-	cluster.Eventually(t, cluster.Patience, "all connections are back", func() bool { return inner.Stats().InUse == 0 })
+	eventually.True(t, "all connections are back", func() bool { return inner.Stats().InUse == 0 })
 }
 
 // dbtx is what sqlc needs, and transactions.

@@ -312,12 +312,6 @@ func Within(t testing.TB, d time.Duration) context.Context {
 	return ctx
 }
 
-// Eventually polls until ok returns true, and fails the test after limit.
-func Eventually(t testing.TB, limit time.Duration, what string, ok func() bool) {
-	t.Helper()
-	eventually.Within(t, limit, what, ok)
-}
-
 func must(t testing.TB, err error) {
 	t.Helper()
 	if err != nil {
