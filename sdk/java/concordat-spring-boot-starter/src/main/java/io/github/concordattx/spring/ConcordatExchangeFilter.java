@@ -1,6 +1,8 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.LocalScope;
 import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.util.List;
@@ -43,7 +45,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     private static Publisher<Object> captureRun(Publisher<Object> chain) {
-        if (!Concordat.isActive()) {
+        if (!worksForRun()) {
             return chain;
         }
 
@@ -54,6 +56,15 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             return mono.contextWrite(capture);
         }
         return chain instanceof Flux<Object> flux ? flux.contextWrite(capture) : chain;
+    }
+
+    /** This includes a guarded task, such as an {@code @Async} method: its calls must fail on every thread. */
+    private static boolean worksForRun() {
+        try {
+            return LocalScope.begin() != null;
+        } catch (ConcordatException.NoTransaction guarded) {
+            return true;
+        }
     }
 
     static void addTo(Object builder) {
