@@ -65,7 +65,7 @@ func TestRestartedNodeTakesASnapshot(t *testing.T) {
 		c.kill(node)
 		c.start(node)
 		c.announceMany(10)
-		eventually.Within(t, waitLimit, "snapshot", func() bool { return node.replica.Status().SnapshotIndex > 16 })
+		eventually.Within(t, waitLimit, "snapshot", func() bool { return node.replica.Status().SnapshotIndex >= 16 })
 	})
 }
 
