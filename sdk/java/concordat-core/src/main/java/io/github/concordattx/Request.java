@@ -230,7 +230,13 @@ final class Request {
         ended = true;
 
         if (callsInProgress > 0) {
-            failUnlessFailed("the request ended while one of its calls was in progress; wait for all calls", null);
+            failUnlessFailed(
+                    "the request ended while one of its calls was in progress; wait for all calls. In Spring,"
+                            + " a call also stays open if it fails before it is sent, or if its client has a request factory"
+                            + " of your own. Turn off redirects in that client's factory, and add"
+                            + " ConcordatInterceptor.forFactoryWithoutRedirects() as its first interceptor. A body that cannot"
+                            + " be serialized always fails the run",
+                    null);
         }
         if (obstacleToSuccess != null) {
             failUnlessFailed(obstacleToSuccess, null);

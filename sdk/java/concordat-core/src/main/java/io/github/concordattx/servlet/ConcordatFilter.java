@@ -17,6 +17,7 @@ import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.util.Collections;
+import java.util.Enumeration;
 import java.util.List;
 import java.util.Objects;
 import java.util.function.Function;
@@ -92,7 +93,7 @@ public final class ConcordatFilter implements Filter {
     private static void serve(HttpServletRequest request, HeldResponse held, FilterChain chain) throws Exception {
         request.setAttribute(RESPONSE, held);
         try {
-            held.incoming.run(() -> chain.doFilter(new Synchronous(request), held));
+            held.incoming.run(() -> chain.doFilter(new JoinedRequest(request), held));
         } catch (Throwable e) {
             if (!held.fail()) {
                 throw e;
@@ -107,12 +108,21 @@ public final class ConcordatFilter implements Filter {
         IncomingRequest.awaitCallbacks();
     }
 
-    /** An asynchronous response would leave the filter before its work is done. */
-    private static final class Synchronous extends HttpServletRequestWrapper {
-        Synchronous(HttpServletRequest request) {
+    /** The request as a handler in a transaction sees it. */
+    private static final class JoinedRequest extends HttpServletRequestWrapper {
+        JoinedRequest(HttpServletRequest request) {
             super(request);
         }
 
+        /** A handler may forward all headers with a client that reads no receipts. Nobody would commit that work. */
+        @Override
+        public Enumeration<String> getHeaderNames() {
+            List<String> names = Collections.list(super.getHeaderNames());
+            names.removeIf(OutgoingCall.TRANSACTION::equalsIgnoreCase);
+            return Collections.enumeration(names);
+        }
+
+        /** An asynchronous response would leave the filter before its work is done. */
         @Override
         public AsyncContext startAsync() {
             String message = "an asynchronous or streaming response cannot take part in a transaction. Return the"

@@ -8,7 +8,7 @@ import java.io.IOException;
 import java.util.List;
 import java.util.Optional;
 import java.util.concurrent.Callable;
-import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import org.reactivestreams.Publisher;
@@ -28,15 +28,30 @@ import reactor.util.context.Context;
 
 /**
  * Lets the calls of a {@code WebClient} take part in the run of the thread that subscribes, usually with {@code
- * block()}. Spring Boot's builder has it already. Add it to a client that you create without that, and leave redirects
- * off in its connector. Statements inside reactive operators run on other threads, and take no part.
+ * block()}. Spring Boot's builder has it already. Add it to a client that you create without that, or whose connector
+ * you replace. Statements inside reactive operators run on other threads, and take no part.
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
-    /** Begins calls in the subscriber's run, on any thread. */
-    private record Caller(Callable<OutgoingCall> begin) {}
+    private static final String UNKNOWN_CONNECTOR =
+            "this WebClient has a connector of your own, which may have followed a redirect and lost the work before it."
+                    + " Turn off redirects there, and add the filter ConcordatExchangeFilter.forConnectorWithoutRedirects()";
 
-    /** One call. The connector sets the flag if the application expects it to follow redirects. */
-    private record Exchange(OutgoingCall call, Redirects redirects, AtomicBoolean followsRedirects) {}
+    /** Acts in the subscriber's run, on any thread. */
+    private record Caller(Callable<OutgoingCall> begin, Runnable refuseConnector) {
+        static final Caller THIS_THREAD =
+                new Caller(OutgoingCall::begin, () -> Concordat.setRollbackOnly(UNKNOWN_CONNECTOR));
+    }
+
+    /** What the application expects its connector to do with a redirect. */
+    private enum RedirectPolicy {
+        UNKNOWN,
+        FOLLOW,
+        DONT_FOLLOW
+    }
+
+    /** One call. Spring Boot's connector sets the policy, or else a filter that the application has added. */
+    private record Exchange(
+            Caller caller, OutgoingCall call, Redirects redirects, AtomicReference<RedirectPolicy> policy) {}
 
     static {
         // A call after flatMap or a retry starts on a thread of the HTTP client, where it would commit alone. Only
@@ -44,12 +59,27 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         Hooks.onLastOperator(ConcordatExchangeFilter.class.getName(), ConcordatExchangeFilter::captureRun);
     }
 
+    private final RedirectPolicy policy;
+
+    private ConcordatExchangeFilter(RedirectPolicy policy) {
+        this.policy = policy;
+    }
+
+    /**
+     * Returns the filter for a client with a connector of your own. Turn off redirects in that connector first: the
+     * library cannot check it, and the run would commit without the work that came before a redirect.
+     */
+    public static ConcordatExchangeFilter forConnectorWithoutRedirects() {
+        return new ConcordatExchangeFilter(RedirectPolicy.DONT_FOLLOW);
+    }
+
     private static Publisher<Object> captureRun(Publisher<Object> chain) {
         if (!worksForRun()) {
             return chain;
         }
 
-        Caller caller = new Caller(Concordat.propagate((Callable<OutgoingCall>) OutgoingCall::begin));
+        Caller caller = new Caller(
+                Concordat.propagate(Caller.THIS_THREAD.begin), Concordat.propagate(Caller.THIS_THREAD.refuseConnector));
         UnaryOperator<Context> capture =
                 context -> context.hasKey(Caller.class) ? context : context.put(Caller.class, caller);
         if (chain instanceof Mono<Object> mono) {
@@ -68,32 +98,34 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     }
 
     static void addTo(Object builder) {
-        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter());
+        ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN));
     }
 
-    /** Combines a connector that follows redirects with its twin that does not. */
+    /** Combines a connector with its twin that follows no redirects, which is null if the connector follows none. */
     static Object switchInRun(Object connector, Supplier<Object> twin) {
         return (ClientHttpConnector) (method, uri, callback) -> Mono.deferContextual(context -> {
             Optional<Exchange> exchange = context.getOrEmpty(Exchange.class);
-            exchange.ifPresent(inRun -> inRun.followsRedirects.set(true));
-            return ((ClientHttpConnector) (exchange.isPresent() ? twin.get() : connector))
+            exchange.ifPresent(
+                    inRun -> inRun.policy.set(twin == null ? RedirectPolicy.DONT_FOLLOW : RedirectPolicy.FOLLOW));
+            return ((ClientHttpConnector) (exchange.isPresent() && twin != null ? twin.get() : connector))
                     .connect(method, uri, callback);
         });
     }
 
     @Override
     public Mono<ClientResponse> filter(ClientRequest request, ExchangeFunction next) {
-        boolean installedTwice = request.attribute(Exchange.class.getName()).isPresent();
-        if (installedTwice) {
+        // The filter may be installed twice: by Spring Boot and by the application.
+        if (request.attributes().get(Exchange.class.getName()) instanceof Exchange outer) {
+            outer.policy.compareAndSet(RedirectPolicy.UNKNOWN, policy);
             return next.exchange(request);
         }
 
         return Mono.deferContextual(context -> {
-            Caller caller = context.getOrDefault(Caller.class, new Caller(OutgoingCall::begin));
+            Caller caller = context.getOrDefault(Caller.class, Caller.THIS_THREAD);
             return Mono.using(
                     () -> Optional.ofNullable(caller.begin.call()),
                     call -> call.isPresent()
-                            ? exchange(call.get(), request, next)
+                            ? exchange(caller, call.get(), request, next)
                             : next.exchange(ClientRequest.from(request)
                                     .headers(ConcordatInterceptor::removeCopiedHeader)
                                     .build()),
@@ -101,9 +133,10 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         });
     }
 
-    private static Mono<ClientResponse> exchange(OutgoingCall call, ClientRequest request, ExchangeFunction next) {
-        Exchange exchange =
-                new Exchange(call, new Redirects(request.url(), request.method().name()), new AtomicBoolean());
+    private Mono<ClientResponse> exchange(
+            Caller caller, OutgoingCall call, ClientRequest request, ExchangeFunction next) {
+        Exchange exchange = new Exchange(
+                caller, call, new Redirects(request.url(), request.method().name()), new AtomicReference<>(policy));
         return send(exchange, request, next).contextWrite(Context.of(Exchange.class, exchange));
     }
 
@@ -123,7 +156,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                 .flatMap(response -> {
                     int status = response.statusCode().value();
                     String location = response.headers().asHttpHeaders().getFirst(HttpHeaders.LOCATION);
-                    if (!exchange.followsRedirects.get() || !Redirects.isRedirect(status, location)) {
+                    if (exchange.policy.get() != RedirectPolicy.FOLLOW || !Redirects.isRedirect(status, location)) {
                         return Mono.just(response);
                     }
                     exchange.call.follow();
@@ -147,7 +180,16 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
                 : Mono.empty();
         return body.defaultIfEmpty("")
                 .doOnNext(text -> exchange.call.receive(exchange.redirects.uri(), status, receipts, () -> text))
+                .doOnNext(text -> refuseUnknownConnector(exchange, status))
                 .onErrorResume(e -> response.releaseBody().onErrorComplete().then(Mono.error(e)))
                 .thenReturn(response);
+    }
+
+    /** A response does not show whether a redirect came before it. A failed call leaves nothing either way. */
+    private static void refuseUnknownConnector(Exchange exchange, int status) {
+        if (status < 400 && exchange.policy.get() == RedirectPolicy.UNKNOWN) {
+            exchange.caller.refuseConnector.run();
+            throw new IllegalStateException(UNKNOWN_CONNECTOR);
+        }
     }
 }

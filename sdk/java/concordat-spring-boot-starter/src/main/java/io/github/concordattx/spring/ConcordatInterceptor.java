@@ -7,6 +7,7 @@ import java.net.URI;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 import org.springframework.http.HttpHeaders;
 import org.springframework.http.HttpMethod;
@@ -21,28 +22,70 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 
 /**
- * Lets the calls of a {@code RestClient} or {@code RestTemplate} take part in the run of their thread. Spring Boot's
- * builders have it already. Add it to a client that you create without them, and turn off redirects in its request
- * factory: the receipts of a redirect that the factory follows are lost.
+ * Lets the calls of a {@code RestClient} or {@code RestTemplate} take part in the run of their thread. A client from
+ * Spring Boot's builders needs it only if you replace its request factory.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
     /** The attribute of a request that has its {@link OutgoingCall}. */
     private static final String CALL = OutgoingCall.class.getName();
 
+    private static final String FIRST_CALL = FirstCall.class.getName();
+
+    /** The call that began with the creation of a request. A retry of the request finds it taken. */
+    private record FirstCall(OutgoingCall call, AtomicBoolean taken) {}
+
+    private ConcordatInterceptor() {}
+
+    /**
+     * Returns the interceptor for a client with a request factory of your own. Turn off redirects in that factory first:
+     * the library cannot check it, and the run would commit without the work that came before a redirect. As with every
+     * interceptor, the client then buffers the bodies of its requests.
+     */
+    public static ConcordatInterceptor forFactoryWithoutRedirects() {
+        return new ConcordatInterceptor();
+    }
+
+    /**
+     * A client with an interceptor buffers every body, also outside a run. So Spring Boot's clients get only an
+     * initializer, and their request factory does the rest; see {@link #switchInRun}.
+     */
     @SuppressWarnings({"deprecation", "removal"})
     static void addTo(Object client) {
         if (client instanceof RestClient.Builder builder) {
-            builder.requestInterceptor(new ConcordatInterceptor());
+            builder.requestInitializer(ConcordatInterceptor::beginFirstCall);
         } else {
-            ((RestTemplate) client).getInterceptors().add(new ConcordatInterceptor());
+            ((RestTemplate) client).getClientHttpRequestInitializers().add(ConcordatInterceptor::beginFirstCall);
         }
+    }
+
+    /**
+     * The application may have replaced the request factory, and Spring does not tell. Then the header still keeps the
+     * service from committing alone, and the run fails because nobody has closed this call.
+     */
+    private static void beginFirstCall(HttpRequest request) {
+        OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
+        if (call != null) {
+            request.getAttributes().put(FIRST_CALL, new FirstCall(call, new AtomicBoolean()));
+            request.getHeaders().set(OutgoingCall.TRANSACTION, call.header());
+        }
+    }
+
+    static boolean takesPart(HttpRequest request) {
+        return request.getAttributes().containsKey(FIRST_CALL)
+                || request.getAttributes().containsKey(CALL);
+    }
+
+    private static OutgoingCall takeCall(HttpRequest request) {
+        return request.getAttributes().get(FIRST_CALL) instanceof FirstCall first && !first.taken.getAndSet(true)
+                ? first.call
+                : OutgoingCall.begin();
     }
 
     @Override
     public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution execution)
             throws IOException {
         boolean installedTwice = request.getAttributes().containsKey(CALL);
-        OutgoingCall call = installedTwice ? null : OutgoingCall.begin();
+        OutgoingCall call = installedTwice ? null : takeCall(request);
         if (call == null) {
             if (!installedTwice) {
                 removeCopiedHeader(request.getHeaders());
@@ -86,13 +129,25 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         }
     }
 
-    /** Combines a request factory that follows redirects with its twin that does not. */
+    /**
+     * Returns a request factory that has this interceptor only in a run.
+     *
+     * @param twin the same factory without redirects, or null if the factory itself follows none
+     */
     static Object switchInRun(Object factory, Supplier<Object> twin) {
-        ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(
-                (uri, method) -> ((ClientHttpRequestFactory) twin.get()).createRequest(uri, method),
-                List.of(ConcordatInterceptor::follow));
-        return (ClientHttpRequestFactory) (uri, method) ->
-                (Concordat.isActive() ? inRun : (ClientHttpRequestFactory) factory).createRequest(uri, method);
+        ClientHttpRequestFactory plain = (ClientHttpRequestFactory) factory;
+        ClientHttpRequestInterceptor join = (request, body, execution) -> takesPart(request)
+                ? new ConcordatInterceptor().intercept(request, body, execution)
+                : execution.execute(request, body);
+        ClientHttpRequestFactory inRun = twin == null
+                ? new InterceptingClientHttpRequestFactory(plain, List.of(join))
+                : new InterceptingClientHttpRequestFactory(
+                        (uri, method) -> ((ClientHttpRequestFactory) twin.get()).createRequest(uri, method),
+                        List.of(join, ConcordatInterceptor::follow));
+
+        return (ClientHttpRequestFactory) (uri, method) -> Concordat.isActive()
+                ? inRun.createRequest(uri, method)
+                : new LocalHttpRequest(plain.createRequest(uri, method));
     }
 
     private static ClientHttpResponse follow(HttpRequest first, byte[] body, ClientHttpRequestExecution execution)

@@ -84,9 +84,9 @@ final class HttpClientConfiguration {
                 : null;
     }
 
-    /** Gives each transport that follows redirects a twin that does not, for calls in a run; see {@link Redirects}. */
+    /** Adapts each transport. One that follows redirects gets a twin that does not, for runs; see {@link Redirects}. */
     @Bean
-    static BeanPostProcessor concordatRedirects() {
+    static BeanPostProcessor concordatTransports() {
         Class<?> factoryBuilder = bootType("http.client.ClientHttpRequestFactoryBuilder");
         Class<?> connectorBuilder = bootType("http.client.reactive.ClientHttpConnectorBuilder");
         return new BeanPostProcessor() {
@@ -121,12 +121,10 @@ final class HttpClientConfiguration {
                     .findAny()
                     .orElse(defaults);
             Object twinSettings = ReflectionUtils.invokeMethod(withRedirects, settings, dontFollow);
-            Object transport = call.proceed();
-            return twinSettings.equals(settings)
-                    ? transport
-                    : combine.apply(
-                            transport,
-                            SingletonSupplier.of(() -> ReflectionUtils.invokeMethod(build, builder, twinSettings)));
+            Supplier<Object> twin = twinSettings.equals(settings)
+                    ? null
+                    : SingletonSupplier.of(() -> ReflectionUtils.invokeMethod(build, builder, twinSettings));
+            return combine.apply(call.proceed(), twin);
         });
     }
 

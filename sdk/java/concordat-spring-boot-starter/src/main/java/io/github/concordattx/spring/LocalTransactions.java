@@ -12,11 +12,14 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 
 /** Fits the transactions of one Spring transaction manager into the run of their thread. */
 final class LocalTransactions implements TransactionExecutionListener {
-    private record Open(LocalTransactions manager, LocalScope scope) {}
+    private record Open(LocalTransactions manager, LocalScope scope, BrokerTransactions brokers) {}
 
     /** The transactions that have begun in a run on this thread, including nested and suspended ones. */
     private static final ThreadLocal<Map<TransactionExecution, Open>> OPEN =
             ThreadLocal.withInitial(IdentityHashMap::new);
+
+    /** Lasts from beforeBegin to afterBegin, between which a broker's own transaction manager binds its session. */
+    private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
     private final List<String> cleanupClasses;
 
@@ -47,6 +50,10 @@ final class LocalTransactions implements TransactionExecutionListener {
         if (mayWriteAlone && unfinished().stream().anyMatch(open -> equals(open.manager))) {
             throw Suspension.refuseTemplate("REQUIRES_NEW");
         }
+
+        if (Concordat.isActive()) {
+            EARLIER_BROKER_SESSIONS.set(BrokerTransactions.sessions());
+        }
     }
 
     @Override
@@ -55,14 +62,23 @@ final class LocalTransactions implements TransactionExecutionListener {
             return;
         }
 
-        OPEN.get().put(transaction, new Open(this, LocalScope.begin()));
+        BrokerTransactions brokers = new BrokerTransactions(EARLIER_BROKER_SESSIONS.get());
+        EARLIER_BROKER_SESSIONS.remove();
+
+        OPEN.get().put(transaction, new Open(this, LocalScope.begin(), brokers));
         if (!transaction.isNested() && TransactionSynchronizationManager.isSynchronizationActive()) {
             TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses));
+            TransactionSynchronizationManager.registerSynchronization(brokers);
         }
     }
 
     @Override
     public void beforeCommit(TransactionExecution transaction) {
+        Open open = OPEN.get().get(transaction);
+        if (open != null && !transaction.isNested()) {
+            open.brokers.refuseIfAny();
+        }
+
         if (SpringHook.JPA && Concordat.isActive() && !transaction.isReadOnly()) {
             PersistenceContexts.refuseSecondLevelCache();
         }

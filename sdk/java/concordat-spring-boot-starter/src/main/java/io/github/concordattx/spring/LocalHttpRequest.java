@@ -1,0 +1,47 @@
+package io.github.concordattx.spring;
+
+import java.io.IOException;
+import java.io.OutputStream;
+import java.io.UncheckedIOException;
+import org.springframework.http.StreamingHttpOutputMessage;
+import org.springframework.http.client.ClientHttpRequest;
+import org.springframework.http.client.ClientHttpResponse;
+import org.springframework.http.client.support.HttpRequestWrapper;
+
+/** A request outside a run. It removes a copied transaction header and, unlike an interceptor, lets the body stream. */
+final class LocalHttpRequest extends HttpRequestWrapper implements ClientHttpRequest, StreamingHttpOutputMessage {
+    private final ClientHttpRequest request;
+
+    LocalHttpRequest(ClientHttpRequest request) {
+        super(request);
+        this.request = request;
+    }
+
+    @Override
+    public OutputStream getBody() throws IOException {
+        return request.getBody();
+    }
+
+    @Override
+    public void setBody(Body body) {
+        if (request instanceof StreamingHttpOutputMessage streaming) {
+            streaming.setBody(body);
+            return;
+        }
+
+        try {
+            body.writeTo(request.getBody());
+        } catch (IOException e) {
+            throw new UncheckedIOException(e);
+        }
+    }
+
+    @Override
+    public ClientHttpResponse execute() throws IOException {
+        // An interceptor may have moved a call of a run to this thread. Without its header it would commit alone.
+        if (!ConcordatInterceptor.takesPart(request)) {
+            ConcordatInterceptor.removeCopiedHeader(request.getHeaders());
+        }
+        return request.execute();
+    }
+}

@@ -1,0 +1,13 @@
+package io.github.concordattx;
+
+/** Stands in for the caller of a service, so that a test has a real run without a cluster. */
+public final class Callers {
+    public static final SigningKeys KEYS = SigningKeys.parse("k".repeat(32));
+
+    private Callers() {}
+
+    public static String header() {
+        return SignedHeader.sign(Terms.ofNewRun("id", 60_000, 60_000), KEYS.keys.get(0))
+                .value();
+    }
+}

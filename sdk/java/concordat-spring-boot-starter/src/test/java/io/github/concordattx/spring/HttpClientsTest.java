@@ -1,0 +1,190 @@
+package io.github.concordattx.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import io.github.concordattx.Callers;
+import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Route;
+import io.github.concordattx.servlet.ConcordatFilter;
+import jakarta.servlet.http.HttpServletRequest;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.net.http.HttpClient;
+import java.util.Collections;
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.springframework.beans.factory.annotation.Autowired;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.core.io.InputStreamResource;
+import org.springframework.http.client.JdkClientHttpRequestFactory;
+import org.springframework.http.client.reactive.JdkClientHttpConnector;
+import org.springframework.mock.web.MockHttpServletRequest;
+import org.springframework.mock.web.MockHttpServletResponse;
+import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
+import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
+import org.springframework.web.reactive.function.client.WebClient;
+
+/** The clients of Spring Boot's builders, against a service that answers a POST with a redirect. */
+@SpringJUnitConfig
+@SuppressWarnings({"deprecation", "removal"})
+class HttpClientsTest {
+    @Configuration(proxyBeanMethods = false)
+    @EnableAutoConfiguration
+    static class Beans {}
+
+    private record Post(boolean inRun, boolean chunked) {}
+
+    private static final HttpClient FOLLOWS =
+            HttpClient.newBuilder().followRedirects(HttpClient.Redirect.NORMAL).build();
+
+    @Autowired
+    RestClient.Builder builder;
+
+    @Autowired
+    ApplicationContext context;
+
+    private final List<Post> posts = new CopyOnWriteArrayList<>();
+    private HttpServer server;
+    private String url;
+
+    @BeforeEach
+    @SuppressWarnings("AddressSelection")
+    void start() throws IOException {
+        server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        server.createContext("/", this::serve);
+        server.start();
+        url = "http://127.0.0.1:" + server.getAddress().getPort() + "/orders";
+    }
+
+    @AfterEach
+    void stop() {
+        server.stop(0);
+    }
+
+    private void serve(HttpExchange exchange) throws IOException {
+        try (exchange) {
+            exchange.getRequestBody().readAllBytes();
+            IncomingRequest request =
+                    join(exchange.getRequestHeaders().getOrDefault(OutgoingCall.TRANSACTION, List.of()));
+            int status = 200;
+            if (exchange.getRequestMethod().equals("POST")) {
+                posts.add(new Post(request != null, exchange.getRequestHeaders().containsKey("Transfer-Encoding")));
+                exchange.getResponseHeaders().set("Location", "/orders/7");
+                status = 303;
+            }
+
+            if (request != null) {
+                exchange.getResponseHeaders()
+                        .set(OutgoingCall.RECEIPTS, request.finish(status).receipts());
+            }
+            exchange.sendResponseHeaders(status, -1);
+        }
+    }
+
+    private static IncomingRequest join(List<String> headers) {
+        try {
+            return IncomingRequest.join(Callers.KEYS, Route.DEFAULT, "GET", headers);
+        } catch (IncomingRequest.Refused e) {
+            throw new IllegalStateException(e);
+        }
+    }
+
+    /** Returns why the run cannot commit, or null. */
+    private static String failureOf(Runnable handler) {
+        IncomingRequest request = join(List.of(Callers.header()));
+        request.run(handler::run);
+        return request.finish(200).error();
+    }
+
+    private static InputStreamResource upload() {
+        return new InputStreamResource(new ByteArrayInputStream(new byte[100]));
+    }
+
+    private void post() {
+        builder.build().post().uri(url).body(upload()).retrieve().toBodilessEntity();
+    }
+
+    private RestTemplate template() {
+        return context.getBean(org.springframework.boot.restclient.RestTemplateBuilder.class)
+                .build();
+    }
+
+    @Test
+    void outsideARunABodyIsStreamedWithoutACopiedHeader() {
+        builder.defaultHeader(OutgoingCall.TRANSACTION, Callers.header());
+        post();
+        template().postForLocation(url, upload());
+        assertThat(posts).containsExactly(new Post(false, true), new Post(false, true));
+    }
+
+    @Test
+    void aTemplateTakesPartAfterItsInterceptorsWereReplaced() {
+        RestTemplate template = template();
+        template.setInterceptors(List.of((request, body, execution) -> execution.execute(request, body)));
+        assertThat(failureOf(() -> template.postForLocation(url, "order"))).isNull();
+        assertThat(posts).extracting(Post::inRun).containsExactly(true);
+    }
+
+    @Test
+    void aRetryOfAnInterceptorTakesPart() {
+        builder.requestInterceptor((request, body, execution) -> {
+            execution.execute(request, body).close();
+            return execution.execute(request, body);
+        });
+        assertThat(failureOf(this::post)).isNull();
+        assertThat(posts).extracting(Post::inRun).containsExactly(true, true);
+    }
+
+    @Test
+    void theApplicationsRequestFactoryFailsTheRunUntilItsRedirectsAreOff() {
+        builder.requestFactory(new JdkClientHttpRequestFactory(FOLLOWS));
+        assertThat(failureOf(this::post)).contains("forFactoryWithoutRedirects");
+
+        builder.requestFactory(new JdkClientHttpRequestFactory())
+                .requestInterceptor(ConcordatInterceptor.forFactoryWithoutRedirects());
+        assertThat(failureOf(this::post)).isNull();
+        assertThat(posts).extracting(Post::inRun).containsExactly(true, true);
+    }
+
+    @Test
+    void theApplicationsConnectorFailsTheRunUntilItsRedirectsAreOff() {
+        WebClient.Builder web = WebClient.builder().apply(ConcordatExchangeFilter::addTo);
+        Runnable post =
+                () -> web.build().post().uri(url).retrieve().toBodilessEntity().block();
+
+        web.clientConnector(new JdkClientHttpConnector(FOLLOWS));
+        assertThat(failureOf(() -> assertThatThrownBy(post::run).isInstanceOf(IllegalStateException.class)))
+                .contains("forConnectorWithoutRedirects");
+
+        web.clientConnector(new JdkClientHttpConnector())
+                .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects());
+        assertThat(failureOf(post)).isNull();
+        assertThat(posts).extracting(Post::inRun).containsExactly(true, true);
+    }
+
+    @Test
+    void aHandlerThatForwardsAllHeadersDoesNotFindTheTransactions() throws Exception {
+        MockHttpServletRequest request = new MockHttpServletRequest("GET", "/");
+        request.addHeader("concordat-transaction", Callers.header());
+        request.addHeader("Tenant", "ann");
+
+        List<String> names = new CopyOnWriteArrayList<>();
+        new ConcordatFilter(Callers.KEYS, any -> Route.DEFAULT)
+                .doFilter(
+                        request,
+                        new MockHttpServletResponse(),
+                        (req, res) -> names.addAll(Collections.list(((HttpServletRequest) req).getHeaderNames())));
+        assertThat(names).containsExactly("Tenant");
+    }
+}
