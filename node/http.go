@@ -54,7 +54,9 @@ func (n *Node) openGateway() (err error) {
 			return client.New(self, n.gateway.InMemory(), rpc.WithCredentials(nil))
 		},
 	})
-	n.gateway, err = gateway.New(gateway.Config{Logger: n.log, Guard: n.guard, Pages: n.pages(), Console: n.console, Hosts: hosts, Index: n.api.Since})
+	n.gateway, err = gateway.New(gateway.Config{
+		Logger: n.log, Guard: n.guard, Pages: n.pages(), Console: n.console, Hosts: hosts, Index: n.api.Since, Call: n.rpcServer.Call,
+	})
 	return err
 }
 

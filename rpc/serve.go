@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"runtime/debug"
+	"sync"
 	"time"
 
 	"github.com/hashicorp/go-hclog"
@@ -12,7 +13,9 @@ import (
 	"google.golang.org/grpc/health"
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/reflection"
+	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -49,6 +52,8 @@ type Server struct {
 	*grpc.Server
 	mux      *mux.Server
 	stopping chan struct{}
+	starting sync.Mutex     // orders the start of a Call and the closing of stopping
+	direct   sync.WaitGroup // counts the calls of Call
 }
 
 // NewServer returns a gRPC server with the standard health and reflection services. It converts every handler
@@ -87,11 +92,43 @@ func (s *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	s.mux.RegisterService(desc, impl)
 }
 
+// Call makes a unary call of a registered method in this goroutine. Interceptors and handler see the same as over an
+// in-memory connection, and Stop waits for the call. But the size of req is not limited, the handler may modify it, and
+// Call returns only when the handler does, even if ctx has ended.
+func (s *Server) Call(ctx context.Context, method string, req proto.Message) (proto.Message, error) {
+	s.starting.Lock()
+	select {
+	case <-s.stopping:
+		s.starting.Unlock()
+		return nil, Errorf(ReasonShuttingDown, "the server is shutting down")
+	default:
+		s.direct.Add(1)
+		s.starting.Unlock()
+	}
+	defer s.direct.Done()
+	md, _ := metadata.FromOutgoingContext(ctx)
+	resp, err := s.mux.Call(auth.WithInMemoryPeer(metadata.NewIncomingContext(metadata.NewOutgoingContext(ctx, nil), md)), method, req)
+	if err != nil {
+		return nil, cmp.Or(ctx.Err(), err)
+	}
+	return resp.(proto.Message), nil
+}
+
 // Stop shuts s down: it rejects new calls, waits up to grace for calls in flight, then closes all connections.
 func Stop(s *Server, grace time.Duration) {
+	s.starting.Lock()
 	close(s.stopping)
-	defer time.AfterFunc(grace, s.Stop).Stop()
+	s.starting.Unlock()
+	ctx, cancel := context.WithTimeout(context.Background(), grace)
+	defer cancel()
+	stop := context.AfterFunc(ctx, s.Stop)
 	s.GracefulStop()
+	stop()
+	go func() {
+		s.direct.Wait()
+		cancel()
+	}()
+	<-ctx.Done()
 }
 
 // muxErrorf gives an error of the multiplexer its reason.

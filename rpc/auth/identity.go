@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"net/url"
 	"slices"
 	"strings"
@@ -150,6 +151,11 @@ func PeerOf(ctx context.Context) (Peer, bool) {
 
 // inMemoryNetwork is the network of the connection from a node's HTTP gateway to its gRPC server.
 const inMemoryNetwork = "bufconn"
+
+var inMemoryPeer = &peer.Peer{Addr: &net.UnixAddr{Net: inMemoryNetwork}}
+
+// WithInMemoryPeer returns a context for which InMemory returns true.
+func WithInMemoryPeer(ctx context.Context) context.Context { return peer.NewContext(ctx, inMemoryPeer) }
 
 // InMemory reports whether the caller of a gRPC handler is the HTTP gateway of the same process.
 func InMemory(ctx context.Context) bool {

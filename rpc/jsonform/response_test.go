@@ -1,12 +1,18 @@
 package jsonform
 
 import (
+	"bytes"
 	"encoding/json"
 	"math"
 	"strings"
 	"testing"
+	"time"
 
+	"github.com/go-json-experiment/json/jsontext"
+	"google.golang.org/protobuf/encoding/protojson"
 	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -15,11 +21,99 @@ import (
 
 func encode(t *testing.T, m proto.Message) string {
 	t.Helper()
-	line, err := Line(m)
+	o, err := Of(m)
 	if err != nil {
 		t.Fatal(err)
 	}
+	line, err := o.Line()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if direct, err := Line(m); err != nil || string(direct) != string(line) {
+		t.Errorf("Line returns %s, %v; the Object's line is %s", direct, err, line)
+	}
 	return string(line)
+}
+
+// samples has values of each type.
+var samples = map[protoreflect.Kind][]any{
+	protoreflect.StringKind: {"", "a", "\"\\<&>\n\x00\x7fé😀", ","},
+	protoreflect.BytesKind:  {[]byte{}, []byte{0xff, 0xfe}},
+	protoreflect.BoolKind:   {false, true},
+	protoreflect.Uint32Kind: {uint32(0), uint32(math.MaxUint32)},
+	protoreflect.Uint64Kind: {uint64(0), uint64(math.MaxUint64)},
+	protoreflect.DoubleKind: {0.0, 0.1, -1e-9, 1e21, math.NaN(), math.Inf(1)},
+	protoreflect.EnumKind:   {protoreflect.EnumNumber(0), protoreflect.EnumNumber(1), protoreflect.EnumNumber(999)},
+}
+
+// fill sets every field of m. Each n gives other values.
+func fill(t *testing.T, m protoreflect.Message, n int) {
+	nanos := []time.Duration{0, 1, 1000, 100 * time.Millisecond, 120 * time.Millisecond, time.Second - 1}[n%6]
+	switch m := m.Interface().(type) {
+	case *timestamppb.Timestamp:
+		proto.Merge(m, timestamppb.New(time.Unix(int64(n)*1e8, 0).Add(nanos)))
+		return
+	case *durationpb.Duration:
+		proto.Merge(m, durationpb.New(nanos))
+		return
+	}
+	value := func(field protoreflect.FieldDescriptor, empty protoreflect.Value, n int) protoreflect.Value {
+		if field.Message() != nil {
+			fill(t, empty.Message(), n)
+			return empty
+		}
+		list := samples[field.Kind()]
+		if list == nil {
+			t.Fatalf("%s: add the type %s to the encoder and to samples", field.FullName(), field.Kind())
+		}
+		return protoreflect.ValueOf(list[n%len(list)])
+	}
+	for i := range m.Descriptor().Fields().Len() {
+		switch field := m.Descriptor().Fields().Get(i); {
+		case field.FullName() == resultName:
+		case field.IsMap():
+			for k := range n {
+				entries := m.Mutable(field).Map()
+				entries.Set(value(field.MapKey(), protoreflect.Value{}, k).MapKey(), value(field.MapValue(), entries.NewValue(), k))
+			}
+		case field.IsList():
+			for k := range n {
+				list := m.Mutable(field).List()
+				list.Append(value(field, list.NewElement(), k))
+			}
+		default:
+			m.Set(field, value(field, m.NewField(field), n))
+		}
+	}
+}
+
+func TestEveryMessageIsEncodedAsByProtojson(t *testing.T) {
+	compared := 0
+	for kind := range protoregistry.GlobalTypes.RangeMessages {
+		if kind.Descriptor().ParentFile().Package() != "concordat.v1" {
+			continue
+		}
+		messages := []protoreflect.Message{kind.Zero(), kind.New()}
+		for n := range 6 {
+			m := kind.New()
+			fill(t, m, n)
+			messages = append(messages, m)
+		}
+		for _, m := range messages {
+			want, err := protojson.MarshalOptions{UseProtoNames: true, EmitDefaultValues: true}.Marshal(m.Interface())
+			if err != nil || (*jsontext.Value)(&want).Format(jsontext.ReorderRawObjects(true)) != nil {
+				t.Fatalf("%s: %s, %v", kind.Descriptor().Name(), want, err)
+			}
+			want = bytes.ReplaceAll(want, []byte(`"result":"","result_unavailable"`), []byte(`"result_unavailable"`))
+			if got := encode(t, m.Interface()); got != string(want)+"\n" {
+				t.Errorf("%s:\n got %swant %s", kind.Descriptor().Name(), got, want)
+			}
+			compared++
+		}
+	}
+	if compared == 0 {
+		t.Error("no message is registered")
+	}
 }
 
 func TestInvalidValuesAreErrors(t *testing.T) {

@@ -15,7 +15,9 @@ import (
 	"github.com/hashicorp/go-hclog"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/test/bufconn"
+	"google.golang.org/protobuf/proto"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
@@ -60,6 +62,8 @@ type Config struct {
 	Hosts []string
 	// Index returns the node's position in the cluster's history, which is the `since` of ids that the gateway generates.
 	Index func() uint64
+	// Call is rpc.Server.Call of the server that serves Listener.
+	Call func(ctx context.Context, method string, req proto.Message) (proto.Message, error)
 }
 
 // Gateway is an http.Handler that translates requests to gRPC calls.
@@ -225,8 +229,8 @@ func (g *Gateway) invoke(w http.ResponseWriter, r *http.Request, c *call) (err e
 	caller := access.CallerOf(ctx).String()
 	var line []byte
 	call := func() (encoding time.Duration, err error) {
-		response := c.route.response.New().Interface()
-		if err := g.conn.Invoke(ctx, c.route.rpc, c.message, response); err != nil {
+		response, err := g.send(ctx, c)
+		if err != nil {
 			return 0, err
 		}
 		start := time.Now()
@@ -245,4 +249,14 @@ func (g *Gateway) invoke(w http.ResponseWriter, r *http.Request, c *call) (err e
 	w.Header().Set("Content-Length", strconv.Itoa(len(line)))
 	limit.WriteBody(w, r, caller, line)
 	return nil
+}
+
+// send makes a unary call. A Submit bypasses the connection, to save processor time. Its handler returns as soon as
+// ctx ends, whereas that of an audited method first records the result. Only the connection limits the memory of lists.
+func (g *Gateway) send(ctx context.Context, c *call) (proto.Message, error) {
+	if m, ok := c.message.(*pb.SubmitRequest); ok && len(m.GetBranches())+len(m.GetReceipts())+len(m.GetOwnReceipts()) <= fsm.MaxBranches {
+		return g.cfg.Call(ctx, c.route.rpc, m)
+	}
+	response := c.route.response.New().Interface()
+	return response, g.conn.Invoke(ctx, c.route.rpc, c.message, response)
 }

@@ -49,6 +49,14 @@ func (c *Server) RegisterService(desc *grpc.ServiceDesc, impl any) {
 	}
 }
 
+// Call runs a registered method in this goroutine. The interceptor gets req itself, instead of a decoded request.
+func (c *Server) Call(ctx context.Context, name string, req proto.Message) (any, error) {
+	m := c.methods[name]
+	return m.handler(m.impl, ctx, func(any) error { return nil }, func(ctx context.Context, _ any, info *grpc.UnaryServerInfo, next grpc.UnaryHandler) (any, error) {
+		return c.Interceptor(ctx, req, info, next)
+	})
+}
+
 const (
 	// maxFullStreams times MaxCalls limits the calls in flight on all streams. A connection normally has one stream.
 	maxFullStreams = 64
