@@ -258,4 +258,28 @@ BEGIN
   SELECT CASE WHEN visible THEN 'committed' WHEN written THEN 'prepared' ELSE 'absent' END AS outcome LIMIT 1;
 END//
 
+-- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
+-- NULL stands for the session's level. A write in a later branch would break that promise, so libraries refuse it.
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_protected_reads(level VARCHAR(32) CHARACTER SET ascii)
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE chosen VARCHAR(32) CHARACTER SET ascii DEFAULT REPLACE(/*M! @@tx_isolation */ /*!80000 @@transaction_isolation */, '-', ' ');
+  DECLARE snapshots BOOLEAN DEFAULT FALSE;
+  DECLARE participants TEXT CHARACTER SET ascii;
+
+  SET chosen = LOWER(COALESCE(level, chosen));
+  /*M! BEGIN
+    DECLARE CONTINUE HANDLER FOR 1193 BEGIN END;
+    EXECUTE IMMEDIATE 'SET @concordat_snapshots = @@innodb_snapshot_isolation';
+    SET snapshots = @concordat_snapshots IS TRUE, @concordat_snapshots = NULL;
+  END; */
+
+  IF chosen = 'serializable' OR (chosen = 'repeatable read' AND snapshots) THEN
+    SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+    SELECT GROUP_CONCAT(participant SEPARATOR '+') INTO participants FROM concordat_owner LIMIT 1;
+    COMMIT AND NO CHAIN NO RELEASE;
+  END IF;
+  SELECT COALESCE(participants, '') AS participants LIMIT 1;
+END//
+
 DELIMITER ;

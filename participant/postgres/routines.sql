@@ -253,31 +253,38 @@ $$;
 -- Inside a branch, the application's own transactions become savepoints. Libraries use the routines below to make those
 -- behave like real transactions. All run with the privileges of their caller, and use only the catalog and the session.
 
--- Whether anything has written or locked a row since the outermost open savepoint. A savepoint gets a transaction id
--- with its first write, and holds a lock on that id while it is open. One more such lock belongs to the branch itself.
-CREATE OR REPLACE FUNCTION concordat.savepoint_has_written()
+-- Whether anything has written or locked a row since the open savepoint at this depth; 0 is the branch itself.
+-- With its first write, a savepoint and all around it get transaction ids, and each locks its id while it is open.
+CREATE OR REPLACE FUNCTION concordat.savepoint_has_written(depth integer DEFAULT 1)
 RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	IF pg_current_xact_id_if_assigned() IS NULL THEN
 		RETURN false;
 	END IF;
-	RETURN (SELECT count(*) > 1 FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid');
+	RETURN (SELECT count(*) > depth FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid');
 END
 $$;
 
 -- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
 -- This remembers the present values of local_names for restore_settings, and forgets those of session_names, whose new
--- values are meant to stay. Names are separated by spaces. The values are kept in a setting, so a rollback drops them.
+-- values are meant to stay; only end_call restores those. Names are separated by spaces. The values are kept in settings,
+-- so a rollback drops them.
 CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
 LANGUAGE plpgsql AS $$
 DECLARE
 	saved jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
+	initial jsonb := coalesce(nullif(current_setting('concordat.initial_settings', true), ''), '{}');
 	setting text;
 BEGIN
 	FOREACH setting IN ARRAY string_to_array(local_names, ' ') LOOP
 		-- A value that was saved earlier wins: it is the one from before the application's transaction.
 		saved := pg_catalog.jsonb_build_object(setting, current_setting(setting, true)) || saved;
 	END LOOP;
+
+	FOREACH setting IN ARRAY string_to_array(session_names, ' ') LOOP
+		initial := pg_catalog.jsonb_build_object(setting, coalesce(saved -> setting, pg_catalog.to_jsonb(current_setting(setting, true)))) || initial;
+	END LOOP;
+	PERFORM set_config('concordat.initial_settings', initial::text, true);
 
 	saved := saved - string_to_array(session_names, ' ');
 	PERFORM set_config('concordat.saved_settings', saved::text, true);
@@ -329,8 +336,35 @@ BEGIN
 END
 $$;
 
+-- Ends one call of a held branch, which stays open for further calls to the same service. The next call may be for
+-- another tenant, so it gets the settings with which the branch began.
+CREATE OR REPLACE PROCEDURE concordat.end_call()
+LANGUAGE plpgsql AS $$
+DECLARE
+	initial CONSTANT jsonb := coalesce(nullif(current_setting('concordat.initial_settings', true), ''), '{}');
+BEGIN
+	PERFORM concordat.restore_settings();
+	PERFORM concordat.swap_settings(initial);
+END
+$$;
+
+-- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
+-- NULL stands for the session's level. A write in a later branch would break that promise, so libraries refuse it.
+-- A read replica promises nothing about writes on its primary.
+CREATE OR REPLACE FUNCTION concordat.protected_reads(level text)
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	isolation CONSTANT text := lower(coalesce(level, current_setting('default_transaction_isolation')));
+BEGIN
+	IF isolation IN ('read committed', 'read uncommitted') OR pg_is_in_recovery() THEN
+		RETURN '';
+	END IF;
+	RETURN (SELECT coalesce(string_agg(name, '+' ORDER BY name), '') FROM concordat.participant);
+END
+$$;
+
 -- Lists what the application's functions do that the text of a calling statement does not show, as the words
--- session-lock:FUNCTION, must-prepare:FUNCTION, unknown-scope:FUNCTION and local-setting:NAME.
+-- session-lock:FUNCTION, must-prepare:FUNCTION, unknown-scope:FUNCTION, local-setting:NAME and session-setting:NAME.
 -- It reads their source, because PostgreSQL can list
 -- neither a session's custom settings nor its pending notifications. Libraries cache the result for some seconds.
 CREATE OR REPLACE FUNCTION concordat.function_traits()
@@ -359,6 +393,14 @@ LANGUAGE sql AS $$
 		UNION
 		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
 		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
+	),
+
+	-- The same for the session. Of the targets of SET, only these cannot be the column of an UPDATE, or are harmless then.
+	session_settings (name) AS (
+		SELECT setting FROM configured WHERE is_local IS NOT TRUE
+		UNION
+		SELECT match[1]
+		FROM functions, regexp_matches(source, '\mset\s+(?:session\s+)?"?(role|search_path|[a-z_]\w*\.[a-z_]\w*)["\s=]', 'g') AS match
 	),
 
 	traits (trait, name) AS (
@@ -395,6 +437,8 @@ LANGUAGE sql AS $$
 		SELECT trait, name FROM traits
 		UNION SELECT 'local-setting', name FROM settings
 		UNION SELECT 'local-setting', name FROM candidates WHERE EXISTS (SELECT FROM settings WHERE name IS NULL)
+		UNION SELECT 'session-setting', name FROM session_settings
+		UNION SELECT 'session-setting', name FROM candidates WHERE EXISTS (SELECT FROM session_settings WHERE name IS NULL)
 	) AS words
 	WHERE name ~ '^[a-z0-9_.]+$' -- libraries put these names into literals
 $$;
