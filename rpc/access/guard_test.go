@@ -119,6 +119,7 @@ func TestConditions(t *testing.T) {
 	check(shop, "Coordinator/Submit", &pb.SubmitRequest{Id: own, OwnReceipts: receipts[:1]}, &pb.SubmitRequest{Id: own, OwnReceipts: receipts})
 	check(shop, "Coordinator/Release", &pb.ReleaseRequest{Id: *own, Receipts: receipts}, &pb.ReleaseRequest{Id: *other})
 	check(shop, "Coordinator/Check", &pb.CheckRequest{Id: *own}, &pb.CheckRequest{Id: *other})
+	check(shop, "Coordinator/Report", &pb.ReportRequest{Id: *own}, &pb.ReportRequest{Id: *other})
 	check(shop, "Coordinator/Abort", &pb.AbortRequest{Id: *own}, &pb.AbortRequest{Id: *other})
 	check(shop, "KV/Read", &pb.ReadRequest{Participant: "b"}, &pb.ReadRequest{Participant: "a"}, &pb.ReadRequest{})
 	check(a, "Coordinator/Outcomes", &pb.OutcomesRequest{Participant: "a"}, &pb.OutcomesRequest{Participant: "b"})

@@ -31,6 +31,8 @@ type row struct {
 var table = []row{
 	{Method: pb.Coordinator_Submit_FullMethodName, Client: grantedBranches, Operator: yes},
 	{Method: pb.Coordinator_Release_FullMethodName, Client: grantedID, Operator: yes},
+	{Method: pb.Coordinator_Report_FullMethodName, Client: grantedID, Operator: yes},
+	{Method: pb.Coordinator_ListReports_FullMethodName, Client: filtered, Viewer: yes, Operator: yes},
 	{Method: pb.Coordinator_Check_FullMethodName, Client: grantedID, Operator: yes},
 	{Method: pb.Coordinator_Get_FullMethodName, Client: grantedID, Viewer: yes, Operator: yes},
 	{Method: pb.Coordinator_List_FullMethodName, Client: filtered, Viewer: yes, Operator: yes},

@@ -1,6 +1,7 @@
 package jsonform
 
 import (
+	"bytes"
 	"cmp"
 	"fmt"
 	"slices"
@@ -19,7 +20,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/strictjson"
 )
 
-const durationName protoreflect.FullName = "google.protobuf.Duration"
+const (
+	durationName protoreflect.FullName = "google.protobuf.Duration"
+	reportName   protoreflect.FullName = "concordat.v1.Report"
+)
 
 func badField(path, limit, got string) *fsm.FieldError {
 	return &fsm.FieldError{Field: path, Limit: limit, Got: got}
@@ -42,6 +46,10 @@ func ParseSubmit(text []byte) (*pb.SubmitRequest, error) {
 func Parse(text []byte, into proto.Message, except ...string) error {
 	r := &request{message: into.ProtoReflect(), except: except}
 	if err := json.Unmarshal(text, r); err != nil {
+		if repaired, ok := repairReport(text); ok {
+			proto.Reset(into)
+			return Parse(repaired, into, except...)
+		}
 		return cmp.Or(strictjson.Check("request", text), err) // Check names the field
 	}
 	if r.invalid != nil {
@@ -49,6 +57,30 @@ func Parse(text []byte, into proto.Message, except ...string) error {
 		return r.invalid
 	}
 	return nil
+}
+
+// repairReport replaces the invalid Unicode in a request's report, and returns false if there is none. A library that
+// shortens a name may cut a character in two, and that must not fail a commit.
+func repairReport(text []byte) ([]byte, bool) {
+	lenient := jsontext.AllowInvalidUTF8(true)
+	d := jsontext.NewDecoder(bytes.NewReader(text), lenient)
+	for d.StackDepth() != 1 || d.StackPointer() != "/report" {
+		if _, err := d.ReadToken(); err != nil || d.StackDepth() == 0 {
+			return nil, false
+		}
+	}
+
+	report, err := d.ReadValue()
+	if err != nil || report.IsValid() {
+		return nil, false
+	}
+	repaired := report.Clone()
+	if repaired.Format(lenient) != nil || !repaired.IsValid() {
+		return nil, false
+	}
+
+	end := int(d.InputOffset())
+	return slices.Concat(text[:end-len(report)], repaired, text[end:]), true
 }
 
 // request decodes a message in one pass. Each of its parse methods reads one value to its end, even an invalid one.
@@ -162,7 +194,11 @@ func (r *request) parseField(m protoreflect.Message, field protoreflect.FieldDes
 func (r *request) parseValue(field protoreflect.FieldDescriptor, empty protoreflect.Value) (protoreflect.Value, *fsm.FieldError) {
 	kind := field.Kind()
 	if kind == protoreflect.MessageKind && field.Message().FullName() != durationName {
-		return empty, r.parseMessage(empty.Message(), nil)
+		invalid := r.parseMessage(empty.Message(), nil)
+		if field.Message().FullName() == reportName {
+			return empty, nil // A report must not fail a commit. Its valid fields are set.
+		}
+		return empty, invalid
 	}
 	switch raw := r.read(); {
 	case kind == protoreflect.BytesKind:

@@ -235,6 +235,98 @@ func (Order) EnumDescriptor() ([]byte, []int) {
 	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{3}
 }
 
+type Report_Failure int32
+
+const (
+	// No run has failed, or this node does not know the kind.
+	Report_FAILURE_UNSPECIFIED Report_Failure = 0
+	// The transaction's function returned an error.
+	Report_APPLICATION_ERROR Report_Failure = 1
+	// A database detected a deadlock.
+	Report_DEADLOCK Report_Failure = 2
+	// A wait for a lock or a connection timed out. A deadlock across databases ends in this way too.
+	Report_LOCK_TIMEOUT Report_Failure = 3
+	// A concurrent transaction changed data that this one had read.
+	Report_SERIALIZATION_FAILURE Report_Failure = 4
+	// A service lost the branch that it held between two calls.
+	Report_LOST_HOLD Report_Failure = 5
+	// Another failure that a retry may cure.
+	Report_OTHER_CONFLICT Report_Failure = 6
+	// Two calls used one database, and the transaction did not hold its branches.
+	Report_SECOND_CALL Report_Failure = 7
+	// A call succeeded without taking part in the transaction.
+	Report_MISSING_RECEIPT Report_Failure = 8
+	// The application did something that forbids a commit.
+	Report_ROLLBACK_ONLY Report_Failure = 9
+	// The run took longer than its timeout.
+	Report_RUN_TIMEOUT Report_Failure = 10
+	// The application canceled the transaction.
+	Report_CANCELED Report_Failure = 11
+	// The cluster rejected a request or did not answer.
+	Report_CLUSTER_ERROR Report_Failure = 12
+)
+
+// Enum value maps for Report_Failure.
+var (
+	Report_Failure_name = map[int32]string{
+		0:  "FAILURE_UNSPECIFIED",
+		1:  "APPLICATION_ERROR",
+		2:  "DEADLOCK",
+		3:  "LOCK_TIMEOUT",
+		4:  "SERIALIZATION_FAILURE",
+		5:  "LOST_HOLD",
+		6:  "OTHER_CONFLICT",
+		7:  "SECOND_CALL",
+		8:  "MISSING_RECEIPT",
+		9:  "ROLLBACK_ONLY",
+		10: "RUN_TIMEOUT",
+		11: "CANCELED",
+		12: "CLUSTER_ERROR",
+	}
+	Report_Failure_value = map[string]int32{
+		"FAILURE_UNSPECIFIED":   0,
+		"APPLICATION_ERROR":     1,
+		"DEADLOCK":              2,
+		"LOCK_TIMEOUT":          3,
+		"SERIALIZATION_FAILURE": 4,
+		"LOST_HOLD":             5,
+		"OTHER_CONFLICT":        6,
+		"SECOND_CALL":           7,
+		"MISSING_RECEIPT":       8,
+		"ROLLBACK_ONLY":         9,
+		"RUN_TIMEOUT":           10,
+		"CANCELED":              11,
+		"CLUSTER_ERROR":         12,
+	}
+)
+
+func (x Report_Failure) Enum() *Report_Failure {
+	p := new(Report_Failure)
+	*p = x
+	return p
+}
+
+func (x Report_Failure) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (Report_Failure) Descriptor() protoreflect.EnumDescriptor {
+	return file_concordat_v1_coordinator_proto_enumTypes[4].Descriptor()
+}
+
+func (Report_Failure) Type() protoreflect.EnumType {
+	return &file_concordat_v1_coordinator_proto_enumTypes[4]
+}
+
+func (x Report_Failure) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use Report_Failure.Descriptor instead.
+func (Report_Failure) EnumDescriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4, 0}
+}
+
 type WatchEvent_Kind int32
 
 const (
@@ -274,11 +366,11 @@ func (x WatchEvent_Kind) String() string {
 }
 
 func (WatchEvent_Kind) Descriptor() protoreflect.EnumDescriptor {
-	return file_concordat_v1_coordinator_proto_enumTypes[4].Descriptor()
+	return file_concordat_v1_coordinator_proto_enumTypes[5].Descriptor()
 }
 
 func (WatchEvent_Kind) Type() protoreflect.EnumType {
-	return &file_concordat_v1_coordinator_proto_enumTypes[4]
+	return &file_concordat_v1_coordinator_proto_enumTypes[5]
 }
 
 func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
@@ -287,7 +379,7 @@ func (x WatchEvent_Kind) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use WatchEvent_Kind.Descriptor instead.
 func (WatchEvent_Kind) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20, 0}
 }
 
 type BranchOutcome_Answer int32
@@ -335,11 +427,11 @@ func (x BranchOutcome_Answer) String() string {
 }
 
 func (BranchOutcome_Answer) Descriptor() protoreflect.EnumDescriptor {
-	return file_concordat_v1_coordinator_proto_enumTypes[5].Descriptor()
+	return file_concordat_v1_coordinator_proto_enumTypes[6].Descriptor()
 }
 
 func (BranchOutcome_Answer) Type() protoreflect.EnumType {
-	return &file_concordat_v1_coordinator_proto_enumTypes[5]
+	return &file_concordat_v1_coordinator_proto_enumTypes[6]
 }
 
 func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
@@ -348,7 +440,7 @@ func (x BranchOutcome_Answer) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use BranchOutcome_Answer.Descriptor instead.
 func (BranchOutcome_Answer) EnumDescriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22, 0}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28, 0}
 }
 
 type Branch struct {
@@ -429,7 +521,12 @@ type SubmitRequest struct {
 	Run string `protobuf:"bytes,9,opt,name=run,proto3" json:"run,omitempty"`
 	// The application chose the id, so an earlier call may have submitted it before since. Such a since still
 	// expires, but does not show that the id is younger than a restore (P10).
-	ChosenId      bool `protobuf:"varint,10,opt,name=chosen_id,json=chosenId,proto3" json:"chosen_id,omitempty"`
+	ChosenId bool `protobuf:"varint,10,opt,name=chosen_id,json=chosenId,proto3" json:"chosen_id,omitempty"`
+	// The run has asked services to hold their branches open between calls. Once it is decided, the agents end the
+	// sessions that still run one of its branches. This is not logged, and a retry may differ in it.
+	Held bool `protobuf:"varint,11,opt,name=held,proto3" json:"held,omitempty"`
+	// What ListReports shows about the transaction. This is not logged, and a retry may differ in it.
+	Report        *Report `protobuf:"bytes,12,opt,name=report,proto3" json:"report,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -527,6 +624,20 @@ func (x *SubmitRequest) GetChosenId() bool {
 	return false
 }
 
+func (x *SubmitRequest) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
+}
+
+func (x *SubmitRequest) GetReport() *Report {
+	if x != nil {
+		return x.Report
+	}
+	return nil
+}
+
 type ReleaseRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -537,7 +648,9 @@ type ReleaseRequest struct {
 	Receipts []string `protobuf:"bytes,3,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// As in the run's Submit. Without it, the outcome is not certain, and branches from before a restore wait for an
 	// operator (A7).
-	Since         *uint64 `protobuf:"varint,4,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	Since *uint64 `protobuf:"varint,4,opt,name=since,proto3,oneof" json:"since,omitempty"`
+	// As in Submit.
+	Held          bool `protobuf:"varint,5,opt,name=held,proto3" json:"held,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -600,6 +713,13 @@ func (x *ReleaseRequest) GetSince() uint64 {
 	return 0
 }
 
+func (x *ReleaseRequest) GetHeld() bool {
+	if x != nil {
+		return x.Held
+	}
+	return false
+}
+
 type ReleaseResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// ABORT if the run has not committed and never will, COMMIT if it has. Unspecified if it is undecided, or if it
@@ -646,6 +766,400 @@ func (x *ReleaseResponse) GetOutcome() Outcome {
 	return Outcome_OUTCOME_UNSPECIFIED
 }
 
+// Report is what the caller of an interactive transaction says about it. The cluster does not verify it. It drops
+// invalid and unknown fields, so that a report never fails a commit.
+type Report struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The transaction's name in the application. The cluster keeps its last 100 characters.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The time from the start of the first run to the Submit or the rollback.
+	Duration *durationpb.Duration `protobuf:"bytes,2,opt,name=duration,proto3" json:"duration,omitempty"`
+	// The number of runs before the last.
+	Retries uint32 `protobuf:"varint,3,opt,name=retries,proto3" json:"retries,omitempty"`
+	// Why the latest failed run failed. A transaction that committed after a retry has one too.
+	Failure Report_Failure `protobuf:"varint,4,opt,name=failure,proto3,enum=concordat.v1.Report_Failure" json:"failure,omitempty"`
+	// The participant at which that happened, if it was in a database.
+	Participant   string `protobuf:"bytes,5,opt,name=participant,proto3" json:"participant,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Report) Reset() {
+	*x = Report{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Report) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Report) ProtoMessage() {}
+
+func (x *Report) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Report.ProtoReflect.Descriptor instead.
+func (*Report) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *Report) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Report) GetDuration() *durationpb.Duration {
+	if x != nil {
+		return x.Duration
+	}
+	return nil
+}
+
+func (x *Report) GetRetries() uint32 {
+	if x != nil {
+		return x.Retries
+	}
+	return 0
+}
+
+func (x *Report) GetFailure() Report_Failure {
+	if x != nil {
+		return x.Failure
+	}
+	return Report_FAILURE_UNSPECIFIED
+}
+
+func (x *Report) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+type ReportRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The id of the transaction's last run.
+	Id            string  `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	Report        *Report `protobuf:"bytes,2,opt,name=report,proto3" json:"report,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportRequest) Reset() {
+	*x = ReportRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportRequest) ProtoMessage() {}
+
+func (x *ReportRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportRequest.ProtoReflect.Descriptor instead.
+func (*ReportRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{5}
+}
+
+func (x *ReportRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ReportRequest) GetReport() *Report {
+	if x != nil {
+		return x.Report
+	}
+	return nil
+}
+
+type ReportResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportResponse) Reset() {
+	*x = ReportResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportResponse) ProtoMessage() {}
+
+func (x *ReportResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportResponse.ProtoReflect.Descriptor instead.
+func (*ReportResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{6}
+}
+
+type ListReportsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only reports of this transaction.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Only transactions that rolled back or were retried.
+	Failed bool `protobuf:"varint,2,opt,name=failed,proto3" json:"failed,omitempty"`
+	// Only transactions that failed at this participant, or submitted a branch of it.
+	Participant string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
+	// 1 to 1,000; 0 means 100.
+	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListReportsRequest) Reset() {
+	*x = ListReportsRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListReportsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListReportsRequest) ProtoMessage() {}
+
+func (x *ListReportsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListReportsRequest.ProtoReflect.Descriptor instead.
+func (*ListReportsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{7}
+}
+
+func (x *ListReportsRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ListReportsRequest) GetFailed() bool {
+	if x != nil {
+		return x.Failed
+	}
+	return false
+}
+
+func (x *ListReportsRequest) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *ListReportsRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+type ListReportsResponse struct {
+	state        protoimpl.MessageState `protogen:"open.v1"`
+	Transactions []*ReportedTransaction `protobuf:"bytes,1,rep,name=transactions,proto3" json:"transactions,omitempty"`
+	// The limit has left out older transactions.
+	More          bool `protobuf:"varint,2,opt,name=more,proto3" json:"more,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListReportsResponse) Reset() {
+	*x = ListReportsResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListReportsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListReportsResponse) ProtoMessage() {}
+
+func (x *ListReportsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListReportsResponse.ProtoReflect.Descriptor instead.
+func (*ListReportsResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *ListReportsResponse) GetTransactions() []*ReportedTransaction {
+	if x != nil {
+		return x.Transactions
+	}
+	return nil
+}
+
+func (x *ListReportsResponse) GetMore() bool {
+	if x != nil {
+		return x.More
+	}
+	return false
+}
+
+// ReportedTransaction is a caller's report, with what the leader knows itself.
+type ReportedTransaction struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The authenticated identity that sent the report.
+	Caller string `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
+	// When the leader decided the transaction or learned of its rollback.
+	EndedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
+	Outcome Outcome                `protobuf:"varint,4,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
+	// The outcome comes from the log. Otherwise only the caller says that it has rolled back, and the id is still free.
+	Logged bool    `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
+	Report *Report `protobuf:"bytes,6,opt,name=report,proto3" json:"report,omitempty"`
+	// Why the cluster aborted the transaction, if it did. The message is left out.
+	Reason        *Reason `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ReportedTransaction) Reset() {
+	*x = ReportedTransaction{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ReportedTransaction) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ReportedTransaction) ProtoMessage() {}
+
+func (x *ReportedTransaction) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ReportedTransaction.ProtoReflect.Descriptor instead.
+func (*ReportedTransaction) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *ReportedTransaction) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ReportedTransaction) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *ReportedTransaction) GetEndedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.EndedAt
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetOutcome() Outcome {
+	if x != nil {
+		return x.Outcome
+	}
+	return Outcome_OUTCOME_UNSPECIFIED
+}
+
+func (x *ReportedTransaction) GetLogged() bool {
+	if x != nil {
+		return x.Logged
+	}
+	return false
+}
+
+func (x *ReportedTransaction) GetReport() *Report {
+	if x != nil {
+		return x.Report
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetReason() *Reason {
+	if x != nil {
+		return x.Reason
+	}
+	return nil
+}
+
 type GetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -657,7 +1171,7 @@ type GetRequest struct {
 
 func (x *GetRequest) Reset() {
 	*x = GetRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -669,7 +1183,7 @@ func (x *GetRequest) String() string {
 func (*GetRequest) ProtoMessage() {}
 
 func (x *GetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[4]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -682,7 +1196,7 @@ func (x *GetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use GetRequest.ProtoReflect.Descriptor instead.
 func (*GetRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{4}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *GetRequest) GetId() string {
@@ -708,7 +1222,7 @@ type CheckRequest struct {
 
 func (x *CheckRequest) Reset() {
 	*x = CheckRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -720,7 +1234,7 @@ func (x *CheckRequest) String() string {
 func (*CheckRequest) ProtoMessage() {}
 
 func (x *CheckRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[5]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -733,7 +1247,7 @@ func (x *CheckRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckRequest.ProtoReflect.Descriptor instead.
 func (*CheckRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{5}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *CheckRequest) GetId() string {
@@ -756,7 +1270,7 @@ type CheckResponse struct {
 
 func (x *CheckResponse) Reset() {
 	*x = CheckResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -768,7 +1282,7 @@ func (x *CheckResponse) String() string {
 func (*CheckResponse) ProtoMessage() {}
 
 func (x *CheckResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[6]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -781,7 +1295,7 @@ func (x *CheckResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CheckResponse.ProtoReflect.Descriptor instead.
 func (*CheckResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{6}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CheckResponse) GetFree() bool {
@@ -811,7 +1325,7 @@ type AbortRequest struct {
 
 func (x *AbortRequest) Reset() {
 	*x = AbortRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -823,7 +1337,7 @@ func (x *AbortRequest) String() string {
 func (*AbortRequest) ProtoMessage() {}
 
 func (x *AbortRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[7]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -836,7 +1350,7 @@ func (x *AbortRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AbortRequest.ProtoReflect.Descriptor instead.
 func (*AbortRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{7}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AbortRequest) GetId() string {
@@ -878,7 +1392,7 @@ type ResolveRequest struct {
 
 func (x *ResolveRequest) Reset() {
 	*x = ResolveRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -890,7 +1404,7 @@ func (x *ResolveRequest) String() string {
 func (*ResolveRequest) ProtoMessage() {}
 
 func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[8]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -903,7 +1417,7 @@ func (x *ResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ResolveRequest.ProtoReflect.Descriptor instead.
 func (*ResolveRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{8}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *ResolveRequest) GetId() string {
@@ -965,7 +1479,7 @@ type BranchStatus struct {
 
 func (x *BranchStatus) Reset() {
 	*x = BranchStatus{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -977,7 +1491,7 @@ func (x *BranchStatus) String() string {
 func (*BranchStatus) ProtoMessage() {}
 
 func (x *BranchStatus) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[9]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -990,7 +1504,7 @@ func (x *BranchStatus) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchStatus.ProtoReflect.Descriptor instead.
 func (*BranchStatus) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{9}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *BranchStatus) GetParticipant() string {
@@ -1101,7 +1615,7 @@ type TransactionResponse struct {
 
 func (x *TransactionResponse) Reset() {
 	*x = TransactionResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1113,7 +1627,7 @@ func (x *TransactionResponse) String() string {
 func (*TransactionResponse) ProtoMessage() {}
 
 func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[10]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1126,7 +1640,7 @@ func (x *TransactionResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransactionResponse.ProtoReflect.Descriptor instead.
 func (*TransactionResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{10}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *TransactionResponse) GetId() string {
@@ -1279,7 +1793,7 @@ type ListRequest struct {
 
 func (x *ListRequest) Reset() {
 	*x = ListRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1291,7 +1805,7 @@ func (x *ListRequest) String() string {
 func (*ListRequest) ProtoMessage() {}
 
 func (x *ListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[11]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1304,7 +1818,7 @@ func (x *ListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListRequest.ProtoReflect.Descriptor instead.
 func (*ListRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{11}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *ListRequest) GetStates() []State {
@@ -1383,7 +1897,7 @@ type ListResponse struct {
 
 func (x *ListResponse) Reset() {
 	*x = ListResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1395,7 +1909,7 @@ func (x *ListResponse) String() string {
 func (*ListResponse) ProtoMessage() {}
 
 func (x *ListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[12]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1408,7 +1922,7 @@ func (x *ListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListResponse.ProtoReflect.Descriptor instead.
 func (*ListResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ListResponse) GetTransactions() []*TransactionResponse {
@@ -1457,7 +1971,7 @@ type WatchRequest struct {
 
 func (x *WatchRequest) Reset() {
 	*x = WatchRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1469,7 +1983,7 @@ func (x *WatchRequest) String() string {
 func (*WatchRequest) ProtoMessage() {}
 
 func (x *WatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[13]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1482,7 +1996,7 @@ func (x *WatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchRequest.ProtoReflect.Descriptor instead.
 func (*WatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *WatchRequest) GetId() string {
@@ -1533,7 +2047,7 @@ type WatchEvent struct {
 
 func (x *WatchEvent) Reset() {
 	*x = WatchEvent{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1545,7 +2059,7 @@ func (x *WatchEvent) String() string {
 func (*WatchEvent) ProtoMessage() {}
 
 func (x *WatchEvent) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[14]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1558,7 +2072,7 @@ func (x *WatchEvent) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use WatchEvent.ProtoReflect.Descriptor instead.
 func (*WatchEvent) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *WatchEvent) GetKind() WatchEvent_Kind {
@@ -1594,7 +2108,7 @@ type RetryRequest struct {
 
 func (x *RetryRequest) Reset() {
 	*x = RetryRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1606,7 +2120,7 @@ func (x *RetryRequest) String() string {
 func (*RetryRequest) ProtoMessage() {}
 
 func (x *RetryRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[15]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1619,7 +2133,7 @@ func (x *RetryRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryRequest.ProtoReflect.Descriptor instead.
 func (*RetryRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *RetryRequest) GetId() string {
@@ -1646,7 +2160,7 @@ type RetryResponse struct {
 
 func (x *RetryResponse) Reset() {
 	*x = RetryResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1658,7 +2172,7 @@ func (x *RetryResponse) String() string {
 func (*RetryResponse) ProtoMessage() {}
 
 func (x *RetryResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[16]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1671,7 +2185,7 @@ func (x *RetryResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RetryResponse.ProtoReflect.Descriptor instead.
 func (*RetryResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *RetryResponse) GetTransactions() uint32 {
@@ -1691,7 +2205,7 @@ type ListAlertsRequest struct {
 
 func (x *ListAlertsRequest) Reset() {
 	*x = ListAlertsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1703,7 +2217,7 @@ func (x *ListAlertsRequest) String() string {
 func (*ListAlertsRequest) ProtoMessage() {}
 
 func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[17]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1716,7 +2230,7 @@ func (x *ListAlertsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsRequest.ProtoReflect.Descriptor instead.
 func (*ListAlertsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *ListAlertsRequest) GetLocal() bool {
@@ -1737,7 +2251,7 @@ type ListAlertsResponse struct {
 
 func (x *ListAlertsResponse) Reset() {
 	*x = ListAlertsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1749,7 +2263,7 @@ func (x *ListAlertsResponse) String() string {
 func (*ListAlertsResponse) ProtoMessage() {}
 
 func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[18]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1762,7 +2276,7 @@ func (x *ListAlertsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListAlertsResponse.ProtoReflect.Descriptor instead.
 func (*ListAlertsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *ListAlertsResponse) GetAlerts() []*Alert {
@@ -1791,7 +2305,7 @@ type TransferLeadershipRequest struct {
 
 func (x *TransferLeadershipRequest) Reset() {
 	*x = TransferLeadershipRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1803,7 +2317,7 @@ func (x *TransferLeadershipRequest) String() string {
 func (*TransferLeadershipRequest) ProtoMessage() {}
 
 func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[19]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1816,7 +2330,7 @@ func (x *TransferLeadershipRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipRequest.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *TransferLeadershipRequest) GetNode() string {
@@ -1845,7 +2359,7 @@ type TransferLeadershipResponse struct {
 
 func (x *TransferLeadershipResponse) Reset() {
 	*x = TransferLeadershipResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1857,7 +2371,7 @@ func (x *TransferLeadershipResponse) String() string {
 func (*TransferLeadershipResponse) ProtoMessage() {}
 
 func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[20]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1870,7 +2384,7 @@ func (x *TransferLeadershipResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use TransferLeadershipResponse.ProtoReflect.Descriptor instead.
 func (*TransferLeadershipResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *TransferLeadershipResponse) GetLeader() string {
@@ -1901,7 +2415,7 @@ type OutcomesRequest struct {
 
 func (x *OutcomesRequest) Reset() {
 	*x = OutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1913,7 +2427,7 @@ func (x *OutcomesRequest) String() string {
 func (*OutcomesRequest) ProtoMessage() {}
 
 func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[21]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1926,7 +2440,7 @@ func (x *OutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesRequest.ProtoReflect.Descriptor instead.
 func (*OutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *OutcomesRequest) GetClusterId() string {
@@ -1969,7 +2483,7 @@ type BranchOutcome struct {
 
 func (x *BranchOutcome) Reset() {
 	*x = BranchOutcome{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1981,7 +2495,7 @@ func (x *BranchOutcome) String() string {
 func (*BranchOutcome) ProtoMessage() {}
 
 func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[22]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1994,7 +2508,7 @@ func (x *BranchOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchOutcome.ProtoReflect.Descriptor instead.
 func (*BranchOutcome) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BranchOutcome) GetBranch() *BranchRef {
@@ -2031,7 +2545,7 @@ type OutcomesResponse struct {
 
 func (x *OutcomesResponse) Reset() {
 	*x = OutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2043,7 +2557,7 @@ func (x *OutcomesResponse) String() string {
 func (*OutcomesResponse) ProtoMessage() {}
 
 func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[23]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2056,7 +2570,7 @@ func (x *OutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use OutcomesResponse.ProtoReflect.Descriptor instead.
 func (*OutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *OutcomesResponse) GetOutcomes() []*BranchOutcome {
@@ -2103,7 +2617,7 @@ type ApplicationOutcomesRequest struct {
 
 func (x *ApplicationOutcomesRequest) Reset() {
 	*x = ApplicationOutcomesRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2115,7 +2629,7 @@ func (x *ApplicationOutcomesRequest) String() string {
 func (*ApplicationOutcomesRequest) ProtoMessage() {}
 
 func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[24]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2128,7 +2642,7 @@ func (x *ApplicationOutcomesRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesRequest.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *ApplicationOutcomesRequest) GetClusterId() string {
@@ -2180,7 +2694,7 @@ type ApplicationOutcomesResponse struct {
 
 func (x *ApplicationOutcomesResponse) Reset() {
 	*x = ApplicationOutcomesResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2192,7 +2706,7 @@ func (x *ApplicationOutcomesResponse) String() string {
 func (*ApplicationOutcomesResponse) ProtoMessage() {}
 
 func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[25]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2205,7 +2719,7 @@ func (x *ApplicationOutcomesResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplicationOutcomesResponse.ProtoReflect.Descriptor instead.
 func (*ApplicationOutcomesResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *ApplicationOutcomesResponse) GetDecisions() []*ApplicationDecision {
@@ -2237,7 +2751,7 @@ type StatusRequest struct {
 
 func (x *StatusRequest) Reset() {
 	*x = StatusRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2249,7 +2763,7 @@ func (x *StatusRequest) String() string {
 func (*StatusRequest) ProtoMessage() {}
 
 func (x *StatusRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[26]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2262,7 +2776,7 @@ func (x *StatusRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusRequest.ProtoReflect.Descriptor instead.
 func (*StatusRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
 }
 
 type NodeInfo struct {
@@ -2279,7 +2793,7 @@ type NodeInfo struct {
 
 func (x *NodeInfo) Reset() {
 	*x = NodeInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2291,7 +2805,7 @@ func (x *NodeInfo) String() string {
 func (*NodeInfo) ProtoMessage() {}
 
 func (x *NodeInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[27]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2304,7 +2818,7 @@ func (x *NodeInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use NodeInfo.ProtoReflect.Descriptor instead.
 func (*NodeInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *NodeInfo) GetId() string {
@@ -2391,7 +2905,7 @@ type StatusResponse struct {
 
 func (x *StatusResponse) Reset() {
 	*x = StatusResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2403,7 +2917,7 @@ func (x *StatusResponse) String() string {
 func (*StatusResponse) ProtoMessage() {}
 
 func (x *StatusResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[28]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2416,7 +2930,7 @@ func (x *StatusResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StatusResponse.ProtoReflect.Descriptor instead.
 func (*StatusResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *StatusResponse) GetClusterId() string {
@@ -2631,7 +3145,7 @@ type ParticipantInfo struct {
 
 func (x *ParticipantInfo) Reset() {
 	*x = ParticipantInfo{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2643,7 +3157,7 @@ func (x *ParticipantInfo) String() string {
 func (*ParticipantInfo) ProtoMessage() {}
 
 func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[29]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2656,7 +3170,7 @@ func (x *ParticipantInfo) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ParticipantInfo.ProtoReflect.Descriptor instead.
 func (*ParticipantInfo) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *ParticipantInfo) GetName() string {
@@ -2744,7 +3258,7 @@ type EndpointState struct {
 
 func (x *EndpointState) Reset() {
 	*x = EndpointState{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2756,7 +3270,7 @@ func (x *EndpointState) String() string {
 func (*EndpointState) ProtoMessage() {}
 
 func (x *EndpointState) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[30]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2769,7 +3283,7 @@ func (x *EndpointState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndpointState.ProtoReflect.Descriptor instead.
 func (*EndpointState) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *EndpointState) GetAddress() string {
@@ -2801,7 +3315,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2813,7 +3327,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[31]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2826,7 +3340,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
 }
 
 type ListParticipantsResponse struct {
@@ -2838,7 +3352,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2850,7 +3364,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[32]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2863,7 +3377,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*ParticipantInfo {
@@ -2887,7 +3401,7 @@ type AddParticipantRequest struct {
 
 func (x *AddParticipantRequest) Reset() {
 	*x = AddParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2899,7 +3413,7 @@ func (x *AddParticipantRequest) String() string {
 func (*AddParticipantRequest) ProtoMessage() {}
 
 func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[33]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2912,7 +3426,7 @@ func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddParticipantRequest.ProtoReflect.Descriptor instead.
 func (*AddParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
 }
 
 func (x *AddParticipantRequest) GetName() string {
@@ -2957,7 +3471,7 @@ type RemoveParticipantRequest struct {
 
 func (x *RemoveParticipantRequest) Reset() {
 	*x = RemoveParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2969,7 +3483,7 @@ func (x *RemoveParticipantRequest) String() string {
 func (*RemoveParticipantRequest) ProtoMessage() {}
 
 func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[34]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2982,7 +3496,7 @@ func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipantRequest.ProtoReflect.Descriptor instead.
 func (*RemoveParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{34}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
 }
 
 func (x *RemoveParticipantRequest) GetName() string {
@@ -3019,7 +3533,7 @@ type AcknowledgeClaimRequest struct {
 
 func (x *AcknowledgeClaimRequest) Reset() {
 	*x = AcknowledgeClaimRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3031,7 +3545,7 @@ func (x *AcknowledgeClaimRequest) String() string {
 func (*AcknowledgeClaimRequest) ProtoMessage() {}
 
 func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[35]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3044,7 +3558,7 @@ func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaimRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaimRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{35}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
 }
 
 func (x *AcknowledgeClaimRequest) GetName() string {
@@ -3069,7 +3583,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3081,7 +3595,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3094,7 +3608,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
 }
 
 type StateHashResponse struct {
@@ -3107,7 +3621,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3119,7 +3633,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3132,7 +3646,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -3159,7 +3673,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3171,7 +3685,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3184,7 +3698,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -3209,7 +3723,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3221,7 +3735,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3234,7 +3748,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
 }
 
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
@@ -3244,7 +3758,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x1econcordat/v1/coordinator.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\x1a\x1econcordat/v1/participant.proto\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\"D\n" +
 	"\x06Branch\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
-	"\apayload\x18\x02 \x01(\fR\apayload\"\xd3\x02\n" +
+	"\apayload\x18\x02 \x01(\fR\apayload\"\x95\x03\n" +
 	"\rSubmitRequest\x12\x13\n" +
 	"\x02id\x18\x01 \x01(\tH\x00R\x02id\x88\x01\x01\x120\n" +
 	"\bbranches\x18\x02 \x03(\v2\x14.concordat.v1.BranchR\bbranches\x12&\n" +
@@ -3255,17 +3769,61 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\fown_receipts\x18\b \x03(\tR\vownReceipts\x12\x10\n" +
 	"\x03run\x18\t \x01(\tR\x03run\x12\x1b\n" +
 	"\tchosen_id\x18\n" +
-	" \x01(\bR\bchosenIdB\x05\n" +
+	" \x01(\bR\bchosenId\x12\x12\n" +
+	"\x04held\x18\v \x01(\bR\x04held\x12,\n" +
+	"\x06report\x18\f \x01(\v2\x14.concordat.v1.ReportR\x06reportB\x05\n" +
 	"\x03_idB\b\n" +
-	"\x06_sinceJ\x04\b\x05\x10\x06\"s\n" +
+	"\x06_sinceJ\x04\b\x05\x10\x06\"\x87\x01\n" +
 	"\x0eReleaseRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\tR\x03run\x12\x1a\n" +
 	"\breceipts\x18\x03 \x03(\tR\breceipts\x12\x19\n" +
-	"\x05since\x18\x04 \x01(\x04H\x00R\x05since\x88\x01\x01B\b\n" +
+	"\x05since\x18\x04 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x12\n" +
+	"\x04held\x18\x05 \x01(\bR\x04heldB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"2\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xcc\x03\n" +
+	"\x06Report\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
+	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
+	"\aretries\x18\x03 \x01(\rR\aretries\x126\n" +
+	"\afailure\x18\x04 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
+	"\vparticipant\x18\x05 \x01(\tR\vparticipant\"\x82\x02\n" +
+	"\aFailure\x12\x17\n" +
+	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
+	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
+	"\bDEADLOCK\x10\x02\x12\x10\n" +
+	"\fLOCK_TIMEOUT\x10\x03\x12\x19\n" +
+	"\x15SERIALIZATION_FAILURE\x10\x04\x12\r\n" +
+	"\tLOST_HOLD\x10\x05\x12\x12\n" +
+	"\x0eOTHER_CONFLICT\x10\x06\x12\x0f\n" +
+	"\vSECOND_CALL\x10\a\x12\x13\n" +
+	"\x0fMISSING_RECEIPT\x10\b\x12\x11\n" +
+	"\rROLLBACK_ONLY\x10\t\x12\x0f\n" +
+	"\vRUN_TIMEOUT\x10\n" +
+	"\x12\f\n" +
+	"\bCANCELED\x10\v\x12\x11\n" +
+	"\rCLUSTER_ERROR\x10\f\"M\n" +
+	"\rReportRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
+	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +
+	"\x0eReportResponse\"t\n" +
+	"\x12ListReportsRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06failed\x18\x02 \x01(\bR\x06failed\x12 \n" +
+	"\vparticipant\x18\x03 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05limit\x18\x04 \x01(\rR\x05limit\"p\n" +
+	"\x13ListReportsResponse\x12E\n" +
+	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\x99\x02\n" +
+	"\x13ReportedTransaction\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
+	"\x06caller\x18\x02 \x01(\tR\x06caller\x125\n" +
+	"\bended_at\x18\x03 \x01(\v2\x1a.google.protobuf.TimestampR\aendedAt\x12/\n" +
+	"\aoutcome\x18\x04 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x12\x16\n" +
+	"\x06logged\x18\x05 \x01(\bR\x06logged\x12,\n" +
+	"\x06report\x18\x06 \x01(\v2\x14.concordat.v1.ReportR\x06report\x12,\n" +
+	"\x06reason\x18\a \x01(\v2\x14.concordat.v1.ReasonR\x06reason\"2\n" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +
@@ -3502,7 +4060,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05Order\x12\x15\n" +
 	"\x11ORDER_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fOLDEST_FIRST\x10\x01\x12\x10\n" +
-	"\fNEWEST_FIRST\x10\x022\xb2\x06\n" +
+	"\fNEWEST_FIRST\x10\x022\xcb\a\n" +
 	"\vCoordinator\x12H\n" +
 	"\x06Submit\x12\x1b.concordat.v1.SubmitRequest\x1a!.concordat.v1.TransactionResponse\x12B\n" +
 	"\x03Get\x12\x18.concordat.v1.GetRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
@@ -3510,7 +4068,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04List\x12\x19.concordat.v1.ListRequest\x1a\x1a.concordat.v1.ListResponse\x12?\n" +
 	"\x05Watch\x12\x1a.concordat.v1.WatchRequest\x1a\x18.concordat.v1.WatchEvent0\x01\x12F\n" +
 	"\x05Abort\x12\x1a.concordat.v1.AbortRequest\x1a!.concordat.v1.TransactionResponse\x12F\n" +
-	"\aRelease\x12\x1c.concordat.v1.ReleaseRequest\x1a\x1d.concordat.v1.ReleaseResponse\x12J\n" +
+	"\aRelease\x12\x1c.concordat.v1.ReleaseRequest\x1a\x1d.concordat.v1.ReleaseResponse\x12C\n" +
+	"\x06Report\x12\x1b.concordat.v1.ReportRequest\x1a\x1c.concordat.v1.ReportResponse\x12R\n" +
+	"\vListReports\x12 .concordat.v1.ListReportsRequest\x1a!.concordat.v1.ListReportsResponse\x12J\n" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
 	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse\x12j\n" +
@@ -3540,156 +4100,176 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_coordinator_proto_rawDescData
 }
 
-var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 6)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 40)
+var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                           // 0: concordat.v1.Wait
 	(Results)(0),                        // 1: concordat.v1.Results
 	(Heuristic)(0),                      // 2: concordat.v1.Heuristic
 	(Order)(0),                          // 3: concordat.v1.Order
-	(WatchEvent_Kind)(0),                // 4: concordat.v1.WatchEvent.Kind
-	(BranchOutcome_Answer)(0),           // 5: concordat.v1.BranchOutcome.Answer
-	(*Branch)(nil),                      // 6: concordat.v1.Branch
-	(*SubmitRequest)(nil),               // 7: concordat.v1.SubmitRequest
-	(*ReleaseRequest)(nil),              // 8: concordat.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),             // 9: concordat.v1.ReleaseResponse
-	(*GetRequest)(nil),                  // 10: concordat.v1.GetRequest
-	(*CheckRequest)(nil),                // 11: concordat.v1.CheckRequest
-	(*CheckResponse)(nil),               // 12: concordat.v1.CheckResponse
-	(*AbortRequest)(nil),                // 13: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),              // 14: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),                // 15: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),         // 16: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                 // 17: concordat.v1.ListRequest
-	(*ListResponse)(nil),                // 18: concordat.v1.ListResponse
-	(*WatchRequest)(nil),                // 19: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                  // 20: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),                // 21: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),               // 22: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),           // 23: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),          // 24: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),   // 25: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 26: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),             // 27: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),               // 28: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),            // 29: concordat.v1.OutcomesResponse
-	(*ApplicationOutcomesRequest)(nil),  // 30: concordat.v1.ApplicationOutcomesRequest
-	(*ApplicationOutcomesResponse)(nil), // 31: concordat.v1.ApplicationOutcomesResponse
-	(*StatusRequest)(nil),               // 32: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                    // 33: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),              // 34: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),             // 35: concordat.v1.ParticipantInfo
-	(*EndpointState)(nil),               // 36: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),     // 37: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),    // 38: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),       // 39: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),    // 40: concordat.v1.RemoveParticipantRequest
-	(*AcknowledgeClaimRequest)(nil),     // 41: concordat.v1.AcknowledgeClaimRequest
-	(*StateHashRequest)(nil),            // 42: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),           // 43: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),             // 44: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),            // 45: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),         // 46: google.protobuf.Duration
-	(Outcome)(0),                        // 47: concordat.v1.Outcome
-	(Vote)(0),                           // 48: concordat.v1.Vote
-	(*Reason)(nil),                      // 49: concordat.v1.Reason
-	(Settled)(0),                        // 50: concordat.v1.Settled
-	(State)(0),                          // 51: concordat.v1.State
-	(*Attempt)(nil),                     // 52: concordat.v1.Attempt
-	(*timestamppb.Timestamp)(nil),       // 53: google.protobuf.Timestamp
-	(*Alert)(nil),                       // 54: concordat.v1.Alert
-	(*BranchRef)(nil),                   // 55: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),         // 56: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),         // 57: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),        // 58: concordat.v1.ListPreparedResponse
+	(Report_Failure)(0),                 // 4: concordat.v1.Report.Failure
+	(WatchEvent_Kind)(0),                // 5: concordat.v1.WatchEvent.Kind
+	(BranchOutcome_Answer)(0),           // 6: concordat.v1.BranchOutcome.Answer
+	(*Branch)(nil),                      // 7: concordat.v1.Branch
+	(*SubmitRequest)(nil),               // 8: concordat.v1.SubmitRequest
+	(*ReleaseRequest)(nil),              // 9: concordat.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),             // 10: concordat.v1.ReleaseResponse
+	(*Report)(nil),                      // 11: concordat.v1.Report
+	(*ReportRequest)(nil),               // 12: concordat.v1.ReportRequest
+	(*ReportResponse)(nil),              // 13: concordat.v1.ReportResponse
+	(*ListReportsRequest)(nil),          // 14: concordat.v1.ListReportsRequest
+	(*ListReportsResponse)(nil),         // 15: concordat.v1.ListReportsResponse
+	(*ReportedTransaction)(nil),         // 16: concordat.v1.ReportedTransaction
+	(*GetRequest)(nil),                  // 17: concordat.v1.GetRequest
+	(*CheckRequest)(nil),                // 18: concordat.v1.CheckRequest
+	(*CheckResponse)(nil),               // 19: concordat.v1.CheckResponse
+	(*AbortRequest)(nil),                // 20: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),              // 21: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),                // 22: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),         // 23: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                 // 24: concordat.v1.ListRequest
+	(*ListResponse)(nil),                // 25: concordat.v1.ListResponse
+	(*WatchRequest)(nil),                // 26: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                  // 27: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),                // 28: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),               // 29: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),           // 30: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),          // 31: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),   // 32: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),  // 33: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),             // 34: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),               // 35: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),            // 36: concordat.v1.OutcomesResponse
+	(*ApplicationOutcomesRequest)(nil),  // 37: concordat.v1.ApplicationOutcomesRequest
+	(*ApplicationOutcomesResponse)(nil), // 38: concordat.v1.ApplicationOutcomesResponse
+	(*StatusRequest)(nil),               // 39: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                    // 40: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),              // 41: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),             // 42: concordat.v1.ParticipantInfo
+	(*EndpointState)(nil),               // 43: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),     // 44: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),    // 45: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),       // 46: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),    // 47: concordat.v1.RemoveParticipantRequest
+	(*AcknowledgeClaimRequest)(nil),     // 48: concordat.v1.AcknowledgeClaimRequest
+	(*StateHashRequest)(nil),            // 49: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),           // 50: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),             // 51: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),            // 52: concordat.v1.AnnounceResponse
+	(*durationpb.Duration)(nil),         // 53: google.protobuf.Duration
+	(Outcome)(0),                        // 54: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),       // 55: google.protobuf.Timestamp
+	(*Reason)(nil),                      // 56: concordat.v1.Reason
+	(Vote)(0),                           // 57: concordat.v1.Vote
+	(Settled)(0),                        // 58: concordat.v1.Settled
+	(State)(0),                          // 59: concordat.v1.State
+	(*Attempt)(nil),                     // 60: concordat.v1.Attempt
+	(*Alert)(nil),                       // 61: concordat.v1.Alert
+	(*BranchRef)(nil),                   // 62: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),         // 63: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),         // 64: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),        // 65: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
-	6,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
+	7,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	46, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
-	47, // 3: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	16, // 4: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	47, // 5: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	48, // 6: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	49, // 7: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	50, // 8: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	46, // 9: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	51, // 10: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	47, // 11: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	49, // 12: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
-	15, // 13: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
-	1,  // 14: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	52, // 15: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	52, // 16: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	53, // 17: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	53, // 18: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	53, // 19: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
-	2,  // 20: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	51, // 21: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
-	3,  // 22: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	46, // 23: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
-	16, // 24: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	51, // 25: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
-	4,  // 26: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
-	16, // 27: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	54, // 28: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	55, // 29: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	55, // 30: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
-	5,  // 31: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
-	28, // 32: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	52, // 33: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	56, // 34: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
-	33, // 35: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	36, // 36: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	35, // 37: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	33, // 38: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	7,  // 39: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	10, // 40: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	11, // 41: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	17, // 42: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	19, // 43: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	13, // 44: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	8,  // 45: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	14, // 46: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	21, // 47: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	27, // 48: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	30, // 49: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	32, // 50: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	37, // 51: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	57, // 52: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	39, // 53: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	40, // 54: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	41, // 55: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	42, // 56: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	23, // 57: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	25, // 58: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	44, // 59: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	16, // 60: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	16, // 61: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	12, // 62: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	18, // 63: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	20, // 64: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	16, // 65: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	9,  // 66: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	16, // 67: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	22, // 68: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	29, // 69: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	31, // 70: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	34, // 71: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	38, // 72: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	58, // 73: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	35, // 74: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	35, // 75: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	35, // 76: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	43, // 77: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	24, // 78: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	26, // 79: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	45, // 80: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	60, // [60:81] is the sub-list for method output_type
-	39, // [39:60] is the sub-list for method input_type
-	39, // [39:39] is the sub-list for extension type_name
-	39, // [39:39] is the sub-list for extension extendee
-	0,  // [0:39] is the sub-list for field type_name
+	53, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	11, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
+	54, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	53, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
+	11, // 7: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
+	16, // 8: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
+	55, // 9: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	54, // 10: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	11, // 11: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
+	56, // 12: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	23, // 13: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
+	54, // 14: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	57, // 15: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	56, // 16: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	58, // 17: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	53, // 18: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	59, // 19: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	54, // 20: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	56, // 21: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	22, // 22: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
+	1,  // 23: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
+	60, // 24: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	60, // 25: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	55, // 26: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	55, // 27: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	55, // 28: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	2,  // 29: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
+	59, // 30: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	3,  // 31: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
+	53, // 32: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	23, // 33: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
+	59, // 34: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	5,  // 35: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
+	23, // 36: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
+	61, // 37: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	62, // 38: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	62, // 39: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	6,  // 40: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
+	35, // 41: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
+	60, // 42: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	63, // 43: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	40, // 44: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
+	43, // 45: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	42, // 46: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	40, // 47: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	8,  // 48: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	17, // 49: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	18, // 50: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	24, // 51: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	26, // 52: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	20, // 53: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	9,  // 54: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	12, // 55: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	14, // 56: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	21, // 57: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	28, // 58: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	34, // 59: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	37, // 60: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	39, // 61: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	44, // 62: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	64, // 63: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	46, // 64: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	47, // 65: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	48, // 66: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	49, // 67: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	30, // 68: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	32, // 69: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	51, // 70: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	23, // 71: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	23, // 72: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	19, // 73: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	25, // 74: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	27, // 75: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	23, // 76: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	10, // 77: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	13, // 78: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	15, // 79: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	23, // 80: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	29, // 81: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	36, // 82: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	38, // 83: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	41, // 84: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	45, // 85: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	65, // 86: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	42, // 87: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 88: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 89: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	50, // 90: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	31, // 91: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	33, // 92: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	52, // 93: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	71, // [71:94] is the sub-list for method output_type
+	48, // [48:71] is the sub-list for method input_type
+	48, // [48:48] is the sub-list for extension type_name
+	48, // [48:48] is the sub-list for extension extendee
+	0,  // [0:48] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -3701,14 +4281,14 @@ func file_concordat_v1_coordinator_proto_init() {
 	file_concordat_v1_participant_proto_init()
 	file_concordat_v1_coordinator_proto_msgTypes[1].OneofWrappers = []any{}
 	file_concordat_v1_coordinator_proto_msgTypes[2].OneofWrappers = []any{}
-	file_concordat_v1_coordinator_proto_msgTypes[7].OneofWrappers = []any{}
+	file_concordat_v1_coordinator_proto_msgTypes[13].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
-			NumEnums:      6,
-			NumMessages:   40,
+			NumEnums:      7,
+			NumMessages:   46,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

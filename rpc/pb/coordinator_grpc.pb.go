@@ -28,6 +28,8 @@ const (
 	Coordinator_Watch_FullMethodName               = "/concordat.v1.Coordinator/Watch"
 	Coordinator_Abort_FullMethodName               = "/concordat.v1.Coordinator/Abort"
 	Coordinator_Release_FullMethodName             = "/concordat.v1.Coordinator/Release"
+	Coordinator_Report_FullMethodName              = "/concordat.v1.Coordinator/Report"
+	Coordinator_ListReports_FullMethodName         = "/concordat.v1.Coordinator/ListReports"
 	Coordinator_Resolve_FullMethodName             = "/concordat.v1.Coordinator/Resolve"
 	Coordinator_Retry_FullMethodName               = "/concordat.v1.Coordinator/Retry"
 	Coordinator_Outcomes_FullMethodName            = "/concordat.v1.Coordinator/Outcomes"
@@ -59,6 +61,12 @@ type CoordinatorClient interface {
 	// Release rolls back a run of an interactive transaction. Unless the run has a record, it logs a refusal, so that
 	// the run can never begin (A3). It does not use up the id.
 	Release(ctx context.Context, in *ReleaseRequest, opts ...grpc.CallOption) (*ReleaseResponse, error)
+	// Report tells the leader about an interactive transaction that has rolled back without a decision in the log, so
+	// that ListReports can show it. It logs nothing, and ignores an id that the log has.
+	Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error)
+	// ListReports returns recent interactive transactions, newest first. The leader keeps them in memory, so a failover
+	// empties the list. Use it for diagnosis, and Get to learn an outcome.
+	ListReports(ctx context.Context, in *ListReportsRequest, opts ...grpc.CallOption) (*ListReportsResponse, error)
 	// Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a
 	// lost decision.
 	Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*TransactionResponse, error)
@@ -159,6 +167,26 @@ func (c *coordinatorClient) Release(ctx context.Context, in *ReleaseRequest, opt
 	return out, nil
 }
 
+func (c *coordinatorClient) Report(ctx context.Context, in *ReportRequest, opts ...grpc.CallOption) (*ReportResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ReportResponse)
+	err := c.cc.Invoke(ctx, Coordinator_Report_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *coordinatorClient) ListReports(ctx context.Context, in *ListReportsRequest, opts ...grpc.CallOption) (*ListReportsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListReportsResponse)
+	err := c.cc.Invoke(ctx, Coordinator_ListReports_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *coordinatorClient) Resolve(ctx context.Context, in *ResolveRequest, opts ...grpc.CallOption) (*TransactionResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(TransactionResponse)
@@ -224,6 +252,12 @@ type CoordinatorServer interface {
 	// Release rolls back a run of an interactive transaction. Unless the run has a record, it logs a refusal, so that
 	// the run can never begin (A3). It does not use up the id.
 	Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error)
+	// Report tells the leader about an interactive transaction that has rolled back without a decision in the log, so
+	// that ListReports can show it. It logs nothing, and ignores an id that the log has.
+	Report(context.Context, *ReportRequest) (*ReportResponse, error)
+	// ListReports returns recent interactive transactions, newest first. The leader keeps them in memory, so a failover
+	// empties the list. Use it for diagnosis, and Get to learn an outcome.
+	ListReports(context.Context, *ListReportsRequest) (*ListReportsResponse, error)
 	// Resolve records an operator's manual resolution: it gives up branches, acknowledges heuristics or replaces a
 	// lost decision.
 	Resolve(context.Context, *ResolveRequest) (*TransactionResponse, error)
@@ -265,6 +299,12 @@ func (UnimplementedCoordinatorServer) Abort(context.Context, *AbortRequest) (*Tr
 }
 func (UnimplementedCoordinatorServer) Release(context.Context, *ReleaseRequest) (*ReleaseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Release not implemented")
+}
+func (UnimplementedCoordinatorServer) Report(context.Context, *ReportRequest) (*ReportResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Report not implemented")
+}
+func (UnimplementedCoordinatorServer) ListReports(context.Context, *ListReportsRequest) (*ListReportsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListReports not implemented")
 }
 func (UnimplementedCoordinatorServer) Resolve(context.Context, *ResolveRequest) (*TransactionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Resolve not implemented")
@@ -418,6 +458,42 @@ func _Coordinator_Release_Handler(srv interface{}, ctx context.Context, dec func
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Coordinator_Report_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ReportRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CoordinatorServer).Report(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Coordinator_Report_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CoordinatorServer).Report(ctx, req.(*ReportRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Coordinator_ListReports_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListReportsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CoordinatorServer).ListReports(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Coordinator_ListReports_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CoordinatorServer).ListReports(ctx, req.(*ListReportsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Coordinator_Resolve_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(ResolveRequest)
 	if err := dec(in); err != nil {
@@ -520,6 +596,14 @@ var Coordinator_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Release",
 			Handler:    _Coordinator_Release_Handler,
+		},
+		{
+			MethodName: "Report",
+			Handler:    _Coordinator_Report_Handler,
+		},
+		{
+			MethodName: "ListReports",
+			Handler:    _Coordinator_ListReports_Handler,
 		},
 		{
 			MethodName: "Resolve",

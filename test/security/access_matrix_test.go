@@ -36,6 +36,7 @@ var requests = map[string]string{
 	"Coordinator.Submit":              `{"id":"shop-1","branches":[{"participant":"seats","payload":""}]}`,
 	"Coordinator.Check":               `{"id":"shop-1"}`,
 	"Coordinator.Release":             `{"id":"shop-1"}`,
+	"Coordinator.Report":              `{"id":"shop-1"}`,
 	"Coordinator.Get":                 `{"id":"shop-1"}`,
 	"Coordinator.Abort":               `{"id":"shop-1"}`,
 	"Coordinator.Outcomes":            `{"participant":"seats"}`,

@@ -46,6 +46,7 @@ type Leadership struct {
 	alerts    AlertSet // of the cluster
 	conflicts conflictState
 	backlog   backlog
+	reports   *reports
 	reach     sync.Map // twophase.Reach by participant, for drivers: they must not take mu
 
 	mu           sync.Mutex // guards the fields below
@@ -57,7 +58,7 @@ type Leadership struct {
 func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership) *Leadership {
 	ctx, end := context.WithCancel(ctx)
 	l := &Leadership{
-		Coordinator: c, alerts: AlertSet{Log: c.Log},
+		Coordinator: c, alerts: AlertSet{Log: c.Log}, reports: newReports(),
 		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},
 	}

@@ -64,6 +64,9 @@ func (l *Leadership) submit(ctx context.Context, req *pb.SubmitRequest, applicat
 		return TransactionView{}, idReused(req.GetId(), rec)
 	case !attached:
 		t.span, t.own = tracing.FromContext(ctx), own
+		if req.GetReport() != nil {
+			t.report = l.cleanReport(access.CallerOf(ctx), req.GetReport())
+		}
 		t.begin(req, digests)
 		return l.await(ctx, t, req.GetWait(), own...)
 	}

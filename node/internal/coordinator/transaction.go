@@ -37,6 +37,7 @@ type transaction struct {
 	backlog      bool                 // an earlier leader decided it, so it is never active
 	span         tracing.Span         // of the Submit that began it; zero after a failover
 	own          []fsm.Digest         // of the application branches that the caller of that Submit settles (A5)
+	report       *pb.Report           // of the Submit that began it, if that had one
 	// decided is closed when the record is decided or shared.err is set, completed when every branch has applied the
 	// decision. Closing either needs shared.mu.
 	decided, completed chan struct{}
@@ -362,6 +363,7 @@ func (t *transaction) execute(e twophase.Effect) {
 	case twophase.Decided:
 		t.l.attempts.Decided(t.shared.driver.Record().Attempt)
 		t.l.metrics.observeDecided(t, t.shared.driver.Record())
+		t.l.reportDecision(t, t.shared.driver.Record())
 		t.notify(t.decided)
 	case twophase.Completed:
 		t.l.metrics.observeCompleted(t.shared.driver.Record(), t.age(), t.handler.phaseStart)

@@ -166,7 +166,8 @@ func (g *generator) parameters(r *route) (list []object) {
 		list = append(list, ref("parameters", keyHeader))
 	case r.descriptor.IsStreamingServer():
 		list = append(list, ref("parameters", lastEventHeader))
-	case r.method != http.MethodGet && r.rpc != pb.Coordinator_Release_FullMethodName && r.rpc != pb.Coordinator_Check_FullMethodName:
+	case r.rpc == pb.Coordinator_Release_FullMethodName, r.rpc == pb.Coordinator_Check_FullMethodName, r.rpc == pb.Coordinator_Report_FullMethodName:
+	case r.method != http.MethodGet:
 		list = append(list, ref("parameters", reasonHeader))
 	}
 	return append(list, ref("parameters", timeoutHeader), ref("parameters", clusterHeader))

@@ -111,6 +111,8 @@ var Exempt = []struct{ Method, Reason string }{
 	{"/concordat.v1.Inspection/Statistics", "a read"},
 	{"/concordat.v1.Coordinator/Check", "a read, covered by the points of Get"},
 	{"/concordat.v1.Coordinator/List", "a read"},
+	{"/concordat.v1.Coordinator/ListReports", "a read"},
+	{"/concordat.v1.Coordinator/Report", "it changes only the leader's memory, and may be lost"},
 	{"/concordat.v1.Coordinator/Resolve", "operator command: one log entry, covered by the log's points"},
 	{"/concordat.v1.Coordinator/Retry", "operator command: it only wakes the driver"},
 	{"/concordat.v1.Coordinator/Watch", "a read"},

@@ -1,0 +1,45 @@
+package api
+
+import (
+	"cmp"
+	"context"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/rpc/access"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Report passes the report of a rollback to the leader. It does not wait for an election: the application is waiting
+// for its error, and a report may be lost.
+func (s *Server) Report(ctx context.Context, req *pb.ReportRequest) (*pb.ReportResponse, error) {
+	if err := fsm.CheckID("id", req.GetId()); err != nil {
+		return nil, err
+	}
+
+	return atLeaderOnce(ctx, s, pb.Coordinator_Report_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ReportResponse, error) {
+		l.ReportRollback(access.CallerOf(ctx), req.GetId(), req.GetReport())
+		return &pb.ReportResponse{}, nil
+	})
+}
+
+// ListReports returns the recent interactive transactions that the caller may see.
+func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*pb.ListReportsResponse, error) {
+	err := cmp.Or(
+		checkOptional(fsm.CheckID, "id", req.GetId()),
+		checkOptional(fsm.CheckParticipant, "participant", req.GetParticipant()),
+		require(req.GetLimit() <= maxList, "limit", "1 to 1000", "%d", req.GetLimit()),
+	)
+	if err != nil {
+		return nil, err
+	}
+	req.Limit = cmp.Or(req.GetLimit(), defaultList)
+
+	return atLeaderOnce(ctx, s, pb.Coordinator_ListReports_FullMethodName, req, func(l *coordinator.Leadership) (out *pb.ListReportsResponse, err error) {
+		err = s.scan(ctx, func() error {
+			out = l.ListReports(access.CallerOf(ctx), req)
+			return nil
+		})
+		return out, err
+	})
+}

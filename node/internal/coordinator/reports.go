@@ -1,0 +1,160 @@
+package coordinator
+
+import (
+	"cmp"
+	"slices"
+	"strings"
+	"time"
+	"unicode"
+	"unicode/utf8"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/access"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// An interactive transaction that rolls back before its Submit leaves no record in the log. So that developers can
+// find it, callers send reports, and the leader keeps the latest ones in memory. No decision depends on them.
+
+const (
+	// The leader keeps this many reports of each caller. Transactions that rolled back, that committed after a retry and
+	// that committed at once have separate lists, so that the frequent kinds do not displace the rare ones.
+	keptRollbacks, keptRetries, keptCommits = 250, 250, 100
+
+	maxReportName     = 100 // characters
+	maxReportDuration = 24 * time.Hour
+)
+
+// reports holds the latest reports.
+type reports struct {
+	rolledBack, retried, committed recent[*reported]
+}
+
+func newReports() *reports {
+	r := &reports{}
+	r.rolledBack.perCaller, r.retried.perCaller, r.committed.perCaller = keptRollbacks, keptRetries, keptCommits
+	return r
+}
+
+// reported is a report with what the leader knew when it arrived. It is immutable.
+type reported struct {
+	id, caller string
+	report     *pb.Report
+	endedAt    time.Time
+
+	// The remaining fields are set only if the transaction was submitted.
+	outcome      pb.Outcome
+	reason       *pb.Reason
+	participants []*participantClient
+}
+
+// cleanReport returns the valid parts of a report. The result has a bounded size, and is safe to print on a terminal.
+func (l *Leadership) cleanReport(caller *access.Caller, r *pb.Report) *pb.Report {
+	clean := &pb.Report{Name: cleanName(r.GetName()), Retries: r.GetRetries()}
+	if d := r.GetDuration().AsDuration(); r.GetDuration() != nil && d >= 0 && d <= maxReportDuration {
+		clean.Duration = durationpb.New(d)
+	}
+	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known {
+		clean.Failure = r.GetFailure()
+	}
+	// A caller must not blame a database that it may not use, nor learn from the list whether that exists.
+	if name := r.GetParticipant(); name != "" && caller.SeesParticipant(name) && l.participant(name) != nil {
+		clean.Participant = name
+	}
+	return clean
+}
+
+// cleanName returns the end of a name, with a replacement for each character that is not printable.
+func cleanName(name string) string {
+	tail := []rune(name[max(0, len(name)-maxReportName*utf8.UTFMax):])
+	return strings.Map(func(r rune) rune {
+		if !unicode.IsPrint(r) {
+			return unicode.ReplacementChar
+		}
+		return r
+	}, string(tail[max(0, len(tail)-maxReportName):]))
+}
+
+// ReportRollback keeps the report of a transaction that has rolled back without a decision. If the log has the id,
+// its outcome is not for a caller to say, and the report is dropped.
+func (l *Leadership) ReportRollback(caller *access.Caller, id string, report *pb.Report) {
+	if l.recordOrOutcome(id) != nil {
+		return
+	}
+
+	r := &reported{id: id, caller: caller.String(), report: l.cleanReport(caller, report), endedAt: time.Now()}
+	l.reports.rolledBack.add(r.caller, r)
+}
+
+// reportDecision keeps the report of the Submit that began t. Repeated Submits therefore add no entry.
+func (l *Leadership) reportDecision(t *transaction, rec *fsm.Txn) {
+	if t.report == nil || rec.MayHaveCommitted() {
+		return
+	}
+
+	r := &reported{id: t.id, caller: t.submitter, report: t.report, endedAt: time.Now(), outcome: OutcomeOf(rec.State), participants: t.participants}
+	if rec.Reason != nil {
+		r.reason = &pb.Reason{Code: pb.Reason_Code(rec.Reason.Code), Participant: rec.Reason.Participant}
+	}
+
+	switch {
+	case r.outcome == pb.Outcome_ABORT:
+		l.reports.rolledBack.add(r.caller, r)
+	case r.report.GetRetries() > 0:
+		l.reports.retried.add(r.caller, r)
+	default:
+		l.reports.committed.add(r.caller, r)
+	}
+}
+
+// ListReports returns the newest reports that match req, and whose ids the caller may see.
+func (l *Leadership) ListReports(caller *access.Caller, req *pb.ListReportsRequest) *pb.ListReportsResponse {
+	list := append(l.reports.rolledBack.all(), l.reports.retried.all()...)
+	if !req.GetFailed() {
+		list = append(list, l.reports.committed.all()...)
+	}
+	list = slices.DeleteFunc(list, func(r *reported) bool { return !caller.SeesID(r.id) || !r.matches(req) })
+	slices.SortFunc(list, func(a, b *reported) int { return cmp.Or(b.endedAt.Compare(a.endedAt), cmp.Compare(a.id, b.id)) })
+
+	limit := min(len(list), int(req.GetLimit()))
+	out := &pb.ListReportsResponse{More: len(list) > limit}
+	for _, r := range list[:limit] {
+		outcome, logged := l.outcomeOfReport(r)
+		out.Transactions = append(out.Transactions, &pb.ReportedTransaction{
+			Id: r.id, Caller: r.caller, EndedAt: timestamppb.New(r.endedAt), Outcome: outcome, Logged: logged, Report: r.report, Reason: r.reason,
+		})
+	}
+	return out
+}
+
+func (r *reported) matches(req *pb.ListReportsRequest) bool {
+	if id := req.GetId(); id != "" && id != r.id {
+		return false
+	}
+	name := req.GetParticipant()
+	return name == "" || name == r.report.GetParticipant() || slices.ContainsFunc(r.participants, func(p *participantClient) bool { return p.name == name })
+}
+
+// outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by
+// now. Then the log is right.
+func (l *Leadership) outcomeOfReport(r *reported) (_ pb.Outcome, logged bool) {
+	if r.outcome != pb.Outcome_OUTCOME_UNSPECIFIED {
+		return r.outcome, true
+	}
+
+	switch rec := l.recordOrOutcome(r.id); {
+	case rec == nil:
+		return pb.Outcome_ABORT, false
+	case rec.MayHaveCommitted():
+		return pb.Outcome_OUTCOME_UNSPECIFIED, true
+	default:
+		return OutcomeOf(rec.State), true
+	}
+}
+
+func (l *Leadership) recordOrOutcome(id string) *fsm.Txn {
+	return read(l, func(m *fsm.Machine) *fsm.Txn { return m.TxnOrOutcome(id) })
+}
