@@ -114,7 +114,7 @@ func run(ctx context.Context, args []string) (failed error) {
 			return fmt.Errorf("interrupted; data and logs are in %s", o.Dir)
 		}
 	}
-	fmt.Printf("\n## All experiments\n\n%s%s", all.goalTable(measured), all.comparison())
+	fmt.Printf("\n## All experiments\n\n%s%s", all.quotientTable(), all.comparison())
 	if o.docs != "" {
 		failed = errors.Join(failed, all.writePage(o.docs))
 	}

@@ -30,10 +30,10 @@ func TestMain(m *testing.M) {
 }
 
 // TestQuickRun briefly runs every experiment but narayana, which needs Java and takes minutes. Each figure of
-// the page must be measured. The base, for which this tree stands in, runs what its goals need.
+// the page must be measured. The base, for which this tree stands in, runs three experiments.
 func TestQuickRun(t *testing.T) {
 	dir := t.TempDir()
-	base := filepath.Join(dir, before)
+	base := filepath.Join(dir, "base")
 	check(errors.Join(os.Mkdir(base, 0o700), os.Symlink(binary, filepath.Join(base, "concordat")), os.Symlink(must(os.Executable()), filepath.Join(base, "bench"))))
 	var all results
 	var mu sync.Mutex
@@ -63,8 +63,13 @@ func TestQuickRun(t *testing.T) {
 		}
 	})
 	for line := range strings.Lines(all.render("page") + all.render("retention") + all.comparison()) {
-		if (strings.Contains(line, "not measured") || strings.Contains(line, "NaN") || strings.Contains(line, "Inf ")) && !strings.Contains(line, "Spring") {
+		if (strings.Contains(line, "NaN") || strings.Contains(line, "Inf ")) && !strings.Contains(line, "Spring") {
 			t.Errorf("something was not measured: %s", line)
+		}
+	}
+	for _, q := range all.quotients() {
+		if len(q.values) == 0 && !strings.Contains(q.what, "Spring") {
+			t.Errorf("not measured: %s", q.what)
 		}
 	}
 	if left, err := filepath.Glob(filepath.Join(dir, "concordat-bench-*")); err != nil || len(left) > 0 {
@@ -72,7 +77,7 @@ func TestQuickRun(t *testing.T) {
 	}
 }
 
-// Goals divide by the processor time of idle nodes, so it must not be zero, however short the round.
+// Comparisons divide by the processor time of idle nodes, so it must not be zero, however short the round.
 func TestShortIdleRounds(t *testing.T) {
 	dir := t.TempDir()
 	figures := filepath.Join(dir, "idle.json")
@@ -81,7 +86,7 @@ func TestShortIdleRounds(t *testing.T) {
 	if err := errors.Join(run(t.Context(), args), r.read(figures)); err != nil {
 		t.Fatal(err)
 	}
-	if values := r.only(here, idleCPU); slices.Min(values) <= 0 {
+	if values := r.values("concordat", "idle", idleCPU); slices.Min(values) <= 0 {
 		t.Errorf("a round measured nothing: %v", values)
 	}
 }
@@ -123,14 +128,12 @@ func (r *results) addRounds(tree, system, condition, name string, values ...floa
 }
 
 // Ratios are made within a round: a machine that is slow for a round slows both systems.
-func TestGoalsCompareFiguresOfOneRound(t *testing.T) {
+func TestRatiosCompareFiguresOfOneRound(t *testing.T) {
 	var r results
 	r.addRounds(here, "baseline", clients(64), perSecond, 50, 200, 10)
 	r.addRounds(here, "concordat", clients(64), perSecond, 100, 300, 20)
-	for _, want := range []string{"| concordat / baseline, 64 clients | ≥ 1.50 | 2 (1.50–2) | met |", "| concordat / baseline, 256 clients | ≥ 1.50 |  | not measured |"} {
-		if !strings.Contains(r.render("page"), want) {
-			t.Errorf("the page lacks %q:\n%s", want, r.render("page"))
-		}
+	if want := "| concordat / baseline, 64 clients | 2 (1.50–2) |"; !strings.Contains(r.render("page"), want) {
+		t.Errorf("the page lacks %q:\n%s", want, r.render("page"))
 	}
 }
 
