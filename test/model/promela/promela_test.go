@@ -92,7 +92,7 @@ func TestEverySwitchIsUsed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, name := range regexp.MustCompile(`\b(BUG_[AP]|REACH)[A-Z0-9_]*\b`).FindAllString(string(text), -1) {
+		for _, name := range regexp.MustCompile(`\b(BUG_[AHP]|REACH)[A-Z0-9_]*\b`).FindAllString(string(text), -1) {
 			if !used[file+" "+name] {
 				t.Errorf("%s: nothing uses %s", file, name)
 			}
