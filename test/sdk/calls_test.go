@@ -12,14 +12,14 @@ var secondCallCases = []Case{
 	{Name: "L3/a second call to a database fails at once, on any row", Run: func(c *C) {
 		x := c.Row("b")
 		for _, second := range []Step{c.Row("b").Add(1), x.Add(1), x.Read()} {
-			c.Transaction(c.Call(x.Add(1)), Try(c.Call(second))).Fails("second-call", c.B.Participants[0]).Yields("second-call").Ran(1)
+			c.Transaction(c.Call(x.Add(1)), Try(c.Call(second))).Fails("second-call", c.B.Participants[0], "option hold").Yields("second-call").Ran(1)
 			x.Unlocked()
 		}
 	}},
 	{Name: "L3/a service reports a second call even if its handler hides it", Run: func(c *C) {
 		x, run := c.Row("b"), c.NewRun()
 		run.Call(x.Add(1)).OK()
-		run.Call(Try(x.Add(1))).Answers(409, "failed second-call "+c.B.Participants[0])
+		run.Call(Try(x.Add(1))).Answers(409, "failed second-call "+c.B.Participants[0]).Says("option hold")
 		run.Release()
 	}},
 	{Name: "L3/the caller's statement after a call to its database is a second call", Run: func(c *C) {

@@ -40,7 +40,9 @@ type Case struct {
 	Once bool
 	// Alone is for a case that exhausts the pools. No other case uses the application meanwhile.
 	Alone bool
-	Run   func(c *C)
+	// Thorough is for a case that costs too much for 'make test'. It runs only with -all.
+	Thorough bool
+	Run      func(c *C)
 }
 
 // Target is what a case runs against.
@@ -54,6 +56,10 @@ type Target struct {
 	A, B *Database
 
 	strict sync.Mutex
+
+	owner   T // the test whose end stops the peers
+	peersMu sync.Mutex
+	peers   map[string]*App
 }
 
 // T is what a case reports to.
@@ -142,6 +148,19 @@ func (c *C) StartApp(pools Pools, env ...string) *App {
 	return c.System.StartApp(c, c.Language, c.Variant, pools, env...)
 }
 
+// Peer returns another process of the application. Some take long to start, so the cases of a target share it if they
+// pass the same arguments. A case that stops it must run Alone.
+func (c *C) Peer(pools Pools, env ...string) *App {
+	c.peersMu.Lock()
+	defer c.peersMu.Unlock()
+
+	key := fmt.Sprint(pools, env)
+	if app := c.peers[key]; app == nil || !app.Running() {
+		c.peers[key] = c.System.StartApp(c.owner, c.Language, c.Variant, pools, env...)
+	}
+	return c.peers[key]
+}
+
 // Post sends a script to a route.
 func (c *C) Post(path string, header http.Header, steps ...Step) Result {
 	c.Helper()
@@ -166,6 +185,12 @@ func (c *C) Script(steps ...Step) Result {
 func (c *C) Transaction(steps ...Step) Result {
 	c.Helper()
 	return c.Script(Transaction(steps...))
+}
+
+// Holding is Transaction with the option hold.
+func (c *C) Holding(steps ...Step) Result {
+	c.Helper()
+	return c.Script(Holding(steps...))
 }
 
 // Request runs steps as the only work of a transaction: in the caller or in a service.
@@ -283,7 +308,12 @@ func (c *C) listen(h Handler, config *tls.Config) *httptest.Server {
 
 // Forward sends a request to the application's route /run. It returns nil if there is no response.
 func (c *C) Forward(request *Message) *Message {
-	response, err := Send(c.ctx, plain, c.App.URL, &Message{Method: "POST", Path: "/run", Header: request.Header, Body: request.Body})
+	return c.ForwardTo(c.App, &Message{Method: request.Method, Path: "/run", Header: request.Header, Body: request.Body})
+}
+
+// ForwardTo sends a request unchanged to a process. It returns nil if there is no response.
+func (c *C) ForwardTo(app *App, request *Message) *Message {
+	response, err := Send(c.ctx, plain, app.URL, request)
 	if err != nil {
 		return nil
 	}

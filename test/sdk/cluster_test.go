@@ -22,7 +22,7 @@ import (
 )
 
 // The calls of a library to the cluster.
-const status, submit, release, check, get = "Status", "Submit", "Release", "Check", "Get"
+const status, submit, release, check, get, report = "Status", "Submit", "Release", "Check", "Get", "Report"
 
 // on has handlers for some calls. n counts the calls of that kind from 1.
 type on map[string]func(n int, request *Message) *Message
@@ -54,6 +54,8 @@ func (p *nodeProxy) serve(request *Message) *Message {
 		call = release
 	case strings.HasSuffix(request.Path, ":check"):
 		call = check
+	case strings.HasSuffix(request.Path, ":report"):
+		call = report
 	}
 	p.mu.Lock()
 	p.requests[call] = append(p.requests[call], request)

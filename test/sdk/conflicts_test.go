@@ -155,7 +155,7 @@ var conflictCases = []Case{
 	}},
 	{Name: "L5/a statement that is repeated after a deadlock does not commit alone", Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
-		c.Serve(x.Add(-10), deadlock(c, x, y), Try(y.Add(10)), Try(y.Add(10))).Answers(409, "failed conflict")
+		c.Serve(x.Add(-10), deadlock(c, x, y), Try(y.Add(10)), Try(y.Add(10))).Answers(409, "failed conflict deadlock")
 	}},
 	{Name: "L5/a deadlock that a procedure hides commits nothing", On: onInnoDB, Run: func(c *C) {
 		x, y, procedure := c.Row("a"), c.Row("a"), Unique("quiet")
@@ -165,7 +165,7 @@ var conflictCases = []Case{
 	}},
 	{Name: "L5/a serialization failure is a conflict", On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
-		c.Serve(Try(serializable("a", x.Read(), c.Then(func() { c.A.Do(c, x.Update(2)) }), x.Add(1)))).Answers(409, "failed conflict")
+		c.Serve(Try(serializable("a", x.Read(), c.Then(func() { c.A.Do(c, x.Update(2)) }), x.Add(1)))).Answers(409, "failed conflict serialization")
 		x.Is(102)
 	}},
 	{Name: "L5/a locked table is a conflict", Run: func(c *C) {

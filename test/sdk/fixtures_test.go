@@ -29,11 +29,12 @@ func defineFixtures(t testing.TB, a, b *Database) {
 			`CREATE TABLE documents (owner text);
 			INSERT INTO documents VALUES ('alice'), ('bob');
 			ALTER TABLE documents ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
-			CREATE POLICY own ON documents USING (owner IN (current_setting('app.tenant', true), current_setting('app.login', true)))`)
+			CREATE POLICY own ON documents USING (owner IN (current_setting('app.tenant', true), current_setting('app.login', true), current_setting('app.customer', true)))`)
 	}
 	b.Define(t,
 		"CREATE FUNCTION log_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, true); RETURN 1; END $$",
 		"CREATE FUNCTION stay_logged_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, false); RETURN 1; END $$",
+		"CREATE FUNCTION choose_customer(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.customer', who, false); RETURN 1; END $$",
 		"CREATE FUNCTION take_lock(id bigint) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(id); RETURN 1; END $$",
 		"CREATE FUNCTION announce() RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_notify('orders', ''); RETURN 1; END $$")
 }

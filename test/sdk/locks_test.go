@@ -4,6 +4,7 @@ import (
 	"flag"
 	"fmt"
 	"net/http"
+	"slices"
 	"sync/atomic"
 	"testing"
 	"time"
@@ -36,7 +37,7 @@ func TestLocksAreFreed(t *testing.T) {
 			add := func(name string, run func(*C)) {
 				tests = append(tests, func() { t.Run(name, func(t *testing.T) { target.Run(t, Case{Run: run}, false) }) })
 			}
-			for _, k := range endings {
+			for _, k := range slices.Concat(endings, lostHoldCases) {
 				add("ended/"+k.Name, k.Run)
 			}
 			for _, k := range moments {

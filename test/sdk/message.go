@@ -8,12 +8,14 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"strings"
 	"time"
 )
 
 const (
 	TransactionHeader = "Concordat-Transaction"
 	ReceiptsHeader    = "Concordat-Receipts"
+	RunHeader         = "Concordat-Run"
 )
 
 // Message is a whole HTTP request or response, which a proxy can change, drop or repeat.
@@ -26,8 +28,37 @@ type Message struct {
 	toSign []string // receipts that a Handler signs for the request that this message answers
 }
 
-// Receipts returns the value of a response's header, without the signature.
-func (m *Message) Receipts() string { return unsigned(m.Header.Get(ReceiptsHeader)) }
+// Receipts returns the value of a response's header, without its parameters.
+func (m *Message) Receipts() string {
+	value, _, _ := strings.Cut(m.Header.Get(ReceiptsHeader), ";")
+	return value
+}
+
+// Parameter returns the value of a parameter in a request's or a response's header, or "".
+func (m *Message) Parameter(name string) string {
+	value, _ := m.lookUp(name)
+	return value
+}
+
+// HasParameter is for a parameter that may have no value.
+func (m *Message) HasParameter(name string) bool {
+	_, found := m.lookUp(name)
+	return found
+}
+
+func (m *Message) lookUp(parameter string) (value string, found bool) {
+	header := TransactionHeader
+	if m.Method == "" {
+		header = ReceiptsHeader
+	}
+
+	for _, text := range strings.Split(m.Header.Get(header), ";")[1:] {
+		if name, value, _ := strings.Cut(text, "="); name == parameter {
+			return value, true
+		}
+	}
+	return "", false
+}
 
 func (m *Message) String() string {
 	body := bytes.TrimSpace(m.Body)

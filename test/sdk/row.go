@@ -123,7 +123,11 @@ func (r *Row) Hold() (tx *sql.Tx, release func()) {
 // Awaited waits until the statement Update(n) is in progress, which is how it waits for the row's lock.
 func (r *Row) Awaited(n int64) {
 	r.c.Helper()
+	r.c.Eventually("a statement waits for the row", func() bool { return r.isAwaited(n) })
+}
+
+func (r *Row) isAwaited(n int64) bool {
 	query := r.c.Dialect("SELECT pid FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND strpos(query, '%s') > 0 AND pid <> pg_backend_pid()",
 		"SELECT id FROM information_schema.processlist WHERE info = '%s'")
-	r.c.Eventually("a statement waits for the row", func() bool { return len(r.db.Column(r.c, fmt.Sprintf(query, r.Update(n)))) > 0 })
+	return len(r.db.Column(r.c, fmt.Sprintf(query, r.Update(n)))) > 0
 }

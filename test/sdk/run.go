@@ -4,8 +4,10 @@ import (
 	"context"
 	"crypto/rand"
 	"fmt"
+	"maps"
 	"net/http"
 	"regexp"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -20,6 +22,8 @@ type Run struct {
 	Key Key
 	// App is the service that the run calls.
 	App *App
+	// Tickets are sent with each call, by the name of their service. They are nil unless the run is holding.
+	Tickets map[string]string
 
 	c        *C
 	since    string
@@ -43,6 +47,14 @@ func (c *C) NewRun() *Run {
 	return r
 }
 
+// NewHoldingRun begins a run that asks services to hold. Its calls must not overlap.
+func (c *C) NewHoldingRun() *Run {
+	c.Helper()
+	r := c.NewRun()
+	r.Tickets = map[string]string{}
+	return r
+}
+
 // unregisteredRun returns a run that is never submitted or released. It is for requests that prepare nothing.
 func (c *C) unregisteredRun() *Run {
 	return &Run{ID: Unique(IDPrefix), Run: "Run45678", Timeout: Timeout, LockTimeout: Timeout, Key: FirstKey, App: c.App, c: c}
@@ -61,8 +73,14 @@ func (r *Run) With(timeout, lockTimeout time.Duration) *Run {
 }
 
 // Header returns the signed header of a new call.
-func (r *Run) Header() http.Header {
-	return http.Header{TransactionHeader: {r.Key.SignRequest(r.unsignedHeader(time.Now().Add(r.Timeout)))}}
+func (r *Run) Header() http.Header { return r.headerWith("") }
+
+// headerWith adds parameters, each after a semicolon.
+func (r *Run) headerWith(parameters string) http.Header {
+	if r.Tickets != nil {
+		parameters = ";hold=" + strings.Join(slices.Sorted(maps.Values(r.Tickets)), "+") + parameters
+	}
+	return http.Header{TransactionHeader: {r.Key.SignRequest(r.unsignedHeader(time.Now().Add(r.Timeout)) + parameters)}}
 }
 
 func (r *Run) unsignedHeader(expires time.Time) string {
@@ -76,13 +94,38 @@ func (r *Run) Call(steps ...Step) Result {
 	return r.Post("/run", steps...)
 }
 
-// Post calls a route, verifies the response and keeps the receipts.
+// Post calls a route, verifies the response and keeps the receipts and tickets.
 func (r *Run) Post(path string, steps ...Step) Result {
 	r.c.Helper()
 	header := r.Header()
-	result := r.c.PostTo(r.App, path, header, steps...)
+	return r.receive(header, r.c.PostTo(r.App, path, header, steps...))
+}
+
+// End ends the service's hold with "prepare" or "drop".
+func (r *Run) End(how string) Result {
+	r.c.Helper()
+	header := r.headerWith(";end=" + how)
+	response, err := Send(r.c.ctx, plain, r.App.URL, &Message{Method: "OPTIONS", Path: "/run", Header: header})
+	r.c.Must(err)
+	return r.receive(header, Result{Response{Message: response}, r.c})
+}
+
+var ticketForm = regexp.MustCompile(`^([A-Za-z0-9._-]{1,64})@([A-Za-z0-9]{16}\.[A-Za-z0-9]{16}|done)$`)
+
+func (r *Run) receive(header http.Header, result Result) Result {
+	r.c.Helper()
 	if got := result.Header.Get(ReceiptsHeader); got != "" && got != "refused" {
-		r.c.Check(got == r.Key.SignResponse(header, result.Receipts()), "wrong signature: %v", result.Message)
+		r.c.Check(got == r.Key.SignResponse(header, unsigned(got)), "wrong signature: %v", result.Message)
+	}
+
+	if result.HasParameter("hold") {
+		for ticket := range strings.SplitSeq(result.Parameter("hold"), "+") {
+			m := ticketForm.FindStringSubmatch(ticket)
+			if m == nil || r.Tickets == nil {
+				r.c.Fatalf("a malformed or unwanted ticket: %v", result.Message)
+			}
+			r.Tickets[m[1]] = ticket
+		}
 	}
 
 	words := strings.Split(result.Receipts(), " ")
@@ -127,8 +170,11 @@ func (r *Run) Release() { r.release(r.c.ctx) }
 func (r *Run) release(ctx context.Context) {
 	if !r.ended {
 		r.ended = true
-		body := JSON(map[string]any{"run": r.Run, "since": r.since, "receipts": append([]string{}, r.receipts...)})
-		response, err := Send(ctx, r.c.System.HTTP, r.c.System.URLs()[0], &Message{Method: "POST", Path: "/v1/transactions/" + r.ID + ":release", Body: body})
+		body := map[string]any{"run": r.Run, "since": r.since, "receipts": append([]string{}, r.receipts...)}
+		if r.Tickets != nil {
+			body["held"] = true
+		}
+		response, err := Send(ctx, r.c.System.HTTP, r.c.System.URLs()[0], &Message{Method: "POST", Path: "/v1/transactions/" + r.ID + ":release", Body: JSON(body)})
 		r.c.Check(err == nil && response.Status == http.StatusOK, "Release: %v, %v", response, err)
 	}
 }
@@ -151,7 +197,7 @@ type Sent struct {
 }
 
 var transactionHeader = regexp.MustCompile(`^([A-Za-z0-9._-]{1,48}):([A-Za-z0-9]{8,15});timeout=([1-9]\d*);lock-timeout=([1-9]\d*)` +
-	`;expires=([1-9]\d*);call=([A-Za-z0-9]{16});sig=[0-9a-f]{64}$`)
+	`;expires=([1-9]\d*);call=([A-Za-z0-9]{16})(?:;hold=[^;]*|;end=\w+)*;sig=[0-9a-f]{64}$`)
 
 // Sent asserts that a request has at most one transaction header, which is valid, and returns it.
 func (c *C) Sent(request *Message) Sent {

@@ -37,6 +37,9 @@ func Transaction(steps ...Step) Step {
 	return Op("transaction", steps...).With("timeout", Timeout).With("name", Unique("transaction"))
 }
 
+// Holding is Transaction with the option hold.
+func Holding(steps ...Step) Step { return Transaction(steps...).With("hold", true) }
+
 func Add(db string, row, n int64) Step    { return Step{"op": "add", "db": db, "row": row, "n": n} }
 func Insert(db string, row, n int64) Step { return Step{"op": "insert", "db": db, "row": row, "n": n} }
 func Read(db string, row int64) Step      { return Step{"op": "read", "db": db, "row": row} }

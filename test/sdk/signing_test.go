@@ -87,6 +87,8 @@ var signingCases = []Case{
 	}},
 	{Name: "headers/unknown parameters are ignored", Once: true, Run: func(c *C) {
 		withHeader(c, Op("active"), FirstKey.SignRequest(expiringIn(c, Timeout)+";future=a-b")).OK("true").Answers(200, "none")
+		c.Transaction(c.Replies(200, "none;future=a-b;flag")).OK()
+		c.Transaction(c.InRun(1, c.Replies(409, "failed conflict of-a-new-kind"))).OK().Ran(2)
 	}},
 	{Name: "headers/during a rotation a service answers with the caller's key and calls with its first", Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()

@@ -30,7 +30,7 @@ func TestMain(m *testing.M) { os.Exit(Main(m)) }
 // cases start in this order.
 var cases = slices.Concat(slowCases, headerCases, signingCases, sqlCases, clusterCases, requestCases, overlapCases, localRollbackCases,
 	responseCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, sessionLockCases,
-	afterCommitCases, timeoutCases, chosenIDCases, routeCases, loadCases)
+	afterCommitCases, timeoutCases, chosenIDCases, routeCases, protectedReadCases, reportCases, holdCases, loadCases)
 
 var (
 	onPostgres = []Engine{Postgres, Pgbouncer}
@@ -85,7 +85,10 @@ func (in installation) target(t *testing.T, language, variant string, engine Eng
 	if pools.Strict.Participant = a.Participants[1]; engine == Pgbouncer {
 		pools = pools.Pooled(t)
 	}
-	return &Target{System: in.System, App: in.StartApp(t, language, variant, pools, env...), Language: language, Variant: variant, Engine: engine, Pools: pools, A: a, B: b}
+	return &Target{
+		System: in.System, App: in.StartApp(t, language, variant, pools, env...), Language: language, Variant: variant,
+		Engine: engine, Pools: pools, A: a, B: b, owner: t, peers: map[string]*App{},
+	}
 }
 
 // limited calls each function, at most n at a time. Unlike with t.Parallel, each level of subtests has its own limit.
@@ -204,7 +207,7 @@ func testTarget(t *testing.T, target *Target, v Variant, once bool) {
 	}
 	for _, k := range slices.Concat(cases, language.Cases) {
 		switch {
-		case k.On != nil && !slices.Contains(k.On, target.Engine), k.Once && !once:
+		case k.On != nil && !slices.Contains(k.On, target.Engine), k.Once && !once, k.Thorough && !*all:
 		case k.BothRoles:
 			add(k, ", in a caller", false)
 			add(k, ", in a service", true)
@@ -221,8 +224,18 @@ func testTarget(t *testing.T, target *Target, v Variant, once bool) {
 
 func poolsAreFull(c *C) {
 	c.Helper()
+	returnsConnections(c, c.App)
+	for _, peer := range c.peers {
+		if peer.Running() {
+			returnsConnections(c, peer)
+		}
+	}
+}
+
+func returnsConnections(c *C, app *App) {
+	c.Helper()
 	eventually.Within(c, *Free, "every connection is back in its pool", func() bool {
-		n, err := c.App.InUse(c.Context())
+		n, err := app.InUse(c.Context())
 		return err == nil && n == 0
 	})
 }

@@ -27,6 +27,9 @@ var Identity = auth.Identity{Role: auth.Client, Name: "suite"}
 
 const IDPrefix = "suite-"
 
+// ServiceName is the name of a test application, unless the test sets another.
+const ServiceName = "orders"
+
 // System is a cluster with its agents and databases.
 type System struct {
 	*cluster.Cluster
@@ -101,7 +104,7 @@ func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, e
 	must(t, err)
 	port := freePort(t)
 	env = append([]string{
-		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "POOLS=" + string(JSON(pools)),
+		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "SERVICE_NAME=" + ServiceName, "POOLS=" + string(JSON(pools)),
 		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile, keysSetting,
 	}, env...)
 	a := &App{Process: newProcess(t, "application", command, env, false), URL: fmt.Sprint("http://127.0.0.1:", port)}

@@ -1,0 +1,256 @@
+package sdk
+
+import (
+	"context"
+	"strings"
+)
+
+// endSession returns steps that find the session of the branch in pool "a", and a function that then ends it.
+func endSession(c *C) (identify []Step, end func()) {
+	id := make(chan string, 1)
+	identify = []Step{
+		Query("a", c.Dialect("SELECT concat(pg_backend_pid())", "SELECT CAST(CONNECTION_ID() AS CHAR)")),
+		c.Ask(func(_ int, soFar Report) []Step { id <- soFar.Last(); return nil }),
+	}
+	return identify, func() {
+		session := <-id
+		c.A.Do(c, c.Dialect("SELECT pg_terminate_backend("+session+")", "KILL "+session))
+	}
+}
+
+var ticketCases = []Case{
+	{Name: "H3/a later call that fails, panics or loses its response leaves nothing", Run: func(c *C) {
+		x, y := c.Rows()
+		for i, failing := range []Step{
+			c.Call(x.Add(10), y.Add(10), Fail(500)),
+			c.Call(x.Add(10), x.Insert(0)),
+			c.Call(Begin("a", x.Add(10), Op("panic"))),
+			lostResponse(c, c.App, x.Add(10), y.Add(10)),
+		} {
+			// The next call must undo the first failure, and the prepare the second.
+			want := int64(102 + 2*i)
+			c.Holding(c.Call(x.Add(1)), Try(failing), c.Call(x.Add(1), x.Read()), Try(failing)).OK(text(want), "other").Ran(1)
+			x.Is(want)
+		}
+	}},
+	{Name: "H3/a first call may be repeated after it has failed", Run: func(c *C) {
+		x := c.Row("a")
+		c.Holding(Try(c.Call(x.Add(10), Fail(503))), c.Call(x.Add(1))).OK("other").Ran(1)
+		x.Is(101)
+	}},
+	{Name: "H3/a failed call keeps the locks of an earlier call that changed nothing", Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		keepsLock := func(route string, lock Step) {
+			run := c.NewHoldingRun()
+			run.Post(route, lock).OK()
+			for _, failure := range []Step{Fail(500), y.Insert(0)} {
+				run.Post(route, Begin("a", y.Add(1)), failure).Fails("other")
+				run.Post(route, y.Read()).OK("100")
+				c.Check(x.Locked(), "%s: the lock of the first call is gone", route)
+			}
+			run.End("drop").OK()
+			x.Unlocked()
+		}
+
+		keepsLock("/run", forUpdate(x))
+		if !c.Engine.IsPostgres() {
+			keepsLock("/serializable", x.Read())
+		}
+	}},
+	{Name: "H3/a failed call keeps the snapshot of an earlier call that only read", Run: func(c *C) {
+		x, y, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
+		run.Post("/repeatable-read", x.Read()).OK("100")
+		c.A.Do(c, x.Update(1))
+		x.Is(101)
+
+		run.Post("/repeatable-read", Begin("a", y.Add(1)), Fail(500)).Fails("other")
+		run.Post("/repeatable-read", y.Read(), x.Read()).OK("100", "100")
+		run.End("drop").OK()
+	}},
+	{Name: "H3/a call that a proxy repeats counts once", Run: func(c *C) {
+		x := c.Row("a")
+		newer := c.Listen(func(request *Message) *Message { c.Forward(request); return c.Forward(request) })
+		older := c.Listen(func(request *Message) *Message { defer c.Forward(request); return c.Forward(request) })
+
+		c.Holding(c.Call(x.Add(1)), Call(newer, x.Add(1))).OK().Ran(1)
+		x.Is(102)
+
+		// The copy has undone the step that the caller knows, so only a retry can commit.
+		r := c.Holding(c.Call(x.Add(1)), c.InRun(1, Call(older, x.Add(10)))).OK()
+		c.Check(r.Runs > 1, "%v", r.Message)
+		x.Is(103)
+	}},
+	{Name: "H3/a replayed call cannot undo later calls without notice", Run: func(c *C) {
+		x := c.Row("a")
+		service, requests := recording(c, c.Forward)
+		replay := c.Then(func() { c.Forward(requests()[0]) })
+		c.Script(Holding(c.Call(x.Add(1)), Call(service, x.Add(2)), c.Call(x.Add(4)), replay).With("max_retries", 0)).Fails("conflict")
+	}},
+	{Name: "H3/an unknown step, or that of another run, never begins a branch", Run: func(c *C) {
+		x, run, never := c.Row("a"), c.NewHoldingRun(), c.Never("the handler runs")
+		ticket := run.Call(x.Add(1)).OK().Parameter("hold")
+		holder, _, _ := strings.Cut(ticket, ".")
+
+		thief := c.NewHoldingRun()
+		for _, stolen := range []string{ticket, holder + "." + foreignStep} {
+			thief.Tickets[ServiceName] = stolen
+			thief.Call(never).Answers(409, lostHold)
+			c.Check(thief.End("prepare").Receipts() == lostHold, "another run has prepared the hold")
+			thief.End("drop")
+		}
+
+		run.End("prepare").OK()
+		run.Tickets[ServiceName] = ticket
+		run.Call(never).Answers(409, lostHold)
+		run.End("drop") // after the prepare, only the log may end the branch
+		run.Commit(1)
+		x.Is(101)
+	}},
+	{Name: "H3/a lost connection is a conflict", On: withSessions, Run: func(c *C) {
+		x := c.Row("a")
+		for _, next := range []func(*Run) Result{
+			func(run *Run) Result { return run.Call(Try(x.Add(2)), Try(x.Add(4))) },
+			func(run *Run) Result { return run.End("prepare") },
+		} {
+			run := c.NewHoldingRun()
+			identify, end := endSession(c)
+			run.Call(append(identify, x.Add(1))...).OK()
+			end()
+			x.Unlocked()
+
+			r := next(run)
+			c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+		}
+	}},
+	{Name: "H3/a call that is cancelled during a statement leaves nothing", Run: func(c *C) {
+		x, busy := c.Row("a"), c.Row("a")
+		_, release := busy.Hold()
+		impatient := c.Listen(func(request *Message) *Message {
+			ctx, cancel := context.WithCancel(c.Context())
+			c.Go(func() { defer cancel(); _, _ = Send(ctx, plain, c.App.URL, request) })
+			c.Eventually("the statement waits, or has timed out", func() bool { return busy.isAwaited(1) || ctx.Err() != nil })
+			cancel()
+			linger()
+			release()
+			return Reply(504)
+		})
+
+		// A driver may close the connection to interrupt the statement. Then a retry commits.
+		cancelled := c.InRun(1, Try(Call(impatient+"/run", x.Add(10), busy.Exec(1))))
+		c.Holding(c.Call(x.Add(1)), cancelled, c.Call(x.Add(1))).OK()
+		x.Is(102)
+	}},
+	{Name: "H3/only the callbacks of the calls that count run, in order", Run: func(c *C) {
+		x, first, last := c.Row("a"), c.Event("the first callback has run"), c.Event("the last callback has run")
+		c.Holding(
+			c.Call(x.Add(1), AfterCommit(c.Then(func() { x.Is(102); first.Set() }))),
+			Try(lostResponse(c, c.App, x.Add(10), AfterCommit(c.Never("the callback of a lost call runs")))),
+			c.Call(x.Add(1), AfterCommit(c.Then(func() { c.Check(first.IsSet(), "wrong order"); last.Set() }))),
+		).OK()
+		last.Wait()
+	}},
+	{Name: "H3/a later call cannot have a stricter isolation level", Run: func(c *C) {
+		x := c.Row("a")
+		for _, stricter := range []Step{Call(c.App.URL+"/serializable", Try(x.Add(1))), c.Call(Try(serializable("a", x.Add(1))))} {
+			c.Holding(c.Call(x.Read()), stricter).Fails("rollback-only", "isolation")
+		}
+	}},
+	{Name: "H3/local transactions of a later call keep their meaning", Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		reader := rolledBack("a", y.Read(), separate(Begin("a", x.Add(4))))
+		c.Holding(c.Call(x.Add(1)), c.Call(rolledBack("a", x.Add(10)), Try(x.Insert(0)), x.Add(2)), c.Call(reader, reader)).OK()
+		x.Is(111)
+
+		writer := rolledBack("a", credit(y, 1), Try(separate(Begin("a", x.Add(1)))))
+		c.Holding(c.Call(x.Add(1)), c.Call(writer)).Fails("rollback-only", "overlap")
+	}},
+	{Name: "H3/a call that does not count leaves nothing in the services that it called", Once: true, Run: func(c *C) {
+		x, y := c.Rows()
+		other, nested := stock(c), c.Call(x.Add(10))
+		for i, failing := range []Step{other.Call(y.Add(10), nested, Fail(500)), lostResponse(c, other, y.Add(10), nested)} {
+			// The nested call first continues a hold, and then begins one.
+			c.Holding(c.Call(x.Add(1)), other.Call(y.Add(1)), Try(failing)).OK("other").Ran(1)
+			c.Holding(other.Call(y.Add(1)), Try(failing), other.Call(y.Add(1)), c.Then(x.Unlocked)).OK("other").Ran(1)
+			x.Is(int64(101 + i))
+			y.Is(int64(103 + 3*i))
+		}
+	}},
+}
+
+// ordinaryBetweenCalls sends so many ordinary requests between two calls that some share a thread with the first.
+func ordinaryBetweenCalls(c *C, service *App) {
+	const requests = 12
+	x, y, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
+	run.App = service
+	run.Call(x.Add(1)).OK()
+
+	for range requests {
+		c.PostTo(service, "/run", nil, y.Add(1), Op("active"), x.Read()).OK("false", "100")
+	}
+	y.Is(100 + requests)
+
+	run.Call(x.Read()).OK("101")
+	run.End("drop").OK()
+}
+
+var leakCases = []Case{
+	{Name: "H3/leaks: a local tenant does not reach the next call", On: onPostgres, Run: func(c *C) {
+		for _, set := range []Step{setLocalTenant("a", "alice"), Query("a", "SELECT set_config('app.tenant', 'alice', true)"), Query("b", "SELECT log_in('alice')")} {
+			pool := set["db"].(string)
+			asAlice, anonymous := c.Call(Begin(pool, set, visibleDocuments(pool))), c.Call(visibleDocuments(pool))
+			c.Holding(asAlice, anonymous, asAlice, anonymous).OK("alice", "nothing", Any, "alice", "nothing")
+		}
+	}},
+	{Name: "H3/leaks: a session's tenant reaches neither the next call nor the pool", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+		for _, set := range []Step{Exec("a", "SET app.tenant = 'alice'"), Query("b", "SELECT stay_logged_in('alice')")} {
+			pool := set["db"].(string)
+			x, visible := c.Row(pool), visibleDocuments(pool)
+			asAlice := c.Call(x.Add(1), Begin(pool, set, visible))
+
+			// The rollback of the failed call must not bring the tenant back.
+			r := c.Holding(asAlice, Try(c.Call(x.Add(1), Fail(500))), c.Call(visible))
+			if scopeUnknown := pool == "b"; scopeUnknown && r.Error.Kind != "" {
+				r.Fails("rollback-only") // log_in changes the same setting locally
+			} else {
+				r.OK("alice", "other", "nothing")
+				x.Is(101)
+			}
+
+			for range poolSize {
+				c.Script(visible).OK("nothing")
+			}
+		}
+	}},
+	{Name: "H3/leaks: a tenant that a function sets for the session does not reach the next call", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+		visible := visibleDocuments("b")
+		asAlice := c.Call(Begin("b", Query("b", "SELECT choose_customer('alice')"), visible))
+		c.Holding(asAlice, c.Call(visible), asAlice, c.Call(visible)).OK("alice", "nothing", Any, "alice", "nothing")
+		c.Holding(asAlice).OK("alice")
+		for range poolSize {
+			c.Script(visible).OK("nothing")
+		}
+	}},
+	{Name: "H3/leaks: a role does not reach the next call", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+		user := Query("a", "SELECT concat(current_user)")
+		for _, set := range []string{"SET LOCAL ROLE ", "SET ROLE "} {
+			c.Holding(c.Call(Begin("a", Exec("a", set+clerkRole(c.A)), user)), c.Call(user)).OK(clerkRole(c.A), c.A.Name)
+		}
+	}},
+	{Name: "H3/leaks: a user variable reaches neither the next call nor the pool", On: onInnoDB, Alone: true, Run: func(c *C) {
+		set, tenant := c.Call(Exec("a", "SET @tenant = 'alice'")), Query("a", "SELECT CAST(@tenant AS CHAR)")
+		c.Holding(set, c.Call(Try(tenant))).Fails("rollback-only", "session")
+		c.Holding(set).OK()
+		for range poolSize {
+			c.Script(tenant).OK("")
+		}
+	}},
+	{Name: "H3/leaks: ordinary requests between two calls take no part", Run: func(c *C) { ordinaryBetweenCalls(c, c.App) }},
+	{Name: "H3/leaks: nor do they on a server with four threads", Once: true, Alone: true, Run: func(c *C) { ordinaryBetweenCalls(c, smallReplica(c)) }},
+	{Name: "H3/leaks: the context of an earlier call cannot reach the hold", Run: func(c *C) {
+		x, y := c.Row("a"), c.Row("a")
+		next, tried := c.Event("the next call runs"), c.Event("the old context was used")
+		late := Op("background", c.Then(next.Wait), Try(y.Add(10)), c.Then(tried.Set))
+		c.Holding(c.Call(x.Add(1), late), c.Call(x.Add(1), c.Then(func() { next.Set(); tried.Wait() }))).OK()
+		x.Is(102)
+	}},
+}

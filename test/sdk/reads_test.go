@@ -1,0 +1,151 @@
+package sdk
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+)
+
+// protectedLevel is the weakest isolation level at which the database prevents lost updates by default.
+func protectedLevel(c *C) string { return c.Dialect("repeatable-read", "serializable") }
+
+// protectedCall returns a call of the route with that level.
+func protectedCall(c *C, steps ...Step) Step { return Call(c.App.URL+"/"+protectedLevel(c), steps...) }
+
+// reads asserts the participants in which a response reports protected reads.
+func (r Result) reads(participants ...string) {
+	r.c.Helper()
+	got := slices.Sorted(strings.SplitSeq(r.Parameter("read"), "+"))
+	r.c.Check(strings.Join(got, "+") == strings.Join(participants, "+"), "want protected reads in %q, got %v", participants, r.Message)
+}
+
+var protectedReadCases = []Case{
+	{Name: "L3/reads: a write after a protected read fails, and names the option", BothRoles: true, Run: func(c *C) {
+		x := c.Row("b")
+		for _, read := range []Step{
+			protectedCall(c, x.Read()),
+			Try(protectedCall(c, x.Read(), Fail(404))),
+			c.Call(Begin("b", x.Read()).With("isolation", protectedLevel(c))),
+			Try(c.Call(protectedCall(c, x.Read()), Fail(404))),
+		} {
+			c.Request(read, Try(c.Call(x.Add(1)))).Fails("second-call", c.B.Participants[0], "option hold").Ran(1)
+			x.Unlocked()
+		}
+	}},
+	{Name: "L3/reads: so does a write of the request that made the call", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		c.Request(protectedCall(c, x.Read()), x.Add(1)).Fails("second-call").Ran(1)
+	}},
+	{Name: "L3/reads: a response lists the protected reads, and no others", Run: func(c *C) {
+		x, y := c.Rows()
+		run, protected := c.NewRun(), "/"+protectedLevel(c)
+		run.Post(protected, x.Read()).Answers(200, "none").reads(c.A.Participants...)
+		run.Post(protected, y.Read(), Fail(404)).Answers(404, "none").reads(c.B.Participants...)
+
+		run.Post("/read-committed", y.Read()).OK().reads()
+		run.Post(protected, independent, y.Read()).OK().reads()
+		run.Post(protected, y.Add(1), Fail(503)).Answers(503, "none").reads()
+	}},
+	{Name: "L3/reads: repeated and READ ONLY reads work, but share no snapshot and keep no locks", Run: func(c *C) {
+		x, y := c.Rows()
+		readOnly := c.Call(Begin("b", y.Read()).With("isolation", protectedLevel(c)).With("read_only", true))
+		change := c.Then(func() { c.B.Do(c, y.Update(1)) })
+		c.Transaction(protectedCall(c, y.Read()), change, readOnly, change, readOnly, x.Add(1)).OK("100", "101", "102")
+		x.Is(101)
+		y.Is(102)
+	}},
+	{Name: "L3/reads: a write may follow a read that was not protected", Run: func(c *C) {
+		x := c.Row("a")
+		c.Transaction(Call(c.App.URL+"/read-committed", x.Read()), c.Call(x.Add(1))).OK()
+		x.Is(101)
+	}},
+	{Name: "L3/reads: the session's own level or snapshot isolation protects a read", On: withSessions, Run: func(c *C) {
+		switch c.Engine {
+		case Postgres:
+			setSession(c, "SET default_transaction_isolation = 'repeatable read'", "RESET default_transaction_isolation")
+		case MariaDB:
+			setSession(c, "SET SESSION innodb_snapshot_isolation = ON", "SET SESSION innodb_snapshot_isolation = DEFAULT")
+		default:
+			setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+		}
+
+		x, route := c.Row("a"), "/run"
+		if c.Engine == MariaDB {
+			route = "/repeatable-read" // some frameworks have a weaker default
+		}
+		c.Transaction(Call(c.App.URL+route, Query("strict", x.Select())), c.Call(x.Add(1))).Fails("second-call", "option hold")
+	}},
+	{Name: "L3/reads: a write may follow a read on a read replica", On: []Engine{Postgres}, Once: true, Thorough: true, Run: func(c *C) {
+		x := c.Row("b")
+		standby, err := c.B.Server.Process.(*dbserver.Postgres).Standby(c.Context())
+		c.Must(err)
+		c.Cleanup(func() { c.Must(standby.Close()) })
+
+		pools := c.Pools
+		pools.B.Port = standby.Port()
+		read := Call(c.StartApp(pools, "SERVICE_NAME=catalog").URL+"/repeatable-read", x.Read())
+		c.Transaction(read, read, c.Call(x.Add(1))).OK("100", "100")
+		c.Holding(read, read, c.Call(x.Add(1))).OK()
+		x.Is(102)
+	}},
+	{Name: "L3/advice: a call-back into the service's database", Run: func(c *C) {
+		x := c.Row("a")
+		itself := c.Listen(func(request *Message) *Message {
+			response := c.Forward(request)
+			Result{Response{Message: response}, c}.Says("call-back", "independent", "can lose updates")
+			return response
+		})
+		c.Holding(c.Call(x.Add(1), Call(itself, Try(x.Add(1))))).Fails("second-call", "call-back")
+	}},
+	{Name: "L3/advice: a service and its caller on one database", Run: func(c *C) {
+		x, y := c.Rows()
+		c.Holding(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "same database", "can lose updates")
+		c.Holding(c.Call(y.Add(1)), y.Add(1)).Fails("second-call", "same database", "can lose updates")
+	}},
+	{Name: "L3/advice: two services on one database", Once: true, Run: func(c *C) {
+		x, y, other := c.Row("a"), c.Row("a"), stock(c)
+		c.Holding(c.Call(x.Add(1)), other.Call(y.Add(1))).Fails("second-call", "same database", "independent", "can lose updates")
+
+		c.Holding(c.Call(independent, x.Add(1)), other.Call(independent, y.Add(1)), c.Call(independent, x.Add(1))).OK()
+		x.Is(102)
+		y.Is(101)
+	}},
+}
+
+var depositCases = []Case{
+	{Name: "H1/deposits: none is lost under SERIALIZABLE, with two replicas", Once: true, Run: func(c *C) {
+		deposit100(c, roundRobin(c, c.App, replica(c))+"/serializable", "")
+	}},
+	{Name: "H1/deposits: none is lost with FOR UPDATE, with two replicas", Once: true, Run: func(c *C) {
+		deposit100(c, roundRobin(c, c.App, replica(c))+"/run", " FOR UPDATE")
+	}},
+	{Name: "H1/deposits: none is lost in this variant and database", Thorough: true, Run: func(c *C) {
+		deposit100(c, c.App.URL+"/serializable", "")
+		deposit100(c, c.App.URL+"/run", " FOR UPDATE")
+	}},
+}
+
+// deposit100 lets four clients make 25 deposits each. A deposit gets the balance in one call, and puts it in the next.
+func deposit100(c *C, service, locking string) {
+	c.ctx = c.T.Context() // on a busy machine, this takes longer than a case may
+
+	// PostgreSQL's predicate locks cover whole pages, so a shared table would make other cases fail.
+	table := Unique("savings")
+	c.A.Define(c, "CREATE TABLE "+table+" (id int PRIMARY KEY, balance int)", "INSERT INTO "+table+" VALUES (1, 0)")
+	balance := "SELECT balance FROM " + table + " WHERE id = 1"
+
+	get := Call(service, Begin("a", Query("a", balance+locking)))
+	put := c.Ask(func(_ int, soFar Report) []Step {
+		return []Step{Call(service, Begin("a", Exec("a", fmt.Sprintf("UPDATE %s SET balance = %s + 1 WHERE id = 1", table, soFar.Last()))))}
+	})
+	Concurrently(4, func(int) {
+		for range 25 {
+			c.Script(patient(get, put).With("hold", true)).OK()
+		}
+	})
+
+	got := c.A.Column(c, balance)[0]
+	c.Check(got == "100", "after 100 deposits the balance is %s", got)
+}

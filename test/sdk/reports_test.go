@@ -1,0 +1,119 @@
+package sdk
+
+import (
+	"bytes"
+	"encoding/json"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
+)
+
+// callerReport is what a caller tells the cluster about a transaction.
+type callerReport struct {
+	Name, Duration, Failure, Participant string
+	Retries                              int
+}
+
+// lastReport returns the report in the last Submit or Report. It fails on a further field, which could carry data of
+// the application.
+func (p *nodeProxy) lastReport(call string) (r callerReport) {
+	p.c.Helper()
+	eventually.Within(p.c, *Free, "the caller has sent "+call, func() bool { return len(p.sent(call)) > 0 })
+	requests := p.sent(call)
+
+	var body struct{ Report json.RawMessage }
+	p.c.Must(json.Unmarshal(requests[len(requests)-1].Body, &body))
+	decoder := json.NewDecoder(bytes.NewReader(body.Report))
+	decoder.DisallowUnknownFields()
+	if err := decoder.Decode(&r); err != nil {
+		p.c.Fatalf("the report %q: %v", body.Report, err)
+	}
+	return r
+}
+
+func (r callerReport) failed(c *C, failure, participant string) {
+	c.Helper()
+	c.Check(r.Failure == failure && r.Participant == participant, "want the failure %q at %q, got %+v", failure, participant, r)
+}
+
+var reportCases = []Case{
+	{Name: "L14/the Submit carries the report", Once: true, Run: func(c *C) {
+		x, p, name, begun := c.Row("a"), proxy(c, nil), strings.Repeat("n", 92)+"checkout", time.Now()
+		c.Script(p.with(Transaction(x.Add(1), Sleep(50*time.Millisecond)).With("name", "shop."+name))).OK()
+		x.Is(101)
+
+		r := p.lastReport(submit)
+		r.failed(c, "", "")
+		took, err := time.ParseDuration(r.Duration)
+		c.Check(r.Name == name && r.Retries == 0 && err == nil && between(took, 45*time.Millisecond, time.Since(begun)), "%+v", r)
+
+		p.transaction(x.Add(1), votesNo).Fails("aborted")
+		c.Check(len(p.sent(report)) == 0, "a logged outcome was reported again: %v", p.sent(report))
+	}},
+	{Name: "L14/a rollback is reported once, with the id of its last run", Once: true, Run: func(c *C) {
+		p := proxy(c, nil)
+		spy, sent := c.Spy()
+		p.transaction(spy, c.InRun(1, c.Replies(409, "failed conflict;participant=shop")), Fail(500)).Fails("other").Ran(2)
+
+		r := p.lastReport(report)
+		r.failed(c, "APPLICATION_ERROR", "")
+		requests := p.sent(report)
+		c.Check(r.Retries == 1 && len(requests) == 1 && requests[0].Path == "/v1/transactions/"+sent(2)[1].ID+":report", "%s: %v", requests[0].Path, requests)
+		c.Check(!bytes.Contains(requests[0].Body, []byte("on purpose")), "the report has the application's message: %s", requests[0].Body)
+
+		accepted := c.ToNode(requests[0])
+		c.Check(accepted != nil && accepted.Status == 200, "the node does not accept the report: %v", accepted)
+	}},
+	{Name: "L14/the kind and the place of a failure pass through services", Once: true, Run: func(c *C) {
+		for failure, kind := range map[string]string{
+			"conflict": "OTHER_CONFLICT", "conflict deadlock": "DEADLOCK", "conflict lock-timeout": "LOCK_TIMEOUT",
+			"conflict serialization": "SERIALIZATION_FAILURE", "conflict lost-hold": "LOST_HOLD",
+			"second-call shop": "SECOND_CALL", "missing-receipt": "MISSING_RECEIPT", "rollback-only": "ROLLBACK_ONLY",
+		} {
+			p := proxy(c, nil)
+			c.Script(p.with(Transaction(c.Call(c.Replies(409, "failed "+failure+";participant=shop"))).With("max_retries", 0))).Fails(Any)
+			p.lastReport(report).failed(c, kind, "shop")
+		}
+	}},
+	{Name: "L14/a lock timeout is reported with its participant, also after a retry has cured it", BothRoles: true, Run: func(c *C) {
+		y, p := c.Row("b"), proxy(c, nil)
+		_, release := y.Hold()
+		work := y.Add(1)
+		if c.InService {
+			work = c.Call(work)
+		}
+
+		runs := p.transaction(c.InRun(2, c.Then(release)), work).OK().Runs
+		y.Is(101)
+		r := p.lastReport(submit)
+		r.failed(c, "LOCK_TIMEOUT", c.B.Participants[0])
+		c.Check(r.Retries == runs-1, "after %d runs: %+v", runs, r)
+	}},
+	{Name: "L14/a deadlock is reported with its participant", Run: func(c *C) {
+		x, y, p := c.Row("a"), c.Row("a"), proxy(c, nil)
+		c.Script(p.with(Holding(c.Call(x.Add(1)), deadlock(c, x, y), c.Call(y.Add(1))).With("max_retries", 0))).Fails("conflict")
+		p.lastReport(report).failed(c, "DEADLOCK", c.A.Participants[0])
+	}},
+	{Name: "L14/a timeout and an error of the cluster are reported", Once: true, Run: func(c *C) {
+		p := proxy(c, nil)
+		c.Script(p.with(Transaction(Sleep(300*time.Millisecond), c.Row("a").Add(1)).With("timeout", 100*time.Millisecond))).Fails(Any)
+		c.Check(p.lastReport(report).Failure == "RUN_TIMEOUT", "%+v", p.lastReport(report))
+
+		p = proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "NOT_GRANTED", "FAIL") }})
+		p.transaction(c.Row("a").Add(1)).Fails("cluster")
+		p.lastReport(report).failed(c, "CLUSTER_ERROR", "")
+	}},
+	{Name: "L14/a report that fails or hangs changes nothing, and is not repeated", Once: true, Run: func(c *C) {
+		for _, answer := range []Handler{
+			func(*Message) *Message { return nodeError(503, "NO_LEADER", "RESEND") },
+			func(*Message) *Message { <-c.Context().Done(); return nil },
+		} {
+			p := proxy(c, on{report: first(c, answer)})
+			p.transaction(Fail(500)).Fails("other", "failed on purpose")
+			p.lastReport(report)
+			linger()
+			c.Check(len(p.sent(report)) == 1, "%d tries", len(p.sent(report)))
+		}
+	}},
+}
