@@ -103,6 +103,10 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return m.applyRefuse(index, k.Refuse), nil
 	case *fsmpb.Command_RefuseRuns:
 		return m.applyRefuseRuns(index, k.RefuseRuns), nil
+	case *fsmpb.Command_RecordSplits:
+		return m.applyRecordSplits(k.RecordSplits), nil
+	case *fsmpb.Command_AcknowledgeSplits:
+		return m.applyAcknowledgeSplits(index, k.AcknowledgeSplits), nil
 	case *fsmpb.Command_Resolve:
 		return m.applyResolve(k.Resolve), nil
 	case *fsmpb.Command_SetPolicy:

@@ -39,12 +39,15 @@ type Participant struct {
 	Claim string
 	// Quarantine is set by a second claim, until an operator lifts it or the participant is removed.
 	Quarantine *Quarantine
+	// Splits names the application branches that have committed against their decision, oldest first. Only an
+	// operator's acknowledgement removes one.
+	Splits []string
 }
 
 func (p *Participant) proto() *fsmpb.Participant {
 	out := &fsmpb.Participant{
 		Name: p.Name, Endpoints: p.Endpoints, Kind: p.Kind, Incarnation: p.Incarnation, PendingIncarnation: p.PendingIncarnation,
-		State: uint32(p.State), Stopped: p.Stopped, Claim: p.Claim,
+		State: uint32(p.State), Stopped: p.Stopped, Claim: p.Claim, Splits: p.Splits,
 	}
 	if q := p.Quarantine; q != nil {
 		out.Quarantine = &fsmpb.Quarantine{Claim: q.Claim, Since: q.Since.proto()}
@@ -55,7 +58,7 @@ func (p *Participant) proto() *fsmpb.Participant {
 func participantFrom(p *fsmpb.Participant) *Participant {
 	out := &Participant{
 		Name: p.GetName(), Endpoints: p.GetEndpoints(), Kind: p.GetKind(), Incarnation: p.GetIncarnation(), PendingIncarnation: p.GetPendingIncarnation(),
-		State: ParticipantState(p.GetState()), Stopped: p.GetStopped(), Claim: p.GetClaim(),
+		State: ParticipantState(p.GetState()), Stopped: p.GetStopped(), Claim: p.GetClaim(), Splits: p.GetSplits(),
 	}
 	if q := p.GetQuarantine(); q != nil {
 		out.Quarantine = &Quarantine{Claim: q.GetClaim(), Since: attemptFrom(q.GetSince())}
@@ -95,7 +98,7 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	old := cmp.Or(m.participants[c.GetName()], &Participant{})
 	p := &Participant{
 		Name: c.GetName(), Endpoints: slices.Clone(c.GetEndpoints()), Kind: c.GetKind(),
-		Incarnation: c.GetIncarnation(), State: ParticipantActive, Claim: old.Claim, Quarantine: old.Quarantine,
+		Incarnation: c.GetIncarnation(), State: ParticipantActive, Claim: old.Claim, Quarantine: old.Quarantine, Splits: old.Splits,
 	}
 	switch {
 	case old.Name == "", old.State == ParticipantRemoved && !c.GetByParticipant():

@@ -112,6 +112,8 @@ type Command struct {
 	//	*Command_Claim
 	//	*Command_AcknowledgeClaim
 	//	*Command_RefuseRuns
+	//	*Command_RecordSplits
+	//	*Command_AcknowledgeSplits
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -307,6 +309,24 @@ func (x *Command) GetRefuseRuns() *RefuseRuns {
 	return nil
 }
 
+func (x *Command) GetRecordSplits() *RecordSplits {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_RecordSplits); ok {
+			return x.RecordSplits
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetAcknowledgeSplits() *AcknowledgeSplits {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_AcknowledgeSplits); ok {
+			return x.AcknowledgeSplits
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -379,6 +399,14 @@ type Command_RefuseRuns struct {
 	RefuseRuns *RefuseRuns `protobuf:"bytes,11,opt,name=refuse_runs,json=refuseRuns,proto3,oneof"`
 }
 
+type Command_RecordSplits struct {
+	RecordSplits *RecordSplits `protobuf:"bytes,15,opt,name=record_splits,json=recordSplits,proto3,oneof"`
+}
+
+type Command_AcknowledgeSplits struct {
+	AcknowledgeSplits *AcknowledgeSplits `protobuf:"bytes,16,opt,name=acknowledge_splits,json=acknowledgeSplits,proto3,oneof"`
+}
+
 func (*Command_Establish) isCommand_Kind() {}
 
 func (*Command_Begin) isCommand_Kind() {}
@@ -412,6 +440,10 @@ func (*Command_Claim) isCommand_Kind() {}
 func (*Command_AcknowledgeClaim) isCommand_Kind() {}
 
 func (*Command_RefuseRuns) isCommand_Kind() {}
+
+func (*Command_RecordSplits) isCommand_Kind() {}
+
+func (*Command_AcknowledgeSplits) isCommand_Kind() {}
 
 type Attempt struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -1462,6 +1494,104 @@ func (x *RefuseRuns) GetRuns() []*RefuseRuns_Run {
 	return nil
 }
 
+// RecordSplits records application branches that have committed against their decision (A8).
+type RecordSplits struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Participant   string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	Branches      []string               `protobuf:"bytes,2,rep,name=branches,proto3" json:"branches,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordSplits) Reset() {
+	*x = RecordSplits{}
+	mi := &file_log_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordSplits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordSplits) ProtoMessage() {}
+
+func (x *RecordSplits) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordSplits.ProtoReflect.Descriptor instead.
+func (*RecordSplits) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *RecordSplits) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *RecordSplits) GetBranches() []string {
+	if x != nil {
+		return x.Branches
+	}
+	return nil
+}
+
+// AcknowledgeSplits records that an operator has dealt with the recorded splits of a transaction.
+type AcknowledgeSplits struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Id            string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeSplits) Reset() {
+	*x = AcknowledgeSplits{}
+	mi := &file_log_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeSplits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeSplits) ProtoMessage() {}
+
+func (x *AcknowledgeSplits) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeSplits.ProtoReflect.Descriptor instead.
+func (*AcknowledgeSplits) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *AcknowledgeSplits) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 // Resolve records an operator's manual resolution of a decided transaction.
 type Resolve struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -1478,7 +1608,7 @@ type Resolve struct {
 
 func (x *Resolve) Reset() {
 	*x = Resolve{}
-	mi := &file_log_proto_msgTypes[18]
+	mi := &file_log_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1490,7 +1620,7 @@ func (x *Resolve) String() string {
 func (*Resolve) ProtoMessage() {}
 
 func (x *Resolve) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[18]
+	mi := &file_log_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1503,7 +1633,7 @@ func (x *Resolve) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Resolve.ProtoReflect.Descriptor instead.
 func (*Resolve) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{18}
+	return file_log_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Resolve) GetId() string {
@@ -1552,7 +1682,7 @@ type SetPolicy struct {
 
 func (x *SetPolicy) Reset() {
 	*x = SetPolicy{}
-	mi := &file_log_proto_msgTypes[19]
+	mi := &file_log_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1564,7 +1694,7 @@ func (x *SetPolicy) String() string {
 func (*SetPolicy) ProtoMessage() {}
 
 func (x *SetPolicy) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[19]
+	mi := &file_log_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1577,7 +1707,7 @@ func (x *SetPolicy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetPolicy.ProtoReflect.Descriptor instead.
 func (*SetPolicy) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{19}
+	return file_log_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SetPolicy) GetPolicy() *Policy {
@@ -1601,7 +1731,7 @@ type Policy struct {
 
 func (x *Policy) Reset() {
 	*x = Policy{}
-	mi := &file_log_proto_msgTypes[20]
+	mi := &file_log_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1613,7 +1743,7 @@ func (x *Policy) String() string {
 func (*Policy) ProtoMessage() {}
 
 func (x *Policy) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[20]
+	mi := &file_log_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1626,7 +1756,7 @@ func (x *Policy) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Policy.ProtoReflect.Descriptor instead.
 func (*Policy) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{20}
+	return file_log_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Policy) GetVersion() uint64 {
@@ -1678,7 +1808,7 @@ type Grant struct {
 
 func (x *Grant) Reset() {
 	*x = Grant{}
-	mi := &file_log_proto_msgTypes[21]
+	mi := &file_log_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1690,7 +1820,7 @@ func (x *Grant) String() string {
 func (*Grant) ProtoMessage() {}
 
 func (x *Grant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[21]
+	mi := &file_log_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1703,7 +1833,7 @@ func (x *Grant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Grant.ProtoReflect.Descriptor instead.
 func (*Grant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{21}
+	return file_log_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Grant) GetIdentity() string {
@@ -1762,7 +1892,7 @@ type Token struct {
 
 func (x *Token) Reset() {
 	*x = Token{}
-	mi := &file_log_proto_msgTypes[22]
+	mi := &file_log_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1774,7 +1904,7 @@ func (x *Token) String() string {
 func (*Token) ProtoMessage() {}
 
 func (x *Token) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[22]
+	mi := &file_log_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1787,7 +1917,7 @@ func (x *Token) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Token.ProtoReflect.Descriptor instead.
 func (*Token) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{22}
+	return file_log_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *Token) GetId() string {
@@ -1849,7 +1979,7 @@ type Audit struct {
 
 func (x *Audit) Reset() {
 	*x = Audit{}
-	mi := &file_log_proto_msgTypes[23]
+	mi := &file_log_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +1991,7 @@ func (x *Audit) String() string {
 func (*Audit) ProtoMessage() {}
 
 func (x *Audit) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[23]
+	mi := &file_log_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +2004,7 @@ func (x *Audit) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Audit.ProtoReflect.Descriptor instead.
 func (*Audit) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{23}
+	return file_log_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *Audit) GetId() string {
@@ -1951,7 +2081,7 @@ type RegisterParticipant struct {
 
 func (x *RegisterParticipant) Reset() {
 	*x = RegisterParticipant{}
-	mi := &file_log_proto_msgTypes[24]
+	mi := &file_log_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1963,7 +2093,7 @@ func (x *RegisterParticipant) String() string {
 func (*RegisterParticipant) ProtoMessage() {}
 
 func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[24]
+	mi := &file_log_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1976,7 +2106,7 @@ func (x *RegisterParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RegisterParticipant.ProtoReflect.Descriptor instead.
 func (*RegisterParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{24}
+	return file_log_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RegisterParticipant) GetName() string {
@@ -2040,7 +2170,7 @@ type RemoveParticipant struct {
 
 func (x *RemoveParticipant) Reset() {
 	*x = RemoveParticipant{}
-	mi := &file_log_proto_msgTypes[25]
+	mi := &file_log_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2052,7 +2182,7 @@ func (x *RemoveParticipant) String() string {
 func (*RemoveParticipant) ProtoMessage() {}
 
 func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[25]
+	mi := &file_log_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2065,7 +2195,7 @@ func (x *RemoveParticipant) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipant.ProtoReflect.Descriptor instead.
 func (*RemoveParticipant) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{25}
+	return file_log_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *RemoveParticipant) GetName() string {
@@ -2099,7 +2229,7 @@ type Claim struct {
 
 func (x *Claim) Reset() {
 	*x = Claim{}
-	mi := &file_log_proto_msgTypes[26]
+	mi := &file_log_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2111,7 +2241,7 @@ func (x *Claim) String() string {
 func (*Claim) ProtoMessage() {}
 
 func (x *Claim) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[26]
+	mi := &file_log_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2124,7 +2254,7 @@ func (x *Claim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Claim.ProtoReflect.Descriptor instead.
 func (*Claim) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{26}
+	return file_log_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *Claim) GetParticipant() string {
@@ -2167,7 +2297,7 @@ type AcknowledgeClaim struct {
 
 func (x *AcknowledgeClaim) Reset() {
 	*x = AcknowledgeClaim{}
-	mi := &file_log_proto_msgTypes[27]
+	mi := &file_log_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2179,7 +2309,7 @@ func (x *AcknowledgeClaim) String() string {
 func (*AcknowledgeClaim) ProtoMessage() {}
 
 func (x *AcknowledgeClaim) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[27]
+	mi := &file_log_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2192,7 +2322,7 @@ func (x *AcknowledgeClaim) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaim.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaim) Descriptor() ([]byte, []int) {
-	return file_log_proto_rawDescGZIP(), []int{27}
+	return file_log_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *AcknowledgeClaim) GetParticipant() string {
@@ -2222,7 +2352,7 @@ type RefuseRuns_Run struct {
 
 func (x *RefuseRuns_Run) Reset() {
 	*x = RefuseRuns_Run{}
-	mi := &file_log_proto_msgTypes[28]
+	mi := &file_log_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2234,7 +2364,7 @@ func (x *RefuseRuns_Run) String() string {
 func (*RefuseRuns_Run) ProtoMessage() {}
 
 func (x *RefuseRuns_Run) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[28]
+	mi := &file_log_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2286,7 +2416,7 @@ const file_log_proto_rawDesc = "" +
 	"\x05Batch\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x125\n" +
 	"\bcommands\x18\x02 \x03(\v2\x19.concordat.log.v1.CommandR\bcommands\x12\x17\n" +
-	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xb1\b\n" +
+	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xce\t\n" +
 	"\aCommand\x12;\n" +
 	"\testablish\x18\x01 \x01(\v2\x1b.concordat.log.v1.EstablishH\x00R\testablish\x12/\n" +
 	"\x05begin\x18\x02 \x01(\v2\x17.concordat.log.v1.BeginH\x00R\x05begin\x122\n" +
@@ -2307,7 +2437,9 @@ const file_log_proto_rawDesc = "" +
 	"\x05claim\x18\x14 \x01(\v2\x17.concordat.log.v1.ClaimH\x00R\x05claim\x12Q\n" +
 	"\x11acknowledge_claim\x18\x15 \x01(\v2\".concordat.log.v1.AcknowledgeClaimH\x00R\x10acknowledgeClaim\x12?\n" +
 	"\vrefuse_runs\x18\v \x01(\v2\x1c.concordat.log.v1.RefuseRunsH\x00R\n" +
-	"refuseRunsB\x06\n" +
+	"refuseRuns\x12E\n" +
+	"\rrecord_splits\x18\x0f \x01(\v2\x1e.concordat.log.v1.RecordSplitsH\x00R\frecordSplits\x12T\n" +
+	"\x12acknowledge_splits\x18\x10 \x01(\v2#.concordat.log.v1.AcknowledgeSplitsH\x00R\x11acknowledgeSplitsB\x06\n" +
 	"\x04kind\"Y\n" +
 	"\aAttempt\x12\x1e\n" +
 	"\n" +
@@ -2394,7 +2526,12 @@ const file_log_proto_rawDesc = "" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\tR\x03run\x12\x14\n" +
 	"\x05since\x18\x03 \x01(\x04R\x05since\x12\x1b\n" +
-	"\thas_since\x18\x04 \x01(\bR\bhasSince\"\xa5\x01\n" +
+	"\thas_since\x18\x04 \x01(\bR\bhasSince\"L\n" +
+	"\fRecordSplits\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x1a\n" +
+	"\bbranches\x18\x02 \x03(\tR\bbranches\"#\n" +
+	"\x11AcknowledgeSplits\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\xa5\x01\n" +
 	"\aResolve\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x17\n" +
@@ -2470,7 +2607,7 @@ func file_log_proto_rawDescGZIP() []byte {
 	return file_log_proto_rawDescData
 }
 
-var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_log_proto_goTypes = []any{
 	(*Batch)(nil),               // 0: concordat.log.v1.Batch
 	(*Command)(nil),             // 1: concordat.log.v1.Command
@@ -2490,17 +2627,19 @@ var file_log_proto_goTypes = []any{
 	(*Retention)(nil),           // 15: concordat.log.v1.Retention
 	(*Refuse)(nil),              // 16: concordat.log.v1.Refuse
 	(*RefuseRuns)(nil),          // 17: concordat.log.v1.RefuseRuns
-	(*Resolve)(nil),             // 18: concordat.log.v1.Resolve
-	(*SetPolicy)(nil),           // 19: concordat.log.v1.SetPolicy
-	(*Policy)(nil),              // 20: concordat.log.v1.Policy
-	(*Grant)(nil),               // 21: concordat.log.v1.Grant
-	(*Token)(nil),               // 22: concordat.log.v1.Token
-	(*Audit)(nil),               // 23: concordat.log.v1.Audit
-	(*RegisterParticipant)(nil), // 24: concordat.log.v1.RegisterParticipant
-	(*RemoveParticipant)(nil),   // 25: concordat.log.v1.RemoveParticipant
-	(*Claim)(nil),               // 26: concordat.log.v1.Claim
-	(*AcknowledgeClaim)(nil),    // 27: concordat.log.v1.AcknowledgeClaim
-	(*RefuseRuns_Run)(nil),      // 28: concordat.log.v1.RefuseRuns.Run
+	(*RecordSplits)(nil),        // 18: concordat.log.v1.RecordSplits
+	(*AcknowledgeSplits)(nil),   // 19: concordat.log.v1.AcknowledgeSplits
+	(*Resolve)(nil),             // 20: concordat.log.v1.Resolve
+	(*SetPolicy)(nil),           // 21: concordat.log.v1.SetPolicy
+	(*Policy)(nil),              // 22: concordat.log.v1.Policy
+	(*Grant)(nil),               // 23: concordat.log.v1.Grant
+	(*Token)(nil),               // 24: concordat.log.v1.Token
+	(*Audit)(nil),               // 25: concordat.log.v1.Audit
+	(*RegisterParticipant)(nil), // 26: concordat.log.v1.RegisterParticipant
+	(*RemoveParticipant)(nil),   // 27: concordat.log.v1.RemoveParticipant
+	(*Claim)(nil),               // 28: concordat.log.v1.Claim
+	(*AcknowledgeClaim)(nil),    // 29: concordat.log.v1.AcknowledgeClaim
+	(*RefuseRuns_Run)(nil),      // 30: concordat.log.v1.RefuseRuns.Run
 }
 var file_log_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Batch.commands:type_name -> concordat.log.v1.Command
@@ -2510,39 +2649,41 @@ var file_log_proto_depIdxs = []int32{
 	13, // 4: concordat.log.v1.Command.finish:type_name -> concordat.log.v1.Finish
 	14, // 5: concordat.log.v1.Command.forget:type_name -> concordat.log.v1.Forget
 	16, // 6: concordat.log.v1.Command.refuse:type_name -> concordat.log.v1.Refuse
-	18, // 7: concordat.log.v1.Command.resolve:type_name -> concordat.log.v1.Resolve
-	24, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
-	25, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
+	20, // 7: concordat.log.v1.Command.resolve:type_name -> concordat.log.v1.Resolve
+	26, // 8: concordat.log.v1.Command.register_participant:type_name -> concordat.log.v1.RegisterParticipant
+	27, // 9: concordat.log.v1.Command.remove_participant:type_name -> concordat.log.v1.RemoveParticipant
 	6,  // 10: concordat.log.v1.Command.announce_node:type_name -> concordat.log.v1.AnnounceNode
 	7,  // 11: concordat.log.v1.Command.raise_version:type_name -> concordat.log.v1.RaiseVersion
 	9,  // 12: concordat.log.v1.Command.restart:type_name -> concordat.log.v1.Restart
-	19, // 13: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
-	23, // 14: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
-	26, // 15: concordat.log.v1.Command.claim:type_name -> concordat.log.v1.Claim
-	27, // 16: concordat.log.v1.Command.acknowledge_claim:type_name -> concordat.log.v1.AcknowledgeClaim
+	21, // 13: concordat.log.v1.Command.set_policy:type_name -> concordat.log.v1.SetPolicy
+	25, // 14: concordat.log.v1.Command.audit:type_name -> concordat.log.v1.Audit
+	28, // 15: concordat.log.v1.Command.claim:type_name -> concordat.log.v1.Claim
+	29, // 16: concordat.log.v1.Command.acknowledge_claim:type_name -> concordat.log.v1.AcknowledgeClaim
 	17, // 17: concordat.log.v1.Command.refuse_runs:type_name -> concordat.log.v1.RefuseRuns
-	5,  // 18: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
-	5,  // 19: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
-	2,  // 20: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
-	10, // 21: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
-	2,  // 22: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 23: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
-	2,  // 24: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
-	3,  // 25: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
-	12, // 26: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
-	3,  // 27: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
-	2,  // 28: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
-	15, // 29: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
-	28, // 30: concordat.log.v1.RefuseRuns.runs:type_name -> concordat.log.v1.RefuseRuns.Run
-	2,  // 31: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
-	20, // 32: concordat.log.v1.SetPolicy.policy:type_name -> concordat.log.v1.Policy
-	21, // 33: concordat.log.v1.Policy.grants:type_name -> concordat.log.v1.Grant
-	22, // 34: concordat.log.v1.Policy.tokens:type_name -> concordat.log.v1.Token
-	35, // [35:35] is the sub-list for method output_type
-	35, // [35:35] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	18, // 18: concordat.log.v1.Command.record_splits:type_name -> concordat.log.v1.RecordSplits
+	19, // 19: concordat.log.v1.Command.acknowledge_splits:type_name -> concordat.log.v1.AcknowledgeSplits
+	5,  // 20: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
+	5,  // 21: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
+	2,  // 22: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
+	10, // 23: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
+	2,  // 24: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
+	2,  // 25: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
+	2,  // 26: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
+	3,  // 27: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
+	12, // 28: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
+	3,  // 29: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
+	2,  // 30: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
+	15, // 31: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
+	30, // 32: concordat.log.v1.RefuseRuns.runs:type_name -> concordat.log.v1.RefuseRuns.Run
+	2,  // 33: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
+	22, // 34: concordat.log.v1.SetPolicy.policy:type_name -> concordat.log.v1.Policy
+	23, // 35: concordat.log.v1.Policy.grants:type_name -> concordat.log.v1.Grant
+	24, // 36: concordat.log.v1.Policy.tokens:type_name -> concordat.log.v1.Token
+	37, // [37:37] is the sub-list for method output_type
+	37, // [37:37] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_log_proto_init() }
@@ -2568,6 +2709,8 @@ func file_log_proto_init() {
 		(*Command_Claim)(nil),
 		(*Command_AcknowledgeClaim)(nil),
 		(*Command_RefuseRuns)(nil),
+		(*Command_RecordSplits)(nil),
+		(*Command_AcknowledgeSplits)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2575,7 +2718,7 @@ func file_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_log_proto_rawDesc), len(file_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   29,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -328,6 +328,7 @@ type Participant struct {
 	Stopped            bool                   `protobuf:"varint,7,opt,name=stopped,proto3" json:"stopped,omitempty"`
 	Claim              string                 `protobuf:"bytes,8,opt,name=claim,proto3" json:"claim,omitempty"`
 	Quarantine         *Quarantine            `protobuf:"bytes,9,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
+	Splits             []string               `protobuf:"bytes,10,rep,name=splits,proto3" json:"splits,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -421,6 +422,13 @@ func (x *Participant) GetClaim() string {
 func (x *Participant) GetQuarantine() *Quarantine {
 	if x != nil {
 		return x.Quarantine
+	}
+	return nil
+}
+
+func (x *Participant) GetSplits() []string {
+	if x != nil {
+		return x.Splits
 	}
 	return nil
 }
@@ -1023,7 +1031,7 @@ const file_state_proto_rawDesc = "" +
 	"\x10forgotten_finish\x18\x06 \x01(\x04R\x0fforgottenFinish\x12)\n" +
 	"\x10forgotten_record\x18\a \x01(\x04R\x0fforgottenRecord\x12\x19\n" +
 	"\bids_lost\x18\b \x01(\bR\aidsLost\x120\n" +
-	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\xaa\x02\n" +
+	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\xc2\x02\n" +
 	"\vParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -1035,7 +1043,9 @@ const file_state_proto_rawDesc = "" +
 	"\x05claim\x18\b \x01(\tR\x05claim\x12<\n" +
 	"\n" +
 	"quarantine\x18\t \x01(\v2\x1c.concordat.log.v1.QuarantineR\n" +
-	"quarantine\"S\n" +
+	"quarantine\x12\x16\n" +
+	"\x06splits\x18\n" +
+	" \x03(\tR\x06splits\"S\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05claim\x18\x01 \x01(\tR\x05claim\x12/\n" +

@@ -17,6 +17,7 @@ type (
 	Database            = sqldb.Database
 	ApplicationDatabase = sqldb.ApplicationDatabase
 	ApplicationDecision = sqldb.ApplicationDecision
+	Marker              = sqldb.Marker
 )
 
 // See the packages that define them.

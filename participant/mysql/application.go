@@ -8,6 +8,7 @@ import (
 	"maps"
 	"slices"
 	"strings"
+	"time"
 
 	"golang.org/x/sync/errgroup"
 
@@ -295,16 +296,17 @@ func (m *manager) confirmHazards(ctx context.Context, decisions []sqldb.Applicat
 }
 
 // Markers lists the committed branches that no service watches any more.
-func (m *manager) Markers(ctx context.Context, after string, limit int) (list []receipt.Branch, err error) {
+func (m *manager) Markers(ctx context.Context, after string, limit int) (list []sqldb.Marker, err error) {
 	if !m.applications {
 		return nil, nil
 	}
 	for full := true; full && len(list) < limit && err == nil; { // again only if a row is not a marker
 		rows, want := 0, limit-len(list)
-		err = each(ctx, m.control, "SELECT branch FROM "+m.server.table("concordat_marker")+
-			" WHERE branch > ? AND participant = ? AND (NOT watched OR deadline < UTC_TIMESTAMP() - INTERVAL 60 SECOND) ORDER BY branch LIMIT ?", []any{&after}, func() error {
+		var secondsPastDeadline int64
+		err = each(ctx, m.control, "SELECT branch, TIMESTAMPDIFF(SECOND, deadline, UTC_TIMESTAMP()) FROM "+m.server.table("concordat_marker")+
+			" WHERE branch > ? AND participant = ? AND (NOT watched OR deadline < UTC_TIMESTAMP() - INTERVAL 60 SECOND) ORDER BY branch LIMIT ?", []any{&after, &secondsPastDeadline}, func() error {
 			if b, ok := receipt.ParseBranch(after); ok {
-				list = append(list, b)
+				list = append(list, sqldb.Marker{Branch: b, Age: b.Timeout + time.Duration(secondsPastDeadline)*time.Second})
 			}
 			rows++
 			return nil

@@ -170,7 +170,7 @@ func (a *application) mustList(want ...receipt.Branch) {
 
 func (a *application) mustHaveMarkers(want ...receipt.Branch) {
 	a.Helper()
-	got, err := a.m.Markers(a.Context(), "", 1000)
+	got, err := branchesOf(a.m.Markers(a.Context(), "", 1000))
 	a.mustBe("markers", got, err, want)
 }
 
@@ -329,9 +329,9 @@ func TestMarkersArePagedAndWatched(t *testing.T) {
 	mustExec(t, c, prepareSteps(watched, true)...)
 	a.mustSettle(done, commitOf(all[0]), commitOf(all[1]), commitOf(all[2]), commitOf(watched))
 	mustExec(t, a.db, "INSERT INTO concordat_marker VALUES ('a row that is no marker', '"+a.options.Name+"', 0, 0, UTC_TIMESTAMP())")
-	page, err := a.m.Markers(t.Context(), "", 2)
+	page, err := branchesOf(a.m.Markers(t.Context(), "", 2))
 	a.mustBe("first page", page, err, all[:2])
-	page, err = a.m.Markers(t.Context(), all[1].Name, 2)
+	page, err = branchesOf(a.m.Markers(t.Context(), all[1].Name, 2))
 	a.mustBe("second page", page, err, all[2:])
 	if kept := text(t, a.db, "SELECT TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), MAX(deadline)) BETWEEN 1 AND 60 FROM concordat_marker"); kept != "1" {
 		t.Error("the watched marker is not kept for its timeout and 60 s")
@@ -377,7 +377,7 @@ func TestDeletingMarkersMeetsNoBranch(t *testing.T) {
 	running, stop := context.WithCancel(t.Context())
 	go func() { applications.Wait(); stop() }()
 	for running.Err() == nil {
-		page, err := a.m.Markers(t.Context(), "", 100)
+		page, err := branchesOf(a.m.Markers(t.Context(), "", 100))
 		if err := errors.Join(err, a.m.DeleteMarkers(t.Context(), page)); err != nil {
 			t.Error(err)
 		}
@@ -519,4 +519,24 @@ func TestTimeoutCountsFromTheBegin(t *testing.T) {
 	}
 	_, err = a.m.SettleApplications(t.Context(), []sqldb.ApplicationDecision{abortOf(fresh), abortOf(slow)})
 	must(t, err)
+}
+
+// branchesOf drops the ages from the result of Markers.
+func branchesOf(markers []sqldb.Marker, err error) (branches []receipt.Branch, _ error) {
+	for _, m := range markers {
+		branches = append(branches, m.Branch)
+	}
+	return branches, err
+}
+
+func TestMarkerAge(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	a.mustSettle(done, commitOf(a.prepare()))
+	mustExec(t, mariaDB.Admin(), "UPDATE "+a.m.server.table("concordat_marker")+" SET deadline = deadline - INTERVAL 50 HOUR")
+
+	markers, err := a.m.Markers(t.Context(), "", 1)
+	if err != nil || len(markers) != 1 || markers[0].Age.Round(time.Hour) != 50*time.Hour {
+		t.Errorf("%#v, %v", markers, err)
+	}
 }

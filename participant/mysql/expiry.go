@@ -24,37 +24,55 @@ const (
 
 // EndExpired kills the sessions whose running branch has passed its deadline by at least 0.2 s. Only a session's own
 // lock counts, so none can have another killed.
-func (m *manager) EndExpired(ctx context.Context) (ended []uint64, failed error) {
+func (m *manager) EndExpired(ctx context.Context) (ended []uint64, err error) {
 	if !m.applications {
 		return nil, nil
 	}
-	var last int64
-	if err := m.control.QueryRowContext(ctx, "SELECT "+fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)")+" - 2").Scan(&last); err != nil {
-		return nil, wrap("read the time", err)
-	}
-	var ticks []string
-	for tick := min(last, max(m.expiredUntil.Load()+1, last-maxTicks)); tick <= last; tick++ {
-		ticks = append(ticks, fmt.Sprintf("SELECT %d AS tick", tick))
-	}
-	name := fmt.Sprintf(sqlDeadlineLock, fmt.Sprintf("X'%x'", m.server.schema), "id", "tick")
-	holders, err := mapping[uint64](ctx, m.control, "SELECT "+name+", id FROM information_schema.processlist, ("+strings.Join(ticks, " UNION ALL ")+") AS ticks"+
-		" WHERE IS_USED_LOCK("+name+") = id")
+
+	holders, last, err := m.findTickLocks(ctx, "", m.expiredUntil.Load())
 	if err != nil {
 		return nil, wrap("find expired branches", err)
 	}
+	ended, err = m.killHolders(ctx, holders)
+	if err == nil || errors.Is(err, errOtherUser) { // trying again would not help
+		m.expiredUntil.Store(last)
+	}
+	return ended, err
+}
+
+// findTickLocks returns the sessions that hold their own lock with the prefix and a tick, by the name of that lock. It
+// tries the ticks that follow after, up to last, which ended at least 0.2 s ago.
+func (m *manager) findTickLocks(ctx context.Context, prefix string, after int64) (holders map[string]uint64, last int64, err error) {
+	if err := m.control.QueryRowContext(ctx, "SELECT "+fmt.Sprintf(sqlTick, "UTC_TIMESTAMP(3)")+" - 2").Scan(&last); err != nil {
+		return nil, 0, err
+	}
+
+	var ticks []string
+	for tick := min(last, max(after+1, last-maxTicks)); tick <= last; tick++ {
+		ticks = append(ticks, fmt.Sprintf("SELECT '%s%d' AS tick", prefix, tick))
+	}
+	name := fmt.Sprintf(sqlDeadlineLock, fmt.Sprintf("X'%x'", m.server.schema), "id", "tick")
+	holders, err = mapping[uint64](ctx, m.control, "SELECT "+name+", id FROM information_schema.processlist, ("+strings.Join(ticks, " UNION ALL ")+") AS ticks"+
+		" WHERE IS_USED_LOCK("+name+") = id")
+	return holders, last, err
+}
+
+var errOtherUser = errors.New("belongs to another user")
+
+// killHolders kills sessions, given by the name of a lock. It spares one that has released its lock since.
+func (m *manager) killHolders(ctx context.Context, holders map[string]uint64) (ended []uint64, denied error) {
 	for lock, session := range holders {
 		switch err := execOn(ctx, m.control, "KILL CONNECTION IS_USED_LOCK('"+lock+"')"); {
 		case err == nil:
 			ended = append(ended, session)
 		case errorNumber(err) == errKillDenied:
 			m.killDenied.Store(true)
-			failed = errors.Join(failed, fmt.Errorf("session %d belongs to another user: %s", session, m.server.killAdvice()))
+			denied = errors.Join(denied, fmt.Errorf("session %d %w: %s", session, errOtherUser, m.server.killAdvice()))
 		case errorNumber(err) != errNoSuchThread:
 			return ended, wrap("kill a session", err)
 		}
 	}
-	m.expiredUntil.Store(last)
-	return ended, failed
+	return ended, denied
 }
 
 // killAdvice is not part of setupAdvice: only applications with another user need it, and in MySQL it overrides read_only.

@@ -70,6 +70,7 @@ type manager struct {
 	installAgain atomic.Bool  // see install
 	expiredUntil atomic.Int64 // the last tick that EndExpired has tried
 	killDenied   atomic.Bool  // EndExpired has lacked a privilege
+	longRunning  longRunning
 
 	// branches supplies a new connection for each branch. control is for everything else.
 	branches, control *sql.DB

@@ -32,7 +32,8 @@ BEGIN
   IF @concordat_lock IS NOT NULL THEN
     DO RELEASE_LOCK(@concordat_lock);
     IF @concordat_branch IS NOT NULL THEN
-      DO RELEASE_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3)), RELEASE_LOCK(@concordat_deadline_lock);
+      DO RELEASE_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3)), RELEASE_LOCK(@concordat_deadline_lock),
+        RELEASE_LOCK(@concordat_start_lock), RELEASE_LOCK(@concordat_tag_lock_1), RELEASE_LOCK(@concordat_tag_lock_2);
     END IF;
 
     SET SESSION innodb_lock_wait_timeout = @concordat_row_wait,
@@ -50,6 +51,7 @@ BEGIN
     -- Leave nothing for the next user of a pooled connection.
     SET @concordat_lock = NULL, @concordat_branch = NULL, @concordat_participant = NULL, @concordat_independent = NULL,
       @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL,
+      @concordat_start_lock = NULL, @concordat_tag_lock_1 = NULL, @concordat_tag_lock_2 = NULL,
       @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL;
     /*M! SET @concordat_idle_any = NULL, @concordat_idle_read = NULL, @concordat_idle_write = NULL; */
   END IF;
@@ -185,12 +187,18 @@ BEGIN
       @concordat_independent = is_independent,
       @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND;
 
-    -- Two more locks let others find this session. The agent ends it after the deadline, which the name of the first
-    -- shows in fifths of a second. By the second, a library ends a statement that its driver has abandoned.
+    -- More locks let others find this session. The agent ends it after the deadline, which the name of the first
+    -- shows in fifths of a second. The next three show when the branch began, and two bytes of its run's hash, so that
+    -- the agent can ask whether the run has ended. By the last, a library ends a statement that its driver has abandoned.
     SET @concordat_deadline_lock = CONCAT_WS(':', 'concordat', CRC32(CAST(DATABASE() AS BINARY)), CONNECTION_ID(),
       TIMESTAMPDIFF(MICROSECOND, '2000-01-01', @concordat_deadline) DIV 200000);
-    SET @concordat_branch = CONCAT(run, ':', prefix, ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12));
-    DO GET_LOCK(@concordat_deadline_lock, 0), GET_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3), 0);
+    SET @concordat_start_lock = CONCAT(SUBSTRING_INDEX(@concordat_deadline_lock, ':', 3), ':s',
+      TIMESTAMPDIFF(MICROSECOND, '2000-01-01', UTC_TIMESTAMP(3)) DIV 200000);
+    SET @concordat_tag_lock_1 = CONCAT(@concordat_start_lock, ':1', SUBSTRING(SHA2(run, 256), 1, 2)),
+      @concordat_tag_lock_2 = CONCAT(@concordat_start_lock, ':2', SUBSTRING(SHA2(run, 256), 3, 2)),
+      @concordat_branch = CONCAT(run, ':', prefix, ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12));
+    DO GET_LOCK(@concordat_deadline_lock, 0), GET_LOCK(@concordat_tag_lock_1, 0), GET_LOCK(@concordat_tag_lock_2, 0),
+      GET_LOCK(@concordat_start_lock, 0), GET_LOCK(SUBSTRING_INDEX(@concordat_branch, ':', -3), 0);
 
     -- The agent can finish a prepared branch only if XA PREPARE has detached it from this session.
     /*!80000 IF NOT @concordat_detaches THEN

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 
@@ -30,7 +31,7 @@ WHERE gid = ANY($1) AND dbid = ` + sqlThisDatabase
 	sqlEachMarker    = ` FROM unnest($1::text[]) AS u(name), LATERAL (SELECT ctid, branch FROM concordat.marker WHERE branch = u.name OFFSET 0) m`
 	sqlMarked        = `SELECT m.branch` + sqlEachMarker
 	sqlDeleteMarkers = `DELETE FROM concordat.marker WHERE ctid = ANY(ARRAY(SELECT m.ctid` + sqlEachMarker + `))`
-	sqlMarkers       = `SELECT branch FROM concordat.marker WHERE participant = $1 AND branch > $2 AND (watched_until IS NULL OR watched_until < now())
+	sqlMarkers       = `SELECT branch, now() - created_at FROM concordat.marker WHERE participant = $1 AND branch > $2 AND (watched_until IS NULL OR watched_until < now())
 ORDER BY branch LIMIT $3`
 )
 
@@ -52,7 +53,7 @@ func (s *store) PreparedApplications(ctx context.Context) (branches []receipt.Br
 
 // listApplications is PreparedApplications on conn. It updates s.applications.
 func (s *store) listApplications(ctx context.Context, conn *pgx.Conn) ([]receipt.Branch, error) {
-	branches, _, err := queryBranches(ctx, conn, `SELECT gid FROM pg_catalog.pg_prepared_xact() WHERE dbid = `+sqlThisDatabase)
+	branches, err := queryBranches(ctx, conn, `SELECT gid FROM pg_catalog.pg_prepared_xact() WHERE dbid = `+sqlThisDatabase)
 	if err != nil {
 		return nil, fmt.Errorf("list the prepared transactions: %w", err)
 	}
@@ -61,19 +62,17 @@ func (s *store) listApplications(ctx context.Context, conn *pgx.Conn) ([]receipt
 	return slices.DeleteFunc(branches, func(b receipt.Branch) bool { return owner.Whose(b) != sqlbranch.Ours }), nil
 }
 
-// queryBranches returns the application branches among the names that a query selects, and the other names.
-func queryBranches(ctx context.Context, conn *pgx.Conn, sql string, args ...any) (branches []receipt.Branch, others []string, err error) {
+// queryBranches returns the application branches among the names that a query selects.
+func queryBranches(ctx context.Context, conn *pgx.Conn, sql string) (branches []receipt.Branch, err error) {
 	var name string
-	rows, _ := conn.Query(ctx, sql, args...) // ForEachRow returns the error
+	rows, _ := conn.Query(ctx, sql) // ForEachRow returns the error
 	_, err = pgx.ForEachRow(rows, []any{&name}, func() error {
 		if b, ok := receipt.ParseBranch(name); ok {
 			branches = append(branches, b)
-		} else {
-			others = append(others, name)
 		}
 		return nil
 	})
-	return branches, others, err
+	return branches, err
 }
 
 // applicationCall is a decision and what has become of it.
@@ -219,18 +218,33 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 
 // Markers returns a page of the markers that no service watches. It deletes those that name no branch, which an
 // application can write with a malformed receipt.
-func (s *store) Markers(ctx context.Context, after string, limit int) (branches []receipt.Branch, err error) {
+func (s *store) Markers(ctx context.Context, after string, limit int) (markers []sqldb.Marker, err error) {
 	err = s.withControl(ctx, func(conn *pgx.Conn) (err error) {
 		for err == nil {
 			var malformed []string
-			if branches, malformed, err = queryBranches(ctx, conn, sqlMarkers, s.options.Name, after, limit); err != nil || len(malformed) == 0 {
+			if markers, malformed, err = s.queryMarkers(ctx, conn, after, limit); err != nil || len(malformed) == 0 {
 				break
 			}
 			err = s.deleteMarkers(ctx, conn, malformed)
 		}
 		return wrap("read the markers", err)
 	})
-	return branches, err
+	return markers, err
+}
+
+func (s *store) queryMarkers(ctx context.Context, conn *pgx.Conn, after string, limit int) (markers []sqldb.Marker, malformed []string, err error) {
+	var name string
+	var age time.Duration
+	rows, _ := conn.Query(ctx, sqlMarkers, s.options.Name, after, limit) // ForEachRow returns the error
+	_, err = pgx.ForEachRow(rows, []any{&name, &age}, func() error {
+		if b, ok := receipt.ParseBranch(name); ok {
+			markers = append(markers, sqldb.Marker{Branch: b, Age: age})
+		} else {
+			malformed = append(malformed, name)
+		}
+		return nil
+	})
+	return markers, malformed, err
 }
 
 // DeleteMarkers deletes markers. It does not wait for the disk: a marker that comes back is deleted again.

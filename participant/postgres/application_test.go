@@ -8,6 +8,7 @@ import (
 	"strings"
 	"sync"
 	"testing"
+	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
@@ -264,17 +265,17 @@ func TestMarkers(t *testing.T) {
 	prepared := a.begin("k").prepare()
 
 	ctx := within(t)
-	mustList(t, committed[:2]...)(s.Markers(ctx, "", 2))
-	mustList(t, committed[2])(s.Markers(ctx, committed[1].Name, 2))
+	mustList(t, committed[:2]...)(branchesOf(s.Markers(ctx, "", 2)))
+	mustList(t, committed[2])(branchesOf(s.Markers(ctx, committed[1].Name, 2)))
 	must(t, s.DeleteMarkers(ctx, []receipt.Branch{committed[0], committed[2], prepared}))
 	mustDecide(t, s, commitOf(prepared), done)
-	mustList(t, committed[1], prepared)(s.Markers(ctx, "", 10))
+	mustList(t, committed[1], prepared)(branchesOf(s.Markers(ctx, "", 10)))
 
 	if left := number(t, b.direct(), "SELECT extract(epoch FROM max(watched_until) - now())::int FROM concordat.marker"); left <= 60 || left > 120 {
 		t.Errorf("the watched marker stays for %d s, want its timeout of 60 s and 60 s more", left)
 	}
 	b.do("UPDATE concordat.marker SET watched_until = watched_until - interval '120 s'")
-	mustList(t, committed[1], prepared, watched)(s.Markers(ctx, "", 10))
+	mustList(t, committed[1], prepared, watched)(branchesOf(s.Markers(ctx, "", 10)))
 }
 
 // A plan that was made for an empty table must not read all markers for each branch.
@@ -401,4 +402,25 @@ func TestApplicationBranchesInTheCensus(t *testing.T) {
 	branchtest.MustBeTransient(t, tryOpen(t, Options{Name: "renamed", DSN: b.dsn}), `prepared branches of participant "suite"`)
 	mustDecide(t, s, abortOf(branch, true), done)
 	waiter.Wait()
+}
+
+// branchesOf drops the ages from the result of Markers.
+func branchesOf(markers []sqldb.Marker, err error) (branches []receipt.Branch, _ error) {
+	for _, m := range markers {
+		branches = append(branches, m.Branch)
+	}
+	return branches, err
+}
+
+func TestMarkerAge(t *testing.T) {
+	t.Parallel()
+	b, s := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
+	do(t, connect(t, server.AdminDSN(b.name)), "UPDATE concordat.marker SET created_at = created_at - interval '50 hours'")
+
+	markers, err := s.Markers(t.Context(), "", 1)
+	if err != nil || len(markers) != 1 || markers[0].Age.Round(time.Hour) != 50*time.Hour {
+		t.Errorf("%#v, %v", markers, err)
+	}
 }

@@ -81,7 +81,7 @@ func BenchmarkApplicationBranch(b *testing.B) {
 		}
 		_, err := s.SettleApplications(b.Context(), decisions)
 		must(b, err)
-		markers, err := s.Markers(b.Context(), "", 1000)
+		markers, err := branchesOf(s.Markers(b.Context(), "", 1000))
 		must(b, errors.Join(err, s.DeleteMarkers(b.Context(), markers)))
 	}
 	branches()

@@ -377,13 +377,13 @@ func TestMarkersCannotBeForged(t *testing.T) {
 
 	// A malformed marker does not hide others from the agent.
 	a.begin("k").do(sqlMark("suite=!:!:"+branch.Owner.String()), "COMMIT")
-	mustList(t, branch)(s.Markers(within(t), "", 1))
+	mustList(t, branch)(branchesOf(s.Markers(within(t), "", 1)))
 
 	other := b.mustReopen()
 	for _, statement := range []string{"DELETE FROM concordat.marker", "INSERT INTO concordat.marker VALUES ('suite', 'x')"} {
 		mustAbort(t, other, branchtest.NextRaw(statement), pb.Reason_UNSUPPORTED)
 	}
-	mustList(t, branch)(s.Markers(within(t), "", 10))
+	mustList(t, branch)(branchesOf(s.Markers(within(t), "", 10)))
 }
 
 // Another participant's row cannot fail a branch, even if its role is gone.
@@ -423,8 +423,8 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	mustList(t)(s.PreparedApplications(within(t)))
 	mustList(t, branch)(other.PreparedApplications(within(t)))
 	mustDecide(t, other, commitOf(branch), done)
-	mustList(t)(s.Markers(within(t), "", 10))
-	mustList(t, branch)(other.Markers(within(t), "", 10))
+	mustList(t)(branchesOf(s.Markers(within(t), "", 10)))
+	mustList(t, branch)(branchesOf(other.Markers(within(t), "", 10)))
 
 	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", "other, suite"), "unused one with ")
 	b.do(strings.Replace(advice, "NAME", "other", 1))

@@ -43,7 +43,8 @@ $$;
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
 LANGUAGE plpgsql AS $$
 DECLARE
-	run_lock CONSTANT bigint := pg_catalog.hashtextextended(run, 0);
+	-- The first 64 bits of the run's SHA-256. By this lock, the agent also finds a session whose run has ended.
+	run_lock CONSTANT bigint := ('x' || pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint;
 	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
 	admitted boolean;
 BEGIN

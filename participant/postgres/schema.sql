@@ -39,7 +39,8 @@ CREATE TABLE IF NOT EXISTS concordat.overlay (
 CREATE TABLE IF NOT EXISTS concordat.marker (
 	participant   text COLLATE "C" NOT NULL,
 	branch        text COLLATE "C" PRIMARY KEY,
-	watched_until timestamptz
+	watched_until timestamptz,
+	created_at    timestamptz NOT NULL DEFAULT now()
 ) WITH (vacuum_truncate = false);
 
 -- The agent's checks call this, so that the server skips the statements that follow in the same round trip.

@@ -32,6 +32,8 @@ type store struct {
 	// The result and the time of the last search of EndExpired, which alone uses them.
 	deadlines map[runningBranch]time.Time
 	searched  time.Time
+	// The result of the last search of LongRunning, which alone uses it.
+	runLocks map[runLock]bool
 
 	// Commits and Rollbacks of branches that this process has prepared, and Rollbacks of unknown ones.
 	commits, rollbacks, tombstones batcher

@@ -32,7 +32,7 @@ func via(run func(context.Context, callFunc) error) invoker {
 var readOnly = []string{
 	pb.Access_GetPolicy_FullMethodName, pb.Access_ListAudit_FullMethodName,
 	pb.Cluster_ListAlerts_FullMethodName, pb.Cluster_ListParticipants_FullMethodName, pb.Cluster_ListPrepared_FullMethodName,
-	pb.Coordinator_Get_FullMethodName, pb.Coordinator_List_FullMethodName, pb.Coordinator_Retry_FullMethodName,
+	pb.Coordinator_Get_FullMethodName, pb.Coordinator_List_FullMethodName, pb.Coordinator_ListReports_FullMethodName, pb.Coordinator_Retry_FullMethodName,
 }
 
 // invoke calls a method at any node, with retries. Unless the method is readOnly, it first identifies the cluster. If

@@ -30,28 +30,34 @@ func (f facts) mayLackDecision(t *pb.TransactionResponse) bool {
 // the participants for blocked sessions and unsubmitted application branches, which they tell only an operator.
 func Transaction(ctx context.Context, c *client.Client, id string, census bool) (*Explanation, error) {
 	t, err := c.Get(ctx, &pb.GetRequest{Id: id})
-	var explanation *Explanation
-	switch {
-	case err == nil:
-		return explain(t, collectFacts(ctx, c, t, census), time.Now()), nil
-	case rpc.ReasonOf(err) == rpc.ReasonMayHaveCommitted:
-		explanation = explainLost(id, rpc.FromError(err))
-	case rpc.ReasonOf(err) == rpc.ReasonNotFound:
-		orphans, _ := Orphans(ctx, c)
-		explanation = explainUnknown(id, orphans)
-	default:
+	lost, unknown := rpc.ReasonOf(err) == rpc.ReasonMayHaveCommitted, rpc.ReasonOf(err) == rpc.ReasonNotFound
+	if err != nil && !lost && !unknown {
 		return nil, err
 	}
-	if census {
-		censuses, _ := CollectCensus(ctx, c, nil)
-		explanation.describeRuns(censuses)
+	details, _ := c.Details(ctx, id)
+
+	var e *Explanation
+	switch {
+	case lost:
+		e = explainLost(id, rpc.FromError(err))
+	case unknown:
+		orphans, _ := Orphans(ctx, c)
+		e = explainUnknown(id, orphans)
+	default:
+		e = explain(t, collectFacts(ctx, c, t, details, census), time.Now())
 	}
-	return explanation, nil
+	if census && err != nil {
+		censuses, _ := CollectCensus(ctx, c, nil)
+		e.describeRuns(censuses)
+	}
+
+	e.describeSplits(details.GetSplits())
+	return e, nil
 }
 
-func collectFacts(ctx context.Context, c *client.Client, t *pb.TransactionResponse, census bool) facts {
-	f := facts{registry: map[string]*pb.ParticipantInfo{}}
-	if f.details, _ = c.Details(ctx, t.GetId()); Finished(t) {
+func collectFacts(ctx context.Context, c *client.Client, t *pb.TransactionResponse, details *pb.DetailsResponse, census bool) facts {
+	f := facts{details: details, registry: map[string]*pb.ParticipantInfo{}}
+	if Finished(t) {
 		return f
 	}
 	all, _ := c.ListParticipants(ctx)

@@ -1379,7 +1379,8 @@ type ResolveRequest struct {
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Stop waiting for these participants to acknowledge the decision.
 	GiveUp []string `protobuf:"bytes,2,rep,name=give_up,json=giveUp,proto3" json:"give_up,omitempty"`
-	// An operator has checked the data of the heuristic or given-up branches, so the record may expire.
+	// An operator has checked the data of the heuristic or given-up branches, so the record may expire. It also
+	// ends the alert split for this id.
 	Acknowledge bool `protobuf:"varint,3,opt,name=acknowledge,proto3" json:"acknowledge,omitempty"`
 	// The decision of a transaction whose own decision the cluster has lost (P14). The leader sends it to every branch
 	// of the id that waits for an operator. Set exactly one of give_up, acknowledge and decision.
@@ -2610,7 +2611,13 @@ type ApplicationOutcomesRequest struct {
 	// Names of prepared branches whose timeout has passed. The leader logs a refusal of each run that it does not know.
 	TimedOut []string `protobuf:"bytes,4,rep,name=timed_out,json=timedOut,proto3" json:"timed_out,omitempty"`
 	// Names of committed branches whose markers the agent has read before this call.
-	Committed     []string `protobuf:"bytes,5,rep,name=committed,proto3" json:"committed,omitempty"`
+	Committed []string `protobuf:"bytes,5,rep,name=committed,proto3" json:"committed,omitempty"`
+	// The age of each of those markers in seconds, by the database's clock. A marker without one counts as older than
+	// the retention.
+	CommittedAges []uint32 `protobuf:"varint,6,rep,packed,name=committed_ages,json=committedAges,proto3" json:"committed_ages,omitempty"`
+	// The tags of runs that have had a running branch for some time; at most 1,000. A tag is the first 16 bits of the
+	// SHA-256 of ID:RUN.
+	RunningTags   []uint32 `protobuf:"varint,7,rep,packed,name=running_tags,json=runningTags,proto3" json:"running_tags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2680,6 +2687,20 @@ func (x *ApplicationOutcomesRequest) GetCommitted() []string {
 	return nil
 }
 
+func (x *ApplicationOutcomesRequest) GetCommittedAges() []uint32 {
+	if x != nil {
+		return x.CommittedAges
+	}
+	return nil
+}
+
+func (x *ApplicationOutcomesRequest) GetRunningTags() []uint32 {
+	if x != nil {
+		return x.RunningTags
+	}
+	return nil
+}
+
 type ApplicationOutcomesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The decisions of prepared branches. A branch that is in neither this list nor the next must wait.
@@ -2687,7 +2708,9 @@ type ApplicationOutcomesResponse struct {
 	// Prepared branches whose decision the cluster may have lost. They wait for Resolve (A7).
 	Lost []string `protobuf:"bytes,2,rep,name=lost,proto3" json:"lost,omitempty"`
 	// Committed branches whose markers may be deleted (A8).
-	Finished      []string `protobuf:"bytes,3,rep,name=finished,proto3" json:"finished,omitempty"`
+	Finished []string `protobuf:"bytes,3,rep,name=finished,proto3" json:"finished,omitempty"`
+	// ID:RUN of recent holding runs that have one of running_tags, and are decided or refused (A9).
+	EndedRuns     []string `protobuf:"bytes,4,rep,name=ended_runs,json=endedRuns,proto3" json:"ended_runs,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2739,6 +2762,13 @@ func (x *ApplicationOutcomesResponse) GetLost() []string {
 func (x *ApplicationOutcomesResponse) GetFinished() []string {
 	if x != nil {
 		return x.Finished
+	}
+	return nil
+}
+
+func (x *ApplicationOutcomesResponse) GetEndedRuns() []string {
+	if x != nil {
+		return x.EndedRuns
 	}
 	return nil
 }
@@ -3950,18 +3980,22 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\boutcomes\x18\x01 \x03(\v2\x1b.concordat.v1.BranchOutcomeR\boutcomes\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06leader\x18\x03 \x01(\bR\x06leader\x12+\n" +
-	"\x05floor\x18\x04 \x01(\v2\x15.concordat.v1.AttemptR\x05floor\"\xb4\x01\n" +
+	"\x05floor\x18\x04 \x01(\v2\x15.concordat.v1.AttemptR\x05floor\"\xfe\x01\n" +
 	"\x1aApplicationOutcomesRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x12\x1a\n" +
 	"\bprepared\x18\x03 \x03(\tR\bprepared\x12\x1b\n" +
 	"\ttimed_out\x18\x04 \x03(\tR\btimedOut\x12\x1c\n" +
-	"\tcommitted\x18\x05 \x03(\tR\tcommitted\"\x8e\x01\n" +
+	"\tcommitted\x18\x05 \x03(\tR\tcommitted\x12%\n" +
+	"\x0ecommitted_ages\x18\x06 \x03(\rR\rcommittedAges\x12!\n" +
+	"\frunning_tags\x18\a \x03(\rR\vrunningTags\"\xad\x01\n" +
 	"\x1bApplicationOutcomesResponse\x12?\n" +
 	"\tdecisions\x18\x01 \x03(\v2!.concordat.v1.ApplicationDecisionR\tdecisions\x12\x12\n" +
 	"\x04lost\x18\x02 \x03(\tR\x04lost\x12\x1a\n" +
-	"\bfinished\x18\x03 \x03(\tR\bfinished\"\x0f\n" +
+	"\bfinished\x18\x03 \x03(\tR\bfinished\x12\x1d\n" +
+	"\n" +
+	"ended_runs\x18\x04 \x03(\tR\tendedRuns\"\x0f\n" +
 	"\rStatusRequest\"\x97\x01\n" +
 	"\bNodeInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +

@@ -141,6 +141,11 @@ type StatisticsResponse struct {
 	// The time from Submit to the decision while this node led, in ascending buckets. The last bucket also counts all
 	// longer times.
 	Latency []*LatencyBucket `protobuf:"bytes,8,rep,name=latency,proto3" json:"latency,omitempty"`
+	// The interactive transactions whose callers have reported a rollback while this node led, by the name of the
+	// Report.Failure. They have no decision, so aborts does not count them.
+	Rollbacks map[string]uint64 `protobuf:"bytes,15,rep,name=rollbacks,proto3" json:"rollbacks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The interactive transactions that committed after a retry while this node led.
+	Retried uint64 `protobuf:"varint,16,opt,name=retried,proto3" json:"retried,omitempty"`
 	// For an operator: this node, and the processes that are connected to it.
 	Trusts []*Trust `protobuf:"bytes,12,rep,name=trusts,proto3" json:"trusts,omitempty"`
 	// Only the leader sets the remaining fields.
@@ -243,6 +248,20 @@ func (x *StatisticsResponse) GetLatency() []*LatencyBucket {
 		return x.Latency
 	}
 	return nil
+}
+
+func (x *StatisticsResponse) GetRollbacks() map[string]uint64 {
+	if x != nil {
+		return x.Rollbacks
+	}
+	return nil
+}
+
+func (x *StatisticsResponse) GetRetried() uint64 {
+	if x != nil {
+		return x.Retried
+	}
+	return 0
 }
 
 func (x *StatisticsResponse) GetTrusts() []*Trust {
@@ -393,7 +412,10 @@ type DetailsResponse struct {
 	// The unfinished transaction that held the lock in this one's last conflict, if the participant named it.
 	BlockedBy string `protobuf:"bytes,3,opt,name=blocked_by,json=blockedBy,proto3" json:"blocked_by,omitempty"`
 	// At most 20 undecided transactions that are blocked by this one.
-	Blocks        []string `protobuf:"bytes,4,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	Blocks []string `protobuf:"bytes,4,rep,name=blocks,proto3" json:"blocks,omitempty"`
+	// The branches of this id that have committed against the decision, each PARTICIPANT=BRANCH, until an operator
+	// acknowledges them (A8).
+	Splits        []string `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -456,6 +478,13 @@ func (x *DetailsResponse) GetBlocks() []string {
 	return nil
 }
 
+func (x *DetailsResponse) GetSplits() []string {
+	if x != nil {
+		return x.Splits
+	}
+	return nil
+}
+
 var File_concordat_v1_inspection_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_inspection_proto_rawDesc = "" +
@@ -465,7 +494,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x05Trust\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x10\n" +
 	"\x03cas\x18\x02 \x03(\tR\x03cas\x12\x16\n" +
-	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xba\x05\n" +
+	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xe1\x06\n" +
 	"\x12StatisticsResponse\x124\n" +
 	"\x06status\x18\x01 \x01(\v2\x1c.concordat.v1.StatusResponseR\x06status\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x1a\n" +
@@ -474,7 +503,9 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x0euptime_seconds\x18\x05 \x01(\x01R\ruptimeSeconds\x12\x18\n" +
 	"\acommits\x18\x06 \x01(\x04R\acommits\x12D\n" +
 	"\x06aborts\x18\a \x03(\v2,.concordat.v1.StatisticsResponse.AbortsEntryR\x06aborts\x125\n" +
-	"\alatency\x18\b \x03(\v2\x1b.concordat.v1.LatencyBucketR\alatency\x12+\n" +
+	"\alatency\x18\b \x03(\v2\x1b.concordat.v1.LatencyBucketR\alatency\x12M\n" +
+	"\trollbacks\x18\x0f \x03(\v2/.concordat.v1.StatisticsResponse.RollbacksEntryR\trollbacks\x12\x18\n" +
+	"\aretried\x18\x10 \x01(\x04R\aretried\x12+\n" +
 	"\x06trusts\x18\f \x03(\v2\x13.concordat.v1.TrustR\x06trusts\x12\x1c\n" +
 	"\tpreparing\x18\t \x01(\rR\tpreparing\x12\x19\n" +
 	"\bin_doubt\x18\n" +
@@ -484,6 +515,9 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\rpause_seconds\x18\x0e \x01(\x01H\x01R\fpauseSeconds\x88\x01\x01\x1a9\n" +
 	"\vAbortsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a<\n" +
+	"\x0eRollbacksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01B\x12\n" +
 	"\x10_disk_free_ratioB\x10\n" +
 	"\x0e_pause_seconds\"?\n" +
@@ -491,13 +525,14 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\aseconds\x18\x01 \x01(\x01R\aseconds\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\" \n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\x94\x01\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\xac\x01\n" +
 	"\x0fDetailsResponse\x12%\n" +
 	"\x0edecision_index\x18\x01 \x01(\x04R\rdecisionIndex\x12#\n" +
 	"\rdecision_term\x18\x02 \x01(\x04R\fdecisionTerm\x12\x1d\n" +
 	"\n" +
 	"blocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x16\n" +
-	"\x06blocks\x18\x04 \x03(\tR\x06blocks2\xa5\x01\n" +
+	"\x06blocks\x18\x04 \x03(\tR\x06blocks\x12\x16\n" +
+	"\x06splits\x18\x05 \x03(\tR\x06splits2\xa5\x01\n" +
 	"\n" +
 	"Inspection\x12O\n" +
 	"\n" +
@@ -516,7 +551,7 @@ func file_concordat_v1_inspection_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_inspection_proto_rawDescData
 }
 
-var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*StatisticsRequest)(nil),  // 0: concordat.v1.StatisticsRequest
 	(*Trust)(nil),              // 1: concordat.v1.Trust
@@ -525,22 +560,24 @@ var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*DetailsRequest)(nil),     // 4: concordat.v1.DetailsRequest
 	(*DetailsResponse)(nil),    // 5: concordat.v1.DetailsResponse
 	nil,                        // 6: concordat.v1.StatisticsResponse.AbortsEntry
-	(*StatusResponse)(nil),     // 7: concordat.v1.StatusResponse
+	nil,                        // 7: concordat.v1.StatisticsResponse.RollbacksEntry
+	(*StatusResponse)(nil),     // 8: concordat.v1.StatusResponse
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
-	7, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
+	8, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
 	6, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
 	3, // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
-	1, // 3: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
-	0, // 4: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	4, // 5: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	2, // 6: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	5, // 7: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	6, // [6:8] is the sub-list for method output_type
-	4, // [4:6] is the sub-list for method input_type
-	4, // [4:4] is the sub-list for extension type_name
-	4, // [4:4] is the sub-list for extension extendee
-	0, // [0:4] is the sub-list for field type_name
+	7, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
+	1, // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
+	0, // 5: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	4, // 6: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	2, // 7: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	5, // 8: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	7, // [7:9] is the sub-list for method output_type
+	5, // [5:7] is the sub-list for method input_type
+	5, // [5:5] is the sub-list for extension type_name
+	5, // [5:5] is the sub-list for extension extendee
+	0, // [0:5] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }
@@ -556,7 +593,7 @@ func file_concordat_v1_inspection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_inspection_proto_rawDesc), len(file_concordat_v1_inspection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -7,6 +7,7 @@ package receipt
 import (
 	"crypto/sha256"
 	"encoding/base64"
+	"encoding/binary"
 	"fmt"
 	"regexp"
 	"strconv"
@@ -34,6 +35,19 @@ func Digest(text string) string {
 	sum := sha256.Sum256([]byte(text))
 	return base64.RawURLEncoding.EncodeToString(sum[:])[:10]
 }
+
+// RunHash returns the first 64 bits of the SHA-256 of ID:RUN.
+func RunHash(run string) uint64 {
+	sum := sha256.Sum256([]byte(run))
+	return binary.BigEndian.Uint64(sum[:])
+}
+
+// RunTag returns the first 16 bits of RunHash. It is all that every database can show about the run of a branch that
+// is not prepared yet.
+func RunTag(run string) uint32 { return TagOf(RunHash(run)) }
+
+// TagOf returns the RunTag that belongs to a RunHash.
+func TagOf(hash uint64) uint32 { return uint32(hash >> 48) }
 
 // String returns concordat.CLUSTER.PARTICIPANT.GENERATION.EPOCH, with the numbers in base 36.
 func (o Owner) String() string {

@@ -57,3 +57,9 @@ func (env *testEnv) waitUntil(what string, ok func() bool) {
 	eventually.Within(env.t, waitTimeout, what, ok)
 	synctest.Wait()
 }
+
+// elapse lets exactly d of virtual time pass, and everything finish that is due by then.
+func elapse(d time.Duration) {
+	time.Sleep(d)
+	synctest.Wait()
+}

@@ -152,6 +152,6 @@ var bugs = []bug{
 		overlay.Replace("participant/internal/server/application.go", `d.Generation < generation {`, `d.Generation < generation && !mutants.On("older-generation-presumed") {`),
 	}},
 	{"marker-deleted-early", "A8", "a marker is deleted before its run is finished", []overlay.Edit{
-		overlay.Replace("node/internal/coordinator/application.go", `!m.RunUnfinished(b.ID, b.Run) {`, `(!m.RunUnfinished(b.ID, b.Run) || mutants.On("marker-deleted-early")) {`),
+		overlay.Replace("node/internal/coordinator/markers.go", `m.RunUnfinished(b.ID, b.Run):`, `m.RunUnfinished(b.ID, b.Run) && !mutants.On("marker-deleted-early"):`),
 	}},
 }

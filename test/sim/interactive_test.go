@@ -63,8 +63,8 @@ func (db remoteDB) SettleApplications(ctx context.Context, decisions []agent.App
 	return roundTrip(ctx, db, func() ([]resource.Settlement, error) { return db.DB.SettleApplications(ctx, decisions) })
 }
 
-func (db remoteDB) Markers(ctx context.Context, after string, limit int) ([]receipt.Branch, error) {
-	return roundTrip(ctx, db, func() ([]receipt.Branch, error) { return db.DB.Markers(ctx, after, limit) })
+func (db remoteDB) Markers(ctx context.Context, after string, limit int) ([]agent.Marker, error) {
+	return roundTrip(ctx, db, func() ([]agent.Marker, error) { return db.DB.Markers(ctx, after, limit) })
 }
 
 // dbOf returns the database of a receipt.
@@ -285,7 +285,10 @@ func (sim *simulation) awaitDatabases(except uint32) {
 			return slices.ContainsFunc(list, func(b receipt.Branch) bool { return b.Generation != except })
 		}
 		sim.mustPoll(maxRunTimeout+quiescenceTimeout, "no branch is prepared at "+host, func() bool { return !left(db.PreparedApplications(sim.ctx)) })
-		sim.mustPoll(quiescenceTimeout, "no marker is left at "+host, func() bool { return !left(db.Markers(sim.ctx, "", 1<<20)) })
+		sim.mustPoll(quiescenceTimeout, "no marker is left at "+host, func() bool { // a false alarm of a split would keep one
+			markers, _ := db.Markers(sim.ctx, "", 1<<20)
+			return !slices.ContainsFunc(markers, func(m agent.Marker) bool { return m.Generation != except })
+		})
 	}
 }
 

@@ -108,7 +108,7 @@ groups:
           action: Run 'concordat alerts list' for the cause and the recommended action.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodealert
       - alert: ConcordatNodeAlertCritical
-        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"history_lost|lost_decision|quarantined"}) > 0
+        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"history_lost|lost_decision|quarantined|split"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:

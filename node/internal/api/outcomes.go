@@ -59,6 +59,9 @@ func (s *Server) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOut
 	if n := len(req.GetPrepared()) + len(req.GetTimedOut()) + len(req.GetCommitted()); n > maxInquiry {
 		return nil, rpc.FieldErrorf("prepared", fmt.Sprintf("at most %d names, together with timed_out and committed", maxInquiry), "%d", n)
 	}
+	if n := len(req.GetRunningTags()); n > maxInquiry {
+		return nil, rpc.FieldErrorf("running_tags", fmt.Sprintf("at most %d", maxInquiry), "%d", n)
+	}
 	if err := fsm.CheckParticipant("participant", req.GetParticipant()); err != nil {
 		return nil, err
 	}

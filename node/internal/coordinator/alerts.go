@@ -30,12 +30,14 @@ const (
 	alertLost        = "lost_decision"  // the decision of a transaction may have been lost with the history (ADR 0028)
 	alertHistory     = "history_lost"   // a participant has recorded more than the log has, and no operator has acknowledged it
 	alertQuarantined = "quarantined"    // a participant has claimed that a second time (ADR 0050)
+	alertSplit       = "split"          // a marker contradicts the log, and no operator has acknowledged it
 )
 
 // Severities has the severity of each of a leader's alerts.
 var Severities = map[string]pb.Alert_Severity{
 	alertUndelivered: pb.Alert_WARNING, alertPreparing: pb.Alert_WARNING, alertEndpoint: pb.Alert_WARNING,
 	alertOperator: pb.Alert_CRITICAL, alertLost: pb.Alert_CRITICAL, alertHistory: pb.Alert_CRITICAL, alertQuarantined: pb.Alert_CRITICAL,
+	alertSplit: pb.Alert_CRITICAL,
 }
 
 // alertKey identifies an alert of one source.
@@ -160,6 +162,9 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 	}
 	for _, p := range read(l, (*fsm.Machine).Participants) {
 		alerts = append(alerts, claimAlerts(p)...)
+		if len(p.Splits) > 0 {
+			alerts = append(alerts, splitAlert(p))
+		}
 		if callable(p) { // its history_lost replaces that of a claim
 			c := l.client(p.Name)
 			c.unacknowledged.Store(unacknowledged[p.Name])

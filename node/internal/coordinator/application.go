@@ -130,6 +130,10 @@ func (l *Leadership) refuseRuns(ctx context.Context, id, cause string, runs ...*
 // outcome if that is certain. A decision and a refusal are final, so it needs no Verify.
 func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Outcome, error) {
 	id, run := req.GetId(), req.GetRun()
+	if req.GetHeld() {
+		l.rememberHeldRun(ctx, id, run)
+	}
+
 	rec, refusal := l.run(id, run)
 	if rec == nil && refusal != fsm.RefusedCertain {
 		if l.historyUnchecked() {
@@ -211,7 +215,8 @@ func (l *Leadership) parseBranches(field, participant string, names ...string) (
 	return list, nil
 }
 
-// ApplicationOutcomes answers an agent about its prepared application branches (A4) and its markers (A8).
+// ApplicationOutcomes answers an agent about its prepared application branches (A4), its markers (A8) and its
+// running branches (A9).
 func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
 	participant := req.GetParticipant()
 	if id := req.GetClusterId(); id != "" && id != l.ClusterID {
@@ -230,13 +235,21 @@ func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.Applicatio
 	if err := l.Verify(ctx); err != nil {
 		return nil, err
 	}
-	checked := !l.historyUnchecked() // otherwise a run that the log lacks may have committed
-	if checked {
+
+	out := &pb.ApplicationOutcomesResponse{EndedRuns: l.endedRuns(req.GetRunningTags())}
+
+	// Until the participants have confirmed that the log is complete, a run that it lacks may have committed.
+	if !l.historyUnchecked() {
 		if err := l.refuseTimedOut(ctx, participant, timedOut); err != nil {
 			return nil, err
 		}
+		deletable, err := l.judgeMarkers(ctx, participant, committed, req.GetCommittedAges())
+		if err != nil {
+			return nil, err
+		}
+		out.Finished = deletable
 	}
-	out := &pb.ApplicationOutcomesResponse{}
+
 	for _, b := range append(prepared, timedOut...) {
 		rec, refusal := l.run(b.ID, b.Run)
 		if d, lost := l.decisionOf(participant, b, rec, refusal); d != nil {
@@ -245,14 +258,6 @@ func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.Applicatio
 			out.Lost = append(out.Lost, b.Name)
 		}
 	}
-	l.Replica.View(func(m *fsm.Machine) {
-		for _, b := range committed {
-			evidence := b.Generation > m.Generation() || b.Generation < m.Generation() && m.IDsLost()
-			if checked && !evidence && !m.RunUnfinished(b.ID, b.Run) {
-				out.Finished = append(out.Finished, b.Name)
-			}
-		}
-	})
 	return out, nil
 }
 

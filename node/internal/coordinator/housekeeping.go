@@ -37,8 +37,10 @@ func (l *Leadership) forget(r *finishTimes, warned *bool) {
 			age, largest = r.age(now, m.ForgottenFinish()), m.LargestSubmitter()
 			if m.OutcomeCount() < keep.Outcomes {
 				l.mostIDs.Store("")
+				l.retained.Store(int64(min(keep.Age, age)))
 			} else {
 				l.mostIDs.Store(largest)
+				l.retained.Store(int64(min(keep.Age, age, now))) // an earlier leader may have dropped young ids too
 			}
 		})
 		short := keep.Age - min(keep.Age, age)
@@ -56,6 +58,9 @@ func (l *Leadership) forget(r *finishTimes, warned *bool) {
 		}
 	}
 }
+
+// retainedFor returns an age up to which the state has the outcome of every finished transaction.
+func (l *Leadership) retainedFor() time.Duration { return time.Duration(l.retained.Load()) }
 
 // finishTimes maps ages to log indexes by sampling the index of the newest Finish over time.
 type finishTimes struct {

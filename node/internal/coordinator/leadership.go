@@ -23,6 +23,7 @@ type Leadership struct {
 	ctx           context.Context
 	end           context.CancelFunc // cancels ctx
 	mostIDs       atomic.Value       // string: the identity with the most ids while Retention.Outcomes is reached, or ""
+	retained      atomic.Int64       // see retainedFor
 	ending        atomic.Bool        // a new generation is being logged
 	claiming      chan struct{}      // a mutex that proposeGeneration holds while it waits for the log
 	Term          uint64
@@ -46,6 +47,7 @@ type Leadership struct {
 	alerts    AlertSet // of the cluster
 	conflicts conflictState
 	backlog   backlog
+	heldRuns  recent[heldRun]
 	reports   *reports
 	reach     sync.Map // twophase.Reach by participant, for drivers: they must not take mu
 
@@ -64,6 +66,10 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 	}
 	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Reach: l.reachOf, Backlog: l.inactive.Load}
 	c.Replica.View(func(m *fsm.Machine) { l.ClusterID, l.generation = m.ClusterID(), m.Generation() })
+	l.heldRuns.perCaller = keptHeldRuns
+	if read(l, (*fsm.Machine).OutcomeCount) < c.Config.Retention.Outcomes {
+		l.retained.Store(int64(c.Config.Retention.Age))
+	}
 	l.clusterDigest = receipt.Digest(l.ClusterID)
 	return l
 }

@@ -119,6 +119,13 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 	if req.GetDecision() != pb.Outcome_OUTCOME_UNSPECIFIED {
 		return l.resolveLost(ctx, req, rec)
 	}
+	if req.GetAcknowledge() {
+		// The transaction may have a heuristic outcome too. One command acknowledges both.
+		split, err := l.acknowledgeSplits(ctx, req.GetId())
+		if done := split != nil && !split.NeedsOperator(); done || err != nil {
+			return TransactionView{Record: split}, err
+		}
+	}
 	return l.resolve(ctx, req, rec)
 }
 

@@ -2,7 +2,6 @@ package coordinator
 
 import (
 	"maps"
-	"slices"
 	"sync"
 )
 
@@ -62,14 +61,18 @@ func (r *recent[T]) addCallerLocked(caller string) *ring[T] {
 	return r.callers[caller]
 }
 
-// all returns the values of all callers, in no particular order.
-func (r *recent[T]) all() []T {
+// find returns the values that match, but only the newest limit of each caller. match must be fast, because add waits.
+func (r *recent[T]) find(limit int, match func(T) bool) (found []T) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	var lists [][]T
 	for _, own := range r.callers {
-		lists = append(lists, own.values)
+		full := len(found) + limit
+		for i := len(own.values) - 1; i >= 0 && len(found) < full; i-- {
+			if value := own.values[(own.oldest+i)%len(own.values)]; match(value) {
+				found = append(found, value)
+			}
+		}
 	}
-	return slices.Concat(lists...)
+	return found
 }

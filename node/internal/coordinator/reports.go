@@ -112,16 +112,16 @@ func (l *Leadership) reportDecision(t *transaction, rec *fsm.Txn) {
 
 // ListReports returns the newest reports that match req, and whose ids the caller may see.
 func (l *Leadership) ListReports(caller *access.Caller, req *pb.ListReportsRequest) *pb.ListReportsResponse {
-	list := append(l.reports.rolledBack.all(), l.reports.retried.all()...)
+	limit := int(req.GetLimit())
+	wanted := func(r *reported) bool { return caller.SeesID(r.id) && r.matches(req) }
+	list := append(l.reports.rolledBack.find(limit+1, wanted), l.reports.retried.find(limit+1, wanted)...)
 	if !req.GetFailed() {
-		list = append(list, l.reports.committed.all()...)
+		list = append(list, l.reports.committed.find(limit+1, wanted)...)
 	}
-	list = slices.DeleteFunc(list, func(r *reported) bool { return !caller.SeesID(r.id) || !r.matches(req) })
 	slices.SortFunc(list, func(a, b *reported) int { return cmp.Or(b.endedAt.Compare(a.endedAt), cmp.Compare(a.id, b.id)) })
 
-	limit := min(len(list), int(req.GetLimit()))
 	out := &pb.ListReportsResponse{More: len(list) > limit}
-	for _, r := range list[:limit] {
+	for _, r := range list[:min(len(list), limit)] {
 		outcome, logged := l.outcomeOfReport(r)
 		out.Transactions = append(out.Transactions, &pb.ReportedTransaction{
 			Id: r.id, Caller: r.caller, EndedAt: timestamppb.New(r.endedAt), Outcome: outcome, Logged: logged, Report: r.report, Reason: r.reason,

@@ -33,6 +33,9 @@ func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (Transac
 	if err != nil {
 		return TransactionView{}, err
 	}
+	if req.GetHeld() && req.GetRun() != "" {
+		l.rememberHeldRun(ctx, req.GetId(), req.GetRun())
+	}
 	content, digests := twophase.ContentDigest(twophase.Branches(req))
 	if req.GetRun() != "" && len(applications) == 0 { // no receipt names the run
 		content = fsm.DigestOf(append(content[:], req.GetRun()...))

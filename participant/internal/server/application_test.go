@@ -129,10 +129,13 @@ func (a *applications) SettleApplications(ctx context.Context, decisions []sqldb
 	return results, nil
 }
 
-func (a *applications) Markers(_ context.Context, after string, limit int) ([]receipt.Branch, error) {
+func (a *applications) Markers(_ context.Context, after string, limit int) (markers []sqldb.Marker, _ error) {
 	list := slices.SortedFunc(maps.Values(a.markers.all()), func(x, y receipt.Branch) int { return cmp.Compare(x.Name, y.Name) })
 	list = slices.DeleteFunc(list, func(b receipt.Branch) bool { return b.Name <= after })
-	return list[:min(len(list), limit)], nil
+	for _, b := range list[:min(len(list), limit)] {
+		markers = append(markers, sqldb.Marker{Branch: b})
+	}
+	return markers, nil
 }
 
 func (a *applications) DeleteMarkers(_ context.Context, branches []receipt.Branch) error {

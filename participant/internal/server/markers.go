@@ -44,23 +44,32 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 	// Markers of a former cluster stay. The leader would reject the whole question for one of them.
 	cluster, err := s.clusterID(ctx)
 	owned := s.owns(cluster)
-	if page = slices.DeleteFunc(page, func(b receipt.Branch) bool { return !owned(b) }); err != nil || len(page) == 0 {
+	if page = slices.DeleteFunc(page, func(m sqldb.Marker) bool { return !owned(m.Branch) }); err != nil || len(page) == 0 {
 		return next, err
 	}
+
 	req := &pb.ApplicationOutcomesRequest{}
-	for _, b := range page {
-		req.Committed = append(req.Committed, b.Name)
+	for _, m := range page {
+		req.Committed = append(req.Committed, m.Name)
+		req.CommittedAges = append(req.CommittedAges, uint32(max(m.Age, 0)/time.Second))
 	}
 	resp, err := s.askLeader(ctx, req)
 	if err != nil {
 		return "", err
 	}
+
 	finished := setOf(resp.GetFinished())
-	if page = slices.DeleteFunc(page, func(b receipt.Branch) bool { return !finished[b.Name] }); len(page) > 0 {
-		if err := db.DeleteMarkers(ctx, page); err != nil {
+	var deletable []receipt.Branch
+	for _, m := range page {
+		if finished[m.Name] {
+			deletable = append(deletable, m.Branch)
+		}
+	}
+	if len(deletable) > 0 {
+		if err := db.DeleteMarkers(ctx, deletable); err != nil {
 			return "", err
 		}
-		s.metrics.forgotten.Add(float64(len(page)))
+		s.metrics.forgotten.Add(float64(len(deletable)))
 	}
 	return next, nil
 }

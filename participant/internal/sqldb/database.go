@@ -4,6 +4,7 @@ package sqldb
 import (
 	"context"
 	"errors"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -49,11 +50,28 @@ type ApplicationDatabase interface {
 	//   - A branch that could not be settled now, for example because its caller is settling it, gets a Settlement
 	//     with only a Message.
 	SettleApplications(ctx context.Context, decisions []ApplicationDecision) ([]resource.Settlement, error)
-	// Markers returns the names of at most limit committed branches of this participant, in ascending order and greater
+	// Markers returns the markers of at most limit committed branches of this participant, in ascending order and greater
 	// than after. It omits a marker that a service watches until 60 s after the branch's timeout (A8).
-	Markers(ctx context.Context, after string, limit int) ([]receipt.Branch, error)
+	Markers(ctx context.Context, after string, limit int) ([]Marker, error)
 	// DeleteMarkers deletes the markers of branches. It never waits for a prepared branch.
 	DeleteMarkers(ctx context.Context, branches []receipt.Branch) error
+}
+
+// Marker is the row that a committed application branch has left.
+type Marker struct {
+	receipt.Branch
+	// Age is the time since the branch began, by the database's clock.
+	Age time.Duration
+}
+
+// HoldEnder is an optional interface for an ApplicationDatabase that can end the sessions of lost holds (A9). The
+// Server never calls its methods concurrently.
+type HoldEnder interface {
+	// LongRunning returns the receipt.RunTag of each application branch that has been running for about half a second
+	// and is not prepared. It may return other tags too. The Server calls it twice a second.
+	LongRunning(ctx context.Context) (tags []uint32, err error)
+	// EndRuns ends the sessions that run a branch of one of the runs, each ID:RUN, and returns their ids.
+	EndRuns(ctx context.Context, runs []string) (sessions []uint64, err error)
 }
 
 // SessionEnder is an optional interface for an ApplicationDatabase whose own timeouts do not limit a whole branch (L9).

@@ -1,6 +1,6 @@
 // Package appdb is a database in memory in which tests prepare application branches. It is not public: its API may
 // change in any release. It stands for PostgreSQL or MySQL behind an agent.Server, and outlives that server. It has no
-// data and no locks, and accepts no payloads. It uses no clock and no randomness, so a simulation can repeat it.
+// data and no locks, and accepts no payloads. It uses no randomness, so a simulation can repeat it.
 package appdb
 
 import (
@@ -48,7 +48,7 @@ type data struct {
 	epoch    uint32
 	accepted int // the instance that the data are bound to
 	branches map[string]State
-	markers  map[string]bool
+	markers  map[string]time.Time // when each was written
 }
 
 func (d data) clone() data {
@@ -60,7 +60,7 @@ var _ agent.ApplicationDatabase = (*DB)(nil)
 
 // New returns the empty database of a participant.
 func New(name string) *DB {
-	return &DB{name: name, data: data{epoch: 1, branches: map[string]State{}, markers: map[string]bool{}}}
+	return &DB{name: name, data: data{epoch: 1, branches: map[string]State{}, markers: map[string]time.Time{}}}
 }
 
 func (db *DB) lock() (unlock func()) {
@@ -94,7 +94,7 @@ func (db *DB) settle(name string, commit bool) {
 	switch {
 	case db.branches[name] != Prepared:
 	case commit:
-		db.branches[name], db.markers[name] = Committed, true
+		db.branches[name], db.markers[name] = Committed, time.Now()
 	default:
 		db.branches[name] = RolledBack
 	}
@@ -144,6 +144,7 @@ func (db *DB) SettleApplications(_ context.Context, decisions []agent.Applicatio
 	defer db.lock()()
 	results := make([]resource.Settlement, len(decisions))
 	for i, d := range decisions {
+		_, marked := db.markers[d.Name]
 		switch prepared := db.branches[d.Name] == Prepared; {
 		case db.instance != db.accepted:
 			results[i].Message = "the instance is not accepted"
@@ -151,7 +152,7 @@ func (db *DB) SettleApplications(_ context.Context, decisions []agent.Applicatio
 			results[i].Message = "another session holds the branch"
 		case prepared && d.Presumed && d.Epoch != db.epoch:
 			results[i] = agent.Kept
-		case prepared, d.Commit == db.markers[d.Name]:
+		case prepared, d.Commit == marked:
 			db.settle(d.Name, d.Commit)
 			results[i] = resource.Done
 		case d.Commit:
@@ -164,10 +165,13 @@ func (db *DB) SettleApplications(_ context.Context, decisions []agent.Applicatio
 }
 
 // Markers implements agent.ApplicationDatabase.
-func (db *DB) Markers(_ context.Context, after string, limit int) ([]receipt.Branch, error) {
+func (db *DB) Markers(_ context.Context, after string, limit int) (markers []agent.Marker, _ error) {
 	defer db.lock()()
 	list := parse(slices.DeleteFunc(slices.Collect(maps.Keys(db.markers)), func(name string) bool { return name <= after }))
-	return list[:min(len(list), limit)], nil
+	for _, b := range list[:min(len(list), limit)] {
+		markers = append(markers, agent.Marker{Branch: b, Age: time.Since(db.markers[b.Name])})
+	}
+	return markers, nil
 }
 
 // DeleteMarkers implements agent.ApplicationDatabase.

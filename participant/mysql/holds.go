@@ -1,0 +1,109 @@
+package mysql
+
+import (
+	"context"
+	"crypto/sha256"
+	"fmt"
+	"maps"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+)
+
+// User-level locks cannot be listed, only tried by name. So a running branch spells out what the agent needs in names
+// that take few tries. concordat_begin_branch builds them:
+//
+//	START = concordat:DATABASE:SESSION:sTICK    when the branch began; one try for each session and tick
+//	START:1XX and START:2YY                     the two bytes of its run's tag; 512 tries, only for a long branch
+//	concordat:HASH:SLOT                         its run; 65 tries, only for an ended run with that tag
+
+var _ sqldb.HoldEnder = (*manager)(nil)
+
+// runSlots is the number of locks of a run: one for an ordinary branch, and 64 for independent ones.
+const runSlots = 65
+
+// longRunning is what LongRunning has found so far.
+type longRunning struct {
+	tags      map[string]uint32 // by the name of the start lock
+	triedTick int64
+}
+
+// LongRunning returns the tags of the branches that began at least 0.2 s ago.
+func (m *manager) LongRunning(ctx context.Context) ([]uint32, error) {
+	if !m.applications {
+		return nil, nil
+	}
+
+	remaining, err := m.holdersOf(ctx, slices.Collect(maps.Keys(m.longRunning.tags)))
+	if err != nil {
+		return nil, err
+	}
+	tags := map[string]uint32{}
+	for start := range remaining {
+		tags[start] = m.longRunning.tags[start]
+	}
+
+	begun, last, err := m.findTickLocks(ctx, "s", m.longRunning.triedTick)
+	if err != nil {
+		return nil, wrap("find running branches", err)
+	}
+	for start := range begun {
+		if tags[start], err = m.readTag(ctx, start); err != nil {
+			return nil, err
+		}
+	}
+
+	m.longRunning = longRunning{tags: tags, triedTick: last}
+	return slices.Collect(maps.Values(tags)), nil
+}
+
+// sqlHexDigits is a table of the sixteen digits.
+var sqlHexDigits = sqlTable("digit", strings.Split("0123456789abcdef", ""))
+
+// readTag returns the tag of the branch with the given start lock. If that has just ended, the result is another tag,
+// which does no harm.
+func (m *manager) readTag(ctx context.Context, start string) (tag uint32, err error) {
+	err = m.control.QueryRowContext(ctx, "SELECT CONV(COALESCE(LEFT(GROUP_CONCAT(high.digit, low.digit ORDER BY place SEPARATOR ''), 4), '0'), 16, 10)"+
+		" FROM "+sqlTable("place", []string{"1", "2"})+" AS places, "+sqlHexDigits+" AS high, "+sqlHexDigits+" AS low"+
+		" WHERE IS_USED_LOCK(CONCAT('"+start+":', place, high.digit, low.digit)) IS NOT NULL").Scan(&tag)
+	return tag, wrap("read the tag of a running branch", err)
+}
+
+// EndRuns kills the sessions that hold a lock of one of the runs.
+func (m *manager) EndRuns(ctx context.Context, runs []string) ([]uint64, error) {
+	var locks []string
+	for _, run := range runs {
+		hash := sha256.Sum256([]byte(m.server.schema + "/" + run))
+		prefix := fmt.Sprintf("concordat:%x:", hash[:16])
+		for slot := range runSlots {
+			locks = append(locks, prefix+strconv.Itoa(slot))
+		}
+	}
+
+	holders, err := m.holdersOf(ctx, locks)
+	if err != nil {
+		return nil, err
+	}
+	return m.killHolders(ctx, holders)
+}
+
+// holdersOf returns the session of each of the locks that is held.
+func (m *manager) holdersOf(ctx context.Context, locks []string) (map[string]uint64, error) {
+	holders := map[string]uint64{}
+	for batch := range slices.Chunk(locks, maxKeys) {
+		found, err := mapping[uint64](ctx, m.control, "SELECT name, COALESCE(IS_USED_LOCK(name), 0) FROM "+sqlTable("name", batch)+" AS locks")
+		if err != nil {
+			return nil, wrap("try the locks of running branches", err)
+		}
+		maps.Copy(holders, found)
+	}
+	maps.DeleteFunc(holders, func(_ string, session uint64) bool { return session == 0 })
+	return holders, nil
+}
+
+// sqlTable returns a derived table with one column. The values must be safe in a literal.
+func sqlTable(column string, values []string) string {
+	return "(SELECT '" + strings.Join(values, "' AS "+column+" UNION ALL SELECT '") + "' AS " + column + ")"
+}

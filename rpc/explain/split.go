@@ -1,0 +1,32 @@
+package explain
+
+import (
+	"slices"
+	"strings"
+)
+
+// Split is the State of a transaction with a branch that has committed against the decision, until an operator
+// acknowledges that.
+const Split = "SPLIT"
+
+// describeSplits replaces the summary and the advice if there are splits, because they would say that all is well.
+func (e *Explanation) describeSplits(splits []string) {
+	if len(splits) == 0 {
+		return
+	}
+
+	var participants []string
+	for _, split := range splits {
+		participant, branch, _ := strings.Cut(split, "=")
+		participants = append(participants, participant)
+		e.addEvent("delivery", nil, "%s has COMMITTED the branch %s, which had to roll back", participant, branch)
+	}
+	where := strings.Join(slices.Compact(participants), ", ")
+
+	e.State = Split
+	e.Summary = "a branch at " + where + " has committed although it had to roll back, so the databases may disagree."
+	e.Advice = nil
+	e.advise("", "Undo the writes of that branch at %s. Concordat does not know them; the application's log may, under this id.", where)
+	e.advise("", "Find out who has committed it: search the database's log for COMMIT PREPARED or XA COMMIT with the branch's name.")
+	e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, end the alert:")
+}
