@@ -2,59 +2,84 @@ package concordat
 
 import (
 	"context"
+	"net/http"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// The headers that an adapter passes between caller and service.
+// The headers that callers and services exchange.
 const (
 	TransactionHeader = "Concordat-Transaction" // of a request
 	ReceiptsHeader    = "Concordat-Receipts"    // of its response
 )
 
-// An OutgoingCall is one request to a service; see [StartCall]. It is not safe for concurrent use.
-type OutgoingCall struct {
-	// Header replaces the request's [TransactionHeader]. If it is empty, as for [Local] work, remove that header: a proxy
-	// may have copied it from the incoming request.
-	Header string
+// A Call is one request to a service. It is for adapters of clients that cannot use [Transport].
+// A request that follows a redirect is a call of its own.
+type Call struct {
+	// Header has the application's headers, or the metadata of an RPC, with canonical names. It is not modified.
+	Header http.Header
+	// Send sends the request once, without following redirects. It is called again if no handler has run, because the
+	// service was busy or another replica holds the transaction's work. Give the application the last response.
+	Send func(context.Context, Attempt) Reply
+	// Repeatable says that Send can send the body again even without [Attempt.KeepBody].
+	Repeatable bool
+	// EndHold sends an OPTIONS request without a body to the same URL. It may be called from any goroutine until the
+	// transaction ends. If it is nil, the call fails in a transaction [WithHold].
+	EndHold func(context.Context, Attempt) Reply
 
-	call *request.Call // nil if the call takes no part, or is finished
+	// Redirects has the values of [ReceiptsHeader] of the redirects that have led to this call. If the call fails, their
+	// work does not commit either.
+	Redirects []string
+	// CrossOrigin says that a redirect has led to a host to which the client would not forward credentials. In a
+	// transaction, the call then fails instead of revealing the signed header.
+	CrossOrigin bool
 }
 
-// StartCall begins a call to a service. It is for adapters of clients that cannot use [Transport]. Each request is a
-// call of its own, also one that follows a redirect.
-//
-// If the call is nil, ctx has nothing to do with a transaction: send the request unchanged. Otherwise the run cannot
-// commit until the call is finished. After an error, do not send the request.
-func StartCall(ctx context.Context) (*OutgoingCall, error) {
+// An Attempt says how to send a [Call] once.
+type Attempt struct {
+	// Header replaces all headers of the request. If it is nil, send the request unchanged.
+	Header http.Header
+	// KeepBody asks to keep the body in memory, because further attempts may follow.
+	KeepBody bool
+	// NewConnection asks to stop reusing connections if the client can, so that a load balancer chooses again.
+	NewConnection bool
+}
+
+// A Reply describes the response to an [Attempt].
+type Reply struct {
+	// Status is the HTTP status, or 0 if there is no response. An RPC must preserve the statuses of an [Answer], and may
+	// use 500 for all other errors.
+	Status int
+	// Receipts has all values of [ReceiptsHeader].
+	Receipts []string
+	// Describe returns the target, the status and the start of the body, for an error. It is called only if the
+	// application will not get the response, and may be nil.
+	Describe func() string
+}
+
+// Do makes the call in the run of ctx. Outside a run it only calls Send once.
+// Return its error to the application instead of the response; Send may not have been called.
+func (c Call) Do(ctx context.Context) error {
+	if r := request.From(ctx); r != nil {
+		return r.Call(ctx, request.Call{
+			Header: c.Header, Send: sendFunc(c.Send), EndHold: sendFunc(c.EndHold),
+			Repeatable: c.Repeatable, Redirects: c.Redirects, CrossOrigin: c.CrossOrigin,
+		})
+	}
+
+	var attempt Attempt
 	if request.IsLocal(ctx) {
-		return &OutgoingCall{}, nil
+		attempt.Header = request.WithoutRun(c.Header)
 	}
-	r := request.From(ctx)
-	if r == nil {
-		return nil, nil
-	}
-
-	switch call, err := r.Call(); {
-	case err != nil:
-		return nil, err
-	case call == nil:
-		return &OutgoingCall{}, nil
-	default:
-		return &OutgoingCall{Header: call.Header.Value, call: call}, nil
-	}
+	c.Send(ctx, attempt)
+	return nil
 }
 
-// Finish records the response. status is its HTTP status, or 0 if there is none. For an RPC it is 200 after a success,
-// 403 after PERMISSION_DENIED, and otherwise 500. receipts has all values of [ReceiptsHeader].
-//
-// An error means that the run cannot commit; return it instead of the response. Only then is describe called. It should
-// return the target, the status and the start of the body.
-func (c *OutgoingCall) Finish(status int, receipts []string, describe func() string) error {
-	call := c.call
-	if call == nil {
+func sendFunc(send func(context.Context, Attempt) Reply) request.SendFunc {
+	if send == nil {
 		return nil
 	}
-	c.call = nil
-	return call.End(status, receipts, describe)
+	return func(ctx context.Context, attempt request.Attempt) request.Reply {
+		return request.Reply(send(ctx, Attempt(attempt)))
+	}
 }

@@ -47,6 +47,8 @@ type Config struct {
 	// SigningKeys are the secrets that callers and services share (CONCORDAT_SIGNING_KEYS, separated by commas). Each has
 	// at least 32 printable ASCII characters, and the first signs the calls. Without one, a run can use only its own pools.
 	SigningKeys []string
+	// Tracer records a span for each transaction, and passes it on to services and nodes. It may be nil.
+	Tracer Tracer
 }
 
 // A Client begins and commits transactions. It is safe for concurrent use; a process needs one.
@@ -57,6 +59,7 @@ type Client struct {
 	closed    context.Context
 	close     func()
 	keys      header.Keys
+	tracer    Tracer
 	suspects  suspects
 	test      *testCluster // nil except in test mode
 
@@ -106,7 +109,7 @@ func NewClient(config Config) (*Client, error) {
 		return nil, err
 	}
 
-	c := &Client{token: config.Token, keys: keys}
+	c := &Client{token: config.Token, keys: keys, tracer: orNoTracer(config.Tracer)}
 	for _, node := range config.Nodes {
 		u, err := url.Parse(node)
 		switch {
@@ -215,6 +218,8 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 	if c.token != "" {
 		req.Header["Authorization"] = []string{"Bearer " + c.token}
 	}
+	c.tracer.Inject(ctx, req.Header)
+
 	resp, err := c.transport.RoundTrip(req)
 	if err != nil {
 		return &tryError{Message: url, cause: err}

@@ -11,7 +11,7 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// submission is the body of a Submit or a Release.
+// submission is the body of a Submit, a Release or a Report.
 type submission struct {
 	ID          string            `json:"id,omitempty"`
 	Run         string            `json:"run,omitempty"`
@@ -22,6 +22,8 @@ type submission struct {
 	Receipts    []string          `json:"receipts,omitempty"`
 	OwnReceipts []string          `json:"own_receipts,omitempty"`
 	Branches    []request.Payload `json:"branches,omitempty"`
+	Held        bool              `json:"held,omitempty"`
+	Report      *report           `json:"report,omitempty"`
 }
 
 // response is the response to a Submit, a Release, a Get or a Check.
@@ -98,8 +100,9 @@ func (t *transaction) abandon(ctx context.Context, st *status, r *request.Reques
 func (t *transaction) release(ctx context.Context, st *status, r *request.Request) string {
 	sum := r.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
-	body := submission{Run: r.Run, Since: st.Index, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
+	body := submission{Run: r.Run, Since: st.Index, Held: t.hold, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
 	release := &call{path: "/v1/transactions/" + t.id + ":release", body: &body}
+
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*releaseWait)
 	outcome := make(chan string, 1)
 	go func() {
@@ -111,6 +114,7 @@ func (t *transaction) release(ctx context.Context, st *status, r *request.Reques
 		}
 		outcome <- resp.Outcome
 	}()
+
 	select {
 	case o := <-outcome:
 		return o
@@ -122,23 +126,18 @@ func (t *transaction) release(ctx context.Context, st *status, r *request.Reques
 // commit submits a prepared run. It follows the table "The end of a run" of sdk/README.md.
 func (t *transaction) commit(ctx context.Context, st *status, r *request.Request) (_ Result, retry bool, _ error) {
 	sum := r.Summary()
-	body := &submission{ID: t.id, Since: st.Index, Wait: "COMPLETED", ChosenID: t.chosen, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
-	if len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0 {
+	if nothingToCommit := len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0; nothingToCommit {
 		if sum.Exposed { // a call that has failed, here or in a service, may have left a branch
 			t.release(ctx, st, r)
 		}
 		return Result{ID: t.id, Committed: true}, false, nil
 	}
-	// With a chosen id, the run tells the cluster that this is not a repetition of another call with the same payloads.
-	if sum.Exposed || t.chosen && !t.submitted {
-		body.Run = r.Run
-	}
-	if t.submitted && t.timeout > 0 {
-		body.Timeout = fmt.Sprintf("%.3fs", t.timeout.Seconds())
-	}
+
+	body := t.submission(st, r)
 	var resp response
 	submit, err := t.submit(ctx, st, r, body, &resp)
 	result := Result{ID: t.id}
+
 	switch {
 	case err == nil && resp.Outcome == "COMMIT":
 		result, err := t.complete(ctx, st, r, body, &resp)
@@ -146,10 +145,12 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 	case err == nil && resp.Outcome == "ABORT":
 		_ = r.Settle(false)
 		_, aborted := resp.result(t.id)
-		return result, resp.Reason.Code == "CONFLICT" && !t.chosen && !resp.heuristic(), aborted
+		// A logged ABORT uses up a chosen id, and after a heuristic outcome a part of the work may have committed.
+		retry = resp.Reason.Code == "CONFLICT" && !t.chosen && !resp.heuristic()
+		return result, retry, aborted
 	case err == nil:
 		err, submit.unanswered = &tryError{Message: "the response has no outcome"}, true
-	case !submit.sent:
+	case !submit.sent: // no node can decide to commit
 		t.abandon(ctx, st, r)
 		return result, false, err.asError(t.id, nil)
 	}
@@ -184,7 +185,26 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 	return result, true, err.asError(t.id, nil)
 }
 
-// submit sends the Submit. While it is unanswered and being repeated, the client starts no run (L8).
+// submission returns the body of a run's Submit.
+func (t *transaction) submission(st *status, r *request.Request) *submission {
+	sum := r.Summary()
+	body := &submission{ID: t.id, Since: st.Index, Wait: "COMPLETED", ChosenID: t.chosen, Receipts: sum.Receipts, OwnReceipts: sum.Own, Branches: sum.Payloads}
+
+	// With a chosen id, the run tells the cluster that this is not a repetition of another call with the same payloads.
+	if sum.Exposed || t.chosen && !t.submitted {
+		body.Run, body.Held, body.Report = r.Run, t.hold, t.report()
+	}
+	if t.submitted && t.timeout > 0 {
+		body.Timeout = seconds(t.timeout)
+	}
+	return body
+}
+
+// seconds formats a duration for the cluster.
+func seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) }
+
+// submit sends the Submit. While it is unanswered and being repeated, the client starts no run: each would leave
+// prepared branches that nothing can decide.
 // One with payloads may only be waiting for a vote, which must not stop the runs that do not need that participant.
 func (t *transaction) submit(ctx context.Context, st *status, r *request.Request, body *submission, resp *response) (*call, *tryError) {
 	var unblock func()
@@ -202,27 +222,34 @@ func (t *transaction) submit(ctx context.Context, st *status, r *request.Request
 	return submit, err
 }
 
-// complete commits the caller's branches of a committed run (L7). resp is nil if only a Release has told the outcome.
+// complete commits the caller's branches of a committed run, and waits for the others, so that the application can read
+// its writes. resp is nil if only a Release has told the outcome.
 func (t *transaction) complete(ctx context.Context, st *status, r *request.Request, body *submission, resp *response) (Result, error) {
-	settled := r.Settle(true) == nil
-	if !settled || resp == nil {
-		if resp == nil {
-			resp = &response{Outcome: "COMMIT", Pending: participants(body.Receipts)}
-			for _, b := range body.Branches {
-				resp.Pending = append(resp.Pending, b.Participant)
-			}
+	ownCommitted := r.Settle(true) == nil
+	othersAwaited := resp != nil
+
+	if !othersAwaited {
+		resp = &response{Outcome: "COMMIT", Pending: participants(body.Receipts)}
+		for _, b := range body.Branches {
+			resp.Pending = append(resp.Pending, b.Participant)
 		}
-		if !settled {
-			resp.Pending = append(resp.Pending, participants(body.OwnReceipts)...)
-			body.Receipts, body.OwnReceipts = slices.Concat(body.Receipts, body.OwnReceipts), nil
-		}
+	}
+	if !ownCommitted { // the agents do it, and the cluster waits for them unless the receipts are listed as the caller's own
+		resp.Pending = append(resp.Pending, participants(body.OwnReceipts)...)
+		body.Receipts, body.OwnReceipts = slices.Concat(body.Receipts, body.OwnReceipts), nil
+	}
+
+	// A repeated Submit only waits. If it fails, the transaction has still committed, and the result names what is pending.
+	if !ownCommitted || !othersAwaited {
 		ctx, cancel := context.WithTimeout(ctx, tryTimeout)
 		defer cancel()
+
 		var second response
 		if t.do(ctx, st, &call{path: "/v1/transactions", body: body}, &second) == nil && second.Outcome == "COMMIT" {
 			resp = &second
 		}
 	}
+
 	slices.Sort(resp.Pending)
 	resp.Pending = slices.Compact(resp.Pending)
 	return resp.result(t.id)

@@ -144,7 +144,7 @@ func arguments(named []driver.NamedValue) []any {
 }
 
 func (c *conn) Ping(ctx context.Context) error {
-	if r := request.From(ctx); r != nil && r.Holds(ctx, &c.pool) {
+	if r := request.From(ctx); r != nil && r.HasConnection(ctx, &c.pool) {
 		return nil // the pool may have no second connection
 	}
 	return c.outside(ctx, func(target) error { return c.held.PingContext(ctx) })
@@ -258,7 +258,7 @@ func (c *conn) send(ctx context.Context, r *request.Request, text string, args [
 			var prepared *sql.Stmt
 			// Preparing pays only for the statements of a transaction, and COPY of lib/pq needs it.
 			if s != nil && c.savepoint != nil && s.loan == c.loans {
-				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement.Branch); err != nil {
+				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
 					return err
 				}
 			}

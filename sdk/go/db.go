@@ -40,6 +40,7 @@ func WithParticipant(name string) DBOption { return func(p *request.Pool) { p.Pa
 func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
 	c.pool.Key, c.pool.Connect = db, c.connectBranch
+	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }
 	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
 	for _, option := range options {
 		option(&c.pool)

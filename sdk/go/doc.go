@@ -89,7 +89,7 @@
 //
 // The library needs Go 1.23. It is tested with net/http, gin 1.12, Echo 4.16, connect-go 1.21, GORM 1.31, sqlc, pgx 5.12,
 // lib/pq 1.12 and go-sql-driver/mysql 1.10. The modules concordatpgx and concordatgrpc, in the directories of these names,
-// add pgx pools and gRPC. An adapter for anything else needs only [Service.Join], [StartCall] and [InTransaction].
+// add pgx pools and gRPC. An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
 //
 // With Echo, an error that the handler returns rolls its work back:
 //

@@ -10,10 +10,10 @@ import (
 // The kinds of errors, for [errors.Is]. Except after ErrAlreadyCommitted and ErrUnknownOutcome, a transaction that
 // returns an error has committed nothing.
 var (
-	// ErrConflict means a lock timeout, a deadlock or a serialization failure. [Client.Transaction] returns it only when
-	// no retry is left.
+	// ErrConflict means a lock timeout, a deadlock, a serialization failure, or a service that has lost the work that it
+	// held. [Client.Transaction] retries, and returns it only when no retry is left.
 	ErrConflict = request.ErrConflict
-	// ErrSecondCall means that the run has a branch in that database already. Merge the calls, or see [Independent].
+	// ErrSecondCall means that two calls have used one database in separate database transactions. See [WithHold].
 	ErrSecondCall = request.ErrSecondCall
 	// ErrMissingReceipt means that a call succeeded without receipts, so the service may have committed its work alone.
 	ErrMissingReceipt = request.ErrMissingReceipt
@@ -29,8 +29,6 @@ var (
 	ErrUnknownOutcome = errors.New("concordat: unknown outcome")
 	// ErrNoTransaction means that the work needs a run, and its context has none or one that has ended.
 	ErrNoTransaction = request.ErrNoTransaction
-	// ErrRefused means that [Service.Join] cannot verify a transaction, or that the route refuses it.
-	ErrRefused = errors.New("concordat: transaction refused")
 	// ErrNotFound means that the cluster does not know the id. A delayed Submit may still begin it.
 	ErrNotFound = errors.New("concordat: not found")
 )
@@ -42,7 +40,7 @@ type Error struct {
 	ID string
 	// Reason is the cluster's code for an abort, such as CONDITION, or for an error, such as PERMISSION_DENIED.
 	Reason string
-	// Participant is the participant that caused an abort or got a second call.
+	// Participant is the participant in which the transaction failed, if that is known.
 	Participant string
 	// Message says what happened.
 	Message string

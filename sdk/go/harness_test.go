@@ -197,6 +197,8 @@ func (n *node) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 		call = "release"
 	case strings.HasSuffix(req.URL.Path, ":check"):
 		call = "check"
+	case strings.HasSuffix(req.URL.Path, ":report"):
+		call = "report"
 	case req.Method == http.MethodPost:
 		call = "submit"
 	}
@@ -262,7 +264,7 @@ func newWorld(t testing.TB, statuses ...string) *world {
 	}
 	for i, status := range statuses {
 		n := &node{journal: w.journal, name: fmt.Sprint("n", i+1), script: map[string][]string{
-			"status": {status}, "submit": {"COMMIT"}, "release": {"ABORT"}, "get": {"404 NOT_FOUND"}, "check": {"free"},
+			"status": {status}, "submit": {"COMMIT"}, "release": {"ABORT"}, "get": {"404 NOT_FOUND"}, "check": {"free"}, "report": {"{}"},
 		}}
 		server := w.ca.serve(t, "node/"+n.name, "127.0.0.1", n)
 		w.nodes, w.servers, config.Nodes = append(w.nodes, n), append(w.servers, server), append(config.Nodes, server.URL)
@@ -366,8 +368,11 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	if text == "SELECT version()" {
 		return &fakeRows{"PostgreSQL 18"}, nil
 	}
-	if strings.Contains(text, "function_traits") {
+	if strings.Contains(text, "function_traits") || strings.Contains(text, "protected_reads") {
 		return &fakeRows{""}, nil
+	}
+	if strings.Contains(text, "concordat.participant") {
+		return &fakeRows{c.participant}, nil
 	}
 	if _, err := c.ExecContext(ctx, text, nil); err != nil {
 		return nil, err

@@ -75,7 +75,7 @@ func TestMiddleware(t *testing.T) {
 			is(e, e.write(e.ctx), ErrNoTransaction)
 		}, 200, receipt, ""},
 		"large": {func(e env) {
-			_, _ = e.Write(bytes.Repeat([]byte("x"), maxHeld))
+			_, _ = e.Write(bytes.Repeat([]byte("x"), maxBuffered))
 			is(e, e.write(e.ctx), nil)
 			fmt.Fprint(e, "y")
 			is(e, e.write(e.ctx), ErrNoTransaction)
@@ -91,16 +91,16 @@ func TestMiddleware(t *testing.T) {
 			e.database.fail("UPDATE", postgresError("40P01"))
 			_ = e.write(e.ctx)
 			is(e, SetRollbackOnly(e.ctx), nil)
-		}, 409, "failed conflict", "40P01"},
+		}, 409, "failed conflict deadlock;participant=bank", "40P01"},
 		"hijack": {func(e env) {
 			_, _, err := http.NewResponseController(e.ResponseWriter).Hijack()
 			is(e, err, http.ErrNotSupported)
 		}, 200, "none", ""},
-		"hidden conflict": {func(e env) { e.database.fail("UPDATE", postgresError("40P01")); _ = e.write(e.ctx) }, 409, "failed conflict", "40P01"},
+		"hidden conflict": {func(e env) { e.database.fail("UPDATE", postgresError("40P01")); _ = e.write(e.ctx) }, 409, "failed conflict deadlock;participant=bank", "40P01"},
 		"conflict with an error status": {func(e env) {
 			e.database.fail("UPDATE", postgresError("40P01"))
 			http.Error(e, fmt.Sprint("own ", e.write(e.ctx)), http.StatusServiceUnavailable)
-		}, 503, "failed conflict", "own"},
+		}, 503, "failed conflict deadlock;participant=bank", "own"},
 		"second call": {func(e env) {
 			e.database.fail("BEGIN", postgresError("YC001 concordat: second call to participant bank: merge"))
 			is(e, e.write(e.ctx), ErrSecondCall)

@@ -3,8 +3,8 @@ package concordat
 import (
 	"bufio"
 	"context"
-	"errors"
 	"fmt"
+	"io"
 	"log"
 	"maps"
 	"net"
@@ -12,8 +12,8 @@ import (
 	"strings"
 )
 
-// maxHeld is how much of a response the middleware holds back.
-const maxHeld = 1 << 20
+// maxBuffered is how much of a response the middleware buffers.
+const maxBuffered = 1 << 20
 
 // Middleware is [Service.Middleware] with the default configuration. It panics if CONCORDAT_SIGNING_KEYS has an invalid key.
 func Middleware(next http.Handler) http.Handler {
@@ -28,29 +28,29 @@ func Middleware(next http.Handler) http.Handler {
 // WrapMiddleware. A request without a transaction works as before, also on a [Strict] pool. A transaction that cannot be
 // verified gets status 403, and the handler does not run.
 //
-// In a transaction, it holds the response until the handler returns. If the status is below 400 and there is no
+// In a transaction, it buffers the response until the handler returns. If the status is below 400 and there is no
 // grpc-status other than 0, it prepares the handler's work and adds the receipts. Otherwise, and after a panic, a
 // cancellation or the timeout, it rolls back. If the work cannot commit, it replaces a successful response by status 409
 // or 500. A handler that reports a failure in any other way must call [SetRollbackOnly].
+//
+// A transaction [WithHold] ends with an OPTIONS request to the URL of its first call, which the middleware answers itself.
+// So it must come before whatever answers or rejects OPTIONS: the router, CORS and authentication.
 //
 // A handler that flushes or writes more than 1 MiB is prepared at that moment, and its later statements fail.
 // It cannot hijack the connection.
 func (s *Service) Middleware(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		ctx, incoming, err := s.Join(req.Context(), req.Method, req.URL.EscapedPath(), req.Header[TransactionHeader])
+		ctx, incoming, answer := s.Join(req.Context(), req.Method, req.URL.EscapedPath(), req.Header)
 		switch {
-		case errors.Is(err, ErrRefused):
-			w.Header().Set(ReceiptsHeader, "refused")
-			writeError(w, err)
-		case err != nil:
-			writeError(w, err)
+		case answer != nil:
+			writeAnswer(w, req, answer)
 		case incoming == nil:
 			serveWith(ctx, next, w, req)
 		default:
-			held := &heldResponse{ResponseWriter: w, request: incoming, client: req.Context(), before: w.Header().Clone()}
-			defer held.close()
-			serveWith(ctx, next, held, req)
-			held.handlerReturned()
+			buffered := &bufferedResponse{ResponseWriter: w, request: incoming, client: req.Context(), before: w.Header().Clone()}
+			defer buffered.close()
+			serveWith(ctx, next, buffered, req)
+			buffered.handlerReturned()
 		}
 	})
 }
@@ -67,18 +67,20 @@ func serveWith(ctx context.Context, next http.Handler, w http.ResponseWriter, re
 	next.ServeHTTP(w, inner)
 }
 
-func writeError(w http.ResponseWriter, err error) {
-	status := http.StatusInternalServerError
-	switch {
-	case errors.Is(err, ErrRollbackOnly): // whatever has caused it
-	case errors.Is(err, ErrConflict), errors.Is(err, ErrSecondCall):
-		status = http.StatusConflict
-	case errors.Is(err, ErrRefused):
-		status = http.StatusForbidden
-	case errors.Is(err, ErrNoTransaction):
-		status = http.StatusBadRequest
+func writeAnswer(w http.ResponseWriter, req *http.Request, answer *Answer) {
+	// A sender that is still writing its body would see a broken connection instead of the advice to try again.
+	if tryAgain := answer.Status == http.StatusMisdirectedRequest || answer.Status == http.StatusTooManyRequests; tryAgain && req.Body != nil {
+		_, _ = io.Copy(io.Discard, req.Body)
 	}
-	http.Error(w, err.Error(), status)
+
+	if answer.Receipts != "" {
+		w.Header().Set(ReceiptsHeader, answer.Receipts)
+	}
+	if answer.Err == nil {
+		w.WriteHeader(answer.Status)
+		return
+	}
+	http.Error(w, answer.Err.Error(), answer.Status)
 }
 
 // effectiveStatus returns 500 for a failure of the gRPC protocol, which has status 200 and reports in a header or trailer.
@@ -94,13 +96,13 @@ func effectiveStatus(status int, header http.Header) int {
 type responseState int
 
 const (
-	holding  responseState = iota // the handler runs, and nothing has been sent
-	implicit                      // it has returned without writing, and the request was finished as a success
-	passing                       // writes go to the client
+	buffering responseState = iota // the handler runs, and nothing has been sent
+	implicit                       // it has returned without writing, and the request was finished as a success
+	passing                        // writes go to the client
 )
 
-// heldResponse keeps a response back until the request is prepared.
-type heldResponse struct {
+// bufferedResponse keeps a response back until the request is prepared.
+type bufferedResponse struct {
 	http.ResponseWriter
 	request *IncomingRequest
 	client  context.Context
@@ -115,88 +117,84 @@ type heldResponse struct {
 	cancelLog func() bool // stops the logging of an error that no response could carry; may be nil
 }
 
-func (h *heldResponse) WriteHeader(status int) {
+func (b *bufferedResponse) WriteHeader(status int) {
 	switch {
-	case h.status != 0:
+	case b.status != 0:
 	case status < 200 && status != http.StatusSwitchingProtocols:
-		h.ResponseWriter.WriteHeader(status)
-	case h.state == passing: // the answer to a panic
-		h.status = status
-		h.ResponseWriter.WriteHeader(status)
-	case h.state == implicit: // the framework renders the handler's error
-		h.status, h.header = status, h.Header().Clone()
-		h.send(h.request.Withdraw(status))
+		b.ResponseWriter.WriteHeader(status)
+	case b.state == passing: // the answer to a panic
+		b.status = status
+		b.ResponseWriter.WriteHeader(status)
+	case b.state == implicit: // the framework renders the handler's error
+		b.status, b.header = status, b.Header().Clone()
+		b.send(b.request.Withdraw(status))
 	default:
-		h.status, h.header = status, h.Header().Clone()
+		b.status, b.header = status, b.Header().Clone()
 	}
 }
 
-func (h *heldResponse) Write(p []byte) (int, error) {
-	h.WriteHeader(http.StatusOK)
-	if h.state == holding && len(h.body)+len(p) <= maxHeld {
-		h.body = append(h.body, p...)
+func (b *bufferedResponse) Write(p []byte) (int, error) {
+	b.WriteHeader(http.StatusOK)
+	if b.state == buffering && len(b.body)+len(p) <= maxBuffered {
+		b.body = append(b.body, p...)
 		return len(p), nil
 	}
 
-	if h.finish(); h.err != nil {
-		return 0, h.err
+	if b.finish(); b.err != nil {
+		return 0, b.err
 	}
-	return h.ResponseWriter.Write(p)
+	return b.ResponseWriter.Write(p)
 }
 
-func (h *heldResponse) Flush() { _ = h.FlushError() }
+func (b *bufferedResponse) Flush() { _ = b.FlushError() }
 
-func (h *heldResponse) FlushError() error {
-	h.WriteHeader(http.StatusOK)
+func (b *bufferedResponse) FlushError() error {
+	b.WriteHeader(http.StatusOK)
 	// A gRPC server flushes before it sets the status in a trailer, so success is not known yet.
-	if h.state == holding && strings.HasPrefix(h.header.Get("Content-Type"), "application/grpc") {
+	if b.state == buffering && strings.HasPrefix(b.header.Get("Content-Type"), "application/grpc") {
 		return nil
 	}
 
-	if h.finish(); h.err != nil {
-		return h.err
+	if b.finish(); b.err != nil {
+		return b.err
 	}
-	return http.NewResponseController(h.ResponseWriter).Flush()
+	return http.NewResponseController(b.ResponseWriter).Flush()
 }
 
-func (h *heldResponse) handlerReturned() {
-	switch status := effectiveStatus(h.status, h.Header()); {
-	case status == 0:
-		h.finishImplicitly()
-	case status >= http.StatusBadRequest:
-		h.request.Close() // interrupts the statements of other goroutines
-		h.finish()
-	default:
-		h.finish()
+func (b *bufferedResponse) handlerReturned() {
+	if effectiveStatus(b.status, b.Header()) == 0 {
+		b.finishImplicitly()
+	} else {
+		b.finish()
 	}
 }
 
 // finish ends the request and sends the response, unless that has happened.
-func (h *heldResponse) finish() {
-	if h.state == holding {
-		h.WriteHeader(http.StatusOK)
-		h.send(h.request.Finish(effectiveStatus(h.status, h.Header())))
+func (b *bufferedResponse) finish() {
+	if b.state == buffering {
+		b.WriteHeader(http.StatusOK)
+		b.send(b.request.Finish(effectiveStatus(b.status, b.Header())))
 	}
 }
 
 // finishImplicitly ends a request whose handler has written nothing. In net/http that means status 200. But in Echo the
 // handler may have returned an error, which is rendered after the middleware. So this prepares, but writes no status:
 // a later one still reaches the caller, and WriteHeader then withdraws the receipts.
-func (h *heldResponse) finishImplicitly() {
-	receipts, err := h.request.Finish(http.StatusOK)
-	if err != nil && !insideEcho(h.ResponseWriter) {
-		h.status = http.StatusInternalServerError
-		h.send(receipts, err)
+func (b *bufferedResponse) finishImplicitly() {
+	answer := b.request.Finish(http.StatusOK)
+	if answer.Err != nil && !insideEcho(b.ResponseWriter) {
+		b.status = http.StatusInternalServerError
+		b.send(answer)
 		return
 	}
 
-	if err != nil {
+	if err := answer.Err; err != nil {
 		// Writing this error would hide the handler's own. If none follows, the header alone fails the run.
-		receipts, _ = h.request.Withdraw(http.StatusOK)
-		h.cancelLog = context.AfterFunc(h.client, func() { log.Print(err) })
+		answer = b.request.Withdraw(http.StatusOK)
+		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
-	h.Header().Set(ReceiptsHeader, receipts)
-	h.state = implicit
+	b.Header().Set(ReceiptsHeader, answer.Receipts)
+	b.state = implicit
 }
 
 // insideEcho recognizes Echo's Response by its hooks. The answer only decides which of two errors the caller gets.
@@ -213,69 +211,69 @@ func insideEcho(w http.ResponseWriter) bool {
 	return false
 }
 
-// send passes on what was held, or else the error.
-func (h *heldResponse) send(receipts string, err error) {
-	h.state, h.err = passing, err
-	if h.cancelLog != nil {
-		h.cancelLog()
+// send passes on what was buffered, or else the error.
+func (b *bufferedResponse) send(answer Answer) {
+	b.state, b.err = passing, answer.Err
+	if b.cancelLog != nil {
+		b.cancelLog()
 	}
-	header := h.Header()
+	header := b.Header()
 	later := maps.Clone(header)
 	clear(header)
 
-	if err != nil {
-		maps.Copy(header, h.before)
-		header.Set(ReceiptsHeader, receipts)
-		writeError(h.ResponseWriter, err)
+	if b.err != nil {
+		maps.Copy(header, b.before)
+		header.Set(ReceiptsHeader, answer.Receipts)
+		http.Error(b.ResponseWriter, b.err.Error(), answer.Status)
 		return
 	}
 
-	maps.Copy(header, h.header)
-	header.Set(ReceiptsHeader, receipts)
+	maps.Copy(header, b.header)
+	header.Set(ReceiptsHeader, answer.Receipts)
 	for name, values := range later {
 		if strings.HasPrefix(name, http.TrailerPrefix) { // HTTP/1.1 must know of trailers before it chooses the encoding
 			header[name] = values
 		}
 	}
-	h.ResponseWriter.WriteHeader(h.status)
-	if len(h.body) > 0 {
-		_, h.err = h.ResponseWriter.Write(h.body)
-		h.body = nil
+	b.ResponseWriter.WriteHeader(b.status)
+	if len(b.body) > 0 {
+		_, b.err = b.ResponseWriter.Write(b.body)
+		b.body = nil
 	}
 
 	for name, values := range later {
-		if _, sent := h.header[name]; !sent && name != ReceiptsHeader && h.header["Trailer"] != nil {
+		if _, sent := b.header[name]; !sent && name != ReceiptsHeader && b.header["Trailer"] != nil {
 			header[name] = values
 		}
 	}
 }
 
 // close also runs after a panic, which a middleware further out may answer.
-func (h *heldResponse) close() {
-	h.request.Close()
-	if h.state != holding {
+func (b *bufferedResponse) close() {
+	b.request.Close()
+	if b.state != buffering {
 		return
 	}
-	h.state, h.status = passing, 0
+	b.state, b.status = passing, 0
 
 	// That answer may even have status 200, and "none" would then tell the caller that all is well. Without the header,
 	// an error status is a failed call, and any other fails the run.
-	h.Header().Del(ReceiptsHeader)
-	if receipts, _ := h.request.Finish(http.StatusInternalServerError); strings.HasPrefix(receipts, "failed") {
-		h.Header().Set(ReceiptsHeader, receipts)
+	b.Header().Del(ReceiptsHeader)
+	if receipts := b.request.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {
+		b.Header().Set(ReceiptsHeader, receipts)
 	}
 }
 
-func (h *heldResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+func (b *bufferedResponse) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	return nil, nil, fmt.Errorf("concordat: a hijacked connection cannot return receipts; make the call with concordat.Local: %w", http.ErrNotSupported)
 }
 
 // CloseNotify is deprecated in net/http, but gin needs it to stream.
-func (h *heldResponse) CloseNotify() <-chan bool {
+func (b *bufferedResponse) CloseNotify() <-chan bool {
 	closed := make(chan bool, 1)
-	context.AfterFunc(h.client, func() { closed <- true })
+	context.AfterFunc(b.client, func() { closed <- true })
 	return closed
 }
 
 // Unwrap lets an [http.ResponseController] set deadlines.
-func (h *heldResponse) Unwrap() http.ResponseWriter { return h.ResponseWriter }
+func (b *bufferedResponse) Unwrap() http.ResponseWriter { return b.ResponseWriter }

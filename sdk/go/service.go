@@ -4,7 +4,6 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
-	"errors"
 	"fmt"
 	"net/http"
 	"net/url"
@@ -26,7 +25,7 @@ const (
 	Accept Incoming = iota + 1
 	// Require is like Accept, but answers a request without a transaction with status 400.
 	Require
-	// Refuse answers a request in a transaction with status 403. Whoever sends a transaction decides which parts of the
+	// Refuse answers a request in a transaction with status 403. The caller decides which parts of the
 	// request's work commit. So refuse on a route that begins a transaction of its own and must decide it alone.
 	Refuse
 )
@@ -49,6 +48,14 @@ type Route struct {
 
 // ServiceConfig configures a [Service]. The zero value is valid.
 type ServiceConfig struct {
+	// Name lets the service take part in transactions that call it several times; see [WithHold]. It has 1 to 64 of
+	// [A-Za-z0-9._-], is the same in all replicas, and differs from that of every other service.
+	Name string
+	// MaxHolds limits how many connections of each pool such transactions keep between their calls. If it is nil, the limit
+	// is three quarters of the pool's size, or 8 for a pool without a limit. 0 turns holding off.
+	MaxHolds *int
+	// Tracer records a span for each request in a transaction. It may be nil.
+	Tracer Tracer
 	// SigningKeys are the secrets that callers and services share (CONCORDAT_SIGNING_KEYS, separated by commas). Each has
 	// at least 32 printable ASCII characters. All verify incoming transactions, and the first signs the service's own
 	// calls. Without a key, the service refuses every transaction.
@@ -66,6 +73,8 @@ type ServiceConfig struct {
 // A Service joins the transactions of its callers. It is safe for concurrent use, and never talks to the cluster.
 type Service struct {
 	keys     header.Keys
+	holder   *request.Holder
+	tracer   Tracer
 	fallback Route
 	routes   *http.ServeMux // of routeEntry; nil if there are none
 }
@@ -80,7 +89,7 @@ type routeEntry struct {
 // host, or with a wildcard of another router.
 var neverMatches = regexp.MustCompile(`^[^/]*[^/\s]/|/[:*]`)
 
-// NewService returns an error for an invalid key or isolation level, and for a pattern with a host or with a wildcard
+// NewService returns an error for an invalid option, such as a short key, or a pattern with a host or with a wildcard
 // such as :id. Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts with another.
 func NewService(config ServiceConfig) (*Service, error) {
 	keys, err := header.LoadKeys(config.SigningKeys)
@@ -91,7 +100,12 @@ func NewService(config ServiceConfig) (*Service, error) {
 		return nil, err
 	}
 
-	s := &Service{keys: keys, fallback: config.Default}
+	holder, err := request.NewHolder(config.Name, config.MaxHolds)
+	if err != nil {
+		return nil, err
+	}
+
+	s := &Service{keys: keys, holder: holder, tracer: orNoTracer(config.Tracer), fallback: config.Default}
 	if len(config.Routes) > 0 {
 		s.routes = http.NewServeMux()
 	}
@@ -155,88 +169,12 @@ func (s *Service) match(method, escapedPath string) Route {
 	return s.fallback
 }
 
-// Join begins to serve a request. It is for adapters of frameworks that cannot use [Service.Middleware].
-// method and path select the [Route]; the path is escaped as in the request line, and an RPC counts as a POST.
-// transaction has all values of [TransactionHeader].
+// Drain is the first step of a graceful stop. The service begins no more holds, so callers try another replica, and Drain
+// waits until the transactions whose work it holds have ended. Their remaining calls must still arrive, so call it before
+// [http.Server.Shutdown].
 //
-// Run the handler with the returned context. If the request is not nil, finish it before the first byte of the response,
-// and close it. It is nil if there is no transaction, or if an adapter further out has joined it.
-//
-// After an error, do not run the handler, and answer with the error's text. For [ErrRefused], use status 403 and set
-// [ReceiptsHeader] to "refused". For [ErrNoTransaction], use status 400.
-func (s *Service) Join(ctx context.Context, method, path string, transaction []string) (context.Context, *IncomingRequest, error) {
-	route := s.route(method, path, len(transaction) > 0)
-	options := request.Route{Required: route.Incoming == Require, AllowNoWork: route.AllowNoWork, Isolation: levelName(route.Isolation), MaxTimeout: route.MaxTimeout}
-
-	// A context has a run only if somebody has passed it on: an adapter further out, or code that calls a handler
-	// directly. Treating the latter as an ordinary request would commit its work alone.
-	outer := request.From(ctx)
-	joined := outer != nil && (outer.Serves(transaction) || len(transaction) == 0)
-
-	refuse := func(why error) error {
-		if joined {
-			_ = outer.SetRollbackOnly("the request has reached a route that does not join", why)
-		}
-		return fmt.Errorf("%w: %w", ErrRefused, why)
-	}
-
-	switch {
-	case route.Incoming == Refuse && (joined || len(transaction) > 0):
-		return ctx, nil, refuse(errors.New("this route refuses its callers' transactions; call it outside the transaction, or as local work"))
-	case joined && (len(transaction) == 0 || len(s.keys) == 0):
-		return ctx, nil, outer.Apply(options)
-	case len(transaction) == 0 && route.Incoming == Require:
-		return ctx, nil, fmt.Errorf("%w: this request must be part of one, and has no header %s", ErrNoTransaction, TransactionHeader)
-	case len(transaction) == 0:
-		return request.Ordinary(ctx), nil, nil
-	}
-
-	run, signed, err := s.keys.Verify(transaction, time.Now())
-	if err != nil {
-		return ctx, nil, refuse(err)
-	}
-	if joined { // the keys of this service have verified it too
-		return ctx, nil, outer.Apply(options)
-	}
-
-	r := request.Start(ctx, request.Config{Run: run, Keys: s.keys, Incoming: &signed})
-	_ = r.Apply(options) // fails only if the request has ended already, which its statements and Finish report
-	return r.Context(), &IncomingRequest{request: r, method: method}, nil
-}
-
-// An IncomingRequest is a request in a caller's transaction; see [Service.Join]. It is not safe for concurrent use.
-type IncomingRequest struct {
-	request *request.Request
-	method  string
-	failure *request.Failure // that the handler had before Finish
-}
-
-// Finish ends the request's work. It prepares if status, an HTTP status, is below 400, and otherwise rolls back. If the
-// framework has reported an error, pass 500; if the caller gets a success nevertheless, call [SetRollbackOnly] first.
-//
-// Always send receipts in [ReceiptsHeader]. An error means that the work cannot commit. Replace the response by its
-// text, with status 409 for [ErrConflict] and [ErrSecondCall], and otherwise 500. Call Finish only once.
-func (in *IncomingRequest) Finish(status int) (receipts string, err error) {
-	in.failure = in.request.Failure()
-	return in.request.Respond(in.method, status)
-}
-
-// Withdraw takes Finish back, for a framework that reveals the handler's error only afterwards. It rolls back what was
-// prepared, so the receipts of Finish must never be sent. status is that of the response, and the results replace those
-// of Finish.
-func (in *IncomingRequest) Withdraw(status int) (receipts string, err error) {
-	_ = in.request.Settle(false) // if this fails, the agents roll back
-
-	if status >= http.StatusBadRequest {
-		return in.request.WithoutReceipts(in.failure), nil
-	}
-	failure := cmp.Or(in.failure, request.RollbackOnly("the handler has failed, but the response reports success; answer an error with a status of 400 or more", nil))
-	return in.request.WithoutReceipts(failure), failure
-}
-
-// Close cancels the request's context, and rolls back unless Finish has prepared. Defer it, so that it follows a panic
-// too. It may be called several times.
-func (in *IncomingRequest) Close() { in.request.Close() }
+// If ctx ends first, Drain rolls that work back, and returns the error of ctx. The callers then get [ErrConflict], and retry.
+func (s *Service) Drain(ctx context.Context) error { return s.holder.Drain(ctx) }
 
 // WaitForCallbacks waits until the [AfterCommit] callbacks of all requests that this process has served have run or were
 // dropped. For a graceful stop, call it after [http.Server.Shutdown] and before closing the pools.

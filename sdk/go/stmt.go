@@ -40,7 +40,7 @@ type stmt struct {
 	bound   *sql.Stmt
 	session *session
 	target  target
-	branch  *request.Branch
+	inRun   *request.Statement // for which it was prepared; nil outside a run
 }
 
 func (c *conn) Prepare(text string) (driver.Stmt, error) {
@@ -71,11 +71,11 @@ func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, 
 }
 
 // bind returns the statement prepared at t, which is the session or its transaction.
-func (s *stmt) bind(ctx context.Context, on *session, t target, branch *request.Branch) (_ *sql.Stmt, err error) {
+func (s *stmt) bind(ctx context.Context, on *session, t target, inRun *request.Statement) (_ *sql.Stmt, err error) {
 	if s.bound != nil && s.target == t {
 		return s.bound, nil
 	}
-	if s.branch == nil { // otherwise the branch closes it
+	if s.inRun == nil { // otherwise the branch closes it
 		_ = s.unbind()
 	}
 	var bound *sql.Stmt
@@ -84,7 +84,7 @@ func (s *stmt) bind(ctx context.Context, on *session, t target, branch *request.
 	} else if bound, err = t.PrepareContext(ctx, s.text); err != nil {
 		return nil, err
 	}
-	s.bound, s.session, s.target, s.branch = bound, on, t, branch
+	s.bound, s.session, s.target, s.inRun = bound, on, t, inRun
 	on.stmts.Store(bound, nil)
 	return bound, nil
 }
@@ -100,10 +100,10 @@ func (s *stmt) unbind() error {
 
 func (s *stmt) Close() (err error) {
 	c := s.conn
-	if s.branch == nil {
+	if s.inRun == nil {
 		err = s.unbind()
 	} else if s.loan == c.loans { // otherwise, or if this fails, the branch closes it when the request ends
-		_ = s.branch.Between(func() error { err = s.unbind(); return nil })
+		_ = s.inRun.WhenIdle(func() error { err = s.unbind(); return nil })
 	}
 	c.mu.Lock()
 	s.shared.users--

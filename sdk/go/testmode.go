@@ -28,7 +28,7 @@ type TestConfig struct {
 // The rules that need the agent's routines do not apply: second calls and what stored functions do go unnoticed, and
 // SET LOCAL lasts until the end of the run.
 func NewTestClient(config TestConfig) *Client {
-	c := &Client{test: &testCluster{TestConfig: config}}
+	c := &Client{tracer: noTracer{}, test: &testCluster{TestConfig: config}}
 	c.closed, c.close = context.WithCancel(context.Background())
 	return c
 }

@@ -20,7 +20,7 @@ import (
 const (
 	defaultTimeout  = 10 * time.Second
 	defaultDeadline = 30 * time.Second
-	maxRepeatedCall = 3 // runs that are repeated because a proxy may have repeated a call (L3)
+	maxRepeatedCall = 3 // runs that are repeated because a proxy may have repeated a call
 )
 
 // A Branch is the work of one participant, as a payload that the participant prepares.
@@ -60,7 +60,9 @@ func WithTimeout(d time.Duration) Option { return func(t *transaction) { t.timeo
 // A run that will not be retried waits longer for a lock: a quarter to a half of its timeout.
 func WithMaxRetries(n int) Option { return func(t *transaction) { t.maxRetries = n } }
 
-// WithName names the kind of transaction. After a lock timeout, the client assumes for 10 s that transactions of this
+// WithName names the kind of transaction, for 'concordat tx list', the console and traces. It must not contain user data.
+//
+// After a lock timeout, the client assumes for 10 s that transactions of this
 // name deadlock, and retries them instead of letting them wait. The default is the name of the function, so set one if a
 // shared wrapper passes the same function literal for different work.
 func WithName(name string) Option { return func(t *transaction) { t.name = name } }
@@ -71,6 +73,14 @@ func WithIsolation(level sql.IsolationLevel) Option {
 	return func(t *transaction) { t.isolation = levelName(level) }
 }
 
+// WithHold lets the function call a service several times, as in "create an order, add a line, read it back". Each service
+// then holds its database transaction open between the calls, so they read each other's writes, and have the isolation
+// of that database. Without it, a second call fails with [ErrSecondCall].
+//
+// Every service needs a [ServiceConfig.Name], and keeps a connection until the transaction ends. Parallel calls run one after
+// the other, and the commit takes one more request to each service.
+func WithHold() Option { return func(t *transaction) { t.hold = true } }
+
 // transaction is one call of Transaction or Submit.
 type transaction struct {
 	*Client
@@ -80,11 +90,16 @@ type transaction struct {
 	maxRetries int
 	name       string
 	isolation  string
+	hold       bool
 	submitted  bool // it has only payloads
 
 	begun         time.Time
 	retries       int
 	repeatedCalls int
+
+	committed   bool
+	unlogged    *status       // with which the last run began, if it was rolled back without an entry in the log
+	lastFailure failureReport // of the last run that failed
 }
 
 func (c *Client) newTransaction(options []Option) *transaction {
@@ -117,7 +132,7 @@ func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) er
 	if t.name == "" {
 		t.name = runtime.FuncForPC(reflect.ValueOf(f).Pointer()).Name()
 	}
-	return t.repeat(ctx, f)
+	return t.execute(ctx, f)
 }
 
 // Submit commits the payloads of 1 to 64 participants, or none of them. It repeats the request at other nodes until the
@@ -135,7 +150,7 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 
 	t := c.newTransaction(options)
 	t.submitted = true
-	return t.repeat(ctx, func(ctx context.Context) error {
+	return t.execute(ctx, func(ctx context.Context) error {
 		for _, branch := range branches {
 			if err := AddBranch(ctx, branch); err != nil {
 				return err
@@ -202,14 +217,17 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	if t.chosen && t.id != r.ID {
 		return &Error{ID: r.ID, Message: "a nested Transaction joins the run, so it cannot have the id " + t.id + "; remove WithID, or use a context of concordat.Local"}
 	}
+	if t.hold && !r.AskedToHold() && t.test == nil {
+		return r.Fail(request.RollbackOnly("a nested Transaction has the option hold, but joins a transaction without it; set WithHold on the outermost one", nil))
+	}
 	if err := r.RaiseIsolation(t.isolation); err != nil {
 		return err
 	}
 	return f(ctx)
 }
 
-// repeat runs f until a run has an outcome that another run would not change.
-func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (Result, error) {
+// execute is the whole transaction, with its span and its report.
+func (t *transaction) execute(ctx context.Context, f func(context.Context) error) (Result, error) {
 	switch {
 	case t.chosen && !header.ValidID(t.id):
 		return Result{}, invalidID(t.id)
@@ -223,22 +241,41 @@ func (t *transaction) repeat(ctx context.Context, f func(context.Context) error)
 	defer cancel()
 	t.begun = time.Now()
 
+	ctx, endSpan := t.tracer.Start(ctx, "concordat.transaction", nil)
+	defer func() { // also after a panic
+		t.reportRollback(ctx)
+		endSpan(t.attributes(), !t.committed)
+	}()
+	return t.repeat(ctx, f)
+}
+
+// repeat runs f until a run has an outcome that another run would not change.
+func (t *transaction) repeat(ctx context.Context, f func(context.Context) error) (Result, error) {
 	var cause *Error // of the last run that ended by itself
+	var causeReport failureReport
+
 	for ; ; t.retries++ {
 		result, retry, err := t.run(ctx, f)
-		if retry {
-			cause = err.(*Error)
-			if !t.mayRetry() {
-				return result, cause.because(fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more", t.maxRetries))
+		if !retry {
+			// If the deadline has cut this run short, the conflict before it says more about what went wrong.
+			if cutShort := err != nil && cause != nil && over(ctx) && interrupted(err); !cutShort {
+				return result, err
 			}
-			if request.Sleep(ctx, t.backoff()) {
-				continue
-			}
-		} else if err == nil || cause == nil || !over(ctx) || !interrupted(err) {
-			return result, err
+			t.lastFailure = causeReport
+			break
 		}
-		return Result{ID: cause.ID}, cause.because(cmp.Or(ctx.Err(), context.DeadlineExceeded))
+
+		cause, causeReport = err.(*Error), t.lastFailure
+		if !t.mayRetry() {
+			return result, cause.because(fmt.Errorf("a retry may succeed, but WithMaxRetries(%d) allows no more", t.maxRetries))
+		}
+		if !request.Sleep(ctx, t.backoff()) {
+			break
+		}
 	}
+
+	cause.ID = t.id // the report has that of the last run
+	return Result{ID: t.id}, cause.because(cmp.Or(ctx.Err(), context.DeadlineExceeded))
 }
 
 // over reports whether ctx has ended, even if its timer has not fired yet.
@@ -267,6 +304,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		t.id = st.IDPrefix + header.Random(20)
 	} else if !t.submitted {
 		if err := t.checkID(ctx, st); err != nil {
+			t.unlogged = nil // the id may belong to another call's transaction
 			return Result{ID: t.id}, false, err
 		}
 	}
@@ -274,25 +312,31 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	deadline, _ := ctx.Deadline()
 	timeout := min(cmp.Or(t.timeout, defaultTimeout), time.Until(deadline))
 	lockTimeout, suspicious := t.lockTimeout(timeout)
-	run := header.Run{ID: t.id, Run: header.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout)}
-	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.isolation})
+	run := header.Run{ID: t.id, Run: header.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.hold}
+	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.isolation, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 
 	retry, err := t.work(ctx, r, f, func() {
-		if failure := r.Failure(); suspicious && failure != nil && failure.LockTimeout {
+		if failure := r.Failure(); suspicious && failure != nil && failure.Conflict == request.LockTimeout {
 			t.suspects.add(t.name)
 		}
+		failure := classify(ctx, r) // before the rollback takes time
 		t.abandon(ctx, st, r)
+		t.noteFailure(st, r, failure)
 	})
 	if err != nil {
 		return Result{ID: t.id}, retry, err
 	}
 
 	result, retry, err := t.commit(ctx, st, r)
-	if err == nil {
-		runCallbacks(r)
+	if err != nil {
+		t.noteCommitFailure(ctx, st, err)
+		return result, retry, err
 	}
-	return result, retry, err
+
+	t.committed, t.unlogged = true, nil
+	runCallbacks(r)
+	return result, false, nil
 }
 
 func runCallbacks(r *request.Request) {
@@ -346,13 +390,15 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		}
 	}
 
+	// A failure of the run takes precedence, because the function's error is probably only its consequence.
 	if failure := r.Failure(); failure != nil {
 		retry = failure.Kind == ErrConflict
-		if failure.Kind == ErrSecondCall && t.repeatedCalls < maxRepeatedCall && !slices.Contains(participants(r.Summary().Receipts), failure.Participant) {
+		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r.Summary()) {
 			t.repeatedCalls, retry = t.repeatedCalls+1, true
 		}
-		return retry, (&Error{ID: t.id, Participant: failure.Participant, Message: failure.Message, kind: failure.Kind}).because(failure.Cause).because(own)
+		return retry, (&Error{ID: t.id, Participant: failure.Participant(), Message: failure.Message, kind: failure.Kind}).because(failure.Cause).because(own)
 	}
+
 	if r.Remaining() <= 0 && !over(ctx) {
 		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.timeout, defaultTimeout))
 		return false, (&Error{ID: t.id, Message: message}).because(context.DeadlineExceeded).because(own)
@@ -361,4 +407,11 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 		return false, own
 	}
 	return false, (&Error{ID: t.id}).because(err)
+}
+
+// looksRepeated reports whether a failure is a second call to a database of which the caller has seen no first call.
+// A proxy has probably sent the call twice, and a retry may succeed.
+func looksRepeated(failure *request.Failure, sum request.Summary) bool {
+	known := slices.Concat(participants(sum.Receipts), sum.Reads)
+	return failure.Kind == ErrSecondCall && !slices.Contains(known, failure.Participant())
 }

@@ -1,6 +1,8 @@
 package concordat
 
 import (
+	"bytes"
+	"context"
 	"io"
 	"net/http"
 	"strings"
@@ -12,6 +14,9 @@ import (
 // A call without a response, or with a status of 400 or more, leaves nothing, and the run may continue. Any other
 // response must have receipts, or the call fails with [ErrMissingReceipt]. So make calls to servers that take no part
 // with a [Local] context.
+//
+// In a transaction [WithHold], it keeps each request body in memory, because it may have to try several replicas.
+// A redirect to another host, other than a subdomain, fails the run.
 func Transport(base http.RoundTripper) http.RoundTripper { return &transport{base} }
 
 type transport struct{ base http.RoundTripper }
@@ -29,46 +34,133 @@ func (t *transport) CloseIdleConnections() {
 }
 
 func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
-	call, err := StartCall(req.Context())
-	if err != nil {
-		if req.Body != nil {
+	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
+	call := Call{Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
+
+	first := req
+	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {
+		call.Redirects = append(call.Redirects, first.Response.Header[ReceiptsHeader]...)
+	}
+	call.CrossOrigin = first != req && !forwardsCredentials(first, req)
+
+	if err := call.Do(req.Context()); err != nil {
+		if c.resp != nil {
+			c.resp.Body.Close()
+		}
+		if !c.usedBody && req.Body != nil {
 			req.Body.Close()
 		}
 		return nil, err
 	}
-	if call == nil {
-		return t.next().RoundTrip(req)
+	return c.resp, c.err
+}
+
+// forwardsCredentials reports whether an [http.Client] keeps the header Authorization in a redirect.
+func forwardsCredentials(from, to *http.Request) bool {
+	origin, target := strings.ToLower(from.URL.Hostname()), strings.ToLower(to.URL.Hostname())
+	isIPv6 := strings.ContainsAny(target, ":%")
+	return target == origin || !isIPv6 && strings.HasSuffix(target, "."+origin)
+}
+
+func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != http.NoBody }
+
+// httpCall sends one request of the application, perhaps several times.
+type httpCall struct {
+	next     http.RoundTripper
+	req      *http.Request
+	usedBody bool
+	getBody  func() (io.ReadCloser, error) // may be nil
+
+	// The result of the last attempt.
+	resp *http.Response
+	err  error
+}
+
+func (c *httpCall) send(ctx context.Context, attempt Attempt) Reply {
+	if c.resp != nil {
+		readAndClose(c.resp)
+		c.resp = nil
 	}
 
-	req = req.Clone(req.Context())
-	if req.Header == nil {
-		req.Header = http.Header{}
-	}
-	req.Header.Del(TransactionHeader)
-	if call.Header != "" {
-		req.Header.Set(TransactionHeader, call.Header)
+	req := c.req
+	if attempt.Header != nil {
+		req = req.WithContext(ctx)
+		req.Header, req.Close = attempt.Header, req.Close || attempt.NewConnection
+		if req.Body, c.err = c.body(ctx, attempt.KeepBody); c.err != nil {
+			return reply(req, nil, c.err)
+		}
 	}
 
-	resp, err := t.next().RoundTrip(req)
+	c.resp, c.err = c.next.RoundTrip(req)
+	return reply(req, c.resp, c.err)
+}
+
+// body returns the body for the next attempt.
+func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
+	original, first := c.req.Body, !c.usedBody
+	c.usedBody = true
+
+	switch {
+	case !hasBody(c.req):
+		return original, nil
+	case !first:
+		return c.getBody()
+	case !keep || c.getBody != nil:
+		return original, nil
+	}
+
+	stop := context.AfterFunc(ctx, func() { original.Close() }) // interrupts the reading of a pipe
+	content, err := io.ReadAll(original)
+	if stop() {
+		original.Close()
+	}
 	if err != nil {
-		_ = call.Finish(0, nil, err.Error)
 		return nil, err
 	}
 
-	err = call.Finish(effectiveStatus(resp.StatusCode, resp.Header), resp.Header[ReceiptsHeader], func() string { return describe(req, resp) })
-	if err != nil {
-		resp.Body.Close()
-		return nil, err
+	c.getBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil }
+	return c.getBody()
+}
+
+// holdEnder returns a function that sends OPTIONS to the URL of a request.
+func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, Attempt) Reply {
+	if first.URL == nil { // next rejects the request
+		return nil
 	}
-	return resp, nil
+	target, host := *first.URL, first.Host // the application may reuse its request
+
+	return func(ctx context.Context, attempt Attempt) Reply {
+		req := &http.Request{
+			Method: http.MethodOptions, URL: &target, Host: host, Header: attempt.Header, Close: attempt.NewConnection,
+			Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
+		}
+		resp, err := next.RoundTrip(req.WithContext(ctx))
+		if err == nil {
+			resp.Body = io.NopCloser(bytes.NewReader(readAndClose(resp)))
+		}
+		return reply(req, resp, err)
+	}
+}
+
+func reply(req *http.Request, resp *http.Response, err error) Reply {
+	if err != nil {
+		return Reply{Describe: func() string { return req.Method + " " + req.URL.Redacted() + ": " + err.Error() }}
+	}
+	return Reply{Status: effectiveStatus(resp.StatusCode, resp.Header), Receipts: resp.Header[ReceiptsHeader], Describe: func() string { return describe(req, resp) }}
+}
+
+// readAndClose returns the start of a body. Reading a short one to its end keeps the connection usable.
+func readAndClose(resp *http.Response) []byte {
+	defer resp.Body.Close()
+	start, _ := io.ReadAll(io.LimitReader(resp.Body, 2048))
+	return start
 }
 
 // describe consumes a response that the application will not get.
 func describe(req *http.Request, resp *http.Response) string {
 	text := req.Method + " " + req.URL.Redacted() + ": " + resp.Status
 	if resp.StatusCode >= http.StatusBadRequest && resp.Header.Get("Content-Encoding") == "" {
-		body, _ := io.ReadAll(io.LimitReader(resp.Body, 1024))
-		text += ": " + strings.TrimSpace(string(body))
+		text += ": " + strings.TrimSpace(string(readAndClose(resp)))
 	}
 	return text
 }

@@ -20,7 +20,7 @@ var update = flag.Bool("update", false, "rewrite api.txt")
 
 // public are the packages that keep their API between releases, apart from the protos in rpc/pb.
 var public = []string{
-	"sdk/go", "sdk/go/concordatpgx", "sdk/go/concordatgrpc",
+	"sdk/go", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel",
 	"participant", "participant/postgres", "participant/mysql", "participant/kv", "participant/tcc",
 	"participant/resource", "participant/conformance",
 }
@@ -31,7 +31,8 @@ func mayBeMentioned(importPath string) bool {
 		return dir == "rpc/pb" || slices.Contains(public, dir)
 	}
 	host, _, _ := strings.Cut(importPath, "/")
-	return !strings.Contains(host, ".") || strings.HasPrefix(importPath, "github.com/jackc/pgx/") || importPath == "google.golang.org/grpc"
+	return !strings.Contains(host, ".") || strings.HasPrefix(importPath, "github.com/jackc/pgx/") ||
+		importPath == "google.golang.org/grpc" || importPath == "go.opentelemetry.io/otel/trace"
 }
 
 // api collects the exported names of packages: declarations, methods and fields.
@@ -186,7 +187,7 @@ func (a *api) addType(s *source, spec *ast.TypeSpec, as string) {
 
 // A change of the public API shows in the review of api.txt.
 func TestPublicAPI(t *testing.T) {
-	const limit = 320
+	const limit = 350
 	a := &api{all: sources(t)}
 	for _, dir := range public {
 		a.addPackage(dir, dir, "")

@@ -30,7 +30,7 @@ func buildGo(dir string, flags ...string) ([]string, error) {
 
 // goCases use steps that only the Go application has:
 //
-//	grpc    runs steps in a gRPC method of the same process, with a policy that retries after the step fail with 503
+//	grpc    runs steps in one of two gRPC replicas in the same process, with a policy that retries after the step fail with 503
 //	limit   runs steps with a context that ends after n ms
 //	query   with "end": "close" closes the rows after the first, as QueryRow does; with "nothing" it leaves them open
 //	values  writes many kinds of arguments to the table in "sql", and yields what it reads back
@@ -70,6 +70,14 @@ var goCases = []Case{
 		y.Unlocked()
 		c.Transaction(Try(Op("grpc", y.Add(1), Fail(500))), Op("grpc", x.Add(1), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
 		x.Is(101)
+	}},
+	{Name: "Go/gRPC calls find their hold, and end it past the application's interceptors", Run: func(c *C) {
+		x := c.Row("a")
+		calls := Op("transaction", Op("grpc", x.Add(1)), Try(Op("grpc", x.Add(10), Fail(500))), Op("grpc", x.Add(1)), Op("grpc", x.Read()))
+		c.Script(calls.With("hold", true)).OK(Any, "102")
+		x.Is(102)
+
+		c.Script(Op("transaction", Op("grpc", x.Add(1)), Op("grpc", x.Add(1)), Fail(500)).With("hold", true)).Fails(Any)
 	}},
 	{Name: "Go/a reverse proxy passes the run and a large response on", Run: func(c *C) {
 		x, y := c.Rows()

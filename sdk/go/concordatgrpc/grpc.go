@@ -1,7 +1,8 @@
 // Package concordatgrpc lets unary gRPC calls take part in the transactions of package concordat.
 //
-//	service, err := concordat.NewService(concordat.ServiceConfig{})
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders"})
 //	server := grpc.NewServer(concordatgrpc.ServerOptions(service)...)
+//	concordatgrpc.Register(server, service)
 //	conn, err := grpc.NewClient(target, append(concordatgrpc.DialOptions(), credentials)...)
 //
 // A handler that returns no error is prepared, and any other is rolled back. Streams cannot take part: open them with a
@@ -9,14 +10,17 @@
 package concordatgrpc
 
 import (
+	"cmp"
 	"context"
-	"errors"
 	"net/http"
+	"strings"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/connectivity"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/emptypb"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
@@ -24,6 +28,9 @@ import (
 const (
 	transactionKey = "concordat-transaction"
 	receiptsKey    = "concordat-receipts"
+	methodKey      = "concordat-method" // of the call that has begun a hold, so that a gateway can route its end
+
+	holdsService, endMethod = "concordat.Holds", "End"
 )
 
 var errStream = status.Error(codes.FailedPrecondition, "concordat: a stream cannot take part in a transaction; open it with a context of concordat.Local")
@@ -40,6 +47,23 @@ func ServerOptions(service *concordat.Service) []grpc.ServerOption {
 	return []grpc.ServerOption{grpc.ChainUnaryInterceptor(s.serve), grpc.ChainStreamInterceptor(s.serveStream)}
 }
 
+// Register adds the method /concordat.Holds/End, with which a transaction that has concordat.WithHold ends its work in
+// this service. The transaction's signature authorizes it, so it passes no interceptor, and runs none of the
+// application's code.
+func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
+	end := func(_ any, ctx context.Context, _ func(any) error, _ grpc.UnaryServerInterceptor) (any, error) {
+		_, incoming, answer := service.Join(ctx, http.MethodOptions, "/", incomingHeader(ctx))
+		if incoming != nil {
+			incoming.Close()
+		}
+		if answer == nil {
+			return nil, status.Error(codes.InvalidArgument, "concordat: this method only ends a hold")
+		}
+		return &emptypb.Empty{}, send(ctx, *answer)
+	}
+	registrar.RegisterService(&grpc.ServiceDesc{ServiceName: holdsService, Methods: []grpc.MethodDesc{{MethodName: endMethod, Handler: end}}}, nil)
+}
+
 // DialOptions returns the interceptors that pass the run of a call's context on, and collect the receipts.
 //
 // A call that fails leaves nothing, and the run may continue. A call that succeeds without receipts returns
@@ -51,51 +75,80 @@ func DialOptions() []grpc.DialOption {
 type server struct{ service *concordat.Service }
 
 func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
-	ctx, incoming, err := s.service.Join(ctx, http.MethodPost, info.FullMethod, metadata.ValueFromIncomingContext(ctx, transactionKey))
-	if errors.Is(err, concordat.ErrRefused) {
-		setReceipts(ctx, "refused")
-	}
-	if err != nil {
-		return nil, statusError(err)
+	ctx, incoming, answer := s.service.Join(ctx, http.MethodPost, info.FullMethod, incomingHeader(ctx))
+	if answer != nil {
+		return nil, send(ctx, *answer)
 	}
 	if incoming == nil {
 		return handler(ctx, req)
 	}
+	defer incoming.Close()
 
-	var receipts string
+	outcome := http.StatusInternalServerError // also after a panic
 	defer func() {
-		incoming.Close()
-		if receipts == "" { // the handler has failed or panicked
-			receipts, _ = incoming.Finish(http.StatusInternalServerError)
+		if failure := send(ctx, incoming.Finish(outcome)); failure != nil {
+			resp, err = nil, failure
 		}
-		setReceipts(ctx, receipts)
 	}()
 
-	if resp, err = handler(ctx, req); err != nil {
-		return nil, err
+	if resp, err = handler(ctx, req); err == nil {
+		outcome = http.StatusOK
 	}
-	if receipts, err = incoming.Finish(http.StatusOK); err != nil {
-		return nil, statusError(err)
-	}
-	return resp, nil
+	return resp, err
 }
 
-func setReceipts(ctx context.Context, receipts string) {
-	_ = grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, receipts)) // fails only if the caller is gone
+// grpcCodes has the HTTP statuses that mean more to the library than "failed".
+var grpcCodes = map[int]codes.Code{
+	http.StatusOK:                  codes.OK,
+	http.StatusBadRequest:          codes.InvalidArgument,
+	http.StatusUnauthorized:        codes.Unauthenticated,
+	http.StatusForbidden:           codes.PermissionDenied,
+	http.StatusMethodNotAllowed:    codes.Unimplemented,
+	http.StatusConflict:            codes.Aborted,
+	http.StatusMisdirectedRequest:  codes.FailedPrecondition,
+	http.StatusTooManyRequests:     codes.ResourceExhausted,
+	http.StatusInternalServerError: codes.Internal,
 }
 
-func statusError(err error) error {
-	code := codes.Internal
-	switch {
-	case errors.Is(err, concordat.ErrRollbackOnly): // whatever has caused it
-	case errors.Is(err, concordat.ErrConflict), errors.Is(err, concordat.ErrSecondCall):
-		code = codes.Aborted
-	case errors.Is(err, concordat.ErrRefused):
-		code = codes.PermissionDenied
-	case errors.Is(err, concordat.ErrNoTransaction):
-		code = codes.InvalidArgument
+func httpStatus(err error) int {
+	for httpStatus, code := range grpcCodes {
+		if code == status.Code(err) {
+			return httpStatus
+		}
 	}
-	return status.Error(code, err.Error())
+	return http.StatusInternalServerError
+}
+
+// send sets the receipts of an answer, and returns its error.
+func send(ctx context.Context, answer concordat.Answer) error {
+	if answer.Receipts != "" {
+		_ = grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, answer.Receipts)) // fails only if the caller is gone
+	}
+	if answer.Err == nil {
+		return nil
+	}
+	return status.Error(cmp.Or(grpcCodes[answer.Status], codes.Internal), answer.Err.Error())
+}
+
+func incomingHeader(ctx context.Context) http.Header {
+	if len(metadata.ValueFromIncomingContext(ctx, transactionKey)) == 0 {
+		return nil
+	}
+	md, _ := metadata.FromIncomingContext(ctx)
+	return toHeader(md)
+}
+
+func outgoingHeader(ctx context.Context) http.Header {
+	md, _ := metadata.FromOutgoingContext(ctx)
+	return toHeader(md)
+}
+
+func toHeader(md metadata.MD) http.Header {
+	header := http.Header{}
+	for key, values := range md {
+		header[http.CanonicalHeaderKey(key)] = values
+	}
+	return header
 }
 
 func (s server) serveStream(implementation any, stream grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
@@ -104,9 +157,9 @@ func (s server) serveStream(implementation any, stream grpc.ServerStream, info *
 	}
 
 	// A strict pool must know the stream as an ordinary request.
-	ctx, _, err := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
-	if err != nil {
-		return statusError(err)
+	ctx, _, answer := s.service.Join(stream.Context(), http.MethodPost, info.FullMethod, nil)
+	if answer != nil {
+		return send(ctx, *answer)
 	}
 	return handler(implementation, streamWithContext{stream, ctx})
 }
@@ -118,60 +171,76 @@ type streamWithContext struct {
 
 func (s streamWithContext) Context() context.Context { return s.ctx }
 
-// withHeader replaces the outgoing transaction, which a proxy may have copied.
-func withHeader(ctx context.Context, outgoing *concordat.OutgoingCall) context.Context {
-	md, ok := metadata.FromOutgoingContext(ctx)
-	if !ok {
-		md = metadata.MD{}
+// withHeader replaces the outgoing metadata, unless header is nil.
+func withHeader(ctx context.Context, header http.Header) context.Context {
+	if header == nil {
+		return ctx
 	}
 
-	md.Delete(transactionKey)
-	if outgoing.Header != "" {
-		md.Set(transactionKey, outgoing.Header)
+	md := metadata.MD{}
+	for name, values := range header {
+		md[strings.ToLower(name)] = values
 	}
 	return metadata.NewOutgoingContext(ctx, md)
 }
 
-func call(ctx context.Context, method string, req, reply any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
-	outgoing, err := concordat.StartCall(ctx)
-	if err != nil {
-		return err
-	}
-	if outgoing == nil {
-		return invoke(ctx, method, req, reply, conn, options...)
+func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
+	c := concordat.Call{Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
+	c.Send = func(ctx context.Context, attempt concordat.Attempt) concordat.Reply {
+		var trailer metadata.MD
+		err = invoke(withHeader(ctx, attempt.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)
+		return reply(method, trailer, err)
 	}
 
-	var trailer metadata.MD
-	err = invoke(withHeader(ctx, outgoing), method, req, reply, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)
-
-	describe := func() string { return method + ": " + status.Convert(err).String() }
-	if failure := outgoing.Finish(httpStatus(err), trailer[receiptsKey], describe); failure != nil {
+	if failure := c.Do(ctx); failure != nil {
 		return failure
 	}
 	return err
 }
 
-func httpStatus(err error) int {
-	switch {
-	case err == nil:
-		return http.StatusOK
-	case status.Code(err) == codes.PermissionDenied:
-		return http.StatusForbidden
+// holdEnder returns a function that ends a hold, on the connection and with the credentials of the call that began it.
+func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, firstOptions []grpc.CallOption) func(context.Context, concordat.Attempt) concordat.Reply {
+	const method = "/" + holdsService + "/" + endMethod
+
+	return func(ctx context.Context, attempt concordat.Attempt) concordat.Reply {
+		if conn.GetState() == connectivity.Shutdown { // a retry would do the same again
+			return reply(method, nil, status.Error(codes.InvalidArgument, "the ClientConn is closed; keep it open until the transaction has ended"))
+		}
+
+		var trailer metadata.MD
+		options := []grpc.CallOption{grpc.Trailer(&trailer)}
+		for _, option := range firstOptions {
+			switch option.(type) {
+			case grpc.PerRPCCredsCallOption, grpc.AuthorityOverrideCallOption: // others would write to the application's variables
+				options = append(options, option)
+			}
+		}
+
+		attempt.Header.Set(methodKey, firstMethod)
+		err := invoke(withHeader(ctx, attempt.Header), method, &emptypb.Empty{}, &emptypb.Empty{}, conn, options...)
+		if status.Code(err) == codes.Unimplemented {
+			err = status.Error(codes.Unimplemented, "over gRPC, this method takes the place of OPTIONS; call concordatgrpc.Register in the server, and let gateways pass it")
+		}
+		return reply(method, trailer, err)
 	}
-	return http.StatusInternalServerError
 }
 
-func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+func reply(method string, trailer metadata.MD, err error) concordat.Reply {
+	return concordat.Reply{Status: httpStatus(err), Receipts: trailer[receiptsKey], Describe: func() string { return method + ": " + status.Convert(err).String() }}
+}
+
+func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (stream grpc.ClientStream, err error) {
 	if concordat.InTransaction(ctx) {
 		return nil, errStream
 	}
 
-	outgoing, err := concordat.StartCall(ctx) // fails for a run that has ended
-	if err != nil {
-		return nil, err
+	// This fails for a run that has ended, and removes a header that a proxy has copied into local work.
+	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, attempt concordat.Attempt) concordat.Reply {
+		stream, err = open(withHeader(ctx, attempt.Header), desc, conn, method, options...)
+		return concordat.Reply{}
+	}}
+	if failure := c.Do(ctx); failure != nil {
+		return nil, failure
 	}
-	if outgoing != nil {
-		ctx = withHeader(ctx, outgoing)
-	}
-	return open(ctx, desc, conn, method, options...)
+	return stream, err
 }

@@ -28,8 +28,8 @@ import (
 // If a statement starts while rows are open, those rows are read into memory; the results of a batch always are.
 // If the context of a statement ends while it runs, pgx closes the connection by default, and the request cannot commit.
 //
-// The pool's PrepareConn or BeforeAcquire may set a tenant from the context. It runs once for a request, so the run
-// fails if a later context has another tenant.
+// The pool's PrepareConn or BeforeAcquire may set a tenant from the context. It runs once for a request, or for all
+// calls of a transaction with concordat.WithHold. So the run fails if a later context has another tenant.
 type Pool struct {
 	pool         *pgxpool.Pool
 	db           db
@@ -39,6 +39,7 @@ type Pool struct {
 // Wrap wraps a pool. Keep that pool to close it, and for Ping and Stat.
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
+	p.Size = func() int { return int(pool.Stat().MaxConns()) }
 	for _, option := range options {
 		option(p)
 	}

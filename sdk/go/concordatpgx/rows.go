@@ -17,7 +17,7 @@ import (
 // rows is the result of a query in a run. It reads from the connection until another statement of the request needs it,
 // and from memory after that.
 type rows struct {
-	branch    *request.Branch
+	whenIdle  func(func() error) error
 	statement *request.Statement // nil in a batch
 	conn      *pgx.Conn
 	startErr  error // of Query itself
@@ -33,7 +33,7 @@ type rows struct {
 }
 
 func newRows(s *request.Statement, live pgx.Rows, conn *pgx.Conn) *rows {
-	return &rows{branch: s.Branch, conn: conn, live: live, fields: slices.Clone(live.FieldDescriptions())}
+	return &rows{whenIdle: s.WhenIdle, conn: conn, live: live, fields: slices.Clone(live.FieldDescriptions())}
 }
 
 func clone(values [][]byte) [][]byte {
@@ -111,7 +111,7 @@ func (r *rows) decode(live func(pgx.Rows) error, buffered func(values [][]byte) 
 	case values == nil:
 		return cmp.Or(err, errors.New("rows is closed"))
 	default: // the connection's types are not safe for concurrent use
-		err = r.branch.Between(func() error { return buffered(values) })
+		err = r.whenIdle(func() error { return buffered(values) })
 	}
 	if err != nil && r.close(true) == nil {
 		r.err = err

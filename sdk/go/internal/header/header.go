@@ -15,6 +15,18 @@ import (
 	"time"
 )
 
+// The names of the request headers.
+const (
+	TransactionName = "Concordat-Transaction"
+	RunName         = "Concordat-Run" // for a load balancer to hash
+)
+
+// The ways to end a hold.
+const (
+	Prepare = "prepare"
+	Drop    = "drop"
+)
+
 const (
 	// KeysVariable has the signing keys, unless the application passes them.
 	KeysVariable = "CONCORDAT_SIGNING_KEYS"
@@ -25,6 +37,7 @@ const (
 
 	clockSkew    = 30 * time.Second // tolerated between a caller and a service
 	minKeyLength = 32
+	maxItems     = 64 // of a list
 
 	// Each direction has its own prefix, so that a signature for one is useless for the other.
 	requestPrefix  = "concordat-request\n"
@@ -68,6 +81,10 @@ type Run struct {
 	Timeout     time.Duration // the time that is left
 	LockTimeout time.Duration
 	Expires     time.Time // by the caller's clock
+
+	Hold    bool // the service is asked to hold its branches
+	Tickets Tickets
+	End     string // Prepare, Drop or empty
 }
 
 // Signed is a request header with a valid signature. It signs and verifies the response to that one request.
@@ -80,6 +97,13 @@ type Signed struct {
 func (keys Keys) Sign(run Run) Signed {
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
 		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
+	if run.Hold {
+		text += ";hold=" + run.Tickets.String()
+	}
+	if run.End != "" {
+		text += ";end=" + run.End
+	}
+
 	signature := sign(keys[0], requestPrefix+text)
 	return Signed{text + ";sig=" + signature, keys[0], signature}
 }
@@ -101,10 +125,10 @@ func (keys Keys) Verify(values []string, now time.Time) (Run, Signed, error) {
 
 	run, ok := parse(text)
 	if !ok {
-		return Run{}, Signed{}, errors.New("the header Concordat-Transaction is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE;sig=SIGNATURE")
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
 	}
 
-	// Whoever has seen a header can send it again. So it works only for about as long as its run can last.
+	// A header can be replayed by anyone who has seen it. So it works only for about as long as its run can last.
 	validFrom, validUntil := run.Expires.Add(-MaxTimeout-clockSkew), run.Expires.Add(clockSkew)
 	if now.Before(validFrom) || !now.Before(validUntil) {
 		return Run{}, Signed{}, fmt.Errorf("the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and service differ by less than %v", clockSkew)
@@ -114,15 +138,32 @@ func (keys Keys) Verify(values []string, now time.Time) (Run, Signed, error) {
 	return run, Signed{values[0], keys[signer], signature}, nil
 }
 
-func parse(text string) (run Run, ok bool) {
-	parts := strings.Split(text, ";")
-	parameters := map[string][]string{}
+// parameters has the values of each ";name=value" of a header.
+type parameters map[string][]string
+
+func split(text string) (value string, _ parameters) {
+	parts, p := strings.Split(text, ";"), parameters{}
 	for _, part := range parts[1:] {
 		name, value, _ := strings.Cut(part, "=")
-		parameters[name] = append(parameters[name], value)
+		p[name] = append(p[name], value)
 	}
+	return parts[0], p
+}
 
-	run.ID, run.Run, _ = strings.Cut(parts[0], ":")
+// list returns the items of an optional parameter.
+func (p parameters) list(name string) (items []string, ok bool) {
+	if values := p[name]; len(values) != 1 || values[0] == "" {
+		return nil, len(values) <= 1
+	}
+	if items = strings.Split(p[name][0], "+"); len(items) > maxItems {
+		return nil, false
+	}
+	return items, true
+}
+
+func parse(text string) (run Run, ok bool) {
+	name, parameters := split(text)
+	run.ID, run.Run, _ = strings.Cut(name, ":")
 	ok = ValidID(run.ID) && valid(run.Run, 8, 15, "") && len(parameters["call"]) == 1 && valid(parameters["call"][0], 16, 16, "")
 
 	number := func(name string, most int64) int64 {
@@ -133,7 +174,11 @@ func parse(text string) (run Run, ok bool) {
 	run.Timeout = time.Duration(number("timeout", MaxTimeout.Milliseconds())) * time.Millisecond
 	run.LockTimeout = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
 	run.Expires = time.UnixMilli(number("expires", 1<<53))
-	return run, ok
+
+	tickets, ticketsOK := parameters.tickets()
+	run.Hold, run.Tickets, run.End = parameters["hold"] != nil, tickets, strings.Join(parameters["end"], ",")
+	endOK := parameters["end"] == nil || run.End == Prepare || run.End == Drop
+	return run, ok && ticketsOK && endOK
 }
 
 // SignResponse appends the signature to the text of a response header.

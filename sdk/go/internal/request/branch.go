@@ -28,7 +28,8 @@ type protocol interface {
 
 	// beforeRead is called before a statement that looks like a read. If tx is not nil, hasWritten may be asked about it.
 	beforeRead(ctx context.Context, tx *Tx) error
-	// hasWritten asks the database about a transaction whose statements all looked like reads.
+	// hasWritten asks the database about a transaction whose statements all looked like reads. If tx is nil, it
+	// asks about the whole request.
 	hasWritten(ctx context.Context, tx *Tx) (bool, error)
 }
 
@@ -41,6 +42,7 @@ const (
 )
 
 // Branch is the one real transaction of a request in one database. The request's turn guards it.
+// A held branch passes from one request to the next, and the turn of its hold guards it in between.
 type Branch struct {
 	r            *Request
 	pool         *Pool
@@ -51,31 +53,44 @@ type Branch struct {
 	isolation    string // empty while it is the session's default, and unknown
 	maybeLowered bool   // a local transaction has chosen it, so it may be below that default
 
-	conn        Conn            // nil when it is released
-	connectCtx  context.Context // with which it was taken
-	routingKeys []any           // that the pool has read from it
-	discard     bool            // conn must not go back to the pool
+	conn       Conn            // nil when it is released
+	connectCtx context.Context // with which it was taken
+	routing    []routingValue  // what the pool has read from that context
+	discard    bool            // conn must not go back to the pool
+	freePlace  func()          // gives up the place of a held branch; may be nil
 
-	state   state
-	receipt header.Receipt // once it is known
-	watched bool           // it is prepared even if it only read
-	lost    *Failure       // why it cannot go on; the request has that failure only if it tries to prepare
-
-	mayHaveWritten bool // a statement has looked like a write
-	ranDML         bool // an INSERT, UPDATE or DELETE has succeeded
-	ownWait        bool // the application has set a lock timeout
-
-	open      []*Tx // the local transactions that the application has begun and not ended
-	current   *Tx   // the local transaction that has the savepoint, or nil
+	begun     bool
+	state     state
+	receipt   header.Receipt // once it is known
+	ranDML    bool           // an INSERT, UPDATE or DELETE has succeeded
 	savepoint savepointState
-	last      *Statement // until it is completed
 	session   sessionState
+
+	calls           []heldCall // empty unless it is held
+	initialSettings string     // functionSettings before it began
+	callState
+}
+
+// callState is what a branch knows about the work of its present request.
+type callState struct {
+	watched bool     // it is prepared even if it only read
+	lost    *Failure // why it cannot go on; the request has that failure only if it tries to prepare
+
+	mayHaveWritten  bool // a statement has looked like a write
+	statementFailed bool
+	counters        []string // the write counters of MariaDB or MySQL before the first statement, if that looked like a read
+	ownWait         bool     // the application has set a lock timeout
+	savedSettings   bool     // PostgreSQL has settings to restore at the end of a held call
+
+	open    []*Tx      // the local transactions that the application has begun and not ended
+	current *Tx        // the local transaction that has the savepoint, or nil
+	last    *Statement // until it is completed
 }
 
 // branch returns the request's branch in p with an idle connection. If there is none, it begins one with at least the
 // given isolation level.
 func (r *Request) branch(ctx context.Context, p *Pool, isolation string) (*Branch, error) {
-	if b := r.find(p); b != nil {
+	if b := find(r.branches, p); b != nil {
 		b.completeStatement()
 		if b.lost != nil {
 			return nil, b.lost
@@ -91,16 +106,28 @@ func (r *Request) branch(ctx context.Context, p *Pool, isolation string) (*Branc
 	independent := r.independent
 	r.mu.Unlock()
 
+	if b := r.findHeld(p); b != nil {
+		return b, b.beginCall(r)
+	}
+
 	// Nothing has run yet, so the next connection may replace one that broke while it was idle.
 	for tries := 1; ; tries++ {
 		b := &Branch{r: r, pool: p, independent: independent, connectCtx: ctx}
 		b.chooseIsolation(isolation)
+		if r.hold != nil {
+			b.calls = []heldCall{{step: len(r.hold.steps)}}
+		}
+
 		if err := b.connect(ctx); err != nil {
 			return nil, err
 		}
 		err := b.begin(r.ctx)
 		if err == nil {
+			b.begun = true
 			r.branches = append(r.branches, b)
+			if r.hold != nil {
+				r.hold.branches = append(r.hold.branches, b)
+			}
 			return b, nil
 		}
 
@@ -108,13 +135,20 @@ func (r *Request) branch(ctx context.Context, p *Pool, isolation string) (*Branc
 		b.rollback(cleanup)
 		cancel()
 		if !errors.Is(err, driver.ErrBadConn) || tries == 100 {
-			return nil, r.explain(err, "begin")
+			return nil, b.explain(err, "begin")
 		}
 	}
 }
 
-func (r *Request) find(p *Pool) *Branch {
-	for _, b := range r.branches {
+func (r *Request) findHeld(p *Pool) *Branch {
+	if r.hold == nil {
+		return nil
+	}
+	return find(r.hold.branches, p)
+}
+
+func find(branches []*Branch, p *Pool) *Branch {
+	for _, b := range branches {
 		if b.pool.Key == p.Key && b.pool.Participant == p.Participant {
 			return b
 		}
@@ -122,10 +156,10 @@ func (r *Request) find(p *Pool) *Branch {
 	return nil
 }
 
-// Holds reports whether the request has a connection of p.
-func (r *Request) Holds(ctx context.Context, p *Pool) (holds bool) {
-	_ = r.inTurn(ctx, func() error { holds = r.find(p) != nil; return nil })
-	return holds
+// HasConnection reports whether the request has a connection of p.
+func (r *Request) HasConnection(ctx context.Context, p *Pool) (has bool) {
+	_ = r.inTurn(ctx, func() error { has = find(r.branches, p) != nil || r.findHeld(p) != nil; return nil })
+	return has
 }
 
 // connect takes a connection. Pools can deadlock as locks do, so a run that may hold something else waits only briefly.
@@ -138,16 +172,25 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 		defer cancel()
 	}
 
-	routing := &routingContext{Context: limited}
-	b.conn, err = b.pool.Connect(routing)
-	b.routingKeys = routing.keysRead()
+	if b.isHeld() {
+		b.freePlace, err = b.pool.takePlace(limited, r.hold.holder.maxHolds)
+	}
+	if err == nil {
+		routing := &routingContext{Context: limited}
+		b.conn, err = b.pool.Connect(routing)
+		b.routing = routing.valuesRead(b.isHeld())
+	}
+	if err == nil {
+		return nil
+	}
+	b.release()
 
 	var refusal *Failure
 	switch {
 	case errors.As(err, &refusal):
 		return r.Fail(refusal)
-	case err != nil && limited.Err() != nil && ctx.Err() == nil:
-		return r.Fail(lockTimeout(fmt.Errorf("the pool had no free connection for %v", limit.Round(time.Millisecond))))
+	case limited.Err() != nil && ctx.Err() == nil:
+		return b.fail(conflict(LockTimeout, fmt.Errorf("the pool had no free connection for %v: %s", limit.Round(time.Millisecond), err.Error())))
 	}
 	return final(err)
 }
@@ -191,6 +234,9 @@ func (b *Branch) setReceipt(text string) error {
 	if b.receipt, ok = header.ParseReceipt(text, b.r.name()); !ok {
 		return fmt.Errorf("the database returned the malformed receipt %q", text)
 	}
+
+	participant := b.receipt.Participant
+	b.pool.name.Store(&participant)
 	return nil
 }
 
@@ -218,7 +264,11 @@ func (b *Branch) loseAfter(err error) error {
 	if err == nil {
 		return nil
 	}
-	if b.lost == nil {
+	switch {
+	case b.lost != nil:
+	case b.hasEarlierCalls() && sessionHasEnded(codes(err)):
+		b.lost = lostConnection(final(err))
+	default:
 		b.lost = RollbackOnly("the branch was lost with its connection or its transaction", final(err))
 	}
 	return b.lost
@@ -230,18 +280,14 @@ func (b *Branch) prepare(ctx context.Context) error {
 	b.discard = b.discard || b.session.resetIsPending()
 
 	needed, err := b.protocol.needsPrepare(ctx)
-	if err == nil && !needed {
-		err = b.protocol.endRead(ctx)
-	}
 	if err != nil {
-		return r.explain(err, "prepare")
+		return b.explain(err, "prepare")
 	}
 	if !needed {
-		b.state = done
-		b.release()
-		return nil
+		return b.endRead(ctx)
 	}
 
+	// Even after an error the database may have prepared the branch, so the run needs a Release from now on.
 	err = b.protocol.prepare(ctx)
 	r.mu.Lock()
 	r.sum.Exposed = true
@@ -250,12 +296,29 @@ func (b *Branch) prepare(ctx context.Context) error {
 	}
 	r.mu.Unlock()
 	if err != nil {
-		return r.explain(err, "prepare")
+		return b.explain(err, "prepare")
 	}
 
 	// A caller keeps the connection for its commit: the others may all wait for the locks of this branch.
 	if r.inService() {
+		b.discardChangedSession(ctx)
 		b.release()
+	}
+	return nil
+}
+
+// endRead ends a branch that has nothing to commit.
+func (b *Branch) endRead(ctx context.Context) error {
+	if err := b.protocol.endRead(ctx); err != nil {
+		return b.explain(err, "prepare")
+	}
+	b.state = done
+	defer b.release()
+
+	b.discardChangedSession(ctx)
+	if err := b.reportReads(ctx); err != nil {
+		b.discard = true
+		return b.explain(err, "prepare")
 	}
 	return nil
 }
@@ -269,9 +332,26 @@ func (b *Branch) rollback(ctx context.Context) {
 	b.closeRows()
 
 	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil
+	if b.begun && !failed {
+		b.learnParticipant(ctx)
+		if !b.mayHaveWritten { // a 404 is the result of a read too
+			failed = b.reportReads(ctx) != nil
+		}
+	}
+
 	// The application's reset of a setting may have been refused or undone. The pool's next user must not inherit it.
 	b.discard = b.discard || failed || b.session.changed()
 	b.release()
+}
+
+// learnParticipant finds the name for the report of a failure. PostgreSQL tells it otherwise only in a receipt.
+func (b *Branch) learnParticipant(ctx context.Context) {
+	if f := b.r.Failure(); f == nil || f.pool != b.pool || f.Participant() != "" || b.r.config.Test {
+		return
+	}
+	if name, _ := first(b.conn.Query(ctx, "SELECT min(name) FROM concordat.participant")); header.ValidParticipant(name) {
+		b.pool.name.Store(&name)
+	}
 }
 
 // settle commits or rolls back a prepared branch. After an error, the agent does it.
@@ -304,5 +384,9 @@ func (b *Branch) release() {
 	if b.conn != nil {
 		b.conn.Release(b.discard)
 		b.conn, b.discard = nil, false
+	}
+	if b.freePlace != nil {
+		b.freePlace()
+		b.freePlace = nil
 	}
 }

@@ -11,6 +11,8 @@ type effect struct {
 	hasBranches bool // the run would commit something for it
 	rolledBack  bool // a local transaction or savepoint around it was rolled back
 
+	result callResult // of a call
+
 	callback  func()
 	goroutine string // that has added the callback
 }

@@ -23,13 +23,45 @@ var (
 	words = []string{"conflict", "second-call", "missing-receipt", "rollback-only"}
 )
 
+// The kinds of conflicts, as a header names them.
+const (
+	LockTimeout   = "lock-timeout"
+	Deadlock      = "deadlock"
+	Serialization = "serialization"
+	LostHold      = "lost-hold"
+)
+
+var conflictMessages = map[string]string{
+	LockTimeout:   "a branch waited longer than its lock timeout",
+	Deadlock:      "a branch had a deadlock",
+	Serialization: "a branch had a serialization failure",
+	LostHold:      "a service has lost the hold with the work of earlier calls",
+}
+
 // Failure is why a run cannot commit.
 type Failure struct {
-	Kind        error
-	Participant string // of a second call
-	LockTimeout bool   // the conflict is a wait that has timed out
-	Message     string
-	Cause       error // may be nil
+	Kind     error
+	Conflict string // the kind of conflict, if it is known
+	Message  string
+	Cause    error // may be nil
+
+	// Either may say where it has happened. A pool may learn its participant only after the rollback.
+	participant string
+	pool        *Pool
+}
+
+// Participant returns where the failure has happened, or "".
+func (f *Failure) Participant() string {
+	if f.participant == "" && f.pool != nil {
+		return f.pool.participant()
+	}
+	return f.participant
+}
+
+// fail records a new failure that has happened in the branch's database.
+func (b *Branch) fail(f *Failure) error {
+	f.pool = b.pool
+	return b.r.Fail(f)
 }
 
 func (f *Failure) Error() string {
@@ -49,22 +81,21 @@ func RollbackOnly(message string, cause error) *Failure {
 	return &Failure{Kind: ErrRollbackOnly, Message: message, Cause: cause}
 }
 
-func conflict(cause error) *Failure {
-	return &Failure{Kind: ErrConflict, Message: "a branch had a deadlock or a serialization failure", Cause: cause}
+func conflict(kind string, cause error) *Failure {
+	message, known := conflictMessages[kind]
+	if !known {
+		kind, message = "", "a branch had a temporary failure"
+	}
+	return &Failure{Kind: ErrConflict, Conflict: kind, Message: message, Cause: cause}
 }
 
-func lockTimeout(cause error) *Failure {
-	return &Failure{Kind: ErrConflict, LockTimeout: true, Message: "a branch waited longer than its lock timeout", Cause: cause}
+func lostHold(message string, cause error) *Failure {
+	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
 }
 
 func overlap(what string) *Failure {
 	return RollbackOnly("local transactions overlap on the request's one connection to this database: "+what+
 		"; run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
-}
-
-func secondCall(participant string) *Failure {
-	return &Failure{Kind: ErrSecondCall, Participant: participant, Message: "the run has a branch in participant " + participant +
-		" already, whose work this one could not see; merge the calls, or call Independent in the handler"}
 }
 
 // Failure returns the request's failure, or nil.
@@ -105,29 +136,32 @@ func (r *Request) forbidSuccess(f *Failure) {
 
 func (f *Failure) outranks(other *Failure) bool {
 	if f.Kind == other.Kind {
-		return f.LockTimeout && !other.LockTimeout
+		return f.Conflict == LockTimeout && other.Conflict != LockTimeout
 	}
 	return slices.Index(kinds, f.Kind) > slices.Index(kinds, other.Kind)
 }
 
-func (f *Failure) header() string {
-	if f.LockTimeout {
-		return "failed conflict lock-timeout"
+func (f *Failure) response() header.Response {
+	value := "failed " + words[slices.Index(kinds, f.Kind)] + " "
+	if f.Kind == ErrSecondCall {
+		return header.Response{Value: value + f.participant}
 	}
-	return strings.TrimSpace("failed " + words[slices.Index(kinds, f.Kind)] + " " + f.Participant)
+	return header.Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant()}
 }
 
-// parseFailure is the inverse of header.
-func parseFailure(text string) *Failure {
-	switch participant, isSecondCall := strings.CutPrefix(text, "failed second-call "); {
-	case text == "failed conflict":
-		return conflict(nil)
-	case text == "failed conflict lock-timeout":
-		return lockTimeout(nil)
-	case isSecondCall && header.ValidParticipant(participant):
-		return secondCall(participant)
-	case text == "failed missing-receipt":
-		return &Failure{Kind: ErrMissingReceipt, Message: "a call of the service succeeded without receipts"}
+// parseFailure is the inverse of response.
+func (r *Request) parseFailure(response header.Response) (f *Failure) {
+	switch kind, detail, _ := strings.Cut(strings.TrimPrefix(response.Value, "failed "), " "); {
+	case kind == "second-call" && header.ValidParticipant(detail):
+		return r.secondCall(detail, "would need a second database transaction for this call")
+	case kind == "conflict":
+		f = conflict(detail, nil)
+	case kind == "missing-receipt":
+		f = &Failure{Kind: ErrMissingReceipt, Message: "a call of the service succeeded without receipts"}
+	default:
+		f = RollbackOnly("the service cannot commit", nil)
 	}
-	return RollbackOnly("the service cannot commit", nil)
+
+	f.participant = response.Participant
+	return f
 }

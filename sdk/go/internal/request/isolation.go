@@ -68,8 +68,11 @@ func (b *Branch) requireIsolation(level string) error {
 		return err
 	}
 	if strictest(level, b.isolation) != b.isolation {
-		return b.r.Fail(RollbackOnly(fmt.Sprintf("the request runs at isolation level %s already, and cannot change to %s; "+
-			"set the level from the start, with Route.Isolation in a service or WithIsolation in a caller", b.isolation, level), nil))
+		advice := "set the level from the start, with Route.Isolation in a service or WithIsolation in a caller"
+		if b.hasEarlierCalls() {
+			advice = "the first call decides, so set the level for the whole service, with ServiceConfig.Default.Isolation"
+		}
+		return b.fail(RollbackOnly(fmt.Sprintf("the request runs at isolation level %s already, and cannot change to %s; %s", b.isolation, level, advice), nil))
 	}
 	return nil
 }

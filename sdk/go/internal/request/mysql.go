@@ -12,9 +12,8 @@ import (
 type mysqlProtocol struct {
 	b           *Branch
 	mariaDB     bool
-	xid         string   // once the branch has a name
-	counters    []string // before the first statement, if that looked like a read
-	hasSnapshot bool     // a plain read has run
+	xid         string // once the branch has a name
+	hasSnapshot bool   // a plain read has run
 }
 
 // showCounters returns the session's write counters. Only they tell whether a stored function has written.
@@ -45,7 +44,7 @@ func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	if p.b.mayHaveWritten || p.b.watched {
 		return true, nil
 	}
-	return p.writtenSince(ctx, p.counters)
+	return p.writtenSince(ctx, p.b.counters)
 }
 
 func (p *mysqlProtocol) prepare(ctx context.Context) error {
@@ -104,7 +103,7 @@ func (p *mysqlProtocol) outcome(ctx context.Context, conn Conn) (string, error) 
 }
 
 func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Tx) error {
-	forBranch := p.counters == nil && !p.b.mayHaveWritten
+	forBranch := p.b.counters == nil && !p.b.mayHaveWritten
 	forTx := tx != nil && tx.counters == nil && !tx.wrote
 	if !forBranch && !forTx {
 		return nil
@@ -112,7 +111,7 @@ func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Tx) error {
 
 	counters, err := p.b.conn.Query(ctx, showCounters)
 	if forBranch {
-		p.counters = counters
+		p.b.counters = counters
 	}
 	if forTx {
 		tx.counters = counters
@@ -121,6 +120,9 @@ func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Tx) error {
 }
 
 func (p *mysqlProtocol) hasWritten(ctx context.Context, tx *Tx) (bool, error) {
+	if tx == nil {
+		return p.writtenSince(ctx, p.b.counters)
+	}
 	return p.writtenSince(ctx, tx.counters)
 }
 

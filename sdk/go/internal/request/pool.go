@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"strings"
+	"sync"
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
@@ -25,6 +26,7 @@ type Conn interface {
 type Pool struct {
 	Key         any // the application's pool
 	Connect     func(context.Context) (Conn, error)
+	Size        func() int // the limit of its connections, or 0
 	Strict      bool
 	Participant string
 	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
@@ -33,6 +35,44 @@ type Pool struct {
 	version     atomic.Pointer[string]
 	functions   atomic.Pointer[functionTraits]
 	lastReceipt atomic.Pointer[header.Receipt]
+	name        atomic.Pointer[string] // of its participant
+
+	places sync.Map // a semaphore for held branches, by its capacity; services with the same limit share it
+}
+
+// participant returns the name of the pool's participant, or "" while that is unknown.
+func (p *Pool) participant() string {
+	if name := p.name.Load(); name != nil {
+		return *name
+	}
+	return p.Participant
+}
+
+// defaultMaxHolds is for a pool without a limit.
+const defaultMaxHolds = 8
+
+// takePlace waits until the pool may have one more held branch. limit is negative for the default, which leaves some
+// connections to ordinary requests.
+func (p *Pool) takePlace(ctx context.Context, limit int) (free func(), err error) {
+	if limit < 0 {
+		limit = defaultMaxHolds
+		if size := p.Size(); size > 0 {
+			limit = size * 3 / 4
+		}
+	}
+	if limit == 0 {
+		return nil, RollbackOnly("this service cannot hold work between calls, because that would take the only connection of its pool; "+
+			"raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
+	}
+
+	semaphore, _ := p.places.LoadOrStore(limit, make(chan struct{}, limit))
+	places := semaphore.(chan struct{})
+	select {
+	case places <- struct{}{}:
+		return func() { <-places }, nil
+	case <-ctx.Done():
+		return nil, fmt.Errorf("it has reached its max holds of %d (ServiceConfig.MaxHolds): %w", limit, ctx.Err())
+	}
 }
 
 // Request returns the request of ctx. It returns nil for work outside a run, and an error if the pool refuses that.

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"math/rand/v2"
+	"slices"
 	"strings"
 	"time"
 
@@ -16,11 +17,12 @@ type postgresProtocol struct{ b *Branch }
 
 // functionTraits is what the database's stored functions do, which the text of a statement that calls them hides.
 type functionTraits struct {
-	locking       []string // the functions that take a session lock
-	mustPrepare   []string // notify, or take a lock until the transaction ends
-	unknownScope  []string // change a setting that cannot be restored
-	localSettings []string // that any function changes for its transaction
-	read          time.Time
+	locking         []string // the functions that take a session lock
+	mustPrepare     []string // notify, or take a lock until the transaction ends
+	unknownScope    []string // change a setting that cannot be restored
+	localSettings   []string // that any function changes for its transaction
+	sessionSettings []string // or for the session
+	read            time.Time
 }
 
 const functionTraitsAge = 10 * time.Second // after which a pool reads them again
@@ -45,6 +47,8 @@ func (p postgresProtocol) functionTraits(ctx context.Context) (functionTraits, e
 			traits.mustPrepare = append(traits.mustPrepare, name)
 		case trait == "local-setting" && sqltext.ValidSetting(name):
 			traits.localSettings = append(traits.localSettings, name)
+		case trait == "session-setting" && sqltext.ValidSetting(name):
+			traits.sessionSettings = append(traits.sessionSettings, name)
 		}
 	}
 
@@ -57,13 +61,20 @@ func (p postgresProtocol) begin(ctx context.Context) (err error) {
 	if b.functions, err = p.functionTraits(ctx); err != nil {
 		return err
 	}
+	if b.initialSettings, err = b.functionSettings(ctx); err != nil {
+		return err
+	}
 
 	begin := "BEGIN"
 	if b.isolation != "" {
 		begin += " ISOLATION LEVEL " + b.isolation
 	}
 	b.savepoint = unused // setting it now saves the first local transaction a round trip
-	return b.exec(ctx, begin, "CALL concordat.begin_branch"+b.beginArguments(), "SAVEPOINT "+txSavepoint)
+	return b.exec(ctx, slices.Concat(
+		[]string{begin, "CALL concordat.begin_branch" + b.beginArguments()},
+		b.saveFunctionSettings(),
+		[]string{"SAVEPOINT " + txSavepoint},
+	)...)
 }
 
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
@@ -126,7 +137,12 @@ func (p postgresProtocol) outcome(ctx context.Context, conn Conn) (string, error
 
 func (p postgresProtocol) beforeRead(context.Context, *Tx) error { return nil }
 
-func (p postgresProtocol) hasWritten(ctx context.Context, _ *Tx) (bool, error) {
-	answer, err := first(p.b.conn.Query(ctx, "SELECT concordat.savepoint_has_written()::text"))
+func (p postgresProtocol) hasWritten(ctx context.Context, tx *Tx) (bool, error) {
+	depth := p.b.depth()
+	if tx != nil {
+		depth++
+	}
+
+	answer, err := first(p.b.conn.Query(ctx, fmt.Sprintf("SELECT concordat.savepoint_has_written(%d)::text", depth)))
 	return answer != "false", err
 }

@@ -2,6 +2,7 @@
 //
 // A [Request] is the work of one handler, or of the caller's function. It has one [Branch] in each database, which is a
 // real transaction on one connection. Each local transaction of the application is a [Tx]: a savepoint in the branch.
+// A service that is asked to hold keeps its branches open for the next request of the run; see [Holder].
 package request
 
 import (
@@ -10,8 +11,10 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"net/http"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
@@ -31,6 +34,8 @@ type Config struct {
 	Incoming  *header.Signed // the header that a service has received; nil in a caller
 	Isolation string         // of its branches; may be empty
 	Test      bool           // test mode: branches are ordinary transactions, and calls take no part
+
+	InjectTrace func(context.Context, http.Header) // adds the trace context to a call; may be nil
 }
 
 // Request is safe for concurrent use.
@@ -43,10 +48,19 @@ type Request struct {
 	unwatch func() bool
 	failed  chan struct{} // Fail closes it to wake the statements that wait for a writer
 
-	// turn is held while a connection is in use, and guards branches. It is taken before mu.
+	// These do not change once the application's code runs.
+	holding          bool // its calls ask services to hold
+	secondCallAdvice string
+	callTurn         chan struct{} // is held during a call, if the request is holding
+
+	// turn is held while a connection is in use, and guards the next three fields. It is taken before mu.
 	turn     chan struct{}
 	branches []*Branch
-	admitted sync.WaitGroup // the statements that have begun, including those that wait
+	hold     *hold // that it is a call of, until it ends; may be nil
+	kept     keptCall
+
+	admitted   sync.WaitGroup // the statements that have begun, including those that wait
+	statements atomic.Int32   // their number
 
 	mu          sync.Mutex
 	deadline    time.Time
@@ -64,12 +78,19 @@ type Request struct {
 	lastActive time.Time // when a statement or call last ended
 	effects    []*effect
 	sum        Summary
+
+	handlerWasClean bool // it has returned, and the request had no failure then
+
+	tickets     header.Tickets // all that it knows
+	newTickets  header.Tickets // that its calls have returned
+	remoteHolds []*remoteHold  // that it must end
 }
 
 // Summary is what a request has done so far.
 type Summary struct {
 	Receipts []string // of its calls
 	Own      []string // of its prepared branches
+	Reads    []string // the participants of protected reads that have ended
 	Payloads []Payload
 	Exposed  bool // it has made a call or tried to prepare, so the run may have prepared branches
 }
@@ -86,6 +107,12 @@ func Start(ctx context.Context, config Config) *Request {
 	r.turn, r.failed = make(chan struct{}, 1), make(chan struct{})
 	r.deadline = time.Now().Add(config.Run.Timeout)
 	r.ctx, r.cancel = context.WithDeadline(context.WithValue(ctx, key{}, r), r.deadline)
+
+	r.secondCallAdvice = adviceHold
+	if config.Run.Hold {
+		r.holding = !r.inService() // a service's Holder decides
+		r.secondCallAdvice, r.callTurn = adviceSameDatabase, make(chan struct{}, 1)
+	}
 
 	if handler, ok := ctx.Value(key{}).(*ordinary); ok {
 		handler.runs.Add(1)
@@ -203,17 +230,17 @@ func (r *Request) awaitStatements() {
 
 // Prepare ends the request's work and prepares its branches. After an error, the branches that are not prepared are
 // rolled back.
-func (r *Request) Prepare() error {
+func (r *Request) Prepare() error { return r.finish(r.prepare) }
+
+// finish ends the work of a request that has succeeded, and calls keep if nothing forbids its commit.
+func (r *Request) finish(keep func() error) error {
 	r.awaitStatements()
 	r.end()
 	defer r.endTurn()
 
 	err := r.check()
 	if err == nil {
-		if r.inService() && len(r.Callbacks()) > 0 {
-			r.branches[0].watched = true
-		}
-		err = r.each(max(r.Remaining(), stepTimeout), (*Branch).prepare)
+		err = keep()
 	}
 	if err != nil {
 		r.rollback()
@@ -225,6 +252,36 @@ func (r *Request) Prepare() error {
 	return err
 }
 
+func (r *Request) prepare() error {
+	if err := r.prepareRemoteHolds(); err != nil {
+		return err
+	}
+	if r.inService() && len(r.Summary().Receipts)+len(r.branches) > MaxReceipts {
+		return r.Fail(tooManyBranches())
+	}
+
+	// A service learns the outcome for its callbacks from one of its branches, which must therefore leave a marker.
+	if r.inService() && len(r.Callbacks()) > 0 {
+		r.branches[0].watched = true
+	}
+	if err := r.each(max(r.Remaining(), stepTimeout), (*Branch).prepare); err != nil {
+		return err
+	}
+
+	// Only now is it known in which databases the request itself has written.
+	r.mu.Lock()
+	f := r.writeAfterProtectedRead()
+	r.mu.Unlock()
+	if f != nil {
+		return r.Fail(f)
+	}
+	return nil
+}
+
+func tooManyBranches() *Failure {
+	return RollbackOnly(fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil)
+}
+
 // check returns why the request must not be prepared, or nil.
 func (r *Request) check() error {
 	var lost *Failure
@@ -233,6 +290,7 @@ func (r *Request) check() error {
 		lost = cmp.Or(lost, b.lost)
 	}
 	hasCallbacks := len(r.Callbacks()) > 0
+	hasBranch := len(r.branches) > 0 || r.hold != nil && len(r.hold.branches) > 0
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -244,15 +302,15 @@ func (r *Request) check() error {
 		return r.ctx.Err()
 	case lost != nil, r.veto != nil:
 		r.failure = cmp.Or(lost, r.veto)
-	case r.calls > 0:
+	case r.calls > 0: // its receipts would be missing from the commit
 		r.failure = RollbackOnly("a call is still in progress; wait for all calls before you return", nil)
 	case slices.ContainsFunc(r.effects, (*effect).wouldCommitAlone):
 		r.failure = RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
 			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
-	case r.inService() && hasCallbacks && len(r.branches) == 0:
+	case r.inService() && hasCallbacks && !hasBranch:
 		r.failure = RollbackOnly("AfterCommit needs a statement on a wrapped pool, because a service learns the outcome from its database", nil)
 	case r.inService() && len(r.sum.Receipts)+len(r.branches) > MaxReceipts:
-		r.failure = RollbackOnly(fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil)
+		r.failure = tooManyBranches()
 	default:
 		return nil
 	}
@@ -267,7 +325,11 @@ func (r *Request) Rollback() {
 }
 
 func (r *Request) rollback() {
+	if r.hold != nil {
+		r.undoCall()
+	}
 	_ = r.each(stepTimeout, func(b *Branch, ctx context.Context) error { b.rollback(ctx); return nil })
+	dropAll(r.takeRemoteHolds())
 }
 
 // Settle commits or rolls back the prepared branches. The agents settle those for which it fails.

@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"reflect"
 	"regexp"
+	"strings"
 	"sync"
 )
 
@@ -25,24 +26,52 @@ func (c *routingContext) Value(key any) any {
 	return c.Context.Value(key)
 }
 
-// keysRead returns the keys so far.
-func (c *routingContext) keysRead() []any {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	return c.keys
+// A routingValue is a value that the pool has read. It is recorded, because frameworks reuse their contexts.
+type routingValue struct {
+	key, value any
+	content    any // of a held branch: a copy of what value points to, because frameworks reuse such objects too
 }
 
-// checkRouting fails the run if the pool might have handed out another kind of connection for ctx.
-func (b *Branch) checkRouting(ctx context.Context) error {
-	for _, key := range b.routingKeys {
-		then, now := b.connectCtx.Value(key), ctx.Value(key)
-		if isPlumbing(key) || isPlumbing(then) || isPlumbing(now) {
+// valuesRead returns the values so far.
+func (c *routingContext) valuesRead(held bool) (values []routingValue) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	for _, key := range c.keys {
+		v := routingValue{key: key, value: c.Context.Value(key)}
+		if isPlumbing(key) || isPlumbing(v.value) {
 			continue
+		}
+		if held {
+			v.content = content(v.value)
+		}
+		values = append(values, v)
+	}
+	return values
+}
+
+func content(value any) any {
+	if v := reflect.ValueOf(value); v.Kind() == reflect.Pointer && !v.IsNil() {
+		return v.Elem().Interface()
+	}
+	return value
+}
+
+// checkRouting fails the run if the pool might have handed out another kind of connection for ctx. The pool's hooks
+// cannot run again instead: they expect a connection without a transaction, and may reset or replace it.
+func (b *Branch) checkRouting(ctx context.Context) error {
+	for _, read := range b.routing {
+		then, now := read.value, ctx.Value(read.key)
+		if isPlumbing(now) {
+			continue
+		}
+		if b.hasEarlierCalls() {
+			then, now = read.content, content(now)
 		}
 
 		if !reflect.DeepEqual(then, now) {
-			return b.r.Fail(RollbackOnly(fmt.Sprintf("the pool sets up its connections from a value of the context (key %T), which has changed "+
-				"since the request took its one connection; use one value in a request, or set the tenant with SET LOCAL", key), nil))
+			return b.r.Fail(RollbackOnly(fmt.Sprintf("the pool sets up each database session from a value of the context (key %T), which has changed "+
+				"since this transaction took its one connection; use one value in all statements and calls, or set the tenant with SET LOCAL", read.key), nil))
 		}
 	}
 	return nil
@@ -50,7 +79,7 @@ func (b *Branch) checkRouting(ctx context.Context) error {
 
 // plumbing matches the packages of cancellations, spans and loggers. Drivers read those from a context too, and they
 // differ between statements without harm. One that is missing here causes an error, never wrong data.
-var plumbing = regexp.MustCompile(`^(context|net|internal|log|runtime|go\.opentelemetry\.io|go\.opencensus\.io|go\.elastic\.co|go\.uber\.org/zap|` +
+var plumbing = regexp.MustCompile(`^(context|net$|net/http/httptrace|internal|log|runtime|go\.opentelemetry\.io|go\.opencensus\.io|go\.elastic\.co|go\.uber\.org/zap|` +
 	`(github\.com|gopkg\.in)/(DataDog|getsentry|newrelic|opentracing|aws/aws-xray-sdk-go|go-logr|rs/zerolog|sirupsen))(/|$)`)
 
 func isPlumbing(keyOrValue any) bool {
@@ -58,7 +87,10 @@ func isPlumbing(keyOrValue any) bool {
 	if t != nil && t.Kind() == reflect.Pointer {
 		t = t.Elem()
 	}
-	return t != nil && (t == reflect.TypeFor[key]() || plumbing.MatchString(t.PkgPath()))
+	if t == nil || strings.HasSuffix(t.PkgPath(), "/baggage") { // applications pass tenants in OpenTelemetry's baggage
+		return false
+	}
+	return t == reflect.TypeFor[key]() || plumbing.MatchString(t.PkgPath())
 }
 
 // withValues ends with one context, and has the values of another.

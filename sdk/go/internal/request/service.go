@@ -5,9 +5,9 @@ import (
 	"context"
 	"net/http"
 	"slices"
-	"strconv"
-	"strings"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
 
 // Route has the options of a service for one request. A zero field changes nothing.
@@ -42,40 +42,129 @@ func (r *Request) Apply(route Route) error {
 	})
 }
 
+// keptCall is what a request of a holding run has left for its caller.
+type keptCall struct {
+	tickets  header.Tickets
+	readOnly bool
+	withdraw func() // undoes its step; nil if it has none
+}
+
 // Respond ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but
 // its work cannot commit, it also returns the error that must replace the response.
 func (r *Request) Respond(method string, status int) (string, error) {
+	r.mu.Lock()
+	r.handlerWasClean = r.failure == nil
+	r.mu.Unlock()
+
 	if !succeeded(status) {
-		r.Rollback()
-		return r.WithoutReceipts(r.Failure()), nil
+		r.endFailed()
+		return r.failedResponse(r.Failure()), nil
 	}
 
 	r.awaitStatements()
 	if !moved(status) {
 		r.expectWork(method)
 	}
-	if err := r.Prepare(); err != nil {
-		return r.WithoutReceipts(r.Failure()), err
+
+	keep := r.prepareAndWatch
+	if r.holding {
+		keep = r.keepCall
+	}
+	if err := r.finish(keep); err != nil {
+		return r.failedResponse(r.Failure()), err
+	}
+	return r.successResponse(), nil
+}
+
+// PrepareHold is like Respond for a request with end=prepare, which has no handler.
+func (r *Request) PrepareHold() (string, error) {
+	err := r.finish(func() error {
+		r.takeOverHold()
+		return r.prepareAndWatch()
+	})
+	if err != nil {
+		// The caller has seen the calls succeed, so it cannot go on without them as after a failed call.
+		f := cmp.Or(r.Failure(), RollbackOnly("the work of this transaction's calls could not be prepared", err))
+		return r.failedResponse(f), f
 	}
 
+	r.kept.tickets = r.newTickets
+	return r.successResponse(), nil
+}
+
+func (r *Request) prepareAndWatch() error {
+	if err := r.prepare(); err != nil {
+		return err
+	}
 	if callbacks := r.Callbacks(); len(callbacks) > 0 {
 		r.branches[0].watch(callbacks)
 	}
-
-	sum := r.Summary()
-	receipts := slices.Concat(sum.Own, sum.Receipts)
-	if len(receipts) == 0 {
-		return r.WithoutReceipts(nil), nil
-	}
-	return r.config.Incoming.SignResponse(strconv.Itoa(len(receipts)) + " " + strings.Join(receipts, " ")), nil
+	return nil
 }
 
-// WithoutReceipts returns the value of the receipts header for a request with nothing to commit. f may be nil.
-func (r *Request) WithoutReceipts(f *Failure) string {
-	if f != nil {
-		return r.config.Incoming.SignResponse(f.header())
+// endFailed ends a request whose handler has failed. It is rolled back, unless it is held and has only read: in "GET gives
+// 404, so POST", the read must stay in the same database transaction as the write.
+func (r *Request) endFailed() {
+	r.mu.Lock()
+	r.ending = true
+	stillWorking := r.statements.Load() > 0 || r.calls > 0
+	r.mu.Unlock()
+
+	if stillWorking { // do not wait for the handler's goroutines
+		r.cancel()
 	}
-	return r.config.Incoming.SignResponse("none")
+	r.end()
+	defer r.endTurn()
+
+	if r.hold == nil || !r.isHarmless() || r.keepCall() != nil {
+		r.rollback()
+	}
+}
+
+// isHarmless reports whether a failed request may stay in its hold.
+func (r *Request) isHarmless() bool {
+	for _, b := range r.branches {
+		if b.endWork(); b.lost != nil || len(b.open) > 0 {
+			return false
+		}
+	}
+	if r.Failure() != nil || r.ctx.Err() != nil {
+		return false
+	}
+
+	readOnly, _ := r.onlyRead() // false after an error
+	return readOnly
+}
+
+// Withdraw takes back a successful Respond whose header was not sent, and returns the header of a failed request.
+// f may be nil.
+func (r *Request) Withdraw(f *Failure) string {
+	_ = r.Settle(false) // if this fails, the agents roll back
+	if r.kept.withdraw != nil && !r.kept.readOnly {
+		r.kept.withdraw()
+	}
+	return r.failedResponse(f)
+}
+
+func (r *Request) successResponse() string {
+	sum := r.Summary()
+	return r.sign(header.Response{Value: header.ReceiptList(slices.Concat(sum.Own, sum.Receipts)), Tickets: r.kept.tickets, ReadOnly: r.kept.readOnly})
+}
+
+// failedResponse returns the header of a request with nothing to commit. f is the failure of the run, or nil.
+func (r *Request) failedResponse(f *Failure) string {
+	switch {
+	case f != nil:
+		return r.sign(f.response())
+	case r.kept.readOnly:
+		return r.successResponse()
+	}
+	return r.sign(header.Response{Value: header.ReceiptList(nil)})
+}
+
+func (r *Request) sign(response header.Response) string {
+	response.Reads = r.Summary().Reads
+	return r.config.Incoming.SignResponse(response.String())
 }
 
 // expectWork vetoes a request that should have changed something, but of whose work the library has seen nothing.

@@ -31,14 +31,17 @@ func (h *Handle) ChangedSession() bool { return h.changedSession.Load() }
 // sessionState tracks who has changed the session of a branch, such as its role or schema.
 type sessionState struct {
 	changes       int
-	changedBy     *Handle // last
+	changedBy     *Handle // last, in this request; may be nil
 	unknownSetter *Tx     // has changed a setting for itself that cannot be restored, because its name is unknown
+	unrestorable  bool    // a change would outlast the end of a held call
 }
 
 func (s *sessionState) changed() bool { return s.changes > 0 }
 
 // resetIsPending reports whether the application still holds the connection on which it has changed the session.
-func (s *sessionState) resetIsPending() bool { return s.changed() && !s.changedBy.released.Load() }
+func (s *sessionState) resetIsPending() bool {
+	return s.changedBy != nil && !s.changedBy.released.Load()
+}
 
 // attach gives a handle the branch's session, where the application expects a connection fresh from the pool.
 func (b *Branch) attach(ctx context.Context, h *Handle) error {
@@ -67,6 +70,9 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
 	if traits.UnknownSetting {
 		s.unknownSetter = tx
 	}
+	if traits.UnknownSetting || traits.UnknownSessionSetting || traits.Session && !tx.Branch.postgres {
+		s.unrestorable = true
+	}
 	return nil
 }
 
@@ -82,13 +88,13 @@ const restoreSettings = "SELECT concordat.restore_settings()"
 
 // saveSettings returns the SQL that must precede a change of these settings.
 func (tx *Tx) saveSettings(local, session []string) []string {
-	// A change for the session matters only because it overrides an earlier one for the transaction.
-	needed := len(local) > 0 || len(session) > 0 && tx.settings.saved
+	// A change for the session matters if it overrides an earlier one for the transaction, or if another call follows.
+	needed := len(local) > 0 || len(session) > 0 && (tx.settings.saved || tx.Branch.isHeld())
 	if !needed || tx.aborted || tx.Request.config.Test {
 		return nil
 	}
 
-	tx.settings.saved = true
+	tx.settings.saved, tx.Branch.savedSettings = true, true
 	return []string{fmt.Sprintf("CALL concordat.save_settings('%s', '%s')", strings.Join(local, " "), strings.Join(session, " "))}
 }
 

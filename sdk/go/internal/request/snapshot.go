@@ -42,6 +42,16 @@ func (s *Statement) checkSnapshot() error {
 func (p *mysqlProtocol) renewSnapshot(tx *Tx) (renewed bool, err error) {
 	b, ctx := p.b, p.b.r.ctx
 
+	// The caller may be about to write what it has computed from an earlier call's reads.
+	if b.hasEarlierCalls() {
+		return false, nil
+	}
+	if b.isHeld() {
+		if err := b.learnIsolation(); err != nil {
+			return false, err
+		}
+	}
+
 	// The other levels have no lasting snapshot, and SERIALIZABLE must keep the locks of its reads.
 	if b.mayHaveWritten || b.isolation != "" && b.isolation != "REPEATABLE READ" {
 		return false, nil
@@ -50,7 +60,7 @@ func (p *mysqlProtocol) renewSnapshot(tx *Tx) (renewed bool, err error) {
 	if slices.ContainsFunc(b.open, reliesOnBranch) {
 		return false, nil
 	}
-	if wrote, err := p.writtenSince(ctx, p.counters); err != nil || wrote {
+	if wrote, err := p.writtenSince(ctx, b.counters); err != nil || wrote {
 		return false, err
 	}
 

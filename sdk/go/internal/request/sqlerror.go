@@ -17,6 +17,7 @@ const (
 
 	stateReadOnly             = "25006"
 	stateInFailedTransaction  = "25P02"
+	stateIdleTimeout          = "25P03"
 	stateUndefinedSchema      = "3F000"
 	stateSerializationFailure = "40001"
 	stateDeadlock             = "40P01"
@@ -36,7 +37,9 @@ const (
 	numberNotInXA          = 1399 // the statement would commit implicitly
 	numberXATimeout        = 1613
 	numberXADeadlock       = 1614
+	numberConnectionKilled = 1927
 	numberLockNowait       = 3572
+	numberIdleTimeout      = 4031
 )
 
 // codes returns the SQLSTATE of a database's error, and its number in MariaDB and MySQL. database/sql has no interface
@@ -69,27 +72,33 @@ const sessionLockAdvice = "a session lock would be released before the global co
 	"use a row lock (SELECT … FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)"
 
 // failureOf returns the failure of the run that a database's error means, or nil for an ordinary error.
-func failureOf(err error) *Failure {
+func (r *Request) failureOf(err error) *Failure {
 	state, number := codes(err)
 
 	switch number {
 	case numberLockWaitTimeout, numberLockNowait:
-		return lockTimeout(err)
-	case numberRecordChanged, numberDeadlock, numberXATimeout, numberXADeadlock:
-		return conflict(err)
+		return conflict(LockTimeout, err)
+	case numberDeadlock, numberXADeadlock:
+		return conflict(Deadlock, err)
+	case numberRecordChanged:
+		return conflict(Serialization, err)
+	case numberXATimeout:
+		return conflict("", err)
 	case numberNotInXA:
 		return RollbackOnly("the statement would end the branch's transaction, as DDL does; run it with concordat.Local", err)
 	}
 
 	switch postgres := number == 0; {
 	case postgres && state == stateLockNotAvailable:
-		return lockTimeout(err)
-	case postgres && (state == stateDeadlock || state == stateSerializationFailure):
-		return conflict(err)
+		return conflict(LockTimeout, err)
+	case postgres && state == stateDeadlock:
+		return conflict(Deadlock, err)
+	case postgres && state == stateSerializationFailure:
+		return conflict(Serialization, err)
 	case state == stateSecondCall:
 		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")
 		participant, _, _ := strings.Cut(rest, ":")
-		return secondCall(participant)
+		return r.secondCall(participant, "already has work of this transaction, which this call could not see")
 	case state == stateBranchEnded:
 		return RollbackOnly("the application has ended the branch's transaction itself; use the pool's BeginTx", err)
 	case state == stateSessionLock:
@@ -99,27 +108,41 @@ func failureOf(err error) *Failure {
 }
 
 // explain turns the error of the step "begin" or "prepare" into one for the application, and records a failure.
-func (r *Request) explain(err error, step string) error {
+func (b *Branch) explain(err error, step string) error {
 	var f *Failure
 	if errors.As(err, &f) {
-		return r.Fail(f)
+		return b.r.Fail(f)
 	}
 
 	state, number := codes(err)
 	err = final(err)
-	switch f := failureOf(err); {
+	switch f := b.r.failureOf(err); {
 	case f != nil:
-		return r.Fail(f)
+		return b.fail(f)
+	case b.hasEarlierCalls() && sessionHasEnded(state, number):
+		return b.fail(lostConnection(err))
 	case step == "prepare" && state == stateOutOfMemory:
-		return r.Fail(&Failure{Kind: ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
+		return b.fail(&Failure{Kind: ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
 	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
-		return r.Fail(RollbackOnly("the branch was lost before it was prepared", err))
+		return b.fail(RollbackOnly("the branch was lost before it was prepared", err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction):
 		return fmt.Errorf("concordat: no agent has run for this database; start 'concordat agent postgres': %w", err)
 	case step == "begin" && number == numberUndefinedRoutine:
 		return fmt.Errorf("concordat: no agent has run for this database; start 'concordat agent mysql': %w", err)
 	}
 	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
+}
+
+// sessionHasEnded reports whether an error is the driver's, or the last words of a database that closes the connection.
+func sessionHasEnded(state string, number int) bool {
+	const connectionException, operatorIntervention = "08", "57P"
+
+	return state == "" || state == stateIdleTimeout || strings.HasPrefix(state, connectionException) || strings.HasPrefix(state, operatorIntervention) ||
+		number == numberConnectionKilled || number == numberIdleTimeout
+}
+
+func lostConnection(cause error) *Failure {
+	return lostHold("the database connection with the work of this transaction's earlier calls was lost", cause)
 }
 
 func badConn(err error) bool {

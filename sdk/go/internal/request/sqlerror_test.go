@@ -17,7 +17,7 @@ func (oldPQError) Get(name byte) string { return map[byte]string{'C': "YC001"}[n
 
 func TestErrorsOfDrivers(t *testing.T) {
 	for err, want := range map[error]string{
-		errors.New("Error 1213 (40001): Deadlock found"):                 "failed conflict",
+		errors.New("Error 1213 (40001): Deadlock found"):                 "failed conflict deadlock",
 		errors.New("Error 1205: Lock wait timeout"):                      "failed conflict lock-timeout",
 		errors.New("Error 1644 (40001): signalled"):                      "",
 		errors.New("Error 1062 (23000): Error 1213"):                     "",
@@ -26,8 +26,8 @@ func TestErrorsOfDrivers(t *testing.T) {
 		oldPQError{errors.New("second call to participant bank: merge")}: "failed second-call bank",
 	} {
 		var got string
-		if f := failureOf(fmt.Errorf("traced: %w", err)); f != nil {
-			got = f.header()
+		if f := new(Request).failureOf(fmt.Errorf("traced: %w", err)); f != nil {
+			got = f.response().Value
 		}
 		if got != want {
 			t.Errorf("%v: got %q, want %q", err, got, want)

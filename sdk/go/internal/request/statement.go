@@ -44,10 +44,11 @@ type Statement struct {
 
 // inTurn calls f when no other statement of the request is in progress, unless the request accepts no more work.
 func (r *Request) inTurn(ctx context.Context, f func() error) error {
-	if err := r.change(func() error { r.admitted.Add(1); return nil }); err != nil {
+	if err := r.change(func() error { r.admitted.Add(1); r.statements.Add(1); return nil }); err != nil {
 		return err
 	}
 	defer r.admitted.Done()
+	defer r.statements.Add(-1)
 
 	select {
 	case r.turn <- struct{}{}:
@@ -264,10 +265,10 @@ func (s *Statement) End(err error, seen bool) {
 	r.lastActive = time.Now()
 	r.mu.Unlock()
 
-	switch f := failureOf(final(err)); {
-	case f != nil && f.LockTimeout && s.ownWait:
+	switch f := r.failureOf(final(err)); {
+	case f != nil && f.Conflict == LockTimeout && s.ownWait:
 	case f != nil:
-		_ = r.Fail(f)
+		_ = s.Branch.fail(f)
 	case s.beside && hasState(err, stateReadOnly):
 		_ = r.Fail(hiddenWrite())
 	}
@@ -296,7 +297,7 @@ func (b *Branch) completeStatement() {
 	case s.unseen:
 		b.lost = RollbackOnly("a statement failed while its result was closed or set aside, so the application may not have seen it", final(s.err))
 	case s.err != nil:
-		tx.wrote = !s.beside
+		tx.wrote, b.statementFailed = !s.beside, true
 		s.assessError()
 	default:
 		b.ranDML = b.ranDML || s.traits.DML
@@ -339,10 +340,11 @@ func (s *Statement) assessError() {
 	}
 }
 
-// Between calls f while the connection is idle, unless the request accepts no more work.
-func (b *Branch) Between(f func() error) error {
-	return b.r.inTurn(context.Background(), func() error {
-		b.completeStatement()
+// WhenIdle calls f while the statement's connection is idle, unless the statement's request accepts no more work.
+// The branch may belong to a later call by then.
+func (s *Statement) WhenIdle(f func() error) error {
+	return s.tx.Request.inTurn(context.Background(), func() error {
+		s.Branch.completeStatement()
 		return final(f())
 	})
 }

@@ -73,6 +73,7 @@ func (a *analysis) setting(name string, local bool) {
 	switch {
 	case !ValidSetting(name):
 		a.UnknownSetting = a.UnknownSetting || local
+		a.UnknownSessionSetting = a.UnknownSessionSetting || !local
 	case local:
 		a.LocalSettings = append(a.LocalSettings, name)
 	default:

@@ -29,6 +29,7 @@ type Traits struct {
 	// The PostgreSQL settings that are changed for the transaction and for the session. The names are safe in a literal.
 	LocalSettings, SessionSettings []string
 	UnknownSetting                 bool // one may be changed for the transaction, but its name or scope is computed
+	UnknownSessionSetting          bool // one is changed for the session, but its name is computed
 
 	Isolation  string   // the level that SET gives the transaction or the session
 	Functions  []string // the names before a parenthesis, in lower case

@@ -63,7 +63,7 @@ func (s gormSession) query(ctx context.Context, text string) (rows, func(), erro
 }
 
 // begin does in two halves what gorm.DB.Transaction does.
-func (s gormSession) begin(ctx context.Context, serializable bool) (session, func(bool) error, error) {
+func (s gormSession) begin(ctx context.Context, options sql.TxOptions) (session, func(bool) error, error) {
 	if s.depth++; s.depth > 1 {
 		savepoint := fmt.Sprint("level", s.depth)
 		return s, func(commit bool) error {
@@ -73,7 +73,7 @@ func (s gormSession) begin(ctx context.Context, serializable bool) (session, fun
 			return s.db.WithContext(ctx).RollbackTo(savepoint).Error
 		}, s.db.WithContext(ctx).SavePoint(savepoint).Error
 	}
-	s.db = s.db.WithContext(ctx).Begin(txOptions(serializable))
+	s.db = s.db.WithContext(ctx).Begin(&options)
 	return s, func(commit bool) error {
 		if commit {
 			return s.db.Commit().Error

@@ -11,30 +11,43 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/resolver"
+	"google.golang.org/grpc/resolver/manual"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
+	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatgrpc"
 )
 
-// grpcAddress starts a gRPC server whose one method runs a list of steps. Status 503 of the step fail becomes UNAVAILABLE.
-var grpcAddress func() (string, error)
+// grpcConn is a connection to two replicas of a gRPC service in this process, which it uses in turn.
+var grpcConn func() (*grpc.ClientConn, error)
 
-func init() { grpcAddress = sync.OnceValues(serveGRPC) }
+func init() { grpcConn = sync.OnceValues(dialGRPC) }
 
+// serveGRPC starts a replica. Its one method runs a list of steps, and returns the report. Status 503 of the step fail
+// becomes UNAVAILABLE.
 func serveGRPC() (string, error) {
+	replica, err := concordat.NewService(concordat.ServiceConfig{Name: "grpc"})
+	if err != nil {
+		return "", err
+	}
+
 	run := func(ctx context.Context, request any) (any, error) {
+		results := &report{}
 		var steps []json.RawMessage
 		err := json.Unmarshal(request.(*wrapperspb.BytesValue).GetValue(), &steps)
 		if err == nil {
-			err = scope{report: &report{}}.run(ctx, steps)
+			err = scope{report: results}.run(ctx, steps)
 		}
 		if errors.Is(err, failure(http.StatusServiceUnavailable)) {
 			err = status.Error(codes.Unavailable, err.Error())
 		}
-		return &wrapperspb.BytesValue{}, err
+		return wrapperspb.Bytes(results.encode()), err
 	}
-	server := grpc.NewServer(concordatgrpc.ServerOptions(service)...)
+
+	server := grpc.NewServer(append(concordatgrpc.ServerOptions(replica), grpc.UnaryInterceptor(authorize))...)
+	concordatgrpc.Register(server, replica)
 	server.RegisterService(&grpc.ServiceDesc{ServiceName: "Script", Methods: []grpc.MethodDesc{{
 		MethodName: "Run",
 		Handler: func(_ any, ctx context.Context, decode func(any) error, intercept grpc.UnaryServerInterceptor) (any, error) {
@@ -53,23 +66,49 @@ func serveGRPC() (string, error) {
 	return listener.Addr().String(), nil
 }
 
-const retryPolicy = `{"methodConfig": [{"name": [{}], "retryPolicy":
+// authorize runs before the library's interceptor, and knows only the application's method.
+func authorize(ctx context.Context, request any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+	if info.FullMethod != "/Script/Run" {
+		return nil, status.Error(codes.PermissionDenied, "unknown method")
+	}
+	return handler(ctx, request)
+}
+
+const serviceConfig = `{"loadBalancingConfig": [{"round_robin": {}}], "methodConfig": [{"name": [{}], "retryPolicy":
 	{"maxAttempts": 3, "initialBackoff": "0.01s", "maxBackoff": "0.01s", "backoffMultiplier": 1, "retryableStatusCodes": ["UNAVAILABLE"]}}]}`
 
-func callGRPC(ctx context.Context, s step) error {
+func dialGRPC() (*grpc.ClientConn, error) {
+	var state resolver.State
+	for range 2 {
+		address, err := serveGRPC()
+		if err != nil {
+			return nil, err
+		}
+		state.Addresses = append(state.Addresses, resolver.Address{Addr: address})
+	}
+
+	replicas := manual.NewBuilderWithScheme("replicas")
+	replicas.InitialState(state)
+	return grpc.NewClient("replicas:///script", append(concordatgrpc.DialOptions(),
+		grpc.WithResolvers(replicas), grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultServiceConfig(serviceConfig))...)
+}
+
+func (sc scope) callGRPC(ctx context.Context, s step) error {
 	steps, err := json.Marshal(s.Steps)
 	if err != nil {
 		return err
 	}
-	address, err := grpcAddress()
+	conn, err := grpcConn()
 	if err != nil {
 		return err
 	}
-	conn, err := grpc.NewClient(address,
-		append(concordatgrpc.DialOptions(), grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithDefaultServiceConfig(retryPolicy))...)
-	if err != nil {
+
+	var response wrapperspb.BytesValue
+	if err := conn.Invoke(ctx, "/Script/Run", wrapperspb.Bytes(steps), &response); err != nil {
 		return err
 	}
-	defer conn.Close()
-	return conn.Invoke(ctx, "/Script/Run", wrapperspb.Bytes(steps), &wrapperspb.BytesValue{})
+	var callee report
+	err = json.Unmarshal(response.GetValue(), &callee)
+	sc.yield(callee.Results...)
+	return err
 }

@@ -19,6 +19,7 @@ import (
 	"os"
 	"os/signal"
 	"runtime/debug"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -33,6 +34,7 @@ import (
 var (
 	pools   = map[string]pool{}
 	service *concordat.Service
+	tracer  = newTracer()
 	// transport keeps a connection for each case that runs at a time.
 	transport = &http.Transport{MaxIdleConnsPerHost: 128}
 )
@@ -64,19 +66,38 @@ func main() {
 	_ = os.Unsetenv("CONCORDAT_CREDENTIALS")
 
 	var err error
-	service, err = concordat.NewService(concordat.ServiceConfig{
-		Default: concordat.Route{MaxTimeout: 30 * time.Second},
-		Routes: map[string]concordat.Route{
-			"/run":          {AllowNoWork: true},
-			"/required":     {Incoming: concordat.Require},
-			"/refused":      {Incoming: concordat.Refuse},
-			"/serializable": {Isolation: sql.LevelSerializable},
-		},
-	})
-	if err != nil {
+	if service, err = newService(); err != nil {
 		log.Fatal(err)
 	}
 	serve(router(web))
+}
+
+var levels = map[string]sql.IsolationLevel{
+	"read-uncommitted": sql.LevelReadUncommitted,
+	"read-committed":   sql.LevelReadCommitted,
+	"repeatable-read":  sql.LevelRepeatableRead,
+	"serializable":     sql.LevelSerializable,
+}
+
+func newService() (*concordat.Service, error) {
+	config := concordat.ServiceConfig{
+		Name:    os.Getenv("SERVICE_NAME"),
+		Tracer:  tracer,
+		Default: concordat.Route{MaxTimeout: 30 * time.Second},
+		Routes: map[string]concordat.Route{
+			"/run":      {AllowNoWork: true},
+			"/guarded":  {AllowNoWork: true},
+			"/required": {Incoming: concordat.Require},
+			"/refused":  {Incoming: concordat.Refuse},
+		},
+	}
+	for name, level := range levels {
+		config.Routes["/"+name] = concordat.Route{Isolation: level}
+	}
+	if n, err := strconv.Atoi(os.Getenv("MAX_HOLDS")); err == nil {
+		config.MaxHolds = &n
+	}
+	return concordat.NewService(config)
 }
 
 // serve stops gracefully on SIGTERM.
@@ -92,6 +113,10 @@ func serve(handler http.Handler) {
 	}()
 	<-terminated.Done()
 
+	draining, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	defer cancel()
+	_ = service.Drain(draining) // the callers of the remaining holds retry
+
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 	transport.CloseIdleConnections() // Shutdown would wait for those to this process that were never used
@@ -100,7 +125,19 @@ func serve(handler http.Handler) {
 	}
 }
 
-var scriptPaths = []string{"/run", "/default", "/required", "/refused", "/serializable"}
+var scriptPaths = []string{"/run", "/default", "/required", "/refused", "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted", "/guarded"}
+
+// guard is the application's authentication, for the route /guarded.
+func guard(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		authorized := r.Method != http.MethodOptions && r.Header.Get("Authorization") == "Bearer secret"
+		if r.URL.Path == "/guarded" && !authorized {
+			http.Error(w, "unauthorized", http.StatusUnauthorized)
+			return
+		}
+		next.ServeHTTP(w, r)
+	})
+}
 
 func router(web string) http.Handler {
 	mux := http.NewServeMux()
@@ -112,18 +149,18 @@ func router(web string) http.Handler {
 
 	switch web {
 	case "gin":
-		return service.Middleware(ginRouter())
+		return service.Middleware(guard(ginRouter()))
 	case "echo":
 		e := echo.New()
 		e.Use(echo.WrapMiddleware(service.Middleware))
-		e.Any("/*", echo.WrapHandler(mux))
+		e.Any("/*", echo.WrapHandler(guard(mux)))
 		return e
 	case "gzip-outside":
-		return gzhttp.GzipHandler(service.Middleware(mux))
+		return gzhttp.GzipHandler(service.Middleware(guard(mux)))
 	case "gzip-inside":
-		return service.Middleware(gzhttp.GzipHandler(mux))
+		return service.Middleware(gzhttp.GzipHandler(guard(mux)))
 	}
-	return service.Middleware(mux)
+	return service.Middleware(guard(mux))
 }
 
 func ginRouter() http.Handler {
@@ -187,11 +224,14 @@ func serveScript(lost context.Context, w http.ResponseWriter, r *http.Request) {
 }
 
 // post sends a JSON body.
-func post(ctx context.Context, client *http.Client, url string, body []byte) (*http.Response, error) {
+func post(ctx context.Context, client *http.Client, url string, headers map[string]string, body []byte) (*http.Response, error) {
 	request, err := http.NewRequestWithContext(ctx, http.MethodPost, url, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
 	request.Header.Set("Content-Type", "application/json")
+	for name, value := range headers {
+		request.Header.Set(name, value)
+	}
 	return client.Do(request)
 }

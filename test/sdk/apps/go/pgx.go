@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"database/sql"
 	"fmt"
 	"strings"
 
@@ -79,12 +80,12 @@ func (s pgxSession) query(ctx context.Context, text string) (rows, func(), error
 	return rows, func() { rows.Close() }, err
 }
 
-func (s pgxSession) begin(ctx context.Context, serializable bool) (_ session, _ func(bool) error, err error) {
+func (s pgxSession) begin(ctx context.Context, options sql.TxOptions) (_ session, _ func(bool) error, err error) {
 	var tx pgx.Tx
 	if outer, nested := s.db.(pgx.Tx); nested {
 		tx, err = outer.Begin(ctx)
 	} else {
-		tx, err = s.db.(beginner).BeginTx(ctx, pgx.TxOptions{IsoLevel: map[bool]pgx.TxIsoLevel{true: pgx.Serializable}[serializable]})
+		tx, err = s.db.(beginner).BeginTx(ctx, pgxOptions(options))
 	}
 	return pgxSession{tx, s.sqlc}, func(commit bool) error {
 		if commit {
@@ -92,6 +93,16 @@ func (s pgxSession) begin(ctx context.Context, serializable bool) (_ session, _ 
 		}
 		return tx.Rollback(ctx)
 	}, err
+}
+
+func pgxOptions(options sql.TxOptions) (converted pgx.TxOptions) {
+	if options.Isolation != sql.LevelDefault {
+		converted.IsoLevel = pgx.TxIsoLevel(strings.ToLower(options.Isolation.String()))
+	}
+	if options.ReadOnly {
+		converted.AccessMode = pgx.ReadOnly
+	}
+	return converted
 }
 
 // values also sends a COPY and a batch that are larger than the buffers of a connection.

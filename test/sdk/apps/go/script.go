@@ -23,7 +23,9 @@ type step struct {
 	Name, Schema                                      string
 	MaxRetries                                        *int `json:"max_retries"`
 	Row, N, Status, Timeout, Deadline                 int64
-	Lock, Direct, Flush, Cancel, Separate             bool
+	Lock, Direct, Flush, Cancel, Separate, Hold       bool
+	ReadOnly                                          bool `json:"read_only"`
+	Headers                                           map[string]string
 	Payload, Client                                   json.RawMessage
 	Steps                                             []json.RawMessage
 }
@@ -123,7 +125,7 @@ func (sc scope) yieldUnless(err error, value any) error {
 }
 
 func (sc scope) begin(ctx context.Context, db session, s step) error {
-	tx, end, err := db.begin(ctx, s.Isolation == "serializable")
+	tx, end, err := db.begin(ctx, sql.TxOptions{Isolation: levels[s.Isolation], ReadOnly: s.ReadOnly})
 	if err != nil {
 		return err
 	}
@@ -190,7 +192,7 @@ func (sc scope) control(ctx context.Context, s step) error {
 	case "call":
 		return sc.call(ctx, s)
 	case "grpc":
-		return callGRPC(ctx, s)
+		return sc.callGRPC(ctx, s)
 	case "write":
 		if _, err := sc.response.Write(bytes.Repeat([]byte(" "), int(s.N))); err != nil || !s.Flush {
 			return err
@@ -236,7 +238,7 @@ func (sc scope) control(ctx context.Context, s step) error {
 }
 
 func (sc scope) ask(ctx context.Context, s step) error {
-	response, err := post(context.Background(), plain, s.URL, sc.encode())
+	response, err := post(context.Background(), plain, s.URL, nil, sc.encode())
 	if err != nil {
 		return err
 	}
@@ -253,7 +255,7 @@ func (sc scope) call(ctx context.Context, s step) error {
 	if err != nil {
 		return err
 	}
-	response, err := post(ctx, services, s.URL, script)
+	response, err := post(ctx, services, s.URL, s.Headers, script)
 	if err != nil {
 		return err
 	}
@@ -276,7 +278,7 @@ var clients sync.Map // by the text of their configuration
 
 func client(text []byte) (*concordat.Client, error) {
 	once, _ := clients.LoadOrStore(string(text), sync.OnceValues(func() (*concordat.Client, error) {
-		var config concordat.Config
+		config := concordat.Config{Tracer: tracer}
 		if text != nil {
 			if err := json.Unmarshal(text, &config); err != nil {
 				return nil, err
@@ -305,8 +307,11 @@ func (sc scope) cluster(ctx context.Context, s step) error {
 	if s.MaxRetries != nil {
 		options = append(options, concordat.WithMaxRetries(*s.MaxRetries))
 	}
-	if s.Isolation == "serializable" {
-		options = append(options, concordat.WithIsolation(sql.LevelSerializable))
+	if s.Isolation != "" {
+		options = append(options, concordat.WithIsolation(levels[s.Isolation]))
+	}
+	if s.Hold {
+		options = append(options, concordat.WithHold())
 	}
 	if s.Deadline != 0 {
 		ctx, sc.cancel = context.WithTimeout(ctx, milliseconds(s.Deadline))

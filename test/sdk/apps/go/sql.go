@@ -24,7 +24,7 @@ type session interface {
 	read(ctx context.Context, row int64, lock bool) (int64, error)
 	exec(ctx context.Context, text string) (affected int64, err error)
 	query(ctx context.Context, text string) (_ rows, close func(), _ error)
-	begin(ctx context.Context, serializable bool) (tx session, end func(commit bool) error, _ error)
+	begin(ctx context.Context, options sql.TxOptions) (tx session, end func(commit bool) error, _ error)
 	// values writes many kinds of arguments to a table with the columns of the case, and describes what it reads back.
 	values(ctx context.Context, table string) (string, error)
 }
@@ -144,14 +144,7 @@ func (s sqlSession) query(ctx context.Context, text string) (rows, func(), error
 	return rows, func() { rows.Close() }, err
 }
 
-func txOptions(serializable bool) *sql.TxOptions {
-	if serializable {
-		return &sql.TxOptions{Isolation: sql.LevelSerializable}
-	}
-	return nil
-}
-
-func (s sqlSession) begin(ctx context.Context, serializable bool) (session, func(bool) error, error) {
+func (s sqlSession) begin(ctx context.Context, options sql.TxOptions) (session, func(bool) error, error) {
 	db, ok := s.db.(interface {
 		BeginTx(context.Context, *sql.TxOptions) (*sql.Tx, error)
 	})
@@ -164,7 +157,7 @@ func (s sqlSession) begin(ctx context.Context, serializable bool) (session, func
 			return err
 		}, err
 	}
-	tx, err := db.BeginTx(ctx, txOptions(serializable))
+	tx, err := db.BeginTx(ctx, &options)
 	s.db = tx
 	return s, func(commit bool) error {
 		if commit {
@@ -227,7 +220,7 @@ func (s sqlcSession) read(ctx context.Context, row int64, lock bool) (int64, err
 	return readWith(ctx, postgres.New(s.db), row, lock)
 }
 
-func (s sqlcSession) begin(ctx context.Context, serializable bool) (session, func(bool) error, error) {
-	tx, end, err := s.sqlSession.begin(ctx, serializable)
+func (s sqlcSession) begin(ctx context.Context, options sql.TxOptions) (session, func(bool) error, error) {
+	tx, end, err := s.sqlSession.begin(ctx, options)
 	return sqlcSession{tx.(sqlSession)}, end, err
 }

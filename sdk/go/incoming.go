@@ -1,0 +1,172 @@
+package concordat
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"net/http"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+)
+
+// An Answer tells the adapter of a framework what to respond.
+type Answer struct {
+	// Status is the HTTP status. The library's own are 200, 400, 403, 409, 421, 429 and 500.
+	Status int
+	// Receipts is the value of [ReceiptsHeader]. Send it unless it is empty.
+	Receipts string
+	// Err, unless it is nil, replaces the handler's response: its text is the body.
+	Err error
+}
+
+// newAnswer returns an answer with the given status, or with that of err.
+func newAnswer(status int, receipts string, err error) *Answer {
+	switch {
+	case err == nil:
+	case errors.Is(err, ErrRollbackOnly): // even if a conflict has caused it
+		status = http.StatusInternalServerError
+	case errors.Is(err, ErrConflict), errors.Is(err, ErrSecondCall):
+		status = http.StatusConflict
+	case errors.Is(err, ErrNoTransaction):
+		status = http.StatusBadRequest
+	default:
+		status = http.StatusInternalServerError
+	}
+	return &Answer{status, receipts, err}
+}
+
+// Join begins to serve a request. It is for adapters of frameworks that cannot use [Service.Middleware]. Call it before
+// routing and authentication, also for OPTIONS. method and path select the [Route]; the path is escaped as in the request
+// line, and an RPC counts as a POST.
+//
+// If it returns an answer, send that, and do not run the handler. For status 421 and 429, read the request's body first.
+//
+// Otherwise run the handler with the returned context. If the request is not nil, finish it before the first byte of the
+// response, and close it. It is nil if there is no transaction, or if an adapter further out has joined it.
+func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *IncomingRequest, *Answer) {
+	transaction := headers[TransactionHeader]
+	route := s.route(method, path, len(transaction) > 0)
+
+	// A context has a run only if it was passed on: by an adapter further out, or by code that calls a handler directly.
+	// Treating the latter as an ordinary request would commit its work alone.
+	if outer := request.From(ctx); outer != nil && (outer.Serves(transaction) || len(transaction) == 0) {
+		return ctx, nil, s.joinAgain(outer, route, transaction)
+	}
+
+	if len(transaction) == 0 {
+		if route.Incoming == Require {
+			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this request must be part of one, and has no header %s", ErrNoTransaction, TransactionHeader))
+		}
+		return request.Ordinary(ctx), nil, nil
+	}
+
+	run, signed, err := s.keys.Verify(transaction, time.Now())
+	switch {
+	case run.End == "" && route.Incoming == Refuse: // the end of a hold belongs to the routes that have accepted its calls
+		return ctx, nil, refusal(errRouteRefuses)
+	case err != nil:
+		return ctx, nil, refusal(err)
+	case run.End != "" && method != http.MethodOptions:
+		return ctx, nil, refusal(errors.New("only an OPTIONS request can end a hold"))
+	case s.holder.IsElsewhere(run):
+		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), request.ErrElsewhere}
+	case run.End == header.Drop:
+		s.holder.Drop(run)
+		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse("none")}
+	}
+
+	traced, endSpan := s.tracer.Start(ctx, "concordat.request", headers)
+	r := request.Start(traced, request.Config{Run: run, Keys: s.keys, Incoming: &signed, InjectTrace: s.tracer.Inject})
+	in := &IncomingRequest{request: r, method: method, endSpan: endSpan}
+
+	err = s.holder.Admit(r)
+	if err == nil && run.End == "" {
+		_ = r.Apply(route.options()) // fails only if the request has ended already, which its statements and Finish report
+		return r.Context(), in, nil
+	}
+	defer in.Close()
+
+	switch {
+	case errors.Is(err, request.ErrBusy):
+		return ctx, nil, &Answer{http.StatusTooManyRequests, signed.SignResponse("busy"), err}
+	case run.End == header.Prepare: // it reports the error of Admit too
+		receipts, err := r.PrepareHold()
+		in.succeeded = err == nil
+		return ctx, nil, newAnswer(http.StatusOK, receipts, err)
+	}
+	return ctx, nil, newAnswer(0, in.Finish(http.StatusInternalServerError).Receipts, err)
+}
+
+// joinAgain applies the keys and the route of this service to a request that is in a run already.
+func (s *Service) joinAgain(r *request.Request, route Route, transaction []string) *Answer {
+	var err error
+	if route.Incoming == Refuse {
+		err = errRouteRefuses
+	} else if len(transaction) > 0 && len(s.keys) > 0 {
+		_, _, err = s.keys.Verify(transaction, time.Now())
+	}
+	if err != nil {
+		_ = r.SetRollbackOnly("the request has reached a route that does not join", err)
+		return refusal(err)
+	}
+
+	if err := r.Apply(route.options()); err != nil {
+		return newAnswer(0, "", err)
+	}
+	return nil
+}
+
+var errRouteRefuses = errors.New("this route refuses its callers' transactions; call it outside the transaction, or as local work")
+
+func refusal(why error) *Answer {
+	return &Answer{http.StatusForbidden, header.Refused, fmt.Errorf("concordat: transaction refused: %w", why)}
+}
+
+func (r Route) options() request.Route {
+	return request.Route{Required: r.Incoming == Require, AllowNoWork: r.AllowNoWork, Isolation: levelName(r.Isolation), MaxTimeout: r.MaxTimeout}
+}
+
+// An IncomingRequest is a request in a caller's transaction; see [Service.Join]. It is not safe for concurrent use.
+type IncomingRequest struct {
+	request *request.Request
+	method  string
+	failure *request.Failure // that the handler had before Finish
+
+	endSpan   func(attributes map[string]any, failed bool) // nil once it is called
+	succeeded bool
+}
+
+// Finish ends the request's work. If status, an HTTP status, is below 400, the work is prepared or held for the commit.
+// Otherwise it is rolled back. If the framework has reported an error, pass 500; if the caller gets a success nevertheless,
+// call [SetRollbackOnly] first. Call Finish only once.
+func (in *IncomingRequest) Finish(status int) Answer {
+	in.failure = in.request.Failure()
+	receipts, err := in.request.Respond(in.method, status)
+	in.succeeded = err == nil && status < http.StatusBadRequest
+	return *newAnswer(status, receipts, err)
+}
+
+// Withdraw takes Finish back, for a framework that reveals the handler's error only afterwards. It rolls the work back, so
+// the answer of Finish must never be sent. status is that of the response.
+func (in *IncomingRequest) Withdraw(status int) Answer {
+	if status >= http.StatusBadRequest {
+		return Answer{Status: status, Receipts: in.request.Withdraw(in.failure)}
+	}
+
+	failure := cmp.Or(in.failure, request.RollbackOnly("the handler has failed, but the response reports success; answer an error with a status of 400 or more", nil))
+	return *newAnswer(status, in.request.Withdraw(failure), failure)
+}
+
+// Close cancels the request's context, and rolls back unless Finish has kept the work. Defer it, so that it follows a panic
+// too. It may be called several times.
+func (in *IncomingRequest) Close() {
+	in.request.Close()
+
+	if in.endSpan != nil {
+		in.endSpan(map[string]any{"concordat.id": in.request.ID}, !in.succeeded)
+		in.endSpan = nil
+	}
+}

@@ -1,0 +1,134 @@
+package request
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+)
+
+// A miss is an attempt that has reached a replica other than the holder.
+const (
+	maxMisses      = 256
+	unpausedMisses = 32
+	// stickyAttempts is how many attempts in a row must fail in the same way before the connection gets the blame.
+	stickyAttempts = 4
+)
+
+// Attempt is one request of a call. Package concordat documents its fields.
+type Attempt struct {
+	Header        http.Header
+	KeepBody      bool
+	NewConnection bool
+}
+
+// Reply is the response to an Attempt. Package concordat documents its fields.
+type Reply struct {
+	Status   int
+	Receipts []string
+	Describe func() string
+}
+
+// A SendFunc is an adapter's way to send one attempt.
+type SendFunc func(context.Context, Attempt) Reply
+
+// An exchange sends a request until it reaches a process that serves it.
+type exchange struct {
+	from       *Request
+	send       SendFunc
+	header     http.Header // the application's
+	repeatable bool
+	tickets    header.Tickets
+	end        string // header.Prepare, header.Drop, or empty for an ordinary call
+}
+
+// run returns the last reply, with its verified header. The error is a *Failure if it gave up, and otherwise that of ctx.
+func (e exchange) run(ctx context.Context) (Reply, header.Response, error) {
+	var (
+		misses, missesInARow, refusals int
+		lastMiss                       string
+		newConnection                  bool
+	)
+	giveUpAt := e.from.Remaining() / 2 // the rest of the time is for a retry
+
+	for {
+		reply, response := e.attempt(ctx, newConnection)
+
+		var pause time.Duration
+		switch {
+		case reply.Status == http.StatusMisdirectedRequest && strings.HasPrefix(response.Value, "elsewhere ") && e.from.holding:
+			if misses++; misses == maxMisses {
+				return reply, response, lostHold(fmt.Sprintf("%d attempts have not reached the replica that holds this transaction's work. Its process has ended, "+
+					"or the load balancer must hash the header %s, or two services have the same name", misses, header.RunName), nil)
+			}
+			if response.Value != lastMiss {
+				lastMiss, missesInARow = response.Value, 0
+			}
+			missesInARow++
+			if misses >= unpausedMisses { // callers that move in step could keep missing behind a round-robin balancer
+				pause = rand.N(2 * time.Millisecond)
+			}
+
+		case reply.Status == http.StatusTooManyRequests && response.Value == "busy":
+			if !e.repeatable || e.from.Remaining() < giveUpAt {
+				return reply, response, &Failure{Kind: ErrConflict, Message: "the service is busy: it is stopping, or has no free thread for this transaction"}
+			}
+			pause = min(2*time.Millisecond<<min(refusals, 5), 50*time.Millisecond)
+			pause = pause/2 + rand.N(pause)
+			refusals++
+
+		default:
+			return reply, response, nil
+		}
+
+		// A balancer that works on connections sends everything on this one to the same replica.
+		newConnection = newConnection || max(missesInARow, refusals) >= stickyAttempts
+		if !Sleep(ctx, pause) {
+			return reply, response, ctx.Err()
+		}
+	}
+}
+
+// attempt signs a new header each time, so that the response to one attempt cannot pass for that of another.
+func (e exchange) attempt(ctx context.Context, newConnection bool) (Reply, header.Response) {
+	r := e.from
+	run := r.config.Run
+	run.Timeout, run.Hold, run.Tickets, run.End = r.Remaining(), r.holding, e.tickets, e.end
+	signed := r.config.Keys.Sign(run)
+
+	headers := WithoutRun(e.header)
+	headers.Set(header.TransactionName, signed.Value)
+	if r.holding {
+		headers.Set(header.RunName, r.name())
+	}
+	if r.config.InjectTrace != nil {
+		r.config.InjectTrace(ctx, headers)
+	}
+
+	reply := e.send(ctx, Attempt{Header: headers, KeepBody: r.holding, NewConnection: newConnection})
+	return reply, header.ParseResponse(signed.VerifyResponse(reply.Receipts))
+}
+
+// WithoutRun returns a copy of a call's headers without those of a run, which a proxy may have copied from its own request.
+func WithoutRun(headers http.Header) http.Header {
+	if headers == nil {
+		return http.Header{}
+	}
+
+	headers = headers.Clone()
+	headers.Del(header.TransactionName)
+	headers.Del(header.RunName)
+	return headers
+}
+
+// describe adds the target and the start of the response to a failure's message.
+func (reply Reply) describe(f *Failure) *Failure {
+	if reply.Describe != nil {
+		f.Message += " (" + reply.Describe() + ")"
+	}
+	return f
+}

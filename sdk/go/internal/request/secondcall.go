@@ -1,0 +1,66 @@
+package request
+
+// Without a hold, two calls to one database are two database transactions. The second could not see the writes of the
+// first, so the database refuses it. And if the first has only read, a write of the second could lose an update at any
+// isolation level. So services report the reads whose level promises to prevent that, the protected reads.
+
+import (
+	"context"
+	"slices"
+	"strings"
+)
+
+// The remedy for a second call depends on why it was not served by a hold.
+const (
+	adviceHold         = "Set the option hold on the caller's transaction (in Go: concordat.WithHold); every service on the way must allow holds"
+	adviceMaxHolds     = "This service has max holds 0; raise ServiceConfig.MaxHolds"
+	adviceCallBack     = "This is a call-back to a service that is waiting for its own call. Pass the data with that call, or call after its response"
+	adviceSameDatabase = "If two services, or a service and the caller, use the same database, let one of them do the work"
+
+	adviceIndependent = ". Or call concordat.Independent in both, but independent calls do not see each other's writes, " +
+		"wait for each other's locks, and can lose updates"
+)
+
+func (r *Request) secondCall(participant, problem string) *Failure {
+	return &Failure{Kind: ErrSecondCall, participant: participant, Message: "participant " + participant + " " + problem + ". " + r.secondCallAdvice + adviceIndependent}
+}
+
+// writeAfterProtectedRead returns a failure if the run has read and written one database in two transactions. It needs mu.
+func (r *Request) writeAfterProtectedRead() *Failure {
+	for _, participant := range r.sum.Reads {
+		wroteThere := func(receipt string) bool { return strings.HasPrefix(receipt, participant+"=") }
+		if slices.ContainsFunc(r.sum.Receipts, wroteThere) || slices.ContainsFunc(r.sum.Own, wroteThere) {
+			return r.secondCall(participant, "was read in one call and written in another, so its isolation level could not prevent a lost update")
+		}
+	}
+	return nil
+}
+
+func (r *Request) addReads(participants []string) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.sum.Reads = union(r.sum.Reads, participants)
+}
+
+// reportReads finds out whether the reads of a branch were protected. The branch has just ended without a receipt.
+func (b *Branch) reportReads(ctx context.Context) error {
+	weakLevel := b.isolation == "READ COMMITTED" || b.isolation == "READ UNCOMMITTED"
+	noWriteFollows := !b.r.inService() || b.hasEarlierCalls() || b.r.Failure() != nil
+	if weakLevel || noWriteFollows || b.independent {
+		return nil
+	}
+
+	routine, level := "CALL concordat_protected_reads", "NULL"
+	if b.postgres {
+		routine = "SELECT concordat.protected_reads"
+	}
+	if b.isolation != "" {
+		level = "'" + strings.ToLower(b.isolation) + "'"
+	}
+
+	participants, err := first(b.conn.Query(ctx, routine+"("+level+")"))
+	if participants != "" {
+		b.r.addReads(strings.Split(participants, "+"))
+	}
+	return err
+}
