@@ -27,7 +27,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
@@ -72,7 +71,6 @@ type agentFlags struct {
 	maxBranches  int
 	allowSQL     bool
 	synchronous  bool
-	printSchema  bool
 
 	// Each kind of participant sets these.
 	checkKind func() error // validates the flags of the kind; may be nil
@@ -110,9 +108,6 @@ func (f *agentFlags) dataDirFlag(cmd *cobra.Command) {
 
 // check validates the flags and sets the logger.
 func (f *agentFlags) check(a *app) (err error) {
-	if f.printSchema {
-		return nil
-	}
 	f.Logger, err = a.logger(a.logLevel)
 	errs := []error{
 		err,
@@ -208,8 +203,8 @@ func openKV(ctx context.Context, f *agentFlags) (agentStore, error) {
 	})
 }
 
-// newSQLFlags makes cmd run a SQL participant or, with --print-schema, print the schema.
-func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string, schema func(dsn string) string) *agentFlags {
+// newSQLFlags makes cmd run a SQL participant.
+func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string) *agentFlags {
 	f := newAgentFlags(a, cmd, open)
 	f.checkKind = f.checkDatabase
 	flags := cmd.Flags()
@@ -217,28 +212,16 @@ func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string, schema
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
 	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")
 	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
-	flags.BoolVar(&f.printSchema, "print-schema", false, "print the SQL that creates the participant's tables and routines, for an administrator to run, and exit")
 	secret(flags, "dsn", withPassword)
-	commandLineOnly(flags, "print-schema")
-	serve := cmd.RunE
-	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if f.printSchema {
-			_, err := fmt.Fprintln(a.stdout, schema(f.dsn))
-			return err
-		}
-		return serve(cmd, args)
-	}
 	return f
 }
 
-// sqlWork returns statements if --allow-sql is set, and otherwise a Work that refuses every payload.
+// sqlWork returns statements if --allow-sql is set, and otherwise nil, which refuses every payload.
 func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error)](f *agentFlags, statements W) W {
 	if f.allowSQL {
 		return statements
 	}
-	return func(context.Context, C, participant.Work) ([]byte, error) {
-		return nil, resource.Abort(pb.Reason_UNSUPPORTED, "this participant executes no statements: its agent was started without --allow-sql")
-	}
+	return nil
 }
 
 // checkDatabase validates the flags and sets f.password.
@@ -278,17 +261,14 @@ above 0). The payload of a branch lists SQL statements. "rows" is the number of 
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - $1 WHERE id = $2", "args": [30, "ann"], "rows": 1}]}
 
-` + allowSQLHelp + `The participant records committed branches in tables that it creates in the schema
-concordat. All endpoints of a participant must use the same role. Connect to PostgreSQL
-directly, or through a pooler in session mode. An application with another role can take
-part in interactive transactions after GRANT APPLICATION_ROLE TO AGENT_ROLE.
+` + allowSQLHelp + `Run 'concordat database setup' first. All endpoints of a participant must use the same role.
+Connect to PostgreSQL directly, or through a pooler in session mode.
 
 ` + restoreHelp,
 		Example: `  CONCORDAT_DSN=postgres://bank:secret@127.0.0.1:5432/bank concordat agent postgres --name payments \
-      --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
-  concordat agent postgres --print-schema`,
+      --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newSQLFlags(a, cmd, openPostgres, "postgres://USER:PASSWORD@HOST:PORT/DATABASE", func(string) string { return postgres.Schema() })
+	f := newSQLFlags(a, cmd, openPostgres, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
 	cmd.Flags().BoolVar(&f.synchronous, "synchronous-replication", false,
 		"declare that every standby that may be promoted has all acknowledged writes, so that a failover needs no 'participants accept-instance'")
 	return cmd
@@ -310,18 +290,15 @@ database. The payload of a branch lists SQL statements. "rows" is the number of 
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
-` + allowSQLHelp + `The participant records its branches in a second database, concordat_DATABASE, which it
-uses through a role of that name. If they are missing, it prints the statements that create
-them. All endpoints of a participant must use the same user. Do not connect through a
-pooler: a prepared branch keeps its connection until it is settled. Branches cannot use
-non-transactional engines like MyISAM.
+` + allowSQLHelp + `Run 'concordat database setup' first. All endpoints of a participant must use the same user.
+Do not connect through a pooler: a prepared branch keeps its connection until it is settled.
+Branches cannot use non-transactional engines like MyISAM.
 
 ` + restoreHelp,
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat agent mysql --name payments \
-      --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003
-  concordat agent mysql --print-schema`,
+      --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newSQLFlags(a, cmd, openMySQL, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE", mysql.Schema)
+	f := newSQLFlags(a, cmd, openMySQL, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
 	synchronous := cmd.Flags().Bool("synchronous-replication", false, "") // exists to explain why it cannot be used
 	hide(cmd.Flags(), "synchronous-replication")
 	f.checkKind = func() error {

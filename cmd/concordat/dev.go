@@ -21,7 +21,6 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
-	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -53,8 +52,8 @@ settles what was prepared, and applications keep their variables.
 
 Name other participants or databases as you like: dev accepts a database that
 was recreated, restored or renamed, and removes a participant that is no longer named,
-once no transaction waits for it. A database that is not set up is reported with the
-statements that fix it.
+once no transaction waits for it. If the user of a DSN has the rights, dev runs
+'concordat database setup' itself. It refuses a database that another cluster uses.
 
 Do not use dev in production: one node is not highly available, and every user of this
 machine can read a password in its command line.`,
@@ -68,7 +67,7 @@ machine can read a password in its command line.`,
 	flags.StringVar(&d.dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory)")
 	flags.Uint16Var(&d.port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. With 0: those of the last start, or else any free ones")
 	flags.BoolVar(&d.allowSQL, "allow-sql", false, "let the agents execute the SQL statements of submitted transactions; interactive transactions do not need this")
-	flags.BoolVar(&d.takeOver, "take-over", false, "take over databases that belong to another cluster, such as that of a deleted data directory; this rolls back its prepared branches")
+	flags.BoolVar(&d.takeOver, "take-over", false, "take over databases whose cluster is gone, such as that of a deleted data directory; this rolls back its prepared branches")
 	level := flags.String("log-level", "warn", "minimum level to log: trace, debug, info, warn or error")
 	return a.printing(cmd, func([]string) (_ *output, err error) {
 		a.logFormat = "text"
@@ -318,11 +317,6 @@ func (d *dev) runAgent(ctx context.Context, f *agentFlags, ready chan<- struct{}
 		return err
 	}
 	defer func() { err = errors.Join(err, rm.Close()) }()
-	if db, ok := rm.(sharedDatabase); ok {
-		if err := d.dropFormerNames(ctx, *f, db); err != nil {
-			return err
-		}
-	}
 	f.ResourceManager = rm
 	parts, ctx := errgroup.WithContext(ctx)
 	parts.Go(func() error { return agent.Serve(ctx, f.Service) })
@@ -334,66 +328,6 @@ func (d *dev) runAgent(ctx context.Context, f *agentFlags, ready chan<- struct{}
 		return err
 	})
 	return parts.Wait()
-}
-
-// sharedDatabase is a resource that participants of several names and clusters may have used.
-type sharedDatabase interface {
-	agentStore
-	Participants(context.Context) ([]string, error)
-	Reset(context.Context) error
-}
-
-// openResource opens the data of a participant, which must not belong to another cluster.
-func (d *dev) openResource(ctx context.Context, f *agentFlags) (agentStore, error) {
-	rm, err := f.openResource(ctx)
-	if err != nil {
-		return nil, err
-	}
-	id, err := rm.Identity(ctx)
-	db, isDatabase := rm.(sharedDatabase)
-	switch other := id.Binding.ClusterID; {
-	case err != nil:
-	case other == "" || other == d.clusterID:
-		return rm, nil
-	case !isDatabase:
-		err = fmt.Errorf("its data belong to another cluster, %s: delete %s", other, *f.dataDir)
-	case !d.takeOver:
-		err = fmt.Errorf("the database belongs to cluster %s, which is not the one in %s. If that cluster's data directory exists, name it with --data-dir. "+
-			"If it was deleted, repeat this command with --take-over, which rolls back the branches that it left prepared and keeps your tables", other, d.dir)
-	default:
-		f.Logger.Warn("taking over the database; rolling back the prepared branches of its former cluster", "cluster", other)
-		err = db.Reset(ctx)
-	}
-	if err = errors.Join(err, rm.Close()); err != nil {
-		return nil, err
-	}
-	return f.openResource(ctx)
-}
-
-// dropFormerNames deletes the participants that a database had in earlier starts. With several, an application would
-// have to name its own.
-func (d *dev) dropFormerNames(ctx context.Context, f agentFlags, db sharedDatabase) error {
-	names, err := db.Participants(ctx)
-	for _, name := range names {
-		if err != nil || d.runs(name) || slices.Contains(d.awaited, name) {
-			continue
-		}
-		f.Name = name // f is a copy, so the caller's flags keep their name
-		var former agentStore
-		if former, err = f.open(ctx, &f); err != nil {
-			break
-		}
-		var id resource.Identity
-		switch id, err = former.Identity(ctx); {
-		case err != nil:
-		case id.Binding.ClusterID == d.clusterID || d.takeOver:
-			err = former.(sharedDatabase).Reset(ctx)
-		default:
-			f.Logger.Warn("the database also has a participant of another cluster, so applications must name theirs; if that cluster is gone, add --take-over", "other", name)
-		}
-		err = errors.Join(err, former.Close())
-	}
-	return err
 }
 
 // register does what an operator would: it replaces the endpoint of the last start, and accepts the data as they are.

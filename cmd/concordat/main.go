@@ -82,7 +82,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
   concordat agent kv --name seats --data-dir data/seats --listen 127.0.0.1:7301
   concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'`,
 	},
-		newDemoCommand(a), newDevCommand(a), newInitCommand(a), newServerCommand(a), newAgentCommand(a),
+		newDemoCommand(a), newDevCommand(a), newInitCommand(a), newServerCommand(a), newAgentCommand(a), newDatabaseCommand(a),
 		newTxCommand(a), newKVCommand(a), newClusterCommand(a), newParticipantsCommand(a),
 		newCertCommand(a), newAccessCommand(a), newTokenCommand(a), newAuditCommand(a),
 		newBackupCommand(a), newRestoreCommand(a), newConfigCommand(a), newVersionCommand(a),

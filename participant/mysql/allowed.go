@@ -32,8 +32,8 @@ func (m *manager) checkStatement(query string) error {
 	return nil
 }
 
-// applicationObjects matches the tables and procedures in the application's database, also in strings and comments.
-// Privileges cannot exclude them from a grant on that database. The server ignores accents in a procedure's name.
+// applicationObjects matches the tables and procedures that applications use, also in strings and comments.
+// The agent's user can reach them if an application has the same. The server ignores accents in a procedure's name.
 var applicationObjects = regexp.MustCompile("(?i)" + regexp.MustCompile("[a-z]").ReplaceAllString(
 	"concordat_(owner|marker|(begin|mark|end)_branch|refuse_session_locks|protected_reads|branch_outcome)", `[$0\x{80}-\x{24F}\x{1E00}-\x{1EFF}]`))
 

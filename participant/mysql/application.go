@@ -25,12 +25,13 @@ var _ sqldb.ApplicationDatabase = (*manager)(nil)
 // settleConnections is how many connections one call uses to settle branches, so that they share flushes of the log.
 const settleConnections = controlConnections / 2
 
+// sqlServer is the part of sqlIdentify that is cheap enough for every branch. concordat_begin_branch has the same
+// expression, and compares its value with the one that the agent has stored.
+const sqlServer = "CONCAT_WS(' ', CAST(%s AS BINARY) /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */)"
+
 // publish copies the participant's row to concordat_owner, from which applications name their branches (A1). They
-// cannot begin one while owner is empty, or while server is not theirs.
+// cannot begin one while owner is empty, nor prepare one while server is not theirs.
 func (m *manager) publish(ctx context.Context, tx *sql.Tx) error {
-	if !m.applications {
-		return nil
-	}
 	var cluster, bound, identity, owner string
 	var accepted bool
 	o := receipt.Owner{Participant: receipt.Digest(m.options.Name)}
@@ -42,24 +43,33 @@ func (m *manager) publish(ctx context.Context, tx *sql.Tx) error {
 	if o.Cluster = receipt.Digest(cluster); accepted {
 		owner = o.String()
 	}
-	if err := tx.QueryRowContext(ctx, fmt.Sprintf(sqlIdentify, m.server.journal)).Scan(&identity); err != nil {
+	if err := tx.QueryRowContext(ctx, m.server.sqlIdentify()).Scan(&identity); err != nil {
 		return err
 	}
 	_, instance, _ := strings.Cut(identity, " ")
-	return execOn(ctx, tx, "INSERT INTO "+m.server.table("concordat_owner")+" (participant, owner, server) VALUES (?, ?, IF(?, "+fmt.Sprintf(sqlServer, "?")+", ''))"+
-		" ON DUPLICATE KEY UPDATE owner = VALUES(owner), server = VALUES(server)", m.options.Name, owner, instance == bound, m.server.schema)
+	return execOn(ctx, tx, "INSERT INTO concordat_owner (participant, owner, server) VALUES (?, ?, IF(?, "+fmt.Sprintf(sqlServer, "?")+", ''))"+
+		" ON DUPLICATE KEY UPDATE owner = VALUES(owner), server = VALUES(server)", m.options.Name, owner, instance == bound, m.server.Database)
 }
 
 func (m *manager) republish(ctx context.Context) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.publish(ctx, tx) })
 }
 
+// publishAtStart is republish, unless nothing has changed: a backup may block all writes, and must not block a restart.
+func (m *manager) publishAtStart(ctx context.Context) error {
+	var published bool
+	if err := m.control.QueryRowContext(ctx, "SELECT COUNT(*) FROM concordat_owner WHERE participant = ?", m.options.Name).Scan(&published); err != nil {
+		return err
+	}
+	if now, bound := m.Instance(); published && !m.options.NewIncarnation && now == bound {
+		return nil
+	}
+	return m.republish(ctx)
+}
+
 // PreparedApplications lists the prepared application branches. On MySQL, which XA RECOVER can crash, it lists the
 // uncommitted markers instead. These include the branches that are about to be prepared.
 func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Branch, err error) {
-	if !m.applications {
-		return nil, nil
-	}
 	if m.checkInstance(ctx) != nil {
 		_ = m.republish(ctx) // the procedures cannot notice every restore; on failure, the next call repeats it
 	}
@@ -79,12 +89,6 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 	if err == nil && len(list) > 0 {
 		err = m.expire(ctx, list)
 	}
-	if err == nil && len(names) == 0 && m.installAgain.Swap(false) {
-		if err := m.install(ctx); err != nil {
-			m.installAgain.Store(isTransient(err))
-			m.options.Logger.Warn("cannot replace the procedures; see 'concordat doctor'", "participant", m.options.Name, "error", err)
-		}
-	}
 	return list, wrap("list application branches", err)
 }
 
@@ -101,7 +105,7 @@ func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 }
 
 func (m *manager) uncommittedBranches(ctx context.Context) (names []string, err error) {
-	if m.server.mariaDB {
+	if m.server.MariaDB {
 		return m.recoverApplications(ctx)
 	}
 	c, err := m.control.Conn(ctx) // so that no restart or failover comes between the two reads
@@ -131,7 +135,7 @@ func (m *manager) recoverApplications(ctx context.Context) (names []string, err 
 
 // readMarkers returns the markers that match a condition. It takes no locks.
 func (m *manager) readMarkers(ctx context.Context, db querier, condition string, args ...any) (map[string]bool, error) {
-	return mapping[bool](ctx, db, "SELECT branch, TRUE FROM "+m.server.table("concordat_marker")+" WHERE "+condition, args...)
+	return mapping[bool](ctx, db, "SELECT branch, TRUE FROM concordat_marker WHERE "+condition, args...)
 }
 
 // readWrittenMarkers is readMarkers, and includes those of running and prepared branches.
@@ -161,9 +165,6 @@ func (m *manager) acceptedConn(ctx context.Context) (_ *sql.Conn, epoch uint32, 
 	raw := rawConn(c)
 	var bound string
 	err = c.QueryRowContext(ctx, "SELECT instance, epoch FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&bound, &epoch)
-	if err == nil && raw.instance != bound { // the connection may be older than the journal's table
-		err = m.identify(ctx, raw)
-	}
 	if err == nil && raw.instance != bound {
 		err = errors.Join(participant.Transient(errors.New("the connection leads to an instance that is not accepted")), m.checkInstance(ctx))
 	}
@@ -297,13 +298,10 @@ func (m *manager) confirmHazards(ctx context.Context, decisions []sqldb.Applicat
 
 // Markers lists the committed branches that no service watches any more.
 func (m *manager) Markers(ctx context.Context, after string, limit int) (list []sqldb.Marker, err error) {
-	if !m.applications {
-		return nil, nil
-	}
 	for full := true; full && len(list) < limit && err == nil; { // again only if a row is not a marker
 		rows, want := 0, limit-len(list)
 		var secondsPastDeadline int64
-		err = each(ctx, m.control, "SELECT branch, TIMESTAMPDIFF(SECOND, deadline, UTC_TIMESTAMP()) FROM "+m.server.table("concordat_marker")+
+		err = each(ctx, m.control, "SELECT branch, TIMESTAMPDIFF(SECOND, deadline, UTC_TIMESTAMP()) FROM concordat_marker"+
 			" WHERE branch > ? AND participant = ? AND (NOT watched OR deadline < UTC_TIMESTAMP() - INTERVAL 60 SECOND) ORDER BY branch LIMIT ?", []any{&after, &secondsPastDeadline}, func() error {
 			if b, ok := receipt.ParseBranch(after); ok {
 				list = append(list, sqldb.Marker{Branch: b, Age: b.Timeout + time.Duration(secondsPastDeadline)*time.Second})
@@ -318,7 +316,7 @@ func (m *manager) Markers(ctx context.Context, after string, limit int) (list []
 
 // DeleteMarkers deletes the committed markers of branches.
 func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) error {
-	table := m.server.table("concordat_marker")
+	const table = "concordat_marker"
 	for batch := range slices.Chunk(branches, maxKeys) {
 		committed, err := m.readMarkers(ctx, m.control, among(batch))
 		if err == nil && len(committed) > 0 {

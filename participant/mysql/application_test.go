@@ -17,13 +17,14 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// application is a database with its agent, and a pool of a user who has only the grants that the guide names.
+// application is a database with its agent, and a pool of a user who may only read and write its rows.
 type application struct {
 	testing.TB
 	m       *manager
@@ -39,7 +40,8 @@ func newApplication(t testing.TB) *application {
 	name := databaseOf(dsn)
 	a := &application{TB: t, options: Options{Name: name, DSN: dsn}, dsn: mariaDB.DSN(name+"app", mariaDB.Password(), name)}
 	mustExec(t, mariaDB.Admin(), fmt.Sprintf("CREATE USER %sapp@'127.0.0.1' IDENTIFIED BY '%s'", name, mariaDB.Password()),
-		fmt.Sprintf("GRANT SELECT, INSERT, UPDATE, DELETE, EXECUTE ON %s.* TO %[1]sapp@'127.0.0.1'", name))
+		fmt.Sprintf("GRANT SELECT, INSERT, UPDATE, DELETE ON %s.* TO %[1]sapp@'127.0.0.1'", name))
+	must(t, mariaDB.Setup(t.Context(), name, schema.Options{AgentUser: name, AppUsers: []string{name + "app"}}))
 	a.m, a.db = open(t, a.options), connect(t, a.dsn)
 	return a
 }
@@ -70,7 +72,7 @@ func xidOf(b receipt.Branch) string {
 // call calls concordat_begin_branch.
 func call(c *sql.Conn, arguments string) (b receipt.Branch, err error) {
 	var text string
-	if err = c.QueryRowContext(context.Background(), "CALL concordat_begin_branch("+arguments+")").Scan(&text); err == nil {
+	if err = c.QueryRowContext(context.Background(), qualify(c, "CALL concordat_begin_branch("+arguments+", 1)")).Scan(&text); err == nil {
 		_, b, err = receipt.Parse("receipt", text)
 	}
 	return b, err
@@ -100,7 +102,7 @@ func prepareEmpty(c *sql.Conn, run string, independent bool) (receipt.Branch, er
 		return b, err
 	}
 	for _, step := range prepareSteps(b, false) {
-		if _, err := c.ExecContext(context.Background(), step); err != nil {
+		if _, err := c.ExecContext(context.Background(), qualify(c, step)); err != nil {
 			return b, err
 		}
 	}
@@ -183,7 +185,7 @@ func mustHaveOutcome(t testing.TB, db querier, b receipt.Branch, want string) {
 
 func text(t testing.TB, db querier, query string) (value string) {
 	t.Helper()
-	must(t, db.QueryRowContext(t.Context(), query).Scan(&value))
+	must(t, db.QueryRowContext(t.Context(), qualify(db, query)).Scan(&value))
 	return value
 }
 
@@ -195,13 +197,16 @@ func mustSignal(t testing.TB, err error, state, message string) {
 	}
 }
 
-// mustRefuse checks that no branch can begin, for the reason in message.
+// mustRefuse checks that no branch can be prepared, for the reason in message.
 func (a *application) mustRefuse(message string) {
 	a.Helper()
 	c := a.conn()
 	defer c.Close()
 	before := stateOf(a, c)
-	_, err := begin(c, newRun(), false)
+	b, err := prepareEmpty(c, newRun(), false)
+	if b.Name != "" {
+		mustExec(a, c, rollbackSteps(b)...)
+	}
 	mustSignal(a, err, "YC002", message)
 	mustHaveState(a, c, before)
 }
@@ -328,15 +333,15 @@ func TestMarkersArePagedAndWatched(t *testing.T) {
 	watched := a.start(c)
 	mustExec(t, c, prepareSteps(watched, true)...)
 	a.mustSettle(done, commitOf(all[0]), commitOf(all[1]), commitOf(all[2]), commitOf(watched))
-	mustExec(t, a.db, "INSERT INTO concordat_marker VALUES ('a row that is no marker', '"+a.options.Name+"', 0, 0, UTC_TIMESTAMP())")
+	mustExec(t, a.m.control, "INSERT INTO concordat_marker VALUES ('a row that is no marker', '"+a.options.Name+"', 0, 0, UTC_TIMESTAMP())")
 	page, err := branchesOf(a.m.Markers(t.Context(), "", 2))
 	a.mustBe("first page", page, err, all[:2])
 	page, err = branchesOf(a.m.Markers(t.Context(), all[1].Name, 2))
 	a.mustBe("second page", page, err, all[2:])
-	if kept := text(t, a.db, "SELECT TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), MAX(deadline)) BETWEEN 1 AND 60 FROM concordat_marker"); kept != "1" {
+	if kept := text(t, a.m.control, "SELECT TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), MAX(deadline)) BETWEEN 1 AND 60 FROM concordat_marker"); kept != "1" {
 		t.Error("the watched marker is not kept for its timeout and 60 s")
 	}
-	mustExec(t, a.db, "UPDATE concordat_marker SET deadline = deadline - INTERVAL 122 SECOND")
+	mustExec(t, a.m.control, "UPDATE concordat_marker SET deadline = deadline - INTERVAL 122 SECOND")
 	a.mustHaveMarkers(append(all, watched)...)
 }
 
@@ -533,7 +538,7 @@ func TestMarkerAge(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
 	a.mustSettle(done, commitOf(a.prepare()))
-	mustExec(t, mariaDB.Admin(), "UPDATE "+a.m.server.table("concordat_marker")+" SET deadline = deadline - INTERVAL 50 HOUR")
+	mustExec(t, mariaDB.Admin(), "UPDATE "+a.m.server.Table("concordat_marker")+" SET deadline = deadline - INTERVAL 50 HOUR")
 
 	markers, err := a.m.Markers(t.Context(), "", 1)
 	if err != nil || len(markers) != 1 || markers[0].Age.Round(time.Hour) != 50*time.Hour {

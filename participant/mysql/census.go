@@ -38,7 +38,7 @@ func (m *manager) Census(ctx context.Context) (*pb.CensusResponse, error) {
 // lockWaits returns the query that lists lock waits.
 func (s server) lockWaits() string {
 	waits := "(SELECT requesting_trx_id AS waiter, blocking_trx_id AS blocker FROM information_schema.innodb_lock_waits)"
-	if !s.mariaDB {
+	if !s.MariaDB {
 		waits = "(SELECT requesting_engine_transaction_id AS waiter, blocking_engine_transaction_id AS blocker FROM performance_schema.data_lock_waits)"
 	}
 	return "SELECT DISTINCT w.trx_mysql_thread_id, b.trx_mysql_thread_id FROM " + waits + " x" +

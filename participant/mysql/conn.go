@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -38,7 +40,7 @@ func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
 
 func (k *connector) setUp(ctx context.Context, c *conn) error {
 	server := k.m.server
-	statements := []string{"SET ROLE " + server.journal}
+	statements := []string{"SET ROLE " + server.Role()}
 	if k.oneUse {
 		current, err := c.queryText(ctx, "SELECT COALESCE(CURRENT_ROLE(), '')")
 		if err != nil {
@@ -46,11 +48,11 @@ func (k *connector) setUp(ctx context.Context, c *conn) error {
 		}
 		c.workRoles = server.workRoles(current)
 	} else {
-		statements = append(statements, "USE "+server.journal, "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+		statements = append(statements, "USE "+myschema.Quote(server.Journal()), "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 	}
 	for _, statement := range statements {
 		if _, err := c.ExecContext(ctx, statement, nil); isDenied(err) {
-			return fmt.Errorf("the journal needs a database and a role named %s (%w); %s", server.journal, err, server.setupAdvice())
+			return fmt.Errorf("%w and --agent-user %s (%w)", schema.ErrNotSetUp, server.User.Name, err)
 		} else if err != nil {
 			return err
 		}

@@ -21,22 +21,18 @@ import (
 const (
 	errTooManyConnections = 1040
 	errDatabaseDenied     = 1044
-	errAccessDenied       = 1045
 	errNotNull            = 1048
 	errNoSuchDatabase     = 1049
 	errDuplicateKey       = 1062
 	errNoSuchThread       = 1094
 	errKillDenied         = 1095
 	errTableDenied        = 1142
-	errNoSuchTable        = 1146
 	errLockTimeout        = 1205
 	errDeadlock           = 1213
 	errPrivilegeDenied    = 1227
-	errProcedureExists    = 1304
 	errUnknownXID         = 1397 // XAER_NOTA
 	errXARolledBack       = 1402 // XA_RBROLLBACK
 	errDuplicateXID       = 1440 // XAER_DUPID
-	errNoPassword         = 1698 // access denied
 	errInvalidRole        = 1959 // MariaDB
 	errRoleNotGranted     = 3530 // MySQL
 )

@@ -25,10 +25,6 @@ const (
 // EndExpired kills the sessions whose running branch has passed its deadline by at least 0.2 s. Only a session's own
 // lock counts, so none can have another killed.
 func (m *manager) EndExpired(ctx context.Context) (ended []uint64, err error) {
-	if !m.applications {
-		return nil, nil
-	}
-
 	holders, last, err := m.findTickLocks(ctx, "", m.expiredUntil.Load())
 	if err != nil {
 		return nil, wrap("find expired branches", err)
@@ -51,7 +47,7 @@ func (m *manager) findTickLocks(ctx context.Context, prefix string, after int64)
 	for tick := min(last, max(after+1, last-maxTicks)); tick <= last; tick++ {
 		ticks = append(ticks, fmt.Sprintf("SELECT '%s%d' AS tick", prefix, tick))
 	}
-	name := fmt.Sprintf(sqlDeadlineLock, fmt.Sprintf("X'%x'", m.server.schema), "id", "tick")
+	name := fmt.Sprintf(sqlDeadlineLock, fmt.Sprintf("X'%x'", m.server.Database), "id", "tick")
 	holders, err = mapping[uint64](ctx, m.control, "SELECT "+name+", id FROM information_schema.processlist, ("+strings.Join(ticks, " UNION ALL ")+") AS ticks"+
 		" WHERE IS_USED_LOCK("+name+") = id")
 	return holders, last, err
@@ -75,12 +71,12 @@ func (m *manager) killHolders(ctx context.Context, holders map[string]uint64) (e
 	return ended, denied
 }
 
-// killAdvice is not part of setupAdvice: only applications with another user need it, and in MySQL it overrides read_only.
+// killAdvice names a privilege that setup grants only if an application has another user. In MySQL it overrides read_only.
 func (s server) killAdvice() string {
-	if s.mariaDB {
-		return "as an administrator, run: GRANT CONNECTION ADMIN ON *.* TO " + s.journal + "; and then restart the agent"
+	if s.MariaDB {
+		return "as an administrator, run: GRANT CONNECTION ADMIN ON *.* TO " + s.Role() + "; and then restart the agent"
 	}
-	return "protect replicas with super_read_only and, as an administrator, run: GRANT CONNECTION_ADMIN ON *.* TO " + s.journal + "; and then restart the agent"
+	return "protect replicas with super_read_only and, as an administrator, run: GRANT CONNECTION_ADMIN ON *.* TO " + s.Role() + "; and then restart the agent"
 }
 
 var mayKill = regexp.MustCompile(`^GRANT .*\b(CONNECTION.ADMIN|SUPER|ALL PRIVILEGES)\b.* ON \*\.\* TO `)

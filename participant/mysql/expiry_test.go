@@ -16,11 +16,13 @@ import (
 func TestEndExpired(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
+	mustExec(t, mariaDB.Admin(), "REVOKE "+either("CONNECTION ADMIN", "CONNECTION_ADMIN")+" ON *.* FROM "+a.m.server.Role())
+	a.m = open(t, a.options)
 	running, finished, frozen := a.conn(), a.conn(), a.conn()
 	b := a.start(running)
 	deadlineLock := fmt.Sprintf(sqlDeadlineLock, "DATABASE()", "CONNECTION_ID()", fmt.Sprintf(sqlTick, "@concordat_deadline"))
 	short := func(c *sql.Conn) {
-		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL)")
+		mustExec(t, c, "CALL concordat_begin_branch('"+newRun()+"', 60000, 1, false, NULL, 1)")
 		if text(t, c, "SELECT RELEASE_LOCK("+deadlineLock+") IS TRUE") != "1" {
 			t.Fatal("the procedure has not taken the lock that the agent looks for")
 		}

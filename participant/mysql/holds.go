@@ -32,10 +32,6 @@ type longRunning struct {
 
 // LongRunning returns the tags of the branches that began at least 0.2 s ago.
 func (m *manager) LongRunning(ctx context.Context) ([]uint32, error) {
-	if !m.applications {
-		return nil, nil
-	}
-
 	remaining, err := m.holdersOf(ctx, slices.Collect(maps.Keys(m.longRunning.tags)))
 	if err != nil {
 		return nil, err
@@ -75,7 +71,7 @@ func (m *manager) readTag(ctx context.Context, start string) (tag uint32, err er
 func (m *manager) EndRuns(ctx context.Context, runs []string) ([]uint64, error) {
 	var locks []string
 	for _, run := range runs {
-		hash := sha256.Sum256([]byte(m.server.schema + "/" + run))
+		hash := sha256.Sum256([]byte(m.server.Database + "/" + run))
 		prefix := fmt.Sprintf("concordat:%x:", hash[:16])
 		for slot := range runSlots {
 			locks = append(locks, prefix+strconv.Itoa(slot))

@@ -6,8 +6,6 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"maps"
-	"slices"
 	"strconv"
 	"strings"
 
@@ -43,7 +41,7 @@ func (m *manager) branchesOfOthers(ctx context.Context) (map[string]string, erro
 	branches := map[string]string{}
 	clusters, err := pairs(ctx, m.control, "SELECT name, cluster_id FROM concordat_participant")
 	for name, cluster := range clusters {
-		all, err := m.xaRecover(ctx, &sqlbranch.Owner{Cluster: cluster, Participant: name, Database: m.server.schema})
+		all, err := m.xaRecover(ctx, &sqlbranch.Owner{Cluster: cluster, Participant: name, Database: m.server.Database})
 		if err != nil {
 			return nil, err
 		}
@@ -105,12 +103,6 @@ func (m *manager) bind(ctx context.Context, tx *sql.Tx, b resource.Binding) erro
 		b.ClusterID, b.Generation, b.Term, b.Floor.Generation, b.Floor.Term, b.Floor.Sequence, m.options.Name)
 }
 
-// Participants returns the names of all participants of the database.
-func (m *manager) Participants(ctx context.Context) ([]string, error) {
-	clusters, err := pairs(ctx, m.control, "SELECT name, cluster_id FROM concordat_participant")
-	return slices.Sorted(maps.Keys(clusters)), wrap("list the participants", err)
-}
-
 // Reset deletes a participant that no cluster will call again: it rolls back its prepared branches,
 // whatever their decision was, and deletes its journal and identity. The manager must then be closed.
 func (m *manager) Reset(ctx context.Context) error {
@@ -126,9 +118,9 @@ func (m *manager) Reset(ctx context.Context) error {
 		}
 	}
 	return wrap("delete the journal", m.write(ctx, func(tx *sql.Tx) error {
-		all := []string{"concordat_entry WHERE participant", "concordat_overlay WHERE participant", "concordat_participant WHERE name"}
-		if m.applications {
-			all = append(all, m.server.table("concordat_owner")+" WHERE participant", m.server.table("concordat_marker")+" WHERE participant")
+		all := []string{
+			"concordat_entry WHERE participant", "concordat_overlay WHERE participant", "concordat_participant WHERE name",
+			"concordat_owner WHERE participant", "concordat_marker WHERE participant",
 		}
 		for _, rows := range all {
 			if err := execOn(ctx, tx, "DELETE FROM "+rows+" = ?", m.options.Name); err != nil {
@@ -142,13 +134,16 @@ func (m *manager) Reset(ctx context.Context) error {
 // sqlIdentify returns the session id and a value that distinguishes this server's data from a copy. MySQL has
 // @@server_uuid, which backups omit. MariaDB's @@server_uid depends only on machine and port, so the query adds
 // the creation time of a table file, in UTC. Only MariaDB executes /*M! … */, and only MySQL /*!80000 … */.
-const sqlIdentify = "/*M! SET STATEMENT time_zone = '+00:00' FOR */ SELECT CONCAT_WS(' ', CONNECTION_ID() /*M!101101 , @@server_uid */" +
-	" /*M! , @@datadir, (SELECT create_time FROM information_schema.tables WHERE table_schema = '%s' AND table_name = 'concordat_participant') */" +
-	" /*!80000 , @@server_uuid */)"
+// The name of the database distinguishes a copy on the same server.
+func (s server) sqlIdentify() string {
+	return fmt.Sprintf("/*M! SET STATEMENT time_zone = '+00:00' FOR */ SELECT CONCAT_WS(' ', CONNECTION_ID(), '%s' /*M!101101 , @@server_uid */"+
+		" /*M! , @@datadir, (SELECT create_time FROM information_schema.tables WHERE table_schema = _utf8 X'%x' AND table_name = 'concordat_participant') */"+
+		" /*!80000 , @@server_uuid */)", s.Role(), s.Journal())
+}
 
 // identify records the session id of c and which server it reached.
 func (m *manager) identify(ctx context.Context, c *conn) error {
-	text, err := c.queryText(ctx, fmt.Sprintf(sqlIdentify, m.server.journal))
+	text, err := c.queryText(ctx, m.server.sqlIdentify())
 	if err != nil {
 		return fmt.Errorf("identify the server: %w", err)
 	}
@@ -161,15 +156,6 @@ func (m *manager) identify(ctx context.Context, c *conn) error {
 
 // bindInstance loads the bound instance. New data is bound to the current server.
 func (m *manager) bindInstance(ctx context.Context) error {
-	c, err := m.control.Conn(ctx)
-	if err != nil {
-		return err
-	}
-	defer c.Close()
-	// Identify again: the table may not have existed when the connection was opened.
-	if err := m.identify(ctx, rawConn(c)); err != nil {
-		return err
-	}
 	if err := m.readBoundInstance(ctx); err != nil {
 		return err
 	}

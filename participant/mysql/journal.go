@@ -106,7 +106,8 @@ func (m *manager) write(ctx context.Context, f func(tx *sql.Tx) error) error {
 type snapshot struct {
 	sqlbranch.View
 	floor  rpc.Attempt
-	result int // the size of the result in the row
+	result int  // the size of the result in the row
+	closed bool // the schema is being removed
 }
 
 // loadState returns the snapshot of ref.ID, after completing any interrupted rollback or fold.
@@ -141,12 +142,13 @@ func (m *manager) loadState(ctx context.Context, ref resource.Ref) (s snapshot, 
 // read returns the snapshot of id, given its prepared branches.
 func (m *manager) read(ctx context.Context, id string, held []resource.Ref) (s snapshot, err error) {
 	var entry, overlay []byte
-	err = m.control.QueryRowContext(ctx, "SELECT p.floor_generation, p.floor_term, p.floor_sequence, e.body, COALESCE(LENGTH(e.result), 0), o.body"+
+	err = m.control.QueryRowContext(ctx, "SELECT p.floor_generation, p.floor_term, p.floor_sequence, e.body, COALESCE(LENGTH(e.result), 0), o.body, w.closed IS TRUE"+
 		" FROM concordat_participant p"+
+		" LEFT JOIN concordat_owner w ON w.participant = p.name"+
 		" LEFT JOIN concordat_entry e ON e.participant = p.name AND e.id = ?"+
 		" LEFT JOIN concordat_overlay o ON o.participant = p.name AND o.id = ?"+
 		" WHERE p.name = ?", id, id, m.options.Name).
-		Scan(&s.floor.Generation, &s.floor.Term, &s.floor.Sequence, &entry, &s.result, &overlay)
+		Scan(&s.floor.Generation, &s.floor.Term, &s.floor.Sequence, &entry, &s.result, &overlay, &s.closed)
 	if err == nil {
 		s.View, err = sqlbranch.Decode(id, entry, overlay, held...)
 	}

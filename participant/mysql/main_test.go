@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"flag"
 	"fmt"
 	"os"
@@ -74,15 +75,21 @@ func newDatabase(t testing.TB) (dsn string, db *sql.DB) {
 	return dsn, db
 }
 
-// execer is a *sql.DB, *sql.Conn or *sql.Tx.
-type execer interface {
-	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
+// qualify adds the database to a call of one of Concordat's procedures, as a library does.
+func qualify(db querier, statement string) string {
+	procedure, isOurs := strings.CutPrefix(statement, "CALL concordat_")
+	if !isOurs {
+		return statement
+	}
+	var database string
+	_ = db.QueryRowContext(context.Background(), "SELECT DATABASE() LIMIT 1").Scan(&database) // after an error, the call fails
+	return "CALL concordat_" + database + ".concordat_" + procedure
 }
 
-func mustExec(t testing.TB, db execer, queries ...string) {
+func mustExec(t testing.TB, db querier, queries ...string) {
 	t.Helper()
 	for _, query := range queries {
-		if _, err := db.ExecContext(context.Background(), query); err != nil {
+		if _, err := db.ExecContext(context.Background(), qualify(db, query)); err != nil {
 			t.Fatalf("%s: %v", query, err)
 		}
 	}
@@ -155,3 +162,6 @@ func mustRun(t testing.TB, m *manager, w participant.Work) string {
 	mustSettle(t, m.Commit, w, done)
 	return result
 }
+
+// discard closes a connection instead of returning it to its pool.
+func discard(c *sql.Conn) { _ = c.Raw(func(any) error { return driver.ErrBadConn }) }

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
 const (
@@ -39,7 +40,7 @@ type Options struct {
 	// Name is the participant's name. Several participants may share a database.
 	Name string
 	// DSN is the address: user:password@tcp(host:port)/database. The journal is in the database concordat_<database>,
-	// and the user must have the role of that name. If not, the error of Open lists the statements that create both.
+	// and the user must have the role of that name. 'concordat database setup' creates both.
 	DSN string
 	// Password is called for each new connection. If nil, the password in the DSN is used.
 	Password func(context.Context) (string, error)
@@ -63,11 +64,8 @@ type manager struct {
 	server    server
 	owner     atomic.Pointer[sqlbranch.Owner]
 
-	incarnation  string // as Open read it
-	applications bool   // the role may use the tables of application.sql
-	notInstalled error  // why Open could not set up everything for applications
+	incarnation string // as Open read it
 
-	installAgain atomic.Bool  // see install
 	expiredUntil atomic.Int64 // the last tick that EndExpired has tried
 	killDenied   atomic.Bool  // EndExpired has lacked a privilege
 	longRunning  longRunning
@@ -96,7 +94,8 @@ type Store interface {
 	Close() error
 }
 
-// Open connects, rejects a server that could lose a vote, and creates missing tables and procedures.
+// Open connects, rejects a server that could lose a vote, and checks the schema, which 'concordat database setup' must
+// have installed.
 func Open(ctx context.Context, options Options) (Store, error) {
 	var err error
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
@@ -114,9 +113,6 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	m := &manager{options: options, limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections, sqlbranch.PreparedLimit{})}
 	m.sessions.all = map[resource.Ref]*session{}
 	if err := m.open(ctx, cfg); err != nil {
-		if _, unknown := errors.AsType[net.UnknownNetworkError](err); unknown {
-			err = errDSN
-		}
 		return nil, errors.Join(wrap("open", err), m.Close())
 	}
 	return m, nil
@@ -148,10 +144,10 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	}
 	plain, err := mysql.NewConnector(cfg)
 	if err != nil {
-		return errDSN
+		return myschema.ErrDSN
 	}
 	if m.server, err = readServer(ctx, plain); err != nil {
-		return withSetup(ctx, err, cfg)
+		return myschema.WithAdvice(err, cfg)
 	}
 	pool := func(cfg *mysql.Config, size int, oneUse bool) *sql.DB {
 		plain, invalid := mysql.NewConnector(cfg)
@@ -164,9 +160,12 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	m.control = pool(control, controlConnections, false)
 	m.branches = pool(branches, m.branchConnections(), true)
 	if err != nil {
-		return errDSN
+		return myschema.ErrDSN
 	}
-	for _, step := range []func(context.Context) error{m.checkServer, m.createJournal, m.enroll, m.bindInstance, m.openApplications} {
+	if err := m.server.Verify(ctx, m.control); err != nil {
+		return err
+	}
+	for _, step := range []func(context.Context) error{m.checkServer, m.enroll, m.bindInstance, m.publishAtStart} {
 		if err := step(ctx); err != nil {
 			return err
 		}
@@ -181,7 +180,7 @@ func (m *manager) branchConnections() int { return (1 + keptPerBranch) * m.optio
 
 // setOwner sets the cluster in our XIDs.
 func (m *manager) setOwner(cluster string) {
-	m.owner.Store(&sqlbranch.Owner{Cluster: cluster, Participant: m.options.Name, Database: m.server.schema})
+	m.owner.Store(&sqlbranch.Owner{Cluster: cluster, Participant: m.options.Name, Database: m.server.Database})
 }
 
 // Close closes every connection. Prepared branches stay prepared.
@@ -195,22 +194,19 @@ func (m *manager) Close() error {
 	return nil
 }
 
-// errDSN is returned for an invalid DSN. It never quotes the DSN.
-var errDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
-
 // parseDSN validates dsn and applies the required settings. It hides driver errors, which may quote the
 // password.
 func parseDSN(dsn string) (*mysql.Config, error) {
 	cfg, err := mysql.ParseDSN(dsn)
 	switch {
 	case err != nil:
-		return nil, errDSN
+		return nil, myschema.ErrDSN
 	case cfg.DBName == "":
-		return nil, fmt.Errorf("%w: it names no database", errDSN)
+		return nil, fmt.Errorf("%w: it names no database", myschema.ErrDSN)
 	case cfg.MultiStatements:
-		return nil, fmt.Errorf("%w: multiStatements is refused, since only the first statement of several would be checked", errDSN)
+		return nil, fmt.Errorf("%w: multiStatements is refused, since only the first statement of several would be checked", myschema.ErrDSN)
 	case cfg.AllowAllFiles:
-		return nil, fmt.Errorf("%w: allowAllFiles is refused, since a branch could read the participant's files", errDSN)
+		return nil, fmt.Errorf("%w: allowAllFiles is refused, since a branch could read the participant's files", myschema.ErrDSN)
 	}
 	if cfg.Net == "tcp" {
 		cfg.DialFunc = dial
@@ -219,7 +215,7 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 			_, err = net.LookupPort(cfg.Net, port)
 		}
 		if err != nil {
-			return nil, fmt.Errorf("%w: the port must be from 1 to 65535", errDSN)
+			return nil, fmt.Errorf("%w: the port must be from 1 to 65535", myschema.ErrDSN)
 		}
 	}
 	cfg.Timeout = cmp.Or(cfg.Timeout, dialTimeout)

@@ -5,7 +5,6 @@ import (
 	"errors"
 	"log/slog"
 	"os/exec"
-	"slices"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -26,7 +25,7 @@ func TestOpenRefuses(t *testing.T) {
 	// without returns the DSN of a new database whose journal's role lacks a privilege.
 	without := func(privilege string) string {
 		dsn, _ := newDatabase(t)
-		mustExec(t, db, strings.ReplaceAll("REVOKE "+privilege+" FROM {}", "{}", journalName(databaseOf(dsn))))
+		mustExec(t, db, strings.ReplaceAll("REVOKE "+privilege+" FROM {}", "{}", "concordat_"+databaseOf(dsn)))
 		return dsn
 	}
 	for what, test := range map[string]struct {
@@ -46,8 +45,7 @@ func TestOpenRefuses(t *testing.T) {
 		"unknown database": {mariaDB.DSN(name, secret, "nowhere"), "104", false},
 		"unknown variable": {dsn + "?colour=1", "1193", false},
 		"no TLS there":     {dsn + "?tls=true", either("TLS", "certificate"), false},
-		"no PROCESS":       {without("PROCESS ON *.*"), "GRANT PROCESS", false},
-		"no CREATE":        {without("CREATE ON {}.*"), "GRANT CREATE", false},
+		"no PROCESS":       {without("PROCESS ON *.*"), "concordat database setup", false},
 		"refused":          {"x:" + secret + "@tcp(127.0.0.1:1)/db", "refused", true},
 		"no socket yet":    {"x:" + secret + "@unix(/nowhere/socket)/bank", "no such file", true},
 	} {
@@ -67,31 +65,6 @@ func TestOpenRefuses(t *testing.T) {
 			t.Errorf("%s = %s: %v", variable, test.bad, err)
 		}
 		mustExec(t, db, "SET GLOBAL "+variable+" = "+test.good)
-	}
-}
-
-func TestSupportedVersions(t *testing.T) {
-	for version, supported := range map[string]bool{
-		"10.4.32-MariaDB": false, "5.5.5-10.3.1-MariaDB-log": false, "10.5.0-MariaDB": true, "10.11.19-MariaDB-0+deb12u1": true, "11.4.2-MariaDB": true,
-		"5.7.44-log": false, "8.0.29": false, "8.0.30": true, "8.4.0-commercial": true,
-	} {
-		if _, err := readVersion(version); (err == nil) != supported {
-			t.Errorf("version %s: %v; want supported %v", version, err, supported)
-		}
-	}
-	if _, err := readVersion("ten"); err == nil {
-		t.Error("an invalid version was accepted")
-	}
-}
-
-func TestDiagnoseWarnsOfMySQL9(t *testing.T) {
-	for version, want := range map[string]bool{"8.4.2": false, "9.6.0": true, "11.4.2-MariaDB": false} {
-		s, err := readVersion(version)
-		must(t, err)
-		warns := func(f *pb.Finding) bool { return strings.Contains(f.GetMessage(), "XA RECOVER") }
-		if got := slices.ContainsFunc((&manager{server: s}).diagnoseSettings(nil), warns); got != want {
-			t.Errorf("%s: warns %v, want %v", version, got, want)
-		}
 	}
 }
 

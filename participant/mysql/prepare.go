@@ -145,11 +145,11 @@ func (m *manager) workOn(ctx context.Context, s *session, w participant.Work) ([
 	if err != nil || before.IsZero() && len(result) == 0 { // lockEntry already wrote the right entry
 		return nil, err
 	}
-	if err := execOn(ctx, s.conn, "SET ROLE "+m.server.journal); err != nil {
+	if err := execOn(ctx, s.conn, "SET ROLE "+m.server.Role()); err != nil {
 		return nil, err
 	}
-	return result, execOn(ctx, s.conn, fmt.Sprintf("UPDATE %s.concordat_entry SET body = X'%x', result = X'%x' WHERE participant = '%s' AND id = '%s'",
-		m.server.journal, sqlbranch.AfterCommit(before, w.Ref), result, m.options.Name, w.ID)) // name and id need no escaping
+	return result, execOn(ctx, s.conn, fmt.Sprintf("UPDATE %s SET body = X'%x', result = X'%x' WHERE participant = '%s' AND id = '%s'",
+		m.server.Table("concordat_entry"), sqlbranch.AfterCommit(before, w.Ref), result, m.options.Name, w.ID)) // name and id need no escaping
 }
 
 // callWork calls Options.Work. It also returns statement errors that the Work ignored (I4).
@@ -183,10 +183,10 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 // run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
 // it.
 func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e resource.JournalEntry, err error) {
-	err = execOn(ctx, s.conn, fmt.Sprintf("INSERT INTO %s.concordat_entry (participant, id, body, branch, session) VALUES ("+
+	err = execOn(ctx, s.conn, fmt.Sprintf("INSERT INTO %s (participant, id, body, branch, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', IF(GET_LOCK('%s', 0) = 1, CONNECTION_ID(), NULL))"+
 		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), session = VALUES(session), result = NULL",
-		m.server.journal, m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref), m.lockName(w.Ref)))
+		m.server.Table("concordat_entry"), m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref), m.lockName(w.Ref)))
 	if n := errorNumber(err); n == errNotNull || n == errLockTimeout { // another session has the branch, or the row
 		s.abandon()
 		return e, m.unblock(ctx, w.Ref)
@@ -201,6 +201,9 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 	}
 	if seen.Overlay != nil {
 		return e, errAgain // loadState folds the leftover overlay on the retry
+	}
+	if seen.closed {
+		return e, resource.Abort(pb.Reason_UNSUPPORTED, sqlbranch.Closed)
 	}
 	if v := seen.Entry.OnPrepare(w.Ref, seen.floor); v.Step != resource.Execute {
 		return e, resource.Abort(v.Code, "%s", v.Reason)

@@ -3,15 +3,14 @@ package mysql
 import (
 	"database/sql"
 	"fmt"
-	"os/exec"
 	"regexp"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
@@ -28,7 +27,7 @@ func stateOf(t testing.TB, c *sql.Conn) map[string]string {
 	return state
 }
 
-var userVariables = strings.Join(regexp.MustCompile(`@concordat_\w+`).FindAllString(proceduresSQL, -1), ", ")
+var userVariables = strings.Join(regexp.MustCompile(`@concordat_\w+`).FindAllString(myschema.Current.Routines, -1), ", ")
 
 func mustHaveState(t testing.TB, c *sql.Conn, want map[string]string) {
 	t.Helper()
@@ -109,7 +108,7 @@ func TestSessionLockDoesNotStayInThePool(t *testing.T) {
 	b := a.start(c)
 	mustExec(t, c, "DO GET_LOCK('"+b.Run+"', 0)")
 	mustExec(t, c, rollbackSteps(b)...)
-	_, err := c.ExecContext(t.Context(), refuse)
+	_, err := c.ExecContext(t.Context(), qualify(c, refuse))
 	mustSignal(t, err, "YC004", "row lock")
 	if text(t, c, "SELECT IS_FREE_LOCK('"+b.Run+"')") != "1" {
 		t.Error("the session still has the lock")
@@ -280,7 +279,7 @@ func TestSessionRecoversFromItsLastUser(t *testing.T) {
 	mustExec(t, c, "BEGIN", "INSERT INTO counts VALUES ('open', 1)")
 	_, err := begin(c, newRun(), false)
 	mustSignal(t, err, "25001", "")
-	_, err = c.ExecContext(t.Context(), "CALL concordat_branch_outcome('')")
+	_, err = c.ExecContext(t.Context(), qualify(c, "CALL concordat_branch_outcome('')"))
 	mustSignal(t, err, "25001", "")
 	mustCount(t, a.db, "open", 0)
 	mustExec(t, c, "COMMIT")
@@ -305,7 +304,7 @@ func TestMarkerIsOnlyWrittenInABranch(t *testing.T) {
 		for _, step := range steps {
 			mustExec(t, c, strings.ReplaceAll(step, "%s", xidOf(b)))
 		}
-		_, err = c.ExecContext(t.Context(), "CALL concordat_mark_branch(false)")
+		_, err = c.ExecContext(t.Context(), qualify(c, "CALL concordat_mark_branch(false)"))
 		mustSignal(t, err, "YC003", "concordat: ")
 		_, _ = c.ExecContext(t.Context(), "COMMIT") // fails in the last case
 		mustHaveOutcome(t, a.db, b, "absent")
@@ -337,7 +336,7 @@ func TestBeginNeedsOneRegisteredParticipant(t *testing.T) {
 	must(t, tryOpen(t, second))
 	a.mustRefuse("several participants")
 	run := "'" + newRun() + "', 60000, 1, false, "
-	for name, message := range map[string]string{"nobody": "concordat agent mysql --name nobody", long: "is not registered"} {
+	for name, message := range map[string]string{"nobody": "start the agent of nobody", long: "is not registered"} {
 		_, err := call(c, run+"'"+name+"'")
 		mustSignal(t, err, "YC002", message)
 	}
@@ -350,103 +349,12 @@ func TestBeginNeedsOneRegisteredParticipant(t *testing.T) {
 	mustSignal(t, err, "YC001", long+":")
 }
 
-// runScript runs a script of Schema with the command-line client, as an administrator.
-func runScript(t *testing.T, script string) {
-	t.Helper()
-	if mariaDB.IsMySQL() { // the machine need not have its client
-		c, err := mariaDB.Admin().Conn(t.Context())
-		must(t, err)
-		defer discard(c)
-		script = regexp.MustCompile(`(?m)^(--.*)?\n`).ReplaceAllString(script, "") // comments and blank lines
-		tables, procedures, _ := strings.Cut(strings.TrimSuffix(script, "//\nDELIMITER ;\n"), ";\nDELIMITER //\n")
-		mustExec(t, c, append(strings.Split(tables, ";\n"), strings.Split(procedures, "//\n")...)...)
-		return
-	}
-	client := exec.Command("mariadb", "--no-defaults", "--host=127.0.0.1", "--port="+strconv.Itoa(mariaDB.Port()), "--user=root")
-	client.Stdin, client.Env = strings.NewReader(script), []string{"MYSQL_PWD=" + mariaDB.Password()}
-	if out, err := client.CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
-	}
-}
-
-// A dump that is loaded under another name has the tables and procedures, but is not the participant's database.
-func TestCopyOfTheDatabaseTakesNoPart(t *testing.T) {
-	t.Parallel()
-	a := newApplication(t)
-	dsn, db := newDatabase(t)
-	runScript(t, Schema(dsn))
-	mustExec(t, mariaDB.Admin(), "INSERT INTO "+databaseOf(dsn)+".concordat_owner SELECT * FROM "+a.options.Name+".concordat_owner")
-	a.db = db
-	a.mustRefuse("a copy")
-}
-
-// applicationFinding returns the finding of Diagnose about application branches.
-func applicationFinding(t *testing.T, m *manager) *pb.Finding {
-	t.Helper()
-	findings, err := m.Diagnose(t.Context())
-	must(t, err)
-	return findings[slices.IndexFunc(findings, func(f *pb.Finding) bool { return f.GetSubject() == "application branches" })]
-}
-
-func TestAgentWithoutPrivilegesForApplications(t *testing.T) {
-	t.Parallel()
-	for _, byScript := range []bool{false, true} {
-		dsn, db := newDatabase(t)
-		name := databaseOf(dsn)
-		replace := strings.NewReplacer("DB", name, "ROLE", journalName(name), "USER", name+"@'127.0.0.1'").Replace
-		administer := func(statements string) { mustExec(t, mariaDB.Admin(), strings.Split(replace(statements), "; ")...) }
-		administer("REVOKE ALL ON DB.* FROM USER; GRANT SELECT, INSERT, UPDATE, DELETE ON DB.* TO USER; REVOKE CREATE ROUTINE, ALTER ROUTINE ON DB.* FROM ROLE; " +
-			"REVOKE CREATE ON DB.concordat_owner FROM ROLE; REVOKE CREATE ON DB.concordat_marker FROM ROLE")
-		a := &application{TB: t, m: open(t, Options{Name: name, DSN: dsn}), db: db}
-		mustRun(t, a.m, next(plain("SELECT 1")))
-		a.mustList()
-		a.mustHaveMarkers()
-		f := applicationFinding(t, a.m)
-		if f.GetLevel() != pb.Finding_ADVICE {
-			t.Fatalf("got %v, want advice", f)
-		}
-		if byScript {
-			runScript(t, Schema(dsn))
-			runScript(t, Schema(dsn))
-		} else {
-			mustExec(t, mariaDB.Admin(), regexp.MustCompile("(CREATE|GRANT) [^;]*").FindAllString(f.GetMend(), -1)...)
-		}
-		a.m = open(t, Options{Name: name, DSN: dsn})
-		if f := applicationFinding(t, a.m); f.GetLevel() != pb.Finding_FINE {
-			t.Errorf("by script %t: %v", byScript, f)
-		}
-		administer("GRANT EXECUTE ON DB.* TO USER")
-		a.db = connect(t, dsn)
-		a.mustSettle(done, commitOf(a.prepare()))
-	}
-}
-
-func TestOpenReplacesOtherProcedures(t *testing.T) {
-	t.Parallel()
-	a := newApplication(t)
-	db := connect(t, a.options.DSN)
-	mustExec(t, db, "ALTER PROCEDURE concordat_mark_branch COMMENT 'older'")
-	held := a.prepare() // in MySQL it locks that procedure
-	mustExec(t, db, "DROP PROCEDURE concordat_end_branch")
-	if f := applicationFinding(t, a.m); !strings.Contains(f.GetMessage(), "concordat_end_branch, concordat_mark_branch") {
-		t.Errorf("got %v", f)
-	}
-	a.m = open(t, a.options)
-	a.mustList(held)
-	a.mustSettle(done, commitOf(held))
-	a.mustList()
-	if f := applicationFinding(t, a.m); f.GetLevel() != pb.Finding_FINE {
-		t.Errorf("got %v", f)
-	}
-	a.mustSettle(done, commitOf(a.prepare()))
-}
-
 func TestCallersCannotReachTheObjectsOfApplications(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
 	statements := []string{"DELETE FROM `concordat_marker`", "UPDATE /*!50000concordat_owner*/ SET owner = ''", "CALL CÖNCORDAT_ÉND_BRANCH()"}
-	for _, p := range procedures() {
-		statements = append(statements, fmt.Sprintf("CALL %s.%s()", a.options.Name, p.name))
+	for _, p := range regexp.MustCompile(`PROCEDURE (\w+)`).FindAllStringSubmatch(myschema.Current.Routines, -1) {
+		statements = append(statements, fmt.Sprintf("CALL %s.%s()", a.m.server.Journal(), p[1]))
 	}
 	for _, statement := range statements {
 		mustAbort(t, a.m, next(plain(statement)), pb.Reason_UNSUPPORTED, "interactive transactions")
@@ -463,7 +371,7 @@ func TestServerThatDoesNotDetach(t *testing.T) {
 	defer mustExec(t, mariaDB.Admin(), "SET GLOBAL xa_detach_on_prepare = ON")
 	a.mustRefuse("SET PERSIST xa_detach_on_prepare = ON")
 	findings, err := a.m.Diagnose(t.Context())
-	if f := findings[len(findings)-1]; err != nil || f.GetLevel() != pb.Finding_ADVICE {
+	if f := findings[slices.IndexFunc(findings, func(f *pb.Finding) bool { return f.GetSubject() == "xa_detach_on_prepare" })]; err != nil || f.GetLevel() != pb.Finding_ADVICE {
 		t.Errorf("got %v, %v; want advice", f, err)
 	}
 	mustExec(t, mariaDB.Admin(), "GRANT SESSION_VARIABLES_ADMIN ON *.* TO "+a.options.Name+"app@'127.0.0.1'")

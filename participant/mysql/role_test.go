@@ -3,6 +3,7 @@ package mysql
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"os"
 	"regexp"
@@ -10,6 +11,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
@@ -28,7 +31,7 @@ func TestCallersCannotReachTheJournal(t *testing.T) {
 		"INSERT INTO %s./*!50000concordat_overlay*/ VALUES ('p', 't', '')",
 		"INSERT INTO %s./*!50000concordat_open*/ VALUES ('p', 0, 't', 0)",
 	} {
-		mustAbort(t, m, next(plain(fmt.Sprintf(statement, m.server.journal))), pb.Reason_FAILED, "1142")
+		mustAbort(t, m, next(plain(fmt.Sprintf(statement, m.server.Journal()))), pb.Reason_FAILED, "1142")
 	}
 	for statement, code := range map[string]pb.Reason_Code{
 		"SET ROLE %s":                           pb.Reason_UNSUPPORTED,
@@ -40,7 +43,7 @@ func TestCallersCannotReachTheJournal(t *testing.T) {
 		"SELECT /*!50000get_lock*/('%s', 0)":    pb.Reason_UNSUPPORTED,
 		"CALL sys.execute_prepared_stmt('-%s')": pb.Reason_FAILED,
 	} {
-		mustAbort(t, m, next(plain(fmt.Sprintf(statement, m.server.journal))), code)
+		mustAbort(t, m, next(plain(fmt.Sprintf(statement, m.server.Journal()))), code)
 	}
 	if after, err := m.Identity(t.Context()); err != nil || after != before {
 		t.Errorf("the identity changed from %v to %v, %v", before, after, err)
@@ -58,28 +61,26 @@ func TestCallersCannotSeeOtherUsers(t *testing.T) {
 	mustAbort(t, m, next(plain("SELECT trx_query FROM information_schema.innodb_trx")), pb.Reason_FAILED, "PROCESS")
 }
 
-// An administrator who runs the statements in Open's errors gets a participant that starts and has no findings.
+// An administrator who follows Open's errors gets a participant that starts and has no findings.
 func TestAdviceOfOpenWorks(t *testing.T) {
 	t.Parallel()
 	const database = "a long name, with `quotes` and 100%"
 	const user = "advised@'127.0.0.1'"
 	admin := mariaDB.Admin()
-	mustExec(t, admin, "CREATE DATABASE "+quote(database), "CREATE USER "+user+" IDENTIFIED BY '"+mariaDB.Password()+"'",
-		"GRANT SELECT ON "+quote(database)+".* TO "+user, "GRANT PROCESS ON *.* TO "+user)
+	mustExec(t, admin, "CREATE DATABASE "+myschema.Quote(database), "CREATE USER "+user+" IDENTIFIED BY '"+mariaDB.Password()+"'",
+		"GRANT SELECT ON "+myschema.Quote(database)+".* TO "+user, "GRANT PROCESS ON *.* TO "+user)
 	options := Options{Name: "p", DSN: mariaDB.DSN("advised", mariaDB.Password(), strings.ReplaceAll(database, "%", "%25"))}
-	for _, wantText := range []string{"CREATE ROLE", "REVOKE PROCESS"} {
-		err := tryOpen(t, options)
-		if err == nil || !strings.Contains(err.Error(), wantText) {
-			t.Fatalf("got %v, want advice to %s", err, wantText)
-		}
-		mustExec(t, admin, regexp.MustCompile("(CREATE|GRANT|REVOKE) [^;]*").FindAllString(err.Error(), -1)...)
+	if err := tryOpen(t, options); !errors.Is(err, schema.ErrNotSetUp) || !strings.Contains(err.Error(), "--agent-user advised") {
+		t.Fatalf("got %v, want advice to run the setup", err)
 	}
+	must(t, mariaDB.Setup(t.Context(), databaseOf(options.DSN), schema.Options{AgentUser: "advised"}))
+	mustExec(t, admin, regexp.MustCompile("REVOKE PROCESS[^;]*").FindString(fmt.Sprint(tryOpen(t, options))))
 	m := open(t, options)
 	mustRun(t, m, next(plain("SELECT 1")))
 
 	// Privileges that are granted later show in Diagnose. They stop only a participant that executes callers' statements.
 	for subject, grant := range map[string]string{
-		"journal":            "UPDATE (term) ON " + m.server.journal + ".concordat_participant",
+		"journal":            "UPDATE (term) ON " + m.server.Table("concordat_participant"),
 		"performance_schema": "SELECT ON performance_schema.*",
 		"PROCESS":            "PROCESS ON *.*",
 	} {
@@ -105,7 +106,7 @@ func TestWorkKeepsDefaultRoles(t *testing.T) {
 	t.Parallel()
 	dsn, _ := newDatabase(t)
 	name := databaseOf(dsn)
-	user, role, journal := name+"@'127.0.0.1'", name+"_role", journalName(name)
+	user, role, journal := name+"@'127.0.0.1'", name+"_role", "concordat_"+name
 	mustExec(t, mariaDB.Admin(), "CREATE ROLE "+role, "GRANT "+role+" TO "+user)
 	for defaults, want := range either(
 		map[string]string{role + " FOR ": role, journal + " FOR ": "NONE"},
@@ -127,16 +128,18 @@ func TestGuideLimitsCallersToProcedures(t *testing.T) {
 	t.Parallel()
 	guide, err := os.ReadFile("../../docs/guides/mysql.md")
 	must(t, err)
+	mustExec(t, mariaDB.Admin(), "CREATE DATABASE bank")
+	must(t, mariaDB.Setup(t.Context(), "bank", schema.Options{AgentUser: "checkout", AgentPassword: mariaDB.Password()}))
 	for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllSubmatch(guide, -1) {
-		script := strings.NewReplacer("'secret'", "'"+mariaDB.Password()+"'", "DELIMITER //\n", "", "//\nDELIMITER ;", ";").Replace(string(block[1]))
+		script := strings.NewReplacer("DELIMITER //\n", "", "//\nDELIMITER ;", ";").Replace(string(block[1]))
 		for statement := range strings.SplitSeq(strings.ReplaceAll(script, ";\n ", "; "), ";\n") { // only bodies are indented
-			if statement != "" && (mariaDB.IsMySQL() || !strings.Contains(statement, "only MySQL")) {
+			if statement != "" {
 				mustExec(t, mariaDB.Admin(), statement)
 			}
 		}
 	}
 	mustExec(t, mariaDB.Admin(), "INSERT INTO bank.account VALUES ('ann', 100)")
-	m := open(t, Options{DSN: mariaDB.DSN("agent", mariaDB.Password(), "bank")})
+	m := open(t, Options{DSN: mariaDB.DSN("checkout", mariaDB.Password(), "bank")})
 	mustRun(t, m, next(plain("CALL charge(?, ?)", "ann", 30)))
 	mustAbort(t, m, next(plain("CALL charge(?, ?)", "ann", 71)), pb.Reason_APPLICATION, "refused")
 	mustAbort(t, m, next(plain("CALL charge(?, ?)", "ann", -1)), pb.Reason_APPLICATION, "refused")

@@ -71,7 +71,7 @@ func rawConn(c *sql.Conn) (raw *conn) {
 
 // prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
-	if s.detach = s.m.sessions.count() >= s.m.options.MaxBranches; s.detach && s.m.server.mariaDB {
+	if s.detach = s.m.sessions.count() >= s.m.options.MaxBranches; s.detach && s.m.server.MariaDB {
 		if err := execOn(ctx, s.conn, "SET SESSION pseudo_slave_mode = 1"); err != nil {
 			return false, err
 		}
@@ -155,7 +155,7 @@ func (s *sessions) keep(added *session) {
 		return
 	}
 	added.destroy()
-	if server := added.m.server; s.all != nil && (server.mariaDB || server.detaches) {
+	if server := added.m.server; s.all != nil && (server.MariaDB || server.detaches) {
 		s.all[added.branch] = nil
 	}
 }

@@ -37,7 +37,7 @@ const (
 // checkFormat warns about the first prepared branch whose format id endangers ours. It remembers that branch, because
 // the danger outlasts it: crash recovery also reads the XIDs of finished transactions from the binary log.
 func (m *manager) checkFormat(xid string, format int64) {
-	if m.server.mariaDB || format == xidFormat {
+	if m.server.MariaDB || format == xidFormat {
 		return
 	}
 
@@ -48,7 +48,7 @@ func (m *manager) checkFormat(xid string, format int64) {
 
 // diagnoseFormats reports what checkFormat has seen.
 func (m *manager) diagnoseFormats(findings *sqlbranch.Findings) {
-	if m.server.mariaDB {
+	if m.server.MariaDB {
 		return
 	}
 
@@ -70,7 +70,7 @@ func (m *manager) lostBranch() resource.Settlement {
 
 // crashHint ends the message about a branch that has disappeared with the known way in which the server loses one.
 func (m *manager) crashHint() string {
-	if m.server.mariaDB {
+	if m.server.MariaDB {
 		return ""
 	}
 	return "; a crash of MySQL can lose branches if another program on the server uses XA with a format id other than 1"

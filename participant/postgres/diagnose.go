@@ -11,6 +11,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -126,28 +127,23 @@ SELECT ARRAY(SELECT statement FROM missing WHERE oid IN (SELECT ownerid FROM pg_
 
 // diagnoseApplications checks what application branches need.
 func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	complete, err := hasSchema(ctx, conn)
-	if err != nil {
+	if complete, err := pgschema.Diagnose(ctx, conn, f); err != nil || !complete {
 		return err
-	}
-	f.Check(complete, pb.Finding_BROKEN, "schema concordat", "the tables and functions are complete",
-		"a table or a function is missing or was changed", "restart the agent, or let the schema's owner run the output of 'concordat agent postgres --print-schema'")
-	if !complete {
-		return nil
 	}
 	branches, err := s.listApplications(ctx, conn)
 	if err != nil {
 		return err
 	}
-	var accepted bool
+	var accepted, closed bool
 	var participants, stuck, excluded, granted []string
 	batch := &pgx.Batch{}
-	batch.Queue(`SELECT `+sqlAccepted+`, ARRAY(SELECT name FROM concordat.participant ORDER BY name) FROM concordat.participant WHERE name = $1`, s.options.Name).
-		QueryRow(func(row pgx.Row) error { return row.Scan(&accepted, &participants) })
+	batch.Queue(`SELECT `+sqlAccepted+`, closed, ARRAY(SELECT name FROM concordat.participant ORDER BY name) FROM concordat.participant WHERE name = $1`, s.options.Name).
+		QueryRow(func(row pgx.Row) error { return row.Scan(&accepted, &closed, &participants) })
 	batch.Queue(sqlRoles, names(branches)).QueryRow(func(row pgx.Row) error { return row.Scan(&stuck, &excluded, &granted) })
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 		return fmt.Errorf("check the roles: %w", err)
 	}
+	f.CheckOpen(closed)
 	ready := "applications can prepare branches"
 	if len(participants) > 1 {
 		ready += "; they must name their participant, one of " + strings.Join(participants, ", ")

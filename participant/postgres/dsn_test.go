@@ -9,6 +9,7 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -20,7 +21,7 @@ func TestUnencodedPassword(t *testing.T) {
 		for _, b := range special {
 			password := "sec" + string(a) + "ret" + string(b) + "wxyz"
 			dsn := "postgres://shop:" + password + "@127.0.0.1:5432/shop?sslmode=disable"
-			config, err := parseDSN(dsn)
+			config, err := pgschema.ParseDSN(dsn)
 			switch {
 			case err != nil:
 				if text := err.Error(); strings.Contains(text, "sec") || strings.Contains(text, "ret") || strings.Contains(text, "wxyz") {

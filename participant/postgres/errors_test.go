@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
@@ -163,9 +164,7 @@ func TestBusyBranchIsTransient(t *testing.T) {
 func TestAnotherRoleMayNotEndABranch(t *testing.T) {
 	b, s := openStore(t, Options{})
 	name := b.name
-	admin := connect(t, server.AdminDSN(name))
-	do(t, admin, fmt.Sprintf("CREATE ROLE %s_other LOGIN PASSWORD '%s'", name, server.Password()),
-		fmt.Sprintf("GRANT USAGE ON SCHEMA concordat TO %s_other", name), fmt.Sprintf("GRANT ALL ON ALL TABLES IN SCHEMA concordat TO %s_other", name))
+	must(t, server.Setup(within(t), name, schema.Options{AgentUser: name + "_other", AgentPassword: server.Password()}))
 	w := work("t", 1, addOne("k"))
 	mustPrepare(t, s, w)
 	other := mustOpen(t, Options{Name: "suite", DSN: server.DSN(name+"_other", name)})

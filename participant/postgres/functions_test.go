@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
@@ -120,7 +121,7 @@ func TestMarkBranch(t *testing.T) {
 		a.fails(sqlName, "22023", "ID:RUN")
 	}
 	for _, timeout := range []string{"0", "60001", "NULL"} {
-		a.fails("CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL)", "22023", "1 to 60000 ms")
+		a.fails("CALL concordat.begin_branch('t:12345678', "+timeout+", 1000, false, NULL, 1)", "22023", "1 to 60000 ms")
 	}
 }
 
@@ -163,7 +164,7 @@ func TestEndExpired(t *testing.T) {
 	do(t, admin, "ALTER ROLE "+b.name+" NOINHERIT")
 	expiring := func(granted bool, key string) (app, string) {
 		a, role := b.newApp(granted)
-		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL)", sqlAdd(key))
+		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL, 1)", sqlAdd(key))
 		return a, role
 	}
 	running, _ := b.newApp(true)
@@ -180,7 +181,7 @@ func TestEndExpired(t *testing.T) {
 		s.deadlines[branch] = deadline.Add(-31 * time.Second)
 	}
 	branch := prepared.prepare()
-	reused.do("ROLLBACK", "BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL)")
+	reused.do("ROLLBACK", "BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 30000, 1000, false, NULL, 1)")
 	ended, err := s.EndExpired(within(t))
 	if len(ended) != 1 || ended[0] != uint64(frozen.conn.PgConn().PID()) || err == nil || strings.Count(err.Error(), "grant its login role") != 1 {
 		t.Errorf("ended %v, %v", ended, err)
@@ -392,18 +393,11 @@ func TestBranchIgnoresOtherParticipants(t *testing.T) {
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	b.do("INSERT INTO concordat.participant (name, incarnation, instance, owner, agent_role) SELECT 'other', '', instance, 'x', 'dropped' FROM concordat.participant")
-	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite')"
+	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite', 1)"
 	for range 7 {
 		a.do(begin, sqlAdd("k"))
 		mustDecide(t, s, commitOf(a.prepare()), done)
 	}
-}
-
-// A migration tool runs the script in one transaction with others.
-func TestSchemaKeepsTheSearchPath(t *testing.T) {
-	t.Parallel()
-	b, _ := openStore(t, Options{})
-	b.do("BEGIN", Schema(), sqlAdd("k"), "COMMIT")
 }
 
 func TestSeveralParticipantsInOneDatabase(t *testing.T) {
@@ -415,7 +409,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	branchtest.Bind(t, other)
 	mustFind(t, s, "application branches", pb.Finding_FINE, "one of other, suite")
 	named := func(name string) app {
-		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 60000, 1000, false, '"+name+"')", sqlAdd("k"))
+		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 60000, 1000, false, '"+name+"', 1)", sqlAdd("k"))
 		return a
 	}
 	named("third").fails(sqlName, "YC002", "no participant third", "other, suite")
@@ -431,7 +425,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
 }
 
-func TestOpenReplacesFunctions(t *testing.T) {
+func TestOnlySetupReplacesFunctions(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
@@ -439,18 +433,11 @@ func TestOpenReplacesFunctions(t *testing.T) {
 		"CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean) RETURNS text LANGUAGE sql AS 'SELECT NULL'", "DROP PROCEDURE concordat.begin_branch",
 	} {
 		a.begin(fmt.Sprint(i)).prepare() // it must not hold up the replacement
-		b.do(change)
-		mustFind(t, s, "schema concordat", pb.Finding_BROKEN, "restart the agent")
+		do(t, connect(t, server.AdminDSN(b.name)), change)
 		b.second()
+		mustFind(t, s, "schema concordat", pb.Finding_BROKEN, "concordat database setup")
+		must(t, server.Setup(within(t), b.name, schema.Options{AgentUser: b.name}))
 		mustFind(t, s, "schema concordat", pb.Finding_FINE, "")
 		mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
 	}
-
-	admin := connect(t, server.AdminDSN(b.name))
-	do(t, admin, "DROP PROCEDURE concordat.end_read_only_branch", "CREATE PROCEDURE concordat.end_read_only_branch() LANGUAGE sql AS ''")
-	if err := tryOpen(t, Options{Name: "suite", DSN: b.dsn}); err == nil || !strings.Contains(err.Error(), "belong to another role") {
-		t.Error(err)
-	}
-	do(t, admin, Schema())
-	b.second()
 }

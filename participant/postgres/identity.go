@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
@@ -70,14 +71,6 @@ func (s *store) Bind(ctx context.Context, b resource.Binding) error {
 	})
 }
 
-// Participants returns the names of all participants of the database.
-func (s *store) Participants(ctx context.Context) (names []string, err error) {
-	err = s.withControl(ctx, func(conn *pgx.Conn) error {
-		return conn.QueryRow(ctx, `SELECT array_agg(name) FROM concordat.participant`).Scan(&names)
-	})
-	return names, wrap("list the participants", err)
-}
-
 // Reset deletes a participant that no cluster will call again: it rolls back its prepared branches,
 // whatever their decision was, and deletes its journal and identity. The Store must then be closed.
 func (s *store) Reset(ctx context.Context) error {
@@ -121,6 +114,11 @@ func (s *store) storeOwner(ctx context.Context, tx pgx.Tx, accepted string) erro
 // readInstance records which instance conn reached. If that is not the bound one and cannot be accepted without an
 // operator, it logs an error.
 func (s *store) readInstance(ctx context.Context, conn *pgx.Conn) error {
+	// The schema may have been upgraded or replaced since Open.
+	if err := pgschema.Verify(ctx, conn); err != nil {
+		return err
+	}
+
 	seen := s.witness.load() // before the query, so that the row is at least as new
 	var known, found string
 	err := conn.QueryRow(ctx, `SELECT instance, `+sqlInstance+` FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&known, &found)

@@ -4,27 +4,20 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
-	"crypto/tls"
 	"errors"
 	"fmt"
 	"log/slog"
-	"net"
-	"strings"
-	"syscall"
 	"time"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
-
-// minVersion is the oldest supported major version.
-const minVersion = 14 // for pg_terminate_backend with a timeout, client_connection_check_interval
 
 // Store is a participant's PostgreSQL database. Pass it to participant.Serve.
 // It is safe for concurrent use.
@@ -34,21 +27,22 @@ type Store interface {
 	Close() error
 }
 
-// Open connects, checks the server's settings and creates what is missing of Schema. If a retry may succeed, the error is
-// participant.Transient.
+// Open connects, and checks the server's settings and the schema, which 'concordat database setup' must have installed.
+// If a retry may succeed, the error is participant.Transient.
 func Open(ctx context.Context, options Options) (Store, error) {
 	var err error
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("postgres: %w", err)
 	}
 	options.Logger = cmp.Or(options.Logger, slog.Default())
-	if options.Work == nil {
+	refusesPayloads := options.Work == nil
+	if refusesPayloads {
 		options.Work = sqlbranch.RefusePayload
 	}
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
 	}
-	s := &store{options: options}
+	s := &store{options: options, refusesPayloads: refusesPayloads}
 	if options.SynchronousReplication {
 		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
 	}
@@ -66,7 +60,7 @@ func (s *store) open(ctx context.Context) error {
 	if s.options.DSN == "" {
 		return errors.New("DSN: required, in the form postgres://USER:PASSWORD@HOST:PORT/DATABASE")
 	}
-	config, err := parseDSN(s.options.DSN)
+	config, err := pgschema.ParseDSN(s.options.DSN)
 	if err != nil {
 		return err
 	}
@@ -102,40 +96,35 @@ func (s *store) open(ctx context.Context) error {
 // beforeConnect completes the configuration of one connection of a pool.
 func (s *store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
 	c.Tracer = &failures{}
-	targetSessionAttrs := c.ValidateConnect
+	validate := c.ValidateConnect
 	c.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
-		if targetSessionAttrs != nil {
-			if err := targetSessionAttrs(ctx, conn); err != nil {
-				return err
-			}
+		if err := validate(ctx, conn); err != nil {
+			return err
 		}
 		return s.rejectOutdated(ctx, conn)
 	}
 	return s.refresh(ctx, c)
 }
 
-// check validates the server on a temporary connection, and creates the schema and the participant's row.
+// check validates the server and the schema on a temporary connection, and creates the participant's row.
 func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := s.refresh(ctx, config); err != nil {
 		return err
 	}
 	conn, err := pgx.ConnectConfig(ctx, config)
 	if err != nil {
-		return withSetup(err, config)
+		return pgschema.WithAdvice(err, config)
 	}
 	defer func() { err = errors.Join(err, conn.Close(context.WithoutCancel(ctx))) }()
 	if err := checkPooler(ctx, conn); err != nil {
 		return err
 	}
-	var version int
-	var standby bool
-	err = conn.QueryRow(ctx, `SELECT current_setting('server_version_num')::int, current_setting('max_prepared_transactions')::int,
-		pg_is_in_recovery()`).Scan(&version, &s.capacity, &standby)
-	if err != nil {
+	var role string
+	if err := conn.QueryRow(ctx, `SELECT current_setting('max_prepared_transactions')::int, current_user`).Scan(&s.capacity, &role); err != nil {
 		return fmt.Errorf("read the server's settings: %w", err)
 	}
-	if err := checkSettings(version, s.capacity, standby); err != nil {
-		return err
+	if problems, err := pgschema.CheckServer(ctx, conn, role); err != nil || len(problems) > 0 {
+		return errors.Join(append(problems, err)...)
 	}
 	if err := s.setJournalSettings(ctx, conn); err != nil {
 		return err
@@ -146,29 +135,10 @@ func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	} else if f := standbys[0]; f.GetLevel() != pb.Finding_FINE {
 		s.options.Logger.Warn(f.GetMessage()+"; "+f.GetMend(), "participant", s.options.Name)
 	}
-	if complete, err := hasSchema(ctx, conn); err != nil {
+	if err := pgschema.Verify(ctx, conn); err != nil {
 		return err
-	} else if !complete {
-		if err := createSchema(ctx, conn); err != nil {
-			return err
-		}
 	}
 	return s.enroll(ctx, conn)
-}
-
-// checkSettings returns an error if the server cannot be used. version is its server_version_num.
-func checkSettings(version, prepared int, standby bool) error {
-	switch {
-	case version/10000 < minVersion:
-		return fmt.Errorf("PostgreSQL %d is too old: %d or newer is needed", version/10000, minVersion)
-	case standby:
-		return participant.Transient(errors.New("the server is a standby and cannot prepare transactions: use the primary's address, " +
-			"or list several hosts with target_session_attrs=read-write"))
-	case prepared == 0:
-		return errors.New("max_prepared_transactions is 0, so nothing can be prepared; " +
-			"as an administrator, run: ALTER SYSTEM SET max_prepared_transactions = 200; and then restart the server")
-	}
-	return nil
 }
 
 // enroll creates the participant's row if it is missing, records the role and the replication, and applies Options.NewIncarnation.
@@ -198,60 +168,6 @@ WHERE dbid = `+sqlThisDatabase+` AND NOT EXISTS (SELECT FROM concordat.participa
 	})
 }
 
-// connectError explains a failed connect. It is transient if the server is unreachable, starting or full.
-func connectError(err error) error {
-	if participant.IsTransient(err) { // from refresh
-		return err
-	}
-	e, isPgError := errors.AsType[*pgconn.PgError](err)
-	_, network := errors.AsType[net.Error](err)
-	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
-	switch {
-	case isPgError:
-	case !network && (untrusted || strings.Contains(err.Error(), "server refused TLS")):
-		return fmt.Errorf("TLS failed: check sslmode and sslrootcert in the DSN, and the server's certificate: %v", err)
-	default:
-		return participant.Transient(fmt.Errorf("the server cannot be reached: %w", err))
-	}
-	switch e.Code {
-	case "28P01", "28000":
-		return fmt.Errorf("the server refuses the role or its password (%s): check the DSN and pg_hba.conf", e.Message)
-	case "3D000":
-		return fmt.Errorf("the database does not exist (%s): check the DSN", e.Message)
-	case insufficientPrivilege:
-		return fmt.Errorf("the role may not connect (%s)", e.Message)
-	case "42704", "22023", "08P01":
-		if e.Code != "08P01" || strings.HasPrefix(e.Message, "unsupported startup parameter") { // from pgbouncer
-			// Do not name the setting: it may be the rest of a password that contains a space.
-			return fmt.Errorf("the server or pooler rejects a setting that the DSN or PGOPTIONS specifies (%s)", e.Code)
-		}
-	}
-	unknown := strings.HasPrefix(e.Message, "no such") || e.Message == "bouncer config error" // pgbouncer: unknown database or user
-	if c := classOf(e); c.server || c.retry || e.Code == "08P01" && !unknown {
-		return participant.Transient(fmt.Errorf("the server refuses the connection: %w", err))
-	}
-	return fmt.Errorf("the server refuses the connection: %v", err)
-}
-
-// withSetup is connectError with what an administrator can do about it.
-func withSetup(err error, c *pgx.ConnConfig) error {
-	role, database, advice := quoteName(c.User), quoteName(cmp.Or(c.Database, c.User)), ""
-	switch e, _ := errors.AsType[*pgconn.PgError](err); {
-	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
-		advice = "; check the DSN, or start the server, as with 'sudo systemctl start postgresql'"
-	case e == nil:
-	case e.Code == "28P01", e.Code == "28000":
-		advice = "; if the role is missing, put its password in place of *** and, as an administrator, run: CREATE ROLE " + role + " LOGIN PASSWORD '***';"
-	case e.Code == "3D000":
-		advice = " or, as an administrator, run: CREATE DATABASE " + database + " OWNER " + role + ";"
-	case e.Code == insufficientPrivilege:
-		advice = "; as an administrator, run: GRANT CONNECT ON DATABASE " + database + " TO " + role + ";"
-	}
-	return fmt.Errorf("%w%s", connectError(err), advice)
-}
-
-func quoteName(name string) string { return pgx.Identifier{name}.Sanitize() }
-
 var errPooler = errors.New("a pooler switches server sessions between transactions (pgbouncer: pool_mode = transaction), " +
 	"but the agent needs stable sessions: set pool_mode = session for this database, or connect to the server directly")
 
@@ -259,7 +175,7 @@ var errPooler = errors.New("a pooler switches server sessions between transactio
 func checkPooler(ctx context.Context, conn *pgx.Conn) (err error) {
 	other, err := pgx.ConnectConfig(ctx, conn.Config())
 	if err != nil {
-		return connectError(err)
+		return pgschema.ConnectError(err)
 	}
 	defer func() { err = errors.Join(err, other.Close(context.WithoutCancel(ctx))) }()
 	for range 5 { // other clients of the pooler may take a session in between

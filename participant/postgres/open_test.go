@@ -19,7 +19,7 @@ import (
 func TestOpenRefuses(t *testing.T) {
 	name, dsn := newDatabase(t, server)
 	noPrepare := exclusiveServer(t, map[string]string{"max_prepared_transactions": "0", "fsync": "off"})
-	_, dsn0 := newDatabase(t, noPrepare)
+	dsn0 := noPrepare.AdminDSN("postgres")
 	guest := name + "guest"
 	do(t, connect(t, server.AdminDSN("postgres")), fmt.Sprintf("CREATE ROLE %s LOGIN PASSWORD '%s'", guest, server.Password()))
 	locked := strings.Replace(dsn, server.Password(), "wrong-password", 1)
@@ -44,7 +44,7 @@ func TestOpenRefuses(t *testing.T) {
 		"bad value":      {Options{Name: "a", DSN: dsn + "?TimeZone=Mars"}, "a setting that the DSN", false},
 		"no server":      {Options{Name: "a", DSN: u.String()}, "cannot be reached", true},
 		"no preparing":   {Options{Name: "a", DSN: dsn0}, "max_prepared_transactions is 0", false},
-		"not the owner":  {Options{Name: "a", DSN: server.DSN(guest, name)}, "--print-schema", false},
+		"another role":   {Options{Name: "a", DSN: server.DSN(guest, name)}, "--agent-user " + guest, false},
 	}
 	for what, test := range tests {
 		t.Run(what, func(t *testing.T) {
@@ -61,28 +61,6 @@ func TestOpenRefuses(t *testing.T) {
 			}
 		})
 	}
-}
-
-func TestOldVersionsAreRefused(t *testing.T) {
-	if err := checkSettings(130014, 200, false); err == nil || !strings.Contains(err.Error(), "PostgreSQL 13 is too old") {
-		t.Error(err)
-	}
-	if err := checkSettings(140000, 200, false); err != nil {
-		t.Error(err)
-	}
-}
-
-// A role without CREATE can use tables that the owner created.
-func TestSchemaMadeByTheOwner(t *testing.T) {
-	name, dsn := newDatabase(t, server)
-	guest := name + "guest"
-	do(t, connect(t, server.AdminDSN("postgres")), fmt.Sprintf("CREATE ROLE %s LOGIN PASSWORD '%s'", guest, server.Password()))
-	do(t, connect(t, dsn), append([]string{Schema()},
-		"GRANT USAGE ON SCHEMA concordat TO "+guest,
-		"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA concordat TO "+guest)...)
-	s := mustOpen(t, Options{Name: "a", DSN: server.DSN(guest, name)})
-	branchtest.Bind(t, s)
-	mustRun(t, s, next(sql("SELECT 1")))
 }
 
 func TestIncarnations(t *testing.T) {

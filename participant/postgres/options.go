@@ -5,11 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
-	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/participant"
 )
@@ -53,28 +51,6 @@ type Options struct {
 	writeHook     func(write func() error) error // wraps every durable write, so that tests can inject crashes; Open adds Store.replicated
 	prepareAtOnce bool                           // prepares a statement on its first use
 	dial          pgconn.DialFunc
-}
-
-// These errors never quote the DSN: any part of it may be a part of the password.
-var (
-	errDSN = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
-		"write postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded, or host=… user=… dbname=…")
-	errAt = errors.New("the DSN contains more than one @: write %40 for @ and %2F for / in the user name and the password, " +
-		"or keep the password in a file (--password-file)")
-)
-
-func parseDSN(dsn string) (*pgxpool.Config, error) {
-	if _, rest, _ := strings.Cut(dsn, "://"); strings.HasPrefix(dsn, "postgres") {
-		// As in libpq, the first @ ends the password unless a / precedes it.
-		if i := strings.IndexAny(rest, "@/"); i >= 0 && strings.Contains(rest[i+1:], "@") {
-			return nil, errAt // otherwise part of the password would be resolved as a host name
-		}
-	}
-	config, err := pgxpool.ParseConfig(dsn)
-	if err != nil {
-		return nil, errDSN
-	}
-	return config, nil
 }
 
 // refresh loads the current credentials into c. It reparses the DSN because the files it names may have changed.

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -101,7 +102,7 @@ type execution struct {
 func (s *store) execute(ctx context.Context, w participant.Work) (resource.Vote, error) {
 	conn, err := s.acquire(ctx, s.work)
 	if err != nil {
-		return s.voteOn(ctx, connectError(err))
+		return s.voteOn(ctx, pgschema.ConnectError(err))
 	}
 	x := &execution{s: s, w: w, owner: s.owner(), conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}
 	defer func() { s.release(conn, x.clean) }()
@@ -141,8 +142,8 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 	name, limits := x.s.options.Name, x.s.timeouts(ctx)
 	var cluster string
 	var entry, floor []byte
-	var overlay, readCommitted bool
-	admission := func(row pgx.Row) error { return row.Scan(&cluster, &floor, &overlay, &readCommitted) }
+	var closed, overlay, readCommitted bool
+	admission := func(row pgx.Row) error { return row.Scan(&cluster, &floor, &closed, &overlay, &readCommitted) }
 	batch := &pgx.Batch{}
 	batch.Queue(`SELECT set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
 		set_config('idle_in_transaction_session_timeout', $3, true), set_config('application_name', $4, true)`,
@@ -167,6 +168,8 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 		return x.s.voteOn(ctx, err)
 	case overlay:
 		return vote, errInUse // I1 of package sqlbranch
+	case closed:
+		return resource.Aborted(pb.Reason_UNSUPPORTED, sqlbranch.Closed), nil
 	case cluster != x.owner.Cluster:
 		return vote, fmt.Errorf("the data belong to cluster %q, not to %q", cluster, x.owner.Cluster)
 	}

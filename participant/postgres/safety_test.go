@@ -43,6 +43,7 @@ func TestWorkCannotBreakItsTransaction(t *testing.T) {
 func TestWorkCannotWriteTheJournal(t *testing.T) {
 	const add = "INSERT INTO counts VALUES ('k', 1) ON CONFLICT (key) DO UPDATE SET n = counts.n + 1"
 	b, s := openStore(t, Options{MaxBranches: 1, Work: execute})
+	do(t, connect(t, server.AdminDSN(b.name)), "GRANT TRUNCATE ON concordat.entry TO "+b.name)
 	b.do(`CREATE FUNCTION meddle() RETURNS void LANGUAGE sql AS $$ DELETE FROM concordat.entry WHERE id = 'old' $$`)
 	mustRun(t, s, branchtest.Raw("old", 1, add))
 	for i, touch := range []string{

@@ -25,9 +25,8 @@ const (
 	set_config('lock_timeout', '2s', false)`
 	// journalSettings is for sessions that run no branch. The journal tables change size faster than they are analyzed,
 	// so index scans are forced. A query that needs another scan then seems so expensive that JIT would compile it.
-	// Keepalives release the session's locks if this machine disappears. On the usual search
-	// path, a role that may create an overload of a function or an operator could have its code run as the agent.
-	journalSettings = textSettings + `, set_config('search_path', 'pg_catalog, pg_temp', false),
+	// Keepalives release the session's locks if this machine disappears.
+	journalSettings = textSettings + `,
 	set_config('default_transaction_read_only', 'off', false), set_config('default_transaction_isolation', 'read committed', false),
 	set_config('jit', 'off', false),
 	set_config('enable_seqscan', 'off', false), set_config('enable_bitmapscan', 'off', false), set_config('plan_cache_mode', 'force_generic_plan', false),
@@ -76,7 +75,13 @@ func (s *store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
 	if _, err := conn.Exec(ctx, "SELECT "+s.branchSettings()); err != nil {
 		return fmt.Errorf("set up the session: %w", err)
 	}
-	return s.readInstance(ctx, conn)
+	if err := s.readInstance(ctx, conn); err != nil || s.refusesPayloads {
+		return err
+	}
+
+	// A Work uses the application's tables, so it needs their search path, and runs their owner's code in any case.
+	_, err := conn.Exec(ctx, "RESET search_path")
+	return wrap("set up the session", err)
 }
 
 func (s *store) branchSettings() string {
@@ -120,7 +125,7 @@ const (
 
 // release returns a branch's session to the pool. Unless isClean, it first resets it in the background.
 func (s *store) release(conn *pgxpool.Conn, isClean bool) {
-	if isClean {
+	if isClean || s.refusesPayloads { // without a Work nothing has changed, and a reset would undo pgschema.SafePath
 		conn.Release()
 		return
 	}

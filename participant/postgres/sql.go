@@ -17,8 +17,9 @@ func sqlFail(code, reason string) string { return "concordat.fail('" + code + "'
 const (
 	// sqlThisDatabase filters pg_prepared_xact(), which is cheaper than the view pg_prepared_xacts.
 	sqlThisDatabase = `(SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())`
-	// sqlInstance is system identifier and timeline. It changes on failover and point-in-time recovery.
-	sqlInstance = `(pg_catalog.pg_control_system()).system_identifier::text || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)`
+	// sqlInstance changes with a failover, a restore or a copy. The function concordat.instance has the same value.
+	sqlInstance = `concat_ws('.', (pg_catalog.pg_control_system()).system_identifier, ` + sqlThisDatabase + `, to_regnamespace('concordat')::oid)
+	|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)`
 	// sqlReadCommitted reports whether each statement of the transaction sees all earlier commits.
 	sqlReadCommitted = `starts_with(current_setting('transaction_isolation'), 'read ')`
 	// sqlNoWait skips the WAL sync for the current transaction, which may be a batch's implicit one.
@@ -39,7 +40,7 @@ ON CONFLICT (participant, id) DO UPDATE SET body = e.body RETURNING CASE WHEN xm
 	sqlPutEntry = `INSERT INTO concordat.entry (participant, id, body) VALUES ($1, $2, $3)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body`
 	// sqlAdmission reads what else decides whether a branch may execute.
-	sqlAdmission = `SELECT cluster_id, floor, EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2),
+	sqlAdmission = `SELECT cluster_id, floor, closed, EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2),
 	` + sqlReadCommitted + ` FROM concordat.participant WHERE name = $1`
 	sqlPutOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body, result = excluded.result`
@@ -77,7 +78,7 @@ WHERE num_nonnulls(set_config('lock_timeout', $4, true), set_config('statement_t
 	// after sqlClaim, under the lock: Forget deletes entries and raises the floor atomically (P8). It also fails above
 	// READ COMMITTED, where it would read a snapshot from before the lock.
 	sqlAllow = `SELECT CASE WHEN NOT (` + sqlReadCommitted + `
-	AND EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND cluster_id = $3 AND floor <= $4)
+	AND EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND cluster_id = $3 AND floor <= $4 AND NOT closed)
 	AND NOT EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2))
 	THEN ` + sqlFail(codeNotNew, "stepwise execution needed") + ` END,
 	set_config('lock_timeout', $5, true), set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`

@@ -19,6 +19,8 @@ import (
 
 // store is a PostgreSQL participant. It may be used concurrently.
 type store struct {
+	refusesPayloads bool // Options.Work was nil
+
 	options Options
 	// work executes branches, settlers runs batched COMMIT PREPARED and ROLLBACK PREPARED, and control everything
 	// else. Separate pools keep a branch that needs a second session from waiting for another branch.

@@ -3,9 +3,9 @@ package postgres
 import (
 	"os"
 	"regexp"
-	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
@@ -38,8 +38,8 @@ func TestRoleLimitedToProcedures(t *testing.T) {
 	admin := connect(t, server.AdminDSN("bank"))
 	do(t, admin, "SET ROLE bank_owner", "CREATE TABLE acct AS SELECT 'ann' AS id, 100 AS balance",
 		"CREATE FUNCTION earlier() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'", "RESET ROLE")
-	do(t, admin, Schema())
-	do(t, admin, strings.Replace(string(recipe), "…", server.Password(), 1))
+	must(t, server.Setup(within(t), "bank", schema.Options{AgentUser: "checkout", AgentPassword: server.Password()}))
+	do(t, admin, string(recipe))
 	do(t, admin, "CREATE FUNCTION later() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'")
 	s := mustOpen(t, Options{Name: "checkout", DSN: server.DSN("checkout", "bank")})
 	other := mustOpen(t, Options{Name: "other", DSN: server.AdminDSN("bank")})

@@ -100,6 +100,7 @@ func TestUnrelatedSerializableBranches(t *testing.T) {
 // A branch obeys a floor that was raised after its snapshot was taken and before it got the lock on its entry.
 func TestJournalIsNotReadFromTheSnapshot(t *testing.T) {
 	b, s := openWith(t, "?default_transaction_isolation=repeatable%20read", Options{})
+	do(t, connect(t, server.AdminDSN(b.name)), "GRANT TRIGGER ON concordat.entry TO "+b.name)
 	b.do("CREATE FUNCTION pause() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS 'BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END'",
 		"CREATE TRIGGER pause BEFORE INSERT ON concordat.entry FOR EACH ROW EXECUTE FUNCTION pause()", "SELECT pg_advisory_lock(7)")
 	vote := startPrepare(within(t), s, work("t", 1, addOne("k")))

@@ -160,7 +160,7 @@ func TestOrphans(t *testing.T) {
 			caller, err := pgx.Connect(t.Context(), dsn)
 			must(t, err)
 			defer caller.Close(t.Context())
-			_, err = caller.Exec(t.Context(), fmt.Sprintf("BEGIN; CALL concordat.begin_branch('booking-7:run00001', %d, 1000, false, NULL); CREATE TABLE %s ()", timeout.Milliseconds(), table))
+			_, err = caller.Exec(t.Context(), fmt.Sprintf("BEGIN; CALL concordat.begin_branch('booking-7:run00001', %d, 1000, false, NULL, 1); CREATE TABLE %s ()", timeout.Milliseconds(), table))
 			var receipt string
 			if err != nil || caller.QueryRow(t.Context(), "SELECT concordat.name_branch(false)").Scan(&receipt) != nil {
 				return false

@@ -135,7 +135,7 @@ func (h *harness) runs() []*tx {
 func (db *database) prepare(ctx context.Context, x *tx) error {
 	return db.pool.AcquireFunc(ctx, func(conn *pgxpool.Conn) error {
 		x.req.Run, x.req.Since, x.req.Receipts = "run00001", &db.since, make([]string, 1)
-		_, err := conn.Exec(ctx, "BEGIN; CALL concordat.begin_branch($1, $2, $2, false, NULL); INSERT INTO done VALUES ($3)",
+		_, err := conn.Exec(ctx, "BEGIN; CALL concordat.begin_branch($1, $2, $2, false, NULL, 1); INSERT INTO done VALUES ($3)",
 			x.req.GetId()+":"+x.req.GetRun(), receipt.MaxTimeout.Milliseconds(), x.req.GetId())
 		if err := errors.Join(err, conn.QueryRow(ctx, "SELECT concordat.name_branch(false)").Scan(&x.req.Receipts[0])); err != nil {
 			return err

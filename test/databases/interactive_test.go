@@ -87,7 +87,7 @@ func (l *load) interact(c *client.Client) {
 // mark id. It returns the request that commits them. After an error, the agents roll them back at the timeout.
 func prepareRun(ctx context.Context, c *client.Client, id string, timeout time.Duration) (*pb.SubmitRequest, error) {
 	req := &pb.SubmitRequest{Id: &id, Run: rand.Text()[:15], Since: new(c.Index())}
-	arguments := fmt.Sprintf("'%s:%s', %d, %[3]d, false, NULL", id, req.GetRun(), timeout.Milliseconds())
+	arguments := fmt.Sprintf("'%s:%s', %d, %[3]d, false, NULL, 1", id, req.GetRun(), timeout.Milliseconds())
 	work := "INSERT INTO mark VALUES ('" + id + "')"
 
 	for _, kind := range databases {
@@ -126,14 +126,18 @@ func prepareInPostgres(ctx context.Context, conn *sql.Conn, arguments, work stri
 
 // prepareInMariaDB is prepareInPostgres for MariaDB and MySQL.
 func prepareInMariaDB(ctx context.Context, conn *sql.Conn, arguments, work string) (string, error) {
-	text, branch, err := queryReceipt(ctx, conn, "CALL concordat_begin_branch("+arguments+")")
+	var call string
+	if err := conn.QueryRowContext(ctx, "SELECT CONCAT('CALL concordat_', DATABASE(), '.concordat_')").Scan(&call); err != nil {
+		return "", err
+	}
+	text, branch, err := queryReceipt(ctx, conn, call+"begin_branch("+arguments+")")
 	if err != nil {
 		return "", err
 	}
 	gtrid, bqual := branch.XID()
 	xid := "'" + gtrid + "','" + bqual + "'"
 	return text, executeAll(ctx, conn,
-		"XA START "+xid, work, "CALL concordat_mark_branch(false)", "XA END "+xid, "XA PREPARE "+xid, "CALL concordat_end_branch()")
+		"XA START "+xid, work, call+"mark_branch(false)", "XA END "+xid, "XA PREPARE "+xid, call+"end_branch()")
 }
 
 func queryReceipt(ctx context.Context, conn *sql.Conn, query string) (text string, branch receipt.Branch, err error) {

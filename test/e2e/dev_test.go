@@ -1,7 +1,6 @@
 package e2e
 
 import (
-	"cmp"
 	"database/sql"
 	"encoding/json"
 	"flag"
@@ -17,6 +16,7 @@ import (
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
@@ -216,7 +216,7 @@ func TestDev(t *testing.T) {
 	expectNames := func(want string) {
 		t.Helper()
 		got := queryValue(t, pg, "SELECT string_agg(name, ',' ORDER BY name) FROM concordat.participant") + " " +
-			queryValue(t, my, "SELECT GROUP_CONCAT(participant ORDER BY participant) FROM concordat_owner")
+			queryValue(t, my, "SELECT GROUP_CONCAT(participant ORDER BY participant) FROM concordat_"+queryValue(t, my, "SELECT DATABASE()")+".concordat_owner")
 		if must(t, d.Kill()); got != want {
 			t.Errorf("applications see the participants %s, want %s", got, want)
 		}
@@ -224,11 +224,23 @@ func TestDev(t *testing.T) {
 	d.awaitFinished()
 	expectNames("pg my")
 	d = startDev(t, dir, "--postgres", "pg2="+pgDSN, "--mysql", "my2="+myDSN)
+
+	t.Log("a second cluster is pointed at the databases of a running one")
+	var intruders []*dev
+	for _, flags := range [][]string{all[:2], all[2:4], {"--postgres", "pg2=" + pgDSN, "--take-over"}, {"--mysql", "my2=" + myDSN, "--take-over"}} {
+		intruders = append(intruders, launchDev(t, t.TempDir(), flags...))
+	}
+	for _, intruder := range intruders {
+		intruder.expectExit("its agent is connected")
+	}
 	expectNames("pg2 my2")
+
+	t.Log("that cluster has stopped")
 	dir = t.TempDir()
-	d = startDev(t, dir, all...)
-	expectAll(t, d.output(), "other=pg2", "other=my2", "--take-over")
-	expectNames("pg,pg2 my,my2")
+	for flags := range slices.Chunk(all[:4], 2) {
+		launchDev(t, dir, flags...).expectExit("belongs to cluster", "--take-over")
+	}
+	expectNames("pg2 my2")
 	d = startDev(t, dir, append(all, "--take-over")...)
 	expectNames("pg my")
 }
@@ -266,19 +278,18 @@ func TestDevSaysHowToSetUpADatabase(t *testing.T) {
 			execute(t, db, statement)
 		}
 	}
-	administer("postgres", "CREATE DATABASE closed; REVOKE ALL ON DATABASE closed FROM PUBLIC")
+	administer("postgres", "CREATE DATABASE closed; REVOKE ALL ON DATABASE closed FROM PUBLIC; GRANT CREATE ON DATABASE closed TO PUBLIC")
 	administer("", "CREATE DATABASE old")
-	advice := regexp.MustCompile(`(?:connect to the database "(.*?)" and, )?as an administrator, run: (.*;)( and then restart the server)?`)
+	advice := regexp.MustCompile(`as an administrator, run: (.*;)( and then restart the server)?`)
 	for _, c := range []struct {
 		flag, dsn string
 		password  string
 		steps     []string // the start of each advice
 	}{
 		{"--postgres", postgres.DSN("Ann", "my-shop"), postgres.Password(), []string{"CREATE ROLE", "CREATE DATABASE", "ALTER SYSTEM"}},
-		{"--postgres", postgres.DSN("Ann", "closed"), postgres.Password(), []string{"GRANT CONNECT", "GRANT CREATE"}},
-		{"--mysql", mariaDB.DSN("ann", "se-cret", "my-shop"), "se-cret", []string{"CREATE USER", "CREATE DATABASE IF NOT EXISTS `my-shop`"}},
-		{"--mysql", mariaDB.DSN("root", mariaDB.Password(), "my-app"), mariaDB.Password(), []string{"CREATE DATABASE IF NOT EXISTS `my-app`"}},
-		{"--mysql", mariaDB.DSN("root", mariaDB.Password(), "old"), mariaDB.Password(), []string{"CREATE DATABASE IF NOT EXISTS concordat_old"}},
+		{"--postgres", postgres.DSN("Ann", "closed"), postgres.Password(), []string{"GRANT CONNECT"}},
+		{"--mysql", mariaDB.DSN("root", mariaDB.Password(), "my-app"), mariaDB.Password(), []string{"CREATE DATABASE `my-app`"}},
+		{"--mysql", mariaDB.DSN("root", mariaDB.Password(), "old"), mariaDB.Password(), nil},
 	} {
 		dir := t.TempDir()
 		for _, step := range c.steps {
@@ -289,15 +300,19 @@ func TestDevSaysHowToSetUpADatabase(t *testing.T) {
 			}
 			m, database := advice.FindStringSubmatch(d.output()), ""
 			if c.flag == "--postgres" {
-				database = cmp.Or(m[1], "postgres")
+				database = "postgres"
 			}
-			if administer(database, strings.ReplaceAll(m[2], "***", c.password)); m[3] != "" {
+			if administer(database, strings.ReplaceAll(m[1], "***", c.password)); m[2] != "" {
 				must(t, postgres.Stop())
 				must(t, postgres.Restart(t.Context()))
 			}
 		}
 		must(t, startDev(t, dir, c.flag, "a="+c.dsn).Kill())
 	}
+
+	administer("", "CREATE DATABASE `my-shop`; CREATE USER ann IDENTIFIED BY 'se-cret'; GRANT ALL ON `my-shop`.* TO ann")
+	launchDev(t, t.TempDir(), "--mysql", "b="+mariaDB.DSN("ann", "se-cret", "my-shop")).expectExit("concordat database setup --agent-user USER --app-user USER")
+	must(t, mariaDB.Setup(t.Context(), "my-shop", schema.Options{AgentUser: "ann", AppUsers: []string{"ann"}}))
 
 	must(t, postgres.Stop())
 	must(t, mariaDB.Stop())

@@ -39,6 +39,7 @@ type Server struct {
 		Restart(context.Context) error
 		Port() int
 		Password() string
+		NewEmptyDatabase(context.Context) (string, error)
 		Close() error
 	}
 	Engine Engine
@@ -161,7 +162,7 @@ func (d *Database) Prepared(t testing.TB) []string {
 // acceptsBranches reports whether each agent has stored the owner of new branches, without which none can be prepared.
 func (d *Database) acceptsBranches(t testing.TB) bool {
 	t.Helper()
-	table := "concordat_owner"
+	table := "concordat_" + d.Name + ".concordat_owner"
 	if d.Server.Engine == Postgres {
 		table = "concordat.participant"
 	}
@@ -174,7 +175,7 @@ func (d *Database) Markers(t testing.TB) []string {
 	if d.Server.Engine == Postgres {
 		return d.Column(t, "SELECT branch FROM concordat.marker WHERE watched_until IS NULL")
 	}
-	return d.Column(t, "SELECT branch FROM concordat_marker WHERE NOT watched")
+	return d.Column(t, "SELECT branch FROM concordat_"+d.Name+".concordat_marker WHERE NOT watched")
 }
 
 // Pool is the configuration of a test application's pool.

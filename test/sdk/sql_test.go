@@ -127,10 +127,13 @@ var sqlCases = []Case{
 		}
 	}},
 	{Name: "SQL/a database that cannot take part says why", Once: true, Run: func(c *C) {
-		pools := Pools{A: c.A.Server.NewDatabase(c).Pool(2), B: c.A.Pool(2), Strict: c.B.Pool(1)}
+		name, err := c.A.Server.Process.NewEmptyDatabase(c.Context())
+		c.Must(err)
+		notSetUp := &Database{Server: c.A.Server, Name: name}
+		pools := Pools{A: notSetUp.Pool(2), B: c.A.Pool(2), Strict: c.B.Pool(1)}
 		pools.B.Participant, pools.Strict.Participant = "", "nobody"
 		app := c.StartApp(pools)
-		for pool, words := range map[string]string{"a": "concordat agent " + c.Dialect("postgres", "mysql"), "b": "participant", "strict": "nobody"} {
+		for pool, words := range map[string]string{"a": "concordat database setup", "b": "participant", "strict": "nobody"} {
 			r, err := app.Post(c.Context(), "/run", nil, Transaction(Exec(pool, "INSERT INTO accounts VALUES (0, 0)")))
 			c.Must(err)
 			c.Check(r.Runs == 1 && strings.Contains(r.Error.Message, words), "pool %s: want an error with %q, got %v", pool, words, r.Message)

@@ -68,8 +68,11 @@ func LockWait(budget time.Duration) time.Duration { return min(MaxLockWait, budg
 
 // RefusePayload is the Work of a store whose application has set none. C is the store's connection type.
 func RefusePayload[C any](context.Context, C, participant.Work) ([]byte, error) {
-	return nil, resource.Abort(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its service has not set Options.Work")
+	return nil, resource.Abort(pb.Reason_UNSUPPORTED, "this participant accepts no payloads: its agent was started without --allow-sql, or its service has not set Options.Work")
 }
+
+// Closed is the reason of a vote while the database's schema is being removed.
+const Closed = "the participant takes no new branches, because 'concordat database remove' has begun"
 
 // SameFunc reports whether f is the top-level function g.
 func SameFunc[F any](f, g F) bool {

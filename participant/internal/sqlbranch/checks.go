@@ -53,6 +53,13 @@ func (f *Findings) Check(ok bool, level pb.Finding_Level, subject, okText, probl
 	*f = append(*f, &pb.Finding{Level: level, Subject: subject, Message: problem, Mend: hint})
 }
 
+// CheckOpen adds a finding if a removal of the schema has begun.
+func (f *Findings) CheckOpen(closed bool) {
+	if closed {
+		f.Check(false, pb.Finding_BROKEN, "removal", "", Closed, "repeat that command, or undo it with 'concordat database setup'")
+	}
+}
+
 // CheckOptions validates the options Name and MaxBranches (1 to 10000). It returns MaxBranches, or 16 if that is 0.
 func CheckOptions(name string, maxBranches int) (int, error) {
 	if maxBranches < 0 || maxBranches > 10_000 {

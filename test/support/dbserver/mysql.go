@@ -37,14 +37,9 @@ func (m *MariaDB) IsMySQL() bool { return m.Name == "MySQL" }
 // Admin returns a connection pool with administrator privileges.
 func (m *MariaDB) Admin() *sql.DB { return m.admin }
 
-// Create is NewDatabase for either server. It returns the DSN.
+// Create is NewDatabase, but returns the DSN.
 func (m *MariaDB) Create(ctx context.Context) (string, error) {
 	name, err := m.NewDatabase(ctx)
-	for _, privilege := range []string{"XA_RECOVER_ADMIN ON *.*", "SELECT ON performance_schema.data_lock_waits"} {
-		if err == nil && m.IsMySQL() {
-			_, err = m.admin.ExecContext(ctx, "GRANT "+privilege+" TO concordat_"+name)
-		}
-	}
 	return m.DSN(name, m.Password(), name), err
 }
 

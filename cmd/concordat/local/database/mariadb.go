@@ -12,6 +12,9 @@ import (
 	"strconv"
 
 	"github.com/go-sql-driver/mysql"
+
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
 // MariaDB is a private server of MariaDB, or of another Flavor.
@@ -93,25 +96,38 @@ func (m *MariaDB) asAdmin(ctx context.Context, statements ...string) error {
 	return nil
 }
 
-// NewDatabase creates an empty database and a user, and returns their name. It also creates the database and role
-// of a participant's journal.
-func (m *MariaDB) NewDatabase(ctx context.Context) (string, error) {
+// NewEmptyDatabase creates an empty database and a user with all privileges on it, and returns their name.
+func (m *MariaDB) NewEmptyDatabase(ctx context.Context) (string, error) {
 	name := fmt.Sprintf("t%d", m.databases.Add(1))
-	user, journal := name+"@'127.0.0.1'", "concordat_"+name
+	user := name + "@'127.0.0.1'"
 	return name, m.asAdmin(ctx,
 		"CREATE DATABASE "+name+" CHARACTER SET utf8mb4",
 		"CREATE USER "+user+" IDENTIFIED BY '"+m.password+"'",
 		"GRANT ALL ON "+name+".* TO "+user,
-		"CREATE DATABASE "+journal,
-		"CREATE ROLE "+journal,
-		"GRANT SELECT, INSERT, UPDATE, DELETE, CREATE ON "+journal+".* TO "+journal,
-		"GRANT PROCESS ON *.* TO "+journal,
-		"GRANT CREATE ROUTINE, ALTER ROUTINE, EXECUTE ON "+name+".* TO "+journal,
-		"GRANT SELECT, INSERT, UPDATE, DELETE, CREATE ON "+name+".concordat_owner TO "+journal,
-		"GRANT SELECT, DELETE, CREATE ON "+name+".concordat_marker TO "+journal,
-		"GRANT "+journal+" TO "+user,
 	)
 }
+
+// NewDatabase is NewEmptyDatabase, and sets the database up for agents and applications with that user.
+func (m *MariaDB) NewDatabase(ctx context.Context) (string, error) {
+	name, err := m.NewEmptyDatabase(ctx)
+	if err != nil {
+		return "", err
+	}
+	return name, m.Setup(ctx, name, schema.Options{AgentUser: name, AppUsers: []string{name}})
+}
+
+// Setup does what 'concordat database setup' does.
+func (m *MariaDB) Setup(ctx context.Context, database string, options schema.Options) error {
+	admin, err := myschema.Connect(ctx, m.AdminDSN(database), myschema.Current)
+	if err != nil {
+		return err
+	}
+	defer admin.Close()
+	return schema.Setup(ctx, admin, options)
+}
+
+// AdminDSN returns root's connection string.
+func (m *MariaDB) AdminDSN(database string) string { return m.DSN("root", m.password, database) }
 
 // DSN returns the connection string for a user and a database.
 func (m *MariaDB) DSN(user, password, name string) string {

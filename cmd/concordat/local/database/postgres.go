@@ -11,6 +11,9 @@ import (
 	"strings"
 
 	"github.com/jackc/pgx/v5"
+
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 const postgresAdmin = "admin"
@@ -97,8 +100,27 @@ func (p *Postgres) DSN(role, database string) string {
 // AdminDSN returns the superuser's connection string.
 func (p *Postgres) AdminDSN(database string) string { return p.DSN(postgresAdmin, database) }
 
-// NewDatabase creates an empty database owned by an unprivileged role of the same name, and returns the name.
-func (p *Postgres) NewDatabase(ctx context.Context) (string, error) {
+// NewEmptyDatabase creates an empty database owned by an unprivileged role of the same name, and returns the name.
+func (p *Postgres) NewEmptyDatabase(ctx context.Context) (string, error) {
 	name := fmt.Sprintf("db%d", p.databases.Add(1))
 	return name, p.asAdmin(ctx, "CREATE ROLE "+name+" LOGIN PASSWORD '"+p.password+"'", "CREATE DATABASE "+name+" OWNER "+name)
+}
+
+// NewDatabase is NewEmptyDatabase, and sets the database up for agents and applications with that role.
+func (p *Postgres) NewDatabase(ctx context.Context) (string, error) {
+	name, err := p.NewEmptyDatabase(ctx)
+	if err != nil {
+		return "", err
+	}
+	return name, p.Setup(ctx, name, schema.Options{AgentUser: name})
+}
+
+// Setup does what 'concordat database setup' does.
+func (p *Postgres) Setup(ctx context.Context, database string, options schema.Options) error {
+	admin, err := pgschema.Connect(ctx, p.AdminDSN(database), pgschema.Current)
+	if err != nil {
+		return err
+	}
+	defer admin.Close()
+	return schema.Setup(ctx, admin, options)
 }

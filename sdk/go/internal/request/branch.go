@@ -219,6 +219,9 @@ func (b *Branch) begin(ctx context.Context) error {
 	return b.protocol.begin(ctx)
 }
 
+// schemaVersion is the version of the database's routines that this library needs.
+const schemaVersion = 1
+
 // beginArguments returns the arguments of the routine begin_branch.
 func (b *Branch) beginArguments() string {
 	participant := "NULL"
@@ -226,7 +229,7 @@ func (b *Branch) beginArguments() string {
 		participant = "'" + b.pool.Participant + "'"
 	}
 	timeout, lockTimeout := header.Millis(b.r.Remaining()), header.Millis(b.r.config.Run.LockTimeout)
-	return fmt.Sprintf("('%s', %s, %s, %t, %s)", b.r.name(), timeout, lockTimeout, b.independent, participant)
+	return fmt.Sprintf("('%s', %s, %s, %t, %s, %d)", b.r.name(), timeout, lockTimeout, b.independent, participant, schemaVersion)
 }
 
 func (b *Branch) setReceipt(text string) error {

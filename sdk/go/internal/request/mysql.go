@@ -12,6 +12,7 @@ import (
 type mysqlProtocol struct {
 	b           *Branch
 	mariaDB     bool
+	database    string
 	xid         string // once the branch has a name
 	hasSnapshot bool   // a plain read has run
 }
@@ -19,9 +20,23 @@ type mysqlProtocol struct {
 // showCounters returns the session's write counters. Only they tell whether a stored function has written.
 const showCounters = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
 
+// call returns the statement for a procedure with its arguments. Those of the database bank are in concordat_bank.
+func (p *mysqlProtocol) call(procedure string) string {
+	return "CALL `concordat_" + strings.ReplaceAll(p.database, "`", "``") + "`.concordat_" + procedure
+}
+
 func (p *mysqlProtocol) begin(ctx context.Context) error {
 	b := p.b
-	receipt, err := first(b.conn.Query(ctx, "CALL concordat_begin_branch"+b.beginArguments()))
+	if b.pool.database.Load() == nil {
+		database, err := first(b.conn.Query(ctx, "SELECT COALESCE(DATABASE(), '')"))
+		if err != nil {
+			return err
+		}
+		b.pool.database.Store(&database)
+	}
+	p.database = *b.pool.database.Load()
+
+	receipt, err := first(b.conn.Query(ctx, p.call("begin_branch"+b.beginArguments())))
 	if err != nil {
 		return err
 	}
@@ -48,7 +63,7 @@ func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {
 }
 
 func (p *mysqlProtocol) prepare(ctx context.Context) error {
-	return p.end(ctx, fmt.Sprintf("CALL concordat_mark_branch(%t)", p.b.watched), "XA END "+p.xid, "XA PREPARE "+p.xid)
+	return p.end(ctx, p.call(fmt.Sprintf("mark_branch(%t)", p.b.watched)), "XA END "+p.xid, "XA PREPARE "+p.xid)
 }
 
 func (p *mysqlProtocol) endRead(ctx context.Context) error {
@@ -70,7 +85,7 @@ func (p *mysqlProtocol) rollback(ctx context.Context) error {
 
 // end runs the statements that end the transaction, and restores the session. MariaDB takes them in one round trip.
 func (p *mysqlProtocol) end(ctx context.Context, statements ...string) error {
-	statements = append(statements, "CALL concordat_end_branch()", "CALL concordat_refuse_session_locks()")
+	statements = append(statements, p.call("end_branch()"), p.call("refuse_session_locks()"))
 	if p.mariaDB {
 		return p.b.exec(ctx, "BEGIN NOT ATOMIC "+strings.Join(statements, "; ")+"; END")
 	}
@@ -99,7 +114,7 @@ func (p *mysqlProtocol) settle(ctx context.Context, commit bool) error {
 }
 
 func (p *mysqlProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
-	return first(conn.Query(ctx, "CALL concordat_branch_outcome('"+p.b.receipt.Branch()+"')"))
+	return first(conn.Query(ctx, p.call("branch_outcome('"+p.b.receipt.Branch()+"')")))
 }
 
 func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Tx) error {

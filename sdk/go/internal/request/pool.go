@@ -33,6 +33,7 @@ type Pool struct {
 
 	// What earlier branches have learned about the database. Each is nil at first.
 	version     atomic.Pointer[string]
+	database    atomic.Pointer[string]
 	functions   atomic.Pointer[functionTraits]
 	lastReceipt atomic.Pointer[header.Receipt]
 	name        atomic.Pointer[string] // of its participant

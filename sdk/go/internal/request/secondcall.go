@@ -50,9 +50,9 @@ func (b *Branch) reportReads(ctx context.Context) error {
 		return nil
 	}
 
-	routine, level := "CALL concordat_protected_reads", "NULL"
-	if b.postgres {
-		routine = "SELECT concordat.protected_reads"
+	routine, level := "SELECT concordat.protected_reads", "NULL"
+	if p, ok := b.protocol.(*mysqlProtocol); ok {
+		routine = p.call("protected_reads")
 	}
 	if b.isolation != "" {
 		level = "'" + strings.ToLower(b.isolation) + "'"

@@ -33,6 +33,7 @@ const (
 	numberLockWaitTimeout  = 1205
 	numberDeadlock         = 1213
 	numberUndefinedRoutine = 1305
+	numberRoutineDenied    = 1370
 	numberUnknownXID       = 1397
 	numberNotInXA          = 1399 // the statement would commit implicitly
 	numberXATimeout        = 1613
@@ -125,10 +126,9 @@ func (b *Branch) explain(err error, step string) error {
 		return b.fail(&Failure{Kind: ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
 	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
 		return b.fail(RollbackOnly("the branch was lost before it was prepared", err))
-	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction):
-		return fmt.Errorf("concordat: no agent has run for this database; start 'concordat agent postgres': %w", err)
-	case step == "begin" && number == numberUndefinedRoutine:
-		return fmt.Errorf("concordat: no agent has run for this database; start 'concordat agent mysql': %w", err)
+	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
+		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
+		return fmt.Errorf("concordat: the database is not set up for this user; run 'concordat database setup' with --app-user: %w", err)
 	}
 	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
 }

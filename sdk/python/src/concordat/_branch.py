@@ -22,9 +22,11 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_SCHEMA_VERSION = 1  # of the database's routines, as this library needs them
+
 _LOCK_TIMEOUTS = {"55P03", 1205, 3572}
 _CONFLICTS = {"40P01", "40001", 1020, 1213, 1613, 1614}
-_NO_ROUTINE = {"3F000", "42883", 1305}
+_NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 _SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 
 SESSION_LOCK = (
@@ -171,8 +173,8 @@ class Branch(ABC):
             if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
                 raise self._second_call(named[1], error) from error
             if error_code(error) in _NO_ROUTINE:
-                advice = f"start `concordat agent {self.database.dialect}`"
-                raise self.request.forbid(f"no agent has run for this database: {advice}", error) from error
+                advice = "run `concordat database setup` with --app-user"
+                raise self.request.forbid(f"the database is not set up for this user: {advice}", error) from error
             self.notice(error)
             raise
         self.begun = True
@@ -301,12 +303,11 @@ class Branch(ABC):
         participant = f"'{self.database.participant}'" if self.database.participant else "NULL"
         return (
             f"'{request.id}:{request.run}', {milliseconds(request.remaining())}, {request.header.lock_timeout_ms}, "
-            f"{str(request.independent).lower()}, {participant}"
+            f"{str(request.independent).lower()}, {participant}, {_SCHEMA_VERSION}"
         )
 
     def _outcome_query(self) -> str:
-        prefix = "SELECT concordat." if self.database.dialect == "postgres" else "CALL concordat_"
-        return f"{prefix}branch_outcome('{self.name}')"
+        return f"SELECT concordat.branch_outcome('{self.name}')"
 
     def _second_call(self, participant: str, cause: Exception) -> Error:
         advice = "merge the calls, or let the handler call concordat.independent()"

@@ -44,6 +44,7 @@ class Database:
         self.dialect = dialect
         self.participant = participant
         self._refusal = refusal
+        self.mysql_name = ""  # known after the first branch
 
         # What the branches in PostgreSQL remember for each other.
         self.last_receipt: str | None = None

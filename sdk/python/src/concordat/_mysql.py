@@ -70,8 +70,17 @@ class MySQLBranch(Branch):
         id, run, qualifier = self.name.split(":", 2)
         return f"'{id}:{run}','{qualifier}'"
 
+    def _call(self, procedure: str) -> str:
+        """The procedures of the database bank are in concordat_bank."""
+        return f"CALL `concordat_{self.database.mysql_name.replace('`', '``')}`.concordat_{procedure}"
+
+    def _outcome_query(self) -> str:
+        return self._call(f"branch_outcome('{self.name}')")
+
     def _begin(self, isolation: Isolation | None) -> None:
-        receipt = self.query(f"CALL concordat_begin_branch({self._begin_arguments()})")[0][0]
+        if not self.database.mysql_name:
+            self.database.mysql_name = self.query("SELECT DATABASE()")[0][0] or ""
+        receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self._start(isolation)
 
@@ -96,13 +105,13 @@ class MySQLBranch(Branch):
     def _prepare(self) -> None:
         self._deferred.clear()  # they only release savepoints
         if self.watched or not self._only_read():
-            self.query(f"CALL concordat_mark_branch({str(self.watched).lower()})")
+            self.query(self._call(f"mark_branch({str(self.watched).lower()})"))
             self.query(f"XA END {self._xid}")
             self.receipt = f"{self._participant}={self.name}"
             self.query(f"XA PREPARE {self._xid}")
             self._open = False
             with self.fragile():
-                self.query("CALL concordat_end_branch()")
+                self.query(self._call("end_branch()"))
         else:
             self._abort()
 
@@ -112,7 +121,7 @@ class MySQLBranch(Branch):
     def _refuse_session_locks(self) -> None:
         """Fail if a trigger or a stored function has left one."""
         if not self.lease.borrowed:
-            self.query("CALL concordat_refuse_session_locks()")
+            self.query(self._call("refuse_session_locks()"))
 
     def _restore_connection(self) -> bool:
         if self._succeeded or not self.begun:
@@ -130,7 +139,7 @@ class MySQLBranch(Branch):
         with suppress(Exception):  # after a deadlock
             self.query(f"XA END {self._xid}")
         self.query(f"XA ROLLBACK {self._xid}")
-        self.query("CALL concordat_end_branch()")
+        self.query(self._call("end_branch()"))
 
     def _end_prepared(self, verb: str) -> None:
         # Python's drivers turn autocommit off by default, and MariaDB then refuses with error 1400.

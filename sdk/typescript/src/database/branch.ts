@@ -12,6 +12,9 @@ import type { LocalTransaction } from "./local-transaction.js";
 import { Scheduler } from "./scheduler.js";
 import type { Session } from "./session.js";
 
+/** The version of the database's routines that this library needs. */
+const SCHEMA_VERSION = 1;
+
 /** A wrapped pool, as a branch needs it. */
 export interface Source<Connection extends EventEmitter = EventEmitter> {
   dialect: Dialect;
@@ -231,10 +234,10 @@ export class Branch {
       return request.fail("rollback-only", "the branch was lost before it was prepared", { cause });
     }
 
-    const isMissing = state === "3F000" || state === "42883" || errno === 1305;
+    const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;
     const advice =
       isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
-        ? `no agent has run for this database; start 'concordat agent ${source.dialect}'`
+        ? "the database is not set up for this user; run 'concordat database setup' with --app-user"
         : `cannot ${step} the branch`;
     return new Error(`${advice}: ${messageOf(cause)}`, { cause });
   }
@@ -243,7 +246,7 @@ export class Branch {
   get beginArguments(): string {
     const { name, remaining, lockTimeout, independent } = this.request;
     const participant = this.source.participant ? `'${this.source.participant}'` : "NULL";
-    return `'${name}', ${millis(remaining)}, ${millis(lockTimeout)}, ${independent}, ${participant}`;
+    return `'${name}', ${millis(remaining)}, ${millis(lockTimeout)}, ${independent}, ${participant}, ${SCHEMA_VERSION}`;
   }
 
   setReceipt(receipt: string): void {

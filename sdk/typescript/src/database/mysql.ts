@@ -1,9 +1,12 @@
 import type { IsolationLevel } from "../sql/control.js";
 import type { Statement } from "../sql/statement.js";
-import type { Branch, Protocol } from "./branch.js";
+import type { Branch, Protocol, Source } from "./branch.js";
 import type { LocalTransaction } from "./local-transaction.js";
 
-/** A branch as an XA transaction of MariaDB or MySQL. The agent creates the procedures concordat_*. */
+/** The name of each pool's database. */
+const databases = new WeakMap<Source, string>();
+
+/** A branch as an XA transaction of MariaDB or MySQL. */
 export class MysqlProtocol implements Protocol {
   #looksLikeWriter = false;
   /** The write counters before the first statement. A SELECT can write through a stored function. */
@@ -19,9 +22,16 @@ export class MysqlProtocol implements Protocol {
     return `'${this.branch.request.name}','${this.branch.qualifier}'`;
   }
 
+  /** The procedures of the database bank are in concordat_bank. */
+  #call(procedure: string): string {
+    const database = databases.get(this.branch.source) ?? "";
+    return `CALL \`concordat_${database.replaceAll("`", "``")}\`.concordat_${procedure}`;
+  }
+
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    branch.setReceipt(await branch.step(`CALL concordat_begin_branch(${branch.beginArguments})`));
+    if (!databases.get(branch.source)) databases.set(branch.source, await branch.step("SELECT DATABASE()"));
+    branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments})`)));
     await this.#start(isolation);
   }
 
@@ -80,7 +90,7 @@ export class MysqlProtocol implements Protocol {
     }
 
     branch.request.exposed = true;
-    await branch.sql(`CALL concordat_mark_branch(${watched})`, `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
+    await branch.sql(this.#call(`mark_branch(${watched})`), `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
     return true;
   }
 
@@ -93,7 +103,7 @@ export class MysqlProtocol implements Protocol {
   }
 
   async cleanUp(): Promise<void> {
-    await this.branch.sql("CALL concordat_end_branch()", "CALL concordat_refuse_session_locks()");
+    await this.branch.sql(this.#call("end_branch()"), this.#call("refuse_session_locks()"));
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
@@ -101,6 +111,6 @@ export class MysqlProtocol implements Protocol {
   }
 
   outcome(): Promise<string> {
-    return this.branch.sql(`CALL concordat_branch_outcome('${this.branch.request.name}:${this.branch.qualifier}')`);
+    return this.branch.sql(this.#call(`branch_outcome('${this.branch.request.name}:${this.branch.qualifier}')`));
   }
 }

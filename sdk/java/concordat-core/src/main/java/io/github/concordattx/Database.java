@@ -12,6 +12,11 @@ import java.util.regex.Pattern;
 
 /** The SQL of one branch, on one connection. */
 abstract sealed class Database permits Postgres, Mysql, TestDatabase {
+    /** The version of the database's routines that this library needs. */
+    private static final int SCHEMA_VERSION = 1;
+
+    private static final String NOT_SET_UP =
+            "the database is not set up for this user; run 'concordat database setup' with --app-user";
     private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
 
     /** The connection as its pool has handed it out. */
@@ -150,6 +155,7 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
         Matcher secondCall = SECOND_CALL.matcher(message);
         boolean routineIsMissing = state.equals("3F000")
                 || state.equals("42883")
+                || e.getErrorCode() == 1370
                 || (e.getErrorCode() == 1305 && message.contains("PROCEDURE"));
 
         if (state.equals("53200")) { // All of max_prepared_transactions are in use.
@@ -157,8 +163,7 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
         } else if (state.equals("YC001") && secondCall.find()) {
             return Failure.secondCall(secondCall.group(1), e);
         } else if (routineIsMissing) {
-            String agent = isMysql() ? "mysql" : "postgres";
-            message = "no agent has run for this database; start `concordat agent " + agent + "`: " + message;
+            message = NOT_SET_UP + ": " + message;
         } else if (state.equals("0A000")) {
             message += ". Move NOTIFY, LISTEN and temporary tables to Concordat.afterCommit or Concordat.local";
         }
@@ -170,7 +175,7 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
     final String beginArguments() {
         String participant = source.participant == null ? "NULL" : "'" + source.participant + "'";
         return "'" + request.id + ":" + request.terms.run() + "', " + request.timeLeft() + ", "
-                + request.terms.lockTimeout() + ", " + request.independent + ", " + participant;
+                + request.terms.lockTimeout() + ", " + request.independent + ", " + participant + ", " + SCHEMA_VERSION;
     }
 
     final void setReceipt(String text) throws SQLException {

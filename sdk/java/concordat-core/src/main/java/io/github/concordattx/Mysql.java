@@ -39,9 +39,9 @@ final class Mysql extends Database {
 
     @Override
     void begin(Isolation isolation) throws SQLException {
-        // The routines are in the database that the session uses now. The application may switch to a tenant's.
+        // The routines of the database bank are in concordat_bank. The application may later switch to a tenant's.
         String catalog = connection.getCatalog();
-        routines = catalog == null || catalog.isEmpty() ? "" : "`" + catalog.replace("`", "``") + "`.";
+        routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
 
         setReceipt(run(call("begin_branch", beginArguments())).get(0));
         start(isolation);

@@ -1,18 +1,19 @@
 -- The procedures that applications call, through Concordat's libraries, to take part in a distributed transaction.
 -- The part of such a transaction that runs in this database is a branch:
 --
---   CALL concordat_begin_branch(...);
+--   CALL concordat_bank.concordat_begin_branch(...);
 --   XA START ...;
 --   ... the application's own statements ...
---   CALL concordat_mark_branch(...);
+--   CALL concordat_bank.concordat_mark_branch(...);
 --   XA END ...; XA PREPARE ...;
---   CALL concordat_end_branch();
---   CALL concordat_refuse_session_locks();
+--   CALL concordat_bank.concordat_end_branch();
+--   CALL concordat_bank.concordat_refuse_session_locks();
 --
 -- The agent, a process of Concordat beside this database, then runs XA COMMIT or XA ROLLBACK, unless the application
 -- that began the distributed transaction has done so. A participant is a name under which Concordat knows this
 -- database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
 --
+-- For the database bank, 'concordat database setup' installs the procedures in the database concordat_bank.
 -- The procedures run with their caller's privileges, and use only the tables concordat_owner and concordat_marker.
 -- They keep the state of a branch in the user variables @concordat_*.
 --
@@ -50,7 +51,7 @@ BEGIN
 
     -- Leave nothing for the next user of a pooled connection.
     SET @concordat_lock = NULL, @concordat_branch = NULL, @concordat_participant = NULL, @concordat_independent = NULL,
-      @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL,
+      @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL, @concordat_accepted = NULL,
       @concordat_start_lock = NULL, @concordat_tag_lock_1 = NULL, @concordat_tag_lock_2 = NULL,
       @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL;
     /*M! SET @concordat_idle_any = NULL, @concordat_idle_read = NULL, @concordat_idle_write = NULL; */
@@ -70,18 +71,28 @@ END//
 
 -- Makes the session ready for a branch of the run ID:RUN. named is the participant, or NULL if the database has only one.
 -- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half names the XA transaction.
+-- version is that of the schema for which the library was made.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_begin_branch(run VARCHAR(255) CHARACTER SET ascii, timeout_ms INT, lock_timeout_ms INT,
-  is_independent BOOLEAN, named VARCHAR(255) CHARACTER SET ascii)
+  is_independent BOOLEAN, named VARCHAR(255) CHARACTER SET ascii, version INT)
 SQL SECURITY INVOKER
 BEGIN
+  DECLARE schema_version INT DEFAULT 1;
+  DECLARE oldest_library INT DEFAULT 1;
+  DECLARE application VARBINARY(256) DEFAULT SUBSTRING(DATABASE(), LENGTH('concordat_') + 1);
   -- An ordinary branch holds the user-level lock with this name and the suffix 0. An independent one holds one of 1 to 64.
-  DECLARE locks VARBINARY(60) DEFAULT CONCAT('concordat:', LEFT(SHA2(CONCAT(CAST(DATABASE() AS BINARY), '/', run), 256), 32), ':');
+  DECLARE locks VARBINARY(60) DEFAULT CONCAT('concordat:', LEFT(SHA2(CONCAT(application, '/', run), 256), 32), ':');
   DECLARE slot INT DEFAULT IF(is_independent, 1, 0);
   DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
   DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, /*M! 0 */ /*!80000 1 */);
-  DECLARE owners, running, marked, accepted INT;
+  DECLARE owners, running, marked, accepted, removing INT;
   DECLARE chosen, prefix VARBINARY(64);
   DECLARE problem VARBINARY(255);
+
+  IF (version BETWEEN oldest_library AND schema_version) IS NOT TRUE THEN
+    SET problem = CONCAT('concordat: the library needs schema version ', COALESCE(version, 0), ', not ', schema_version, '. ',
+      IF(version > schema_version, 'Upgrade the database with a newer concordat database setup', 'Upgrade the library'));
+    SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
+  END IF;
 
   -- The agent would not recognize a malformed name, and so would never finish the branch.
   IF (run REGEXP '\\A(?![.]+:)[A-Za-z0-9._-]{1,48}:[A-Za-z0-9]{8,15}\\z' AND timeout_ms BETWEEN 1 AND 60000
@@ -150,21 +161,23 @@ BEGIN
       WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent) LIMIT 1;
 
     -- The agent has recorded which server holds the data. A copy on another one may lack committed transactions.
-    SELECT COUNT(*), MIN(participant), MIN(owner),
-      MIN(server = CONCAT_WS(' ', CAST(DATABASE() AS BINARY) /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */))
-      INTO owners, chosen, prefix, accepted FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
+    -- It may be a read replica, so a branch can begin there, and concordat_mark_branch refuses to prepare it.
+    SELECT COUNT(*), MIN(participant), MIN(owner), MAX(closed),
+      MIN(server = CONCAT_WS(' ', application /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */))
+      INTO owners, chosen, prefix, removing, accepted FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
 
-    IF owners <> 1 OR prefix = '' OR NOT accepted THEN
+    IF owners <> 1 OR prefix = '' OR removing THEN
       SET problem = LEFT(CONCAT('concordat: ', CASE
         WHEN owners > 1 THEN 'this database has several participants: name one of those in the table concordat_owner'
-        WHEN owners = 0 THEN CONCAT('no agent serves this database: run concordat agent mysql --name ', COALESCE(named, 'NAME'))
-        WHEN NOT accepted THEN CONCAT('a copy or restored database: check it, then run concordat participants accept-instance ', chosen)
+        WHEN owners = 0 THEN CONCAT('no agent serves this database: start the agent', COALESCE(CONCAT(' of ', named), ''))
+        WHEN removing THEN 'no new branches, because concordat database remove has begun; concordat database setup undoes that'
         ELSE CONCAT(chosen, ' is not registered, or its incarnation is not accepted: run concordat doctor')
         END), /*M! 255 */ /*!80000 128 */);
       SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
     END IF;
-    IF running IS NOT FALSE OR marked THEN
+    -- On a replica, a marker is that of a branch on the primary, whose writes a reader does not expect to see.
+    IF running IS NOT FALSE OR (marked AND accepted) THEN
       SET problem = LEFT(CONCAT('concordat: second call to participant ', chosen, ': ',
         IF(slot = 64, 'the run has 64 independent calls in progress', 'merge the calls, or declare them independent')), /*M! 255 */ /*!80000 128 */);
       SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
@@ -184,13 +197,14 @@ BEGIN
     END IF; */
 
     SET @concordat_participant = chosen,
+      @concordat_accepted = accepted,
       @concordat_independent = is_independent,
       @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND;
 
     -- More locks let others find this session. The agent ends it after the deadline, which the name of the first
     -- shows in fifths of a second. The next three show when the branch began, and two bytes of its run's hash, so that
     -- the agent can ask whether the run has ended. By the last, a library ends a statement that its driver has abandoned.
-    SET @concordat_deadline_lock = CONCAT_WS(':', 'concordat', CRC32(CAST(DATABASE() AS BINARY)), CONNECTION_ID(),
+    SET @concordat_deadline_lock = CONCAT_WS(':', 'concordat', CRC32(application), CONNECTION_ID(),
       TIMESTAMPDIFF(MICROSECOND, '2000-01-01', @concordat_deadline) DIV 200000);
     SET @concordat_start_lock = CONCAT(SUBSTRING_INDEX(@concordat_deadline_lock, ':', 3), ':s',
       TIMESTAMPDIFF(MICROSECOND, '2000-01-01', UTC_TIMESTAMP(3)) DIV 200000);
@@ -218,6 +232,8 @@ END//
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_mark_branch(watched BOOLEAN)
 SQL SECURITY INVOKER
 BEGIN
+  DECLARE problem VARBINARY(255);
+
   -- Outside the branch, the marker would prove a commit that did not happen. XA START fails with 1399 only in an XA transaction.
   probe: BEGIN
     DECLARE EXIT HANDLER FOR 1399 BEGIN END;
@@ -231,6 +247,12 @@ BEGIN
   END probe;
   IF @concordat_branch IS NULL THEN
     SIGNAL SQLSTATE 'YC003' SET MESSAGE_TEXT = 'concordat: this session has no branch: call concordat_begin_branch first';
+  END IF;
+
+  IF NOT @concordat_accepted THEN
+    SET problem = LEFT(CONCAT('concordat: a replica or a copy. If it replaces the original, run concordat participants accept-instance ',
+      @concordat_participant), /*M! 255 */ /*!80000 128 */);
+    SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
   END IF;
 
   -- Without unique_checks, MariaDB may lock a whole table that is empty.
@@ -268,10 +290,12 @@ END//
 
 -- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
 -- NULL stands for the session's level. A write in a later branch would break that promise, so libraries refuse it.
+-- A read replica promises nothing about writes on its primary.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_protected_reads(level VARCHAR(32) CHARACTER SET ascii)
 SQL SECURITY INVOKER
 BEGIN
   DECLARE chosen VARCHAR(32) CHARACTER SET ascii DEFAULT REPLACE(/*M! @@tx_isolation */ /*!80000 @@transaction_isolation */, '-', ' ');
+  DECLARE application VARBINARY(256) DEFAULT SUBSTRING(DATABASE(), LENGTH('concordat_') + 1);
   DECLARE snapshots BOOLEAN DEFAULT FALSE;
   DECLARE participants TEXT CHARACTER SET ascii;
 
@@ -284,7 +308,8 @@ BEGIN
 
   IF chosen = 'serializable' OR (chosen = 'repeatable read' AND snapshots) THEN
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    SELECT GROUP_CONCAT(participant SEPARATOR '+') INTO participants FROM concordat_owner LIMIT 1;
+    SELECT GROUP_CONCAT(participant ORDER BY participant SEPARATOR '+') INTO participants FROM concordat_owner
+      WHERE server = CONCAT_WS(' ', application /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */) LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
   END IF;
   SELECT COALESCE(participants, '') AS participants LIMIT 1;

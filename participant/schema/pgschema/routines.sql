@@ -19,7 +19,7 @@
 -- dynamic SQL, and touches no table of an application.
 --
 -- All settings and locks end with the transaction, so the routines work through a pooler in transaction mode.
--- The agent replaces the routines when it starts, if a body differs.
+-- 'concordat database setup' installs the routines. Later versions keep their signatures.
 
 -- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
 -- Returns the new value, or NULL if nothing has changed.
@@ -40,14 +40,23 @@ END
 $$;
 
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
-CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text)
+-- version is that of the schema for which the library was made.
+CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer)
 LANGUAGE plpgsql AS $$
 DECLARE
+	schema_version CONSTANT integer := 1;
+	oldest_library CONSTANT integer := 1;
 	-- The first 64 bits of the run's SHA-256. By this lock, the agent also finds a session whose run has ended.
 	run_lock CONSTANT bigint := ('x' || pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint;
 	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
 	admitted boolean;
 BEGIN
+	IF version > schema_version THEN
+		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database with ''concordat database setup'' of a newer release',
+			version, schema_version USING ERRCODE = 'YC002';
+	ELSIF version IS NULL OR version < oldest_library THEN
+		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library', version USING ERRCODE = 'YC002';
+	END IF;
 	IF timeout IS NULL OR timeout NOT BETWEEN 1 AND 60000 THEN
 		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
 	END IF;
@@ -94,11 +103,13 @@ BEGIN
 END
 $$;
 
--- The server's system identifier and timeline, which change with a failover or a restore. No session survives those,
+-- Identifies the data as SERVER.DATABASE.SCHEMA/TIMELINE. A failover changes the timeline, and a copy or a restored dump
+-- one of the others, even on the same server. No cached plan survives any of those,
 -- so the function is declared IMMUTABLE: a session then reads the control file once, and not in every branch.
 CREATE OR REPLACE FUNCTION concordat.instance()
 RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
-	SELECT (pg_control_system()).system_identifier::text || '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)
+	SELECT concat_ws('.', (pg_control_system()).system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), 'concordat'::regnamespace::oid)
+		|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)
 $$;
 
 -- The privilege that SET ROLE needs. Since PostgreSQL 16, a member of a role may lack it.
@@ -128,21 +139,26 @@ BEGIN
 		matches := matches + 1;
 	END LOOP;
 	IF matches <> 1 THEN
-		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start ''concordat agent postgres'' for a missing one. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent of a missing one. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
 			current_database(), coalesce('participant ' || wanted, 'single participant'),
 			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
 	END IF;
 
+	IF chosen.closed THEN
+		RAISE 'concordat: participant % takes no new branches, because ''concordat database remove'' has begun. ''concordat database setup'' undoes that',
+			chosen.name USING ERRCODE = 'YC002';
+	END IF;
+
 	-- Another instance may lack transactions that have committed in other databases.
 	IF chosen.instance <> concordat.instance() THEN
-		RAISE 'concordat: the database of participant % was restored, copied or failed over. Check that its data is complete; then run ''concordat participants accept-instance % --reason TEXT''',
+		RAISE 'concordat: the database of participant % was restored, copied or failed over. If it is a copy, connect to the original. If it replaces the original, check that its data is complete; then run ''concordat participants accept-instance % --reason TEXT''',
 			chosen.name, chosen.name USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
 	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
-		RAISE 'concordat: the agent of participant % could not settle a branch of this role. As an administrator, run: GRANT % TO %',
-			chosen.name, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
+		RAISE 'concordat: the agent of participant % could not settle a branch of this role. Repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
+			chosen.name, preparer, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
 	END IF;
 
 	-- The owner is the part of a branch's name by which the agent recognizes it.
@@ -442,6 +458,13 @@ LANGUAGE sql AS $$
 		UNION SELECT 'session-setting', name FROM candidates WHERE EXISTS (SELECT FROM session_settings WHERE name IS NULL)
 	) AS words
 	WHERE name ~ '^[a-z0-9_.]+$' -- libraries put these names into literals
+$$;
+
+-- The agent's checks call this, so that the server skips the statements that follow in the same round trip.
+CREATE OR REPLACE FUNCTION concordat.fail(code text, reason text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE 'concordat: %', reason USING ERRCODE = code;
+END
 $$;
 
 -- Every role may call the routines, but check_branch admits only roles that were granted to the agent's role.

@@ -1,0 +1,189 @@
+package main
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"regexp"
+	"strings"
+	"time"
+
+	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
+)
+
+func newDatabaseCommand(a *app) *cobra.Command {
+	return group(&cobra.Command{
+		Use:     "database",
+		Short:   "Set up a PostgreSQL, MariaDB or MySQL database for Concordat, or undo that",
+		Example: "  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password",
+	}, newDatabaseSetupCommand(a), newDatabaseRemoveCommand(a))
+}
+
+// postgresDSN matches the start of a URL, or of key=value pairs. Any other DSN is for MariaDB or MySQL.
+var postgresDSN = regexp.MustCompile(`^(postgres(ql)?://|\s*\w+\s*=)`)
+
+func connectAdmin(ctx context.Context, dsn string) (schema.Admin, error) {
+	if postgresDSN.MatchString(dsn) {
+		return pgschema.Connect(ctx, dsn, pgschema.Current)
+	}
+
+	admin, err := myschema.Connect(ctx, dsn, myschema.Current)
+	if errors.Is(err, myschema.ErrDSN) || strings.HasPrefix(dsn, "mysql://") && err != nil {
+		err = errors.New("the DSN must have the form " + dsnForms)
+	}
+	return admin, err
+}
+
+const dsnForms = "postgres://USER:PASSWORD@HOST:PORT/DATABASE or, for MariaDB and MySQL, USER:PASSWORD@tcp(HOST:PORT)/DATABASE"
+
+// asAdministrator adds --admin-dsn to cmd, makes it call run with a session, and returns it.
+func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin) error) *cobra.Command {
+	dsn := cmd.Flags().String("admin-dsn", "", "an administrator's connection string for the application's database, "+dsnForms+"; with a password, set it in $CONCORDAT_ADMIN_DSN")
+	setting(cmd.Flags(), "admin-dsn")
+	secret(cmd.Flags(), "admin-dsn", withPassword)
+
+	cmd.RunE = func(*cobra.Command, []string) error {
+		if *dsn == "" {
+			return usageErrorf("--admin-dsn (or CONCORDAT_ADMIN_DSN): specify the database, as %s", dsnForms)
+		}
+		admin, err := connectAdmin(cmd.Context(), *dsn)
+		if err != nil {
+			return err
+		}
+		defer admin.Close()
+		return run(cmd.Context(), admin)
+	}
+	return cmd
+}
+
+// databaseSetup is one run of the command database setup.
+type databaseSetup struct {
+	*app
+	options      schema.Options
+	passwordFile string
+	printSQL     bool
+}
+
+func newDatabaseSetupCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "setup --admin-dsn DSN --app-user NAME --agent-password-file FILE",
+		Short: "Create or upgrade Concordat's roles, grants, tables and routines in a database",
+		Long: `Check a database, then create the agent's user, the grants, and Concordat's tables and
+routines. If a check fails, report all problems and change nothing. The database and the
+applications' users must exist. Agents never change a schema, so run this before they start.
+
+The objects are in the schema concordat (PostgreSQL), or in a second database named
+concordat_DATABASE (MariaDB and MySQL). Your own tables are not touched.
+
+Repeat the command to admit another application, or to upgrade the schema before you
+upgrade agents and libraries. It never downgrades a schema, and never changes a password.`,
+		Example: `  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password
+  concordat database setup --admin-dsn 'root@unix(/run/mysqld/mysqld.sock)/shop' --app-user shop \
+      --agent-password-file agent.password --print-sql`,
+	}
+	s, flags := &databaseSetup{app: a}, cmd.Flags()
+	flags.StringArrayVar(&s.options.AppUsers, "app-user", nil, "`name` of an application's user or role that may take part in interactive transactions; repeatable")
+	flags.StringVar(&s.options.AgentUser, "agent-user", schema.DefaultAgentUser, "`name` of the agent's user, which is created if it is missing; for MariaDB and MySQL also NAME@HOST")
+	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")
+	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
+	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "go on although a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
+	return asAdministrator(cmd, s.run)
+}
+
+func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
+	if s.options.AgentUser == "" {
+		return usageErrorf("--agent-user: must not be empty")
+	}
+	generated, err := s.choosePassword()
+	if err != nil {
+		return usageErrorf("--agent-password-file: %w", err)
+	}
+
+	plan, err := admin.Plan(ctx, s.options)
+	if err != nil {
+		return err
+	}
+	if plan.Err() == nil && generated && !plan.CreatesAgent {
+		plan.Require(false, "the user %s exists and keeps its password, but %s is missing: name the file of the first setup, or leave out --agent-password-file",
+			s.options.AgentUser, s.passwordFile)
+	}
+	for _, warning := range plan.Warnings {
+		fmt.Fprint(s.stderr, line("warning: %s", warning))
+	}
+	if err := plan.Err(); err != nil {
+		return err
+	}
+
+	// The file comes first, so that no user is left whose password is lost.
+	if generated {
+		if err := os.WriteFile(s.passwordFile, []byte(s.options.AgentPassword+"\n"), 0o600); err != nil {
+			return fmt.Errorf("--agent-password-file: %w", err)
+		}
+		fmt.Fprint(s.stderr, line("Wrote a new password to %s.", s.passwordFile))
+	}
+
+	if s.printSQL {
+		header := line("-- Run this in the database %s, and only while its schema version is %d (0: not set up).", plan.Database, plan.From)
+		if plan.CreatesAgent {
+			header.line("-- Keep this script secret: it sets the agent's password.")
+		}
+		_, err := fmt.Fprint(s.stdout, header, plan.Script)
+		return err
+	}
+
+	if err := admin.Apply(ctx, plan); err != nil {
+		return err
+	}
+	password := "that it already had"
+	if plan.CreatesAgent {
+		password = "in " + s.passwordFile
+	}
+	_, err = fmt.Fprint(s.stdout, line("Database %s is set up, with schema version %d.", plan.Database, plan.To).
+		line("Agents connect as %s, with the password %s.", s.options.AgentUser, password))
+	return err
+}
+
+// choosePassword reads the password file, or generates a password if the file is missing.
+func (s *databaseSetup) choosePassword() (generated bool, err error) {
+	if s.passwordFile == "" {
+		return false, nil
+	}
+
+	content, err := os.ReadFile(s.passwordFile)
+	if errors.Is(err, fs.ErrNotExist) {
+		s.options.AgentPassword = rand.Text() + "-c1" // password policies ask for all kinds of characters
+		return true, nil
+	}
+	s.options.AgentPassword = strings.TrimRight(string(content), "\r\n")
+	return false, err
+}
+
+func newDatabaseRemoveCommand(a *app) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "remove --admin-dsn DSN",
+		Short: "Stop new branches in a database, wait for the open ones, and remove what setup created",
+		Long: `Make the database refuse new branches, wait until its agent has settled the prepared ones,
+and drop Concordat's tables, routines and grants. The roles that setup creates by default
+are dropped too, unless another database uses them. Your own tables are not touched.
+
+Keep the agent running until this command ends. Then stop it, or take the database off the
+nodes' list, and run 'concordat participants remove NAME'.`,
+		Example: "  concordat database remove --admin-dsn postgres:///bank",
+	}
+	wait := cmd.Flags().Duration("wait", 3*time.Minute, "how long to wait for the open branches")
+	force := cmd.Flags().Bool("force", false, "if the cluster is gone for good: roll the prepared branches back, even if other databases have committed their part")
+	return asAdministrator(cmd, func(ctx context.Context, admin schema.Admin) error {
+		if err := schema.Remove(ctx, admin, *wait, *force); err != nil {
+			return err
+		}
+		_, err := fmt.Fprintln(a.stdout, "Concordat is removed from the database. Stop its agent, and run 'concordat participants remove NAME'.")
+		return err
+	})
+}

@@ -1,0 +1,133 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+// openResource opens the data of a participant, which must not belong to another cluster.
+func (d *dev) openResource(ctx context.Context, f *agentFlags) (agentStore, error) {
+	if f.dsn != "" {
+		if err := d.prepareDatabase(ctx, f); err != nil {
+			return nil, err
+		}
+		return f.openResource(ctx)
+	}
+
+	store, err := f.openResource(ctx)
+	if err != nil {
+		return nil, err
+	}
+	id, err := store.Identity(ctx)
+	if other := id.Binding.ClusterID; other != "" && other != d.clusterID {
+		err = fmt.Errorf("its data belong to another cluster, %s: delete %s", other, *f.dataDir)
+	}
+	if err != nil {
+		return nil, errors.Join(err, store.Close())
+	}
+	return store, nil
+}
+
+// prepareDatabase sets a database up, and deletes the participants that it had in earlier starts: with several, an
+// application would have to name its own. It writes nothing to a database that it refuses.
+func (d *dev) prepareDatabase(ctx context.Context, f *agentFlags) error {
+	admin, err := awaitDatabase(ctx, f)
+	if err != nil {
+		return err
+	}
+	defer admin.Close()
+
+	plan, err := admin.Plan(ctx, schema.Options{})
+	if err != nil {
+		return err
+	}
+	state, err := admin.Inspect(ctx)
+	if err != nil {
+		return err
+	}
+	former, err := d.formerParticipants(ctx, admin, state)
+	if err != nil {
+		return err
+	}
+
+	// A user without an administrator's rights can still use a database that is set up.
+	switch problems := plan.Err(); {
+	case problems == nil:
+		if err := admin.Apply(ctx, plan); err != nil {
+			return err
+		}
+	case !state.UpToDate:
+		return fmt.Errorf("%w\nAn administrator can also set it up for your user: concordat database setup --agent-user USER --app-user USER", problems)
+	}
+
+	for _, name := range former {
+		if cluster := state.Clusters[name]; cluster != d.clusterID && cluster != "" {
+			f.Logger.Warn("taking over the database; rolling back the prepared branches of its former cluster", "cluster", cluster)
+		}
+		if err := deleteParticipant(ctx, *f, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// awaitDatabase connects, and waits for a server that has not started yet.
+func awaitDatabase(ctx context.Context, f *agentFlags) (schema.Admin, error) {
+	for first := true; ; first = false {
+		admin, err := connectAdmin(ctx, f.dsn)
+		if !participant.IsTransient(err) {
+			return admin, err
+		}
+		if first {
+			f.Logger.Warn("the database is not available yet; retrying", "error", err)
+		}
+		if retry.Sleep(ctx, time.Second) != nil {
+			return nil, err
+		}
+	}
+}
+
+// formerParticipants returns the participants to delete from a database. It fails if another cluster may still need one.
+func (d *dev) formerParticipants(ctx context.Context, admin schema.Admin, state schema.State) (names []string, err error) {
+	for _, name := range slices.Sorted(maps.Keys(state.Clusters)) {
+		cluster := state.Clusters[name]
+		if isOurs := cluster == d.clusterID || cluster == "" && d.runs(name); isOurs {
+			if !d.runs(name) && !slices.Contains(d.awaited, name) {
+				names = append(names, name)
+			}
+			continue
+		}
+
+		// That cluster may have committed the other branches of what a take-over would roll back.
+		switch live, err := schema.HasLiveAgent(ctx, admin); {
+		case err != nil:
+			return nil, err
+		case live:
+			return nil, fmt.Errorf("another cluster is using this database as its participant %s, and its agent is connected. Nothing was changed: check the DSN", name)
+		case cluster != "" && !d.takeOver:
+			return nil, fmt.Errorf("the database belongs to cluster %s, which is not the one in %s. Nothing was changed: check the DSN. "+
+				"If that cluster's data directory exists, name it with --data-dir. If it was deleted, or the database is a copy, "+
+				"repeat this command with --take-over, which rolls back the branches that it left prepared and keeps your tables", cluster, d.dir)
+		}
+		names = append(names, name)
+	}
+	return names, nil
+}
+
+// deleteParticipant rolls back the prepared branches of a participant in f's database, and deletes its rows.
+func deleteParticipant(ctx context.Context, f agentFlags, name string) error {
+	f.Name = name
+	store, err := f.open(ctx, &f)
+	if err != nil {
+		return err
+	}
+	return errors.Join(store.(interface{ Reset(context.Context) error }).Reset(ctx), store.Close())
+}

@@ -1,0 +1,207 @@
+package schema
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+// DefaultAgentUser is the user that setup creates unless it is given another. Removal drops no other user.
+const DefaultAgentUser = "concordat_agent"
+
+// Admin is an administrator's session in one database. It is not safe for concurrent use.
+type Admin interface {
+	// Inspect reads the database's state. The agent's user may call it too.
+	Inspect(ctx context.Context) (State, error)
+	// Plan checks the database and returns what setup would do. It changes nothing, and keeps other setups out until Close.
+	Plan(ctx context.Context, options Options) (*Plan, error)
+	// Apply runs a plan, or returns its problems.
+	Apply(ctx context.Context, plan *Plan) error
+
+	// StopBranches makes the database refuse new branches, until the next setup.
+	StopBranches(ctx context.Context) error
+	// Abandon rolls back Concordat's prepared branches, whatever their decision was, and deletes the markers.
+	Abandon(ctx context.Context) error
+	// Drop removes what setup has created, or else returns what it has to wait for.
+	Drop(ctx context.Context) (obstacles []string, err error)
+
+	Close() error
+}
+
+// State says whether a database is set up, and who uses it.
+type State struct {
+	Installed
+	// UpToDate means that setup would change no table and no routine.
+	UpToDate bool
+	// Clusters has the cluster id of each participant. It is empty for one that no cluster has accepted yet.
+	Clusters map[string]string
+	// AgentConnected means that an agent has a session in the database.
+	AgentConnected bool
+}
+
+// Options says who will use a database.
+type Options struct {
+	// AgentUser is the user of the agents. If it is empty, they use the administrator's own, as in development.
+	AgentUser string
+	// AgentPassword is needed if AgentUser does not exist. An existing user keeps its password.
+	AgentPassword string
+	// AppUsers are the existing users whose transactions may take part.
+	AppUsers []string
+	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
+	AllowPublished bool
+}
+
+// Plan is what setup has found, and what it will do.
+type Plan struct {
+	Database     string
+	From, To     int // schema versions
+	CreatesAgent bool
+	Problems     []error  // each forbids the setup
+	Warnings     []string // what the administrator should know
+	Statements   []string
+	Script       string // Statements, for the database's command-line client
+}
+
+// Add appends a statement.
+func (p *Plan) Add(format string, args ...any) {
+	p.Statements = append(p.Statements, fmt.Sprintf(format, args...))
+}
+
+// Require records a problem unless ok.
+func (p *Plan) Require(ok bool, format string, args ...any) {
+	if !ok {
+		p.Problems = append(p.Problems, fmt.Errorf(format, args...))
+	}
+}
+
+// Warn records a warning.
+func (p *Plan) Warn(format string, args ...any) {
+	p.Warnings = append(p.Warnings, fmt.Sprintf(format, args...))
+}
+
+// Note records the results of checks that setup shares with 'concordat doctor'.
+func (p *Plan) Note(findings sqlbranch.Findings) {
+	for _, f := range findings {
+		text := f.GetSubject() + ": " + f.GetMessage() + "; " + f.GetMend()
+		p.Require(f.GetLevel() != pb.Finding_BROKEN, "%s", text)
+		if f.GetLevel() == pb.Finding_ADVICE {
+			p.Warn("%s", text)
+		}
+	}
+}
+
+// CreateAgent records that the plan creates the agent's user, and checks its password. Clients normalize and encode
+// other characters than ASCII in different ways.
+func (p *Plan) CreateAgent(options Options) {
+	p.CreatesAgent = true
+	p.Require(options.AgentPassword != "",
+		"the user %s does not exist, and needs a password: add --agent-password-file FILE. If FILE is missing, it is created with a random password", options.AgentUser)
+
+	isUnprintable := func(r rune) bool { return r < ' ' || r > '~' }
+	p.Require(!strings.ContainsFunc(options.AgentPassword, isUnprintable), "the agent's password must consist of printable ASCII characters")
+}
+
+// WarnOfExcluded names the users who may write to the database, but cannot take part in its transactions.
+func (p *Plan) WarnOfExcluded(users []string) {
+	if len(users) > 0 {
+		p.Warn("these users may write, but cannot take part in interactive transactions: %s. To admit one, repeat this command with --app-user NAME",
+			strings.Join(users, ", "))
+	}
+}
+
+// Err returns all problems as one error, or nil.
+func (p *Plan) Err() error {
+	if len(p.Problems) == 0 {
+		return nil
+	}
+
+	err := fmt.Errorf("database %s cannot be set up, and nothing was changed", p.Database)
+	for _, problem := range p.Problems {
+		err = fmt.Errorf("%w\n- %w", err, problem)
+	}
+	return err
+}
+
+// Setup makes a plan and applies it.
+func Setup(ctx context.Context, admin Admin, options Options) error {
+	plan, err := admin.Plan(ctx, options)
+	if err != nil {
+		return err
+	}
+	return admin.Apply(ctx, plan)
+}
+
+const (
+	pollInterval = 200 * time.Millisecond
+	// disconnectTime is how long a server may take to notice that an agent has exited.
+	disconnectTime = 3 * time.Second
+)
+
+// HasLiveAgent reports whether an agent is connected, and stays so for a few seconds.
+func HasLiveAgent(ctx context.Context, admin Admin) (bool, error) {
+	for start := time.Now(); ; {
+		waited := time.Since(start)
+		state, err := admin.Inspect(ctx)
+		if err != nil || !state.AgentConnected || waited >= disconnectTime {
+			return state.AgentConnected, err
+		}
+		if err := retry.Sleep(ctx, pollInterval); err != nil {
+			return true, err
+		}
+	}
+}
+
+// Remove stops new branches, waits for the open ones for at most wait, and drops the schema. With force it abandons the
+// prepared branches instead of waiting for their decisions.
+func Remove(ctx context.Context, admin Admin, wait time.Duration, force bool) error {
+	if force {
+		// A running cluster may have committed the other branches of their transactions.
+		switch live, err := HasLiveAgent(ctx, admin); {
+		case err != nil:
+			return err
+		case live:
+			return errors.New("an agent is connected, and will settle the open branches as the cluster has decided: repeat this command without --force")
+		}
+	}
+
+	if err := admin.StopBranches(ctx); err != nil {
+		return err
+	}
+
+	for start := time.Now(); ; {
+		if force {
+			if err := admin.Abandon(ctx); err != nil {
+				return err
+			}
+		}
+		obstacles, err := admin.Drop(ctx)
+		if err != nil || len(obstacles) == 0 {
+			return err
+		}
+
+		if time.Since(start) >= wait || retry.Sleep(ctx, pollInterval) != nil {
+			return fmt.Errorf("the database now refuses new branches, but the schema is still in use:\n- %s\n"+
+				"Check that an agent runs and that 'concordat alerts list' is empty, then repeat this command. "+
+				"If the cluster is gone for good, --force rolls the branches back. To keep using the database instead, run %s",
+				strings.Join(obstacles, "\n- "), SetupCommand)
+		}
+	}
+}
+
+// Obstacles describes the branches that Admin.Drop waits for. A marker is the only proof that its branch has committed,
+// so it must stay until the agent has told the cluster.
+func Obstacles(prepared []string, markers int) (list []string) {
+	if len(prepared) > 0 {
+		list = append(list, fmt.Sprintf("prepared branches: %d, such as %s", len(prepared), prepared[0]))
+	}
+	if markers > 0 {
+		list = append(list, fmt.Sprintf("markers that the agent has not deleted yet: %d", markers))
+	}
+	return list
+}

@@ -1,0 +1,155 @@
+// Package myschema is package schema for MariaDB and MySQL. It is not public: its API may change in any release.
+//
+// Concordat's tables and procedures for the database bank are in a second database, concordat_bank. An application
+// usually has all privileges on its own database, so it could replace what the agent uses there. And migration tools
+// refuse a database with tables that they do not know, or drop those.
+package myschema
+
+import (
+	"context"
+	"crypto/sha256"
+	"embed"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+//go:embed migrations routines.sql
+var files embed.FS
+
+// Current is the schema of this release.
+var Current = schema.MustLoad(files)
+
+// createProcedure matches a statement of routines.sql: its comment, its head, the name within that, and its body.
+var createProcedure = regexp.MustCompile(`(?ms)((?:^--[^\n]*\n)*)^(CREATE .*? PROCEDURE (\w+).*?)^(BEGIN$.*?^END)//`)
+
+// procedure is a stored procedure of routines.sql.
+type procedure struct {
+	name   string
+	create string // its COMMENT is a digest, because the server does not keep the exact text of a procedure
+}
+
+// outdatedProcedures returns the procedures of source that the database lacks, or has in another form.
+func (s Server) outdatedProcedures(ctx context.Context, db Querier, source schema.Source) (list []procedure, err error) {
+	installed, err := column(ctx, db, "SELECT CONCAT(routine_name, ' ', routine_comment) FROM information_schema.routines"+
+		" WHERE routine_schema = ? AND security_type = 'INVOKER'", s.Journal())
+
+	for _, match := range createProcedure.FindAllStringSubmatch(source.Routines, -1) {
+		comment, head, name, body := match[1], match[2], match[3], match[4]
+		digest := fmt.Sprintf("Concordat %.8x", sha256.Sum256([]byte(head+body)))
+		if !slices.Contains(installed, name+" "+digest) {
+			list = append(list, procedure{name, comment + head + "COMMENT '" + digest + "'\n" + body})
+		}
+	}
+	return list, err
+}
+
+// readInstalled returns the schema's version. It first looks for views and triggers, through which another user's code
+// would run in our session. These servers record no owner of a table, and a plain table has no code.
+func (s Server) readInstalled(ctx context.Context, db Querier) (installed schema.Installed, err error) {
+	foreign, err := column(ctx, db, "SELECT CONCAT(COALESCE(CONCAT(engine, ' table '), 'view '), table_name) FROM information_schema.tables"+
+		" WHERE table_schema = ? AND NOT engine <=> 'InnoDB'", s.Journal())
+	if err != nil {
+		return installed, err
+	}
+	triggers, err := column(ctx, db, "SELECT CONCAT('trigger ', trigger_name) FROM information_schema.triggers WHERE event_object_schema = ?", s.Journal())
+	if err != nil {
+		return installed, err
+	}
+	if foreign = append(foreign, triggers...); len(foreign) > 0 {
+		return installed, fmt.Errorf("the database %s has objects that are not Concordat's, and could run another user's code or lose writes: %s. "+
+			"Find out who has created them, and undo that", s.Journal(), strings.Join(foreign, ", "))
+	}
+
+	err = db.QueryRowContext(ctx, "SELECT COALESCE(MAX(version), 0), COALESCE(MAX(oldest_agent), 0) FROM "+s.Table("concordat_migration")).
+		Scan(&installed.Version, &installed.OldestAgent)
+	if slices.Contains([]uint16{errNoSuchDatabase, errNoSuchTable, errTableDenied}, errorNumber(err)) {
+		err = nil
+	}
+	return installed, err
+}
+
+// Verify returns an error unless an agent of this release can use the schema safely.
+func (s Server) Verify(ctx context.Context, db Querier) error {
+	installed, err := s.readInstalled(ctx, db)
+	if err != nil {
+		return err
+	}
+	return Current.Fits(installed)
+}
+
+// Diagnose adds findings about the schema, and about the server's other users.
+func (s Server) Diagnose(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
+	installed, err := s.readInstalled(ctx, db)
+	if err == nil {
+		err = Current.Fits(installed)
+	}
+	if err != nil {
+		return err
+	}
+
+	outdated, err := s.outdatedProcedures(ctx, db, Current)
+	if err != nil {
+		return err
+	}
+	f.Check(len(outdated) == 0 || installed.Version > Current.Version(), pb.Finding_BROKEN, "schema", fmt.Sprint("version ", installed.Version),
+		"a procedure is missing or was changed", "run "+schema.SetupCommand)
+
+	if s.MariaDB {
+		// No setting changes this, so it is no advice that an operator could follow.
+		trusted, err := trustedUsers(ctx, db)
+		f.Check(err == nil, pb.Finding_ADVICE, "trusted users", trusted, fmt.Sprint("cannot be listed: ", err), "run "+schema.SetupCommand)
+	}
+	return checkBinlogReaders(ctx, db, f)
+}
+
+// trustedUsers says who can split a transaction on MariaDB.
+func trustedUsers(ctx context.Context, db Querier) (string, error) {
+	users, err := column(ctx, db, "SELECT CONCAT(User, '@', Host) FROM mysql.user WHERE Host <> '' AND User <> 'mariadb.sys' ORDER BY 1") // a role has no host
+	return "MariaDB lets every user of the server commit or roll back any prepared branch, so all of these must be trusted: " + strings.Join(users, ", "), err
+}
+
+// checkBinlogReaders names the sessions that stream the binary log. The server cannot tell a replica from another program.
+func checkBinlogReaders(ctx context.Context, db Querier, f *sqlbranch.Findings) error {
+	readers, err := column(ctx, db, "SELECT CONCAT(user, '@', host) FROM information_schema.processlist WHERE command LIKE 'Binlog Dump%' ORDER BY 1")
+	f.Check(len(readers) == 0, pb.Finding_ADVICE, "readers of the binary log", "none is connected",
+		strings.Join(readers, ", ")+": the log has a branch's rows from its prepare on, and tools such as gh-ost and Debezium may apply them even if it is rolled back",
+		"replicas are safe; keep other readers away from tables that distributed transactions write")
+	return err
+}
+
+// CheckSettings checks the server's version and global variables.
+func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
+	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
+	flush := v["innodb_flush_log_at_trx_commit"]
+
+	// Before these versions, MariaDB rolled a prepared branch back when its session ended, and XA in MySQL was not safe against crashes.
+	if s.MariaDB && !s.atLeast(10, 5) || !s.MariaDB && !s.atLeast(8, 0, 30) {
+		f.Check(false, broken, "version", "", s.Version+" may lose prepared branches", "upgrade the server to MariaDB 10.5 or MySQL 8.0.30, or newer")
+	} else {
+		f.Check(s.MariaDB || !s.atLeast(9), advice, "version", s.Version,
+			s.Version+": XA RECOVER, which the participant runs every few seconds, has crashed MySQL 9.6.0 under load", "use MySQL 8.4")
+	}
+
+	f.Check(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera")
+	f.Check(!isOn(v["read_only"]) && !isOn(v["super_read_only"]), broken, "read_only", "writable",
+		"the server is read-only (a replica?)", "use the DSN of the primary")
+	f.Check(flush == "1", broken, "innodb_flush_log_at_trx_commit", "1",
+		flush+": a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+	f.Check(!isOn(v["log_bin"]) || v["sync_binlog"] == "1", advice, "sync_binlog", "1, or no binary log",
+		v["sync_binlog"]+": after a machine crash, replicas and recovery may miss branches", "SET GLOBAL sync_binlog = 1")
+	f.Check(!isOn(v["log_bin"]) || v["binlog_format"] != "STATEMENT", broken, "binlog_format", "ROW, MIXED, or no binary log",
+		"STATEMENT: the agent cannot write under READ COMMITTED", "SET GLOBAL binlog_format = ROW")
+	if !s.MariaDB {
+		f.Check(isOn(v["xa_detach_on_prepare"]), advice, "xa_detach_on_prepare", "ON",
+			"OFF: only users with SESSION_VARIABLES_ADMIN can take part in interactive transactions", "SET PERSIST xa_detach_on_prepare = ON")
+	}
+	return f
+}
+
+func isOn(value string) bool { return value == "ON" || value == "1" }

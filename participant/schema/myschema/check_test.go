@@ -1,0 +1,26 @@
+package myschema
+
+import (
+	"testing"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+func TestSupportedVersions(t *testing.T) {
+	for want, versions := range map[pb.Finding_Level][]string{
+		pb.Finding_BROKEN: {"10.4.32-MariaDB", "5.5.5-10.3.1-MariaDB-log", "5.7.44-log", "8.0.29"},
+		pb.Finding_FINE:   {"10.5.0-MariaDB", "10.11.19-MariaDB-0+deb12u1", "11.4.2-MariaDB", "8.0.30", "8.4.0-commercial"},
+		pb.Finding_ADVICE: {"9.6.0"},
+	} {
+		for _, version := range versions {
+			s, err := parseVersion(version)
+			if got := s.CheckSettings(nil)[0]; err != nil || got.GetLevel() != want {
+				t.Errorf("%s: %v, %v; want %s", version, got, err, want)
+			}
+		}
+	}
+
+	if _, err := parseVersion("ten"); err == nil {
+		t.Error("an invalid version was accepted")
+	}
+}

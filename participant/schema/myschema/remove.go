@@ -1,0 +1,165 @@
+package myschema
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
+)
+
+func (a *admin) StopBranches(ctx context.Context) error {
+	s := a.server
+	if err := a.checkPrivileges(ctx); err != nil {
+		return err
+	}
+	if err := a.lock(ctx); err != nil {
+		return err
+	}
+
+	installed, err := s.readInstalled(ctx, a.conn)
+	if err != nil {
+		return err
+	}
+	if installed.Version == 0 {
+		return fmt.Errorf("the database %s is not set up, so there is nothing to remove", s.Database)
+	}
+	if _, err := a.source.Pending(installed); err != nil {
+		return err
+	}
+
+	others, err := a.otherTables(ctx)
+	if err != nil {
+		return err
+	}
+	if len(others) > 0 {
+		return fmt.Errorf("the database %s will be dropped, but has tables that are not Concordat's: move %s elsewhere", s.Journal(), strings.Join(others, ", "))
+	}
+
+	return a.exec(ctx, "UPDATE "+s.Table("concordat_owner")+" SET closed = TRUE")
+}
+
+// branches returns the XIDs of this database's prepared branches, and the number of its markers.
+func (a *admin) branches(ctx context.Context) (xids []string, markers int, err error) {
+	s := a.server
+	clusters, err := pairs(ctx, a.conn, "SELECT name, cluster_id FROM "+s.Table("concordat_participant"))
+	if err != nil {
+		return nil, 0, err
+	}
+
+	// XA RECOVER covers the whole server. An application's branch is ours if it has a marker, which only a dirty read sees.
+	if err := a.exec(ctx, "SET SESSION TRANSACTION ISOLATION LEVEL READ UNCOMMITTED"); err != nil {
+		return nil, 0, err
+	}
+	marked, err := column(ctx, a.conn, "SELECT branch FROM "+s.Table("concordat_marker"))
+	if err != nil {
+		return nil, 0, err
+	}
+
+	var length int
+	var name []byte
+	err = each(ctx, a.conn, "XA RECOVER", []any{new(any), &length, new(any), &name}, func() {
+		gtrid, bqual := name[:length], name[length:]
+		ours := slices.Contains(marked, fmt.Sprintf("%s:%s", gtrid, bqual))
+		for participant, cluster := range clusters {
+			_, owner := sqlbranch.Owner{Cluster: cluster, Participant: participant, Database: s.Database}.ParseXID(gtrid, bqual)
+			ours = ours || owner == sqlbranch.Ours
+		}
+		if ours {
+			xids = append(xids, fmt.Sprintf("X'%x',X'%x'", gtrid, bqual))
+		}
+	})
+	return xids, len(marked), err
+}
+
+func (a *admin) Abandon(ctx context.Context) error {
+	xids, _, err := a.branches(ctx)
+	if err != nil {
+		return err
+	}
+	for _, xid := range xids {
+		if err := a.exec(ctx, "XA ROLLBACK "+xid); err != nil && errorNumber(err) != errXARolledBack {
+			return fmt.Errorf("roll back %s: %w", xid, err)
+		}
+	}
+	return a.exec(ctx, "DELETE FROM "+a.server.Table("concordat_marker"))
+}
+
+func (a *admin) obstacles(ctx context.Context) ([]string, error) {
+	xids, markers, err := a.branches(ctx)
+	return schema.Obstacles(xids, markers), err
+}
+
+func (a *admin) Drop(ctx context.Context) ([]string, error) {
+	// The locks of dropBranchTables would keep the agent from settling branches, so look without them first.
+	obstacles, err := a.obstacles(ctx)
+	if err == nil && len(obstacles) == 0 {
+		obstacles, err = a.dropBranchTables(ctx)
+	}
+	if errorNumber(err) == errLockTimeout {
+		return []string{"a running transaction uses Concordat's tables"}, nil
+	}
+	if err != nil || len(obstacles) > 0 {
+		return obstacles, err
+	}
+
+	if err := a.dropRest(ctx); err != nil {
+		return nil, fmt.Errorf("the removal is incomplete; run %s, and then this command again: %w", schema.SetupCommand, err)
+	}
+	return nil, nil
+}
+
+// dropBranchTables drops the tables that branches write, unless one has. A branch that began before StopBranches can
+// still prepare, but not while these are locked. Without them it fails, and its transaction rolls back.
+func (a *admin) dropBranchTables(ctx context.Context) ([]string, error) {
+	var tables []string
+	for _, name := range []string{"migration", "marker", "entry", "participant"} {
+		tables = append(tables, a.server.Table("concordat_"+name))
+	}
+	if err := a.exec(ctx, "LOCK TABLES "+strings.Join(tables, " WRITE, ")+" WRITE"); err != nil {
+		return nil, err
+	}
+	defer func() { _ = a.exec(ctx, "UNLOCK TABLES") }() // fails only if the session has ended
+
+	if obstacles, err := a.obstacles(ctx); err != nil || len(obstacles) > 0 {
+		return obstacles, err
+	}
+	return nil, a.exec(ctx, "DROP TABLE "+strings.Join(tables, ", "))
+}
+
+// dropRest drops the database, the role, and the grants, which would outlive their database.
+func (a *admin) dropRest(ctx context.Context) error {
+	s := a.server
+	if err := a.exec(ctx, "DROP DATABASE "+Quote(s.Journal()), "DROP ROLE IF EXISTS "+s.Role()); err != nil {
+		return err
+	}
+
+	var statements []string
+	var account Account
+	var database, table string
+	revoke := func() {
+		object := "*"
+		if table != "" {
+			object = Quote(table)
+		}
+		statements = append(statements, fmt.Sprintf("REVOKE ALL PRIVILEGES ON %s.%s FROM %s", Quote(database), object, account))
+	}
+	err := each(ctx, a.conn, "SELECT User, Host, Db, Table_name FROM mysql.tables_priv WHERE Db = ?"+
+		" UNION ALL SELECT User, Host, Db, '' FROM mysql.db WHERE Db = ? OR Db = ? AND User = ?",
+		[]any{&account.Name, &account.Host, &database, &table}, revoke, s.Journal(), s.Journal(), s.Database, schema.DefaultAgentUser)
+	if err != nil {
+		return err
+	}
+
+	// The agent's user has a grant on each database that it serves.
+	unused, err := a.accounts(ctx, "SELECT User, Host FROM mysql.db WHERE User = ? GROUP BY User, Host HAVING MIN(Db = ?)", schema.DefaultAgentUser, s.Database)
+	if err != nil {
+		return err
+	}
+	for _, agent := range unused {
+		statements = append(statements, "DROP USER "+agent.String())
+	}
+	return a.exec(ctx, statements...)
+}

@@ -1,0 +1,171 @@
+package myschema
+
+import (
+	"context"
+	"crypto/sha256"
+	"database/sql"
+	"errors"
+	"fmt"
+	"net"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/go-sql-driver/mysql"
+
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema"
+)
+
+// Server describes a server, and the database and user of a session.
+type Server struct {
+	Version  string
+	MariaDB  bool
+	Database string // the application's, as the server names it
+	User     Account
+	numbers  [3]int
+}
+
+// ReadServer describes what db is connected to. It needs no privileges.
+func ReadServer(ctx context.Context, db Querier) (Server, error) {
+	var version, database, user string
+	if err := db.QueryRowContext(ctx, "SELECT VERSION(), COALESCE(DATABASE(), ''), CURRENT_USER()").Scan(&version, &database, &user); err != nil {
+		return Server{}, err
+	}
+	s, err := parseVersion(version)
+	s.Database, s.User = database, parseAccount(user)
+	return s, err
+}
+
+// parseVersion parses VERSION(), such as 10.11.19-MariaDB-…, 5.5.5-10.11.19-MariaDB or 8.4.2.
+func parseVersion(version string) (Server, error) {
+	s := Server{Version: version, MariaDB: strings.Contains(strings.ToLower(version), "mariadb")}
+	if s.MariaDB {
+		version = strings.TrimPrefix(version, "5.5.5-") // for old clients
+	}
+	if _, err := fmt.Sscanf(version, "%d.%d.%d", &s.numbers[0], &s.numbers[1], &s.numbers[2]); err != nil {
+		return s, fmt.Errorf("cannot parse the server version %q", s.Version)
+	}
+	return s, nil
+}
+
+func (s Server) atLeast(numbers ...int) bool { return slices.Compare(s.numbers[:], numbers) >= 0 }
+
+// Journal returns the name of Concordat's database. The libraries derive it in the same way.
+func (s Server) Journal() string { return "concordat_" + s.Database }
+
+// Table returns the quoted, full name of one of Concordat's tables or procedures.
+func (s Server) Table(name string) string { return Quote(s.Journal()) + "." + name }
+
+// plainName matches a name that needs no quotes and, with the prefix, fits the 32 characters of a role in MySQL.
+var plainName = regexp.MustCompile(`^\w{1,22}$`)
+
+// Role returns the role that has the agent's privileges. It needs no quotes.
+func (s Server) Role() string {
+	if plainName.MatchString(s.Database) {
+		return s.Journal()
+	}
+	return fmt.Sprintf("concordat_%.8x", sha256.Sum256([]byte(s.Database)))
+}
+
+// Account is a user or a role. MariaDB's roles have no host.
+type Account struct{ Name, Host string }
+
+// parseAccount parses NAME or NAME@HOST.
+func parseAccount(text string) Account {
+	if at := strings.LastIndex(text, "@"); at >= 0 {
+		return Account{text[:at], text[at+1:]}
+	}
+	return Account{Name: text}
+}
+
+// String quotes the account for GRANT.
+func (a Account) String() string {
+	if a.Host == "" {
+		return Quote(a.Name)
+	}
+	return Quote(a.Name) + "@" + Quote(a.Host)
+}
+
+// Quote quotes an identifier.
+func Quote(name string) string { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
+
+// ErrDSN is returned for an invalid DSN. It never quotes the DSN.
+var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
+
+// WithAdvice adds to the error of the first connection what an administrator can do about it.
+func WithAdvice(err error, cfg *mysql.Config) error {
+	_, unknownNetwork := errors.AsType[net.UnknownNetworkError](err)
+	_, unreachable := errors.AsType[net.Error](err)
+	switch number := errorNumber(err); {
+	case unknownNetwork: // its name may be a part of the password
+		return ErrDSN
+	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
+		return participant.Transient(fmt.Errorf("%w; check the DSN, or start the server, as with 'sudo systemctl start mariadb' (or mysql)", err))
+	case unreachable, errors.Is(err, mysql.ErrInvalidConn):
+		return participant.Transient(err)
+	case number == errAccessDenied, number == errNoPassword, number == errDatabaseDenied:
+		return fmt.Errorf("%w; check the DSN's user, password and database. An agent gets its user from %s", err, schema.SetupCommand)
+	case number == errNoSuchDatabase:
+		return fmt.Errorf("%w; check the DSN or, as an administrator, run: CREATE DATABASE %s;", err, Quote(cfg.DBName))
+	}
+	return err
+}
+
+// Error numbers of MariaDB and MySQL.
+const (
+	errDatabaseDenied = 1044
+	errAccessDenied   = 1045
+	errNoSuchDatabase = 1049
+	errTableDenied    = 1142
+	errNoSuchTable    = 1146
+	errLockTimeout    = 1205
+	errXARolledBack   = 1402
+	errNoPassword     = 1698 // access denied
+)
+
+// errorNumber returns the number of a database error, or 0 for any other err.
+func errorNumber(err error) uint16 {
+	if e, ok := errors.AsType[*mysql.MySQLError](err); ok {
+		return e.Number
+	}
+	return 0
+}
+
+// Querier is a *sql.DB or *sql.Conn.
+type Querier interface {
+	QueryContext(ctx context.Context, query string, args ...any) (*sql.Rows, error)
+	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
+}
+
+// each scans every row of a query into dest and then calls f.
+func each(ctx context.Context, db Querier, query string, dest []any, f func(), args ...any) error {
+	rows, err := db.QueryContext(ctx, query, args...)
+	if err != nil {
+		return err
+	}
+	defer rows.Close()
+
+	for rows.Next() {
+		if err := rows.Scan(dest...); err != nil {
+			return err
+		}
+		f()
+	}
+	return rows.Err()
+}
+
+// column returns the values of a query with one column.
+func column(ctx context.Context, db Querier, query string, args ...any) (values []string, err error) {
+	var value string
+	err = each(ctx, db, query, []any{&value}, func() { values = append(values, value) }, args...)
+	return values, err
+}
+
+// pairs maps the first column of a query to the second.
+func pairs(ctx context.Context, db Querier, query string) (map[string]string, error) {
+	found := map[string]string{}
+	var key, value string
+	return found, each(ctx, db, query, []any{&key, &value}, func() { found[key] = value })
+}

@@ -1,0 +1,217 @@
+// Package pgschema is package schema for PostgreSQL. It is not public: its API may change in any release.
+//
+// Its functions expect a session that has run SafePath.
+package pgschema
+
+import (
+	"context"
+	"embed"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+//go:embed migrations routines.sql
+var files embed.FS
+
+// Current is the schema of this release.
+var Current = schema.MustLoad(files)
+
+// SafePath must be the first statement of a session. The owner of a database chooses the search path of all its
+// sessions, and could so replace any function or operator by one that runs with our privileges. SET calls neither.
+const SafePath = "SET search_path = pg_catalog, pg_temp"
+
+// ownerRole owns the schema. It cannot log in and owns nothing else, so routines with SECURITY DEFINER can reach only
+// Concordat's tables.
+const ownerRole = "concordat_owner"
+
+// sqlCanBecome returns the condition that the row r of pg_roles can act as a role anyway, and so gains nothing if
+// that role runs its code. Before PostgreSQL 16, CREATEROLE lets a role grant itself every role but a superuser.
+func sqlCanBecome(role string) string {
+	return `(pg_has_role(r.oid, ` + role + `, 'MEMBER') OR r.rolcreaterole AND current_setting('server_version_num')::int < 160000
+	AND NOT (SELECT rolsuper FROM pg_roles WHERE rolname = ` + role + `))`
+}
+
+// sqlWeakerOwners lists the roles that could put code into the schema, and are weaker than the session's user.
+var sqlWeakerOwners = `WITH schema AS (SELECT * FROM pg_namespace WHERE nspname = 'concordat'),
+tables AS (SELECT oid, relowner, relacl FROM pg_class WHERE relnamespace = (SELECT oid FROM schema)),
+owners (role) AS (
+	SELECT nspowner FROM schema
+	UNION SELECT relowner FROM tables
+	UNION SELECT proowner FROM pg_proc WHERE pronamespace = (SELECT oid FROM schema)
+		OR oid IN (SELECT tgfoid FROM pg_trigger WHERE tgrelid IN (SELECT oid FROM tables))
+	UNION SELECT grantee FROM schema, aclexplode(nspacl) WHERE privilege_type = 'CREATE'
+	UNION SELECT grantee FROM tables, aclexplode(relacl) WHERE privilege_type = 'TRIGGER')
+SELECT ARRAY(
+	SELECT r.rolname::text FROM owners, pg_roles r
+	WHERE pg_has_role(r.oid, role, 'MEMBER') AND (r.rolcanlogin OR r.rolname <> '` + ownerRole + `') AND NOT ` + sqlCanBecome("session_user") + `
+	UNION SELECT 'PUBLIC' FROM owners WHERE role = 0 ORDER BY 1),
+	EXISTS (SELECT FROM schema), session_user`
+
+// readInstalled returns the schema's version. It first checks the owners, because even a SELECT runs their code: a table
+// may be a view, or have a policy.
+func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Installed, err error) {
+	var weaker []string
+	var exists bool
+	var user string
+	if err := conn.QueryRow(ctx, sqlWeakerOwners, pgx.QueryExecModeExec).Scan(&weaker, &exists, &user); err != nil || !exists {
+		return installed, err
+	}
+	if len(weaker) > 0 {
+		return installed, fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
+			"If that comes from a grant (CREATE, TRIGGER, or the role %s), revoke it. "+
+			"Otherwise run 'concordat database remove' with the owner's DSN, and then %s with an administrator's",
+			strings.Join(weaker, ", "), user, ownerRole, schema.SetupCommand)
+	}
+
+	err = conn.QueryRow(ctx, `SELECT coalesce(max(version), 0), coalesce(max(oldest_agent), 0) FROM concordat.migration`, pgx.QueryExecModeExec).
+		Scan(&installed.Version, &installed.OldestAgent)
+	switch codeOf(err) {
+	case insufficientPrivilege:
+		err = fmt.Errorf("%w and --agent-user %s", schema.ErrNotSetUp, user)
+	case undefinedTable:
+		err = fmt.Errorf("the database has a schema concordat that %s has not created: rename or drop it, and run that command", schema.SetupCommand)
+	}
+	return installed, err
+}
+
+// Verify returns an error unless an agent of this release can use the schema safely.
+func Verify(ctx context.Context, conn *pgx.Conn) error {
+	installed, err := readInstalled(ctx, conn)
+	if err != nil {
+		return err
+	}
+	return Current.Fits(installed)
+}
+
+// isUpToDate reports whether the database has the tables and routines of source, or a later version.
+func isUpToDate(ctx context.Context, conn *pgx.Conn, source schema.Source, installed schema.Installed) (same bool, err error) {
+	if installed.Version != source.Version() {
+		return installed.Version > source.Version(), nil
+	}
+
+	var bodies []string
+	for pair := range slices.Chunk(strings.Split(source.Routines, "$$")[1:], 2) { // a body, and the text after it
+		bodies = append(bodies, pair[0])
+	}
+	err = conn.QueryRow(ctx, `SELECT $1::text[] <@ ARRAY(SELECT prosrc FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace)`, bodies).Scan(&same)
+	return same, err
+}
+
+// Diagnose adds findings about the schema, and reports whether it is complete.
+func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (complete bool, err error) {
+	installed, err := readInstalled(ctx, conn)
+	if err == nil {
+		err = Current.Fits(installed)
+	}
+	if err != nil {
+		return false, err
+	}
+
+	if complete, err = isUpToDate(ctx, conn, Current, installed); err != nil {
+		return false, err
+	}
+	f.Check(complete, pb.Finding_BROKEN, "schema concordat", fmt.Sprint("version ", installed.Version),
+		"a routine is missing or was changed", "run "+schema.SetupCommand)
+
+	return complete, checkPublications(ctx, conn, f, pb.Finding_ADVICE, "")
+}
+
+// checkPublications looks for logical replication of Concordat's tables.
+func checkPublications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings, level pb.Finding_Level, then string) error {
+	var names []string
+	err := conn.QueryRow(ctx, `SELECT ARRAY(SELECT pubname::text FROM pg_publication WHERE puballtables
+	UNION SELECT pubname::text FROM pg_publication_tables WHERE schemaname = 'concordat' ORDER BY 1)`).Scan(&names)
+	if err != nil {
+		return err
+	}
+
+	f.Check(len(names) == 0, level, "logical replication", "no publication includes Concordat's tables",
+		"the publication "+strings.Join(names, ", ")+" includes Concordat's tables, and a subscriber that lacks them stops replicating all tables",
+		"publish only your own tables or schemas, or run "+schema.SetupCommand+" on each subscriber"+then)
+	return nil
+}
+
+// minVersion is the oldest supported major version.
+const minVersion = 14 // for pg_terminate_backend with a timeout, client_connection_check_interval
+
+// positionFunctions identify the server and its place in the WAL. Some managed services withhold them.
+var positionFunctions = []string{
+	"pg_control_system()", "pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_current_wal_flush_lsn()", "pg_walfile_name(pg_lsn)",
+}
+
+// CheckServer returns the reasons why the roles cannot use the server. A role that does not exist yet counts as PUBLIC.
+func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems []error, err error) {
+	var version, prepared int
+	var standby bool
+	var withheld []string
+	err = conn.QueryRow(ctx, `SELECT current_setting('server_version_num')::int, current_setting('max_prepared_transactions')::int, pg_is_in_recovery(),
+	ARRAY(SELECT DISTINCT f FROM unnest($1::text[]) f, unnest($2::name[]) role LEFT JOIN pg_roles ON rolname = role
+		WHERE has_function_privilege(coalesce(rolname, 'public'), to_regprocedure(f), 'EXECUTE') IS NOT TRUE ORDER BY f)`,
+		positionFunctions, roles).Scan(&version, &prepared, &standby, &withheld)
+	if err != nil {
+		return nil, fmt.Errorf("read the server's settings: %w", err)
+	}
+	problems = checkSettings(version, prepared, standby)
+
+	const needed = "Concordat needs %s to notice a restore or failover, and the server withholds that, as some managed services do"
+	if len(withheld) > 0 {
+		return append(problems, fmt.Errorf(needed+"; if yours allows it, as an administrator, run: GRANT EXECUTE ON FUNCTION %[1]s TO PUBLIC;",
+			strings.Join(withheld, ", "))), nil
+	}
+	if standby {
+		return problems, nil
+	}
+
+	// A service may also grant a function, and let it fail.
+	_, err = conn.Exec(ctx, "SELECT pg_control_system(), pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_insert_lsn(), pg_current_wal_flush_lsn()")
+	if err != nil && !conn.IsClosed() {
+		return append(problems, fmt.Errorf(needed+": %v", strings.Join(positionFunctions, ", "), err)), nil
+	}
+	return problems, err
+}
+
+// checkSettings is a part of CheckServer. version is the server_version_num.
+func checkSettings(version, prepared int, standby bool) (problems []error) {
+	if version/10000 < minVersion {
+		problems = append(problems, fmt.Errorf("PostgreSQL %d is too old: %d or newer is needed", version/10000, minVersion))
+	}
+	if standby {
+		problems = append(problems, participant.Transient(errors.New("the server is a standby and cannot prepare transactions: "+
+			"use the primary's address, or list several hosts with target_session_attrs=read-write")))
+	}
+	if prepared == 0 {
+		problems = append(problems, errors.New("max_prepared_transactions is 0, so nothing can be prepared. Raise it, on standbys first: "+
+			"in postgresql.conf (on Debian, 'pg_conftool set max_prepared_transactions 200') or, "+
+			"as an administrator, run: ALTER SYSTEM SET max_prepared_transactions = 200; and then restart the server"))
+	}
+	return problems
+}
+
+// SQLSTATEs.
+const (
+	dependentObjects      = "2BP01"
+	deadlockDetected      = "40P01"
+	insufficientPrivilege = "42501"
+	undefinedTable        = "42P01"
+	lockNotAvailable      = "55P03"
+)
+
+// codeOf returns the SQLSTATE of err, or "".
+func codeOf(err error) string {
+	if e, ok := errors.AsType[*pgconn.PgError](err); ok {
+		return e.Code
+	}
+	return ""
+}
+
+func quoteName(name string) string { return pgx.Identifier{name}.Sanitize() }

@@ -1,0 +1,104 @@
+package pgschema
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
+	"github.com/jackc/pgx/v5/pgxpool"
+
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema"
+)
+
+// These errors never quote the DSN: any part of it may be a part of the password.
+var (
+	errDSN = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
+		"write postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded, or host=… user=… dbname=…")
+	errAt = errors.New("the DSN contains more than one @: write %40 for @ and %2F for / in the user name and the password, " +
+		"or keep the password in a file (--password-file)")
+)
+
+// ParseDSN returns a configuration whose sessions begin with SafePath.
+func ParseDSN(dsn string) (*pgxpool.Config, error) {
+	if _, rest, _ := strings.Cut(dsn, "://"); strings.HasPrefix(dsn, "postgres") {
+		// As in libpq, the first @ ends the password unless a / precedes it.
+		if i := strings.IndexAny(rest, "@/"); i >= 0 && strings.Contains(rest[i+1:], "@") {
+			return nil, errAt // otherwise part of the password would be resolved as a host name
+		}
+	}
+	config, err := pgxpool.ParseConfig(dsn)
+	if err != nil {
+		return nil, errDSN
+	}
+
+	targetSessionAttrs := config.ConnConfig.ValidateConnect // it calls a function too
+	config.ConnConfig.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
+		if err := conn.Exec(ctx, SafePath).Close(); err != nil || targetSessionAttrs == nil {
+			return err
+		}
+		return targetSessionAttrs(ctx, conn)
+	}
+	return config, nil
+}
+
+// ConnectError explains a failed connect. It is transient if the server is unreachable, starting or full.
+func ConnectError(err error) error {
+	if participant.IsTransient(err) { // the password could not be read
+		return err
+	}
+	e, isPgError := errors.AsType[*pgconn.PgError](err)
+	_, network := errors.AsType[net.Error](err)
+	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
+	switch {
+	case isPgError:
+	case !network && (untrusted || strings.Contains(err.Error(), "server refused TLS")):
+		return fmt.Errorf("TLS failed: check sslmode and sslrootcert in the DSN, and the server's certificate: %v", err)
+	default:
+		return participant.Transient(fmt.Errorf("the server cannot be reached: %w", err))
+	}
+	switch e.Code {
+	case "28P01", "28000":
+		return fmt.Errorf("the server refuses the role or its password (%s): check the DSN and pg_hba.conf", e.Message)
+	case "3D000":
+		return fmt.Errorf("the database does not exist (%s): check the DSN", e.Message)
+	case insufficientPrivilege:
+		return fmt.Errorf("the role may not connect (%s)", e.Message)
+	case "42704", "22023", "08P01":
+		if e.Code != "08P01" || strings.HasPrefix(e.Message, "unsupported startup parameter") { // from pgbouncer
+			// Do not name the setting: it may be the rest of a password that contains a space.
+			return fmt.Errorf("the server or pooler rejects a setting that the DSN or PGOPTIONS specifies (%s)", e.Code)
+		}
+	}
+	unknown := strings.HasPrefix(e.Message, "no such") || e.Message == "bouncer config error" // pgbouncer: unknown database or user
+	// These classes are about connections, resources, a start or shutdown, and the disk.
+	if slices.Contains([]string{"08", "53", "57", "58"}, fmt.Sprintf("%.2s", e.Code)) && !unknown || e.Code == lockNotAvailable {
+		return participant.Transient(fmt.Errorf("the server refuses the connection: %w", err))
+	}
+	return fmt.Errorf("the server refuses the connection: %v", err)
+}
+
+// WithAdvice is ConnectError with what an administrator can do about it.
+func WithAdvice(err error, c *pgx.ConnConfig) error {
+	role, database, advice := quoteName(c.User), quoteName(cmp.Or(c.Database, c.User)), ""
+	switch e, _ := errors.AsType[*pgconn.PgError](err); {
+	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
+		advice = "; check the DSN, or start the server, as with 'sudo systemctl start postgresql'"
+	case e == nil:
+	case e.Code == "28P01", e.Code == "28000":
+		advice = "; an agent gets its role from " + schema.SetupCommand + ". If another role is missing, put its password in place of *** and, as an administrator, run: CREATE ROLE " + role + " LOGIN PASSWORD '***';"
+	case e.Code == "3D000":
+		advice = " or, as an administrator, run: CREATE DATABASE " + database + " OWNER " + role + ";"
+	case e.Code == insufficientPrivilege:
+		advice = "; as an administrator, run: GRANT CONNECT ON DATABASE " + database + " TO " + role + ";"
+	}
+	return fmt.Errorf("%w%s", ConnectError(err), advice)
+}

@@ -1,0 +1,140 @@
+package pgschema
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/receipt"
+)
+
+func (a *admin) StopBranches(ctx context.Context) error {
+	if err := a.lock(ctx); err != nil {
+		return err
+	}
+	installed, err := readInstalled(ctx, a.conn)
+	if err != nil {
+		return err
+	}
+	if installed.Version == 0 {
+		return errors.New("the database has no schema concordat, so there is nothing to remove")
+	}
+	if _, err := a.source.Pending(installed); err != nil {
+		return err
+	}
+
+	// The agent's role could close the database, and then not finish.
+	var owns bool
+	if err := a.conn.QueryRow(ctx, `SELECT pg_has_role(nspowner, 'USAGE') FROM pg_namespace WHERE nspname = 'concordat'`).Scan(&owns); err != nil {
+		return err
+	}
+	if !owns {
+		return errors.New("this role does not own the schema concordat: use the DSN of a superuser, or of the role that ran the setup")
+	}
+
+	_, err = a.conn.Exec(ctx, "UPDATE concordat.participant SET closed = true")
+	return err
+}
+
+// prepared maps Concordat's prepared branches in this database to their roles. Their names need no escaping.
+func (a *admin) prepared(ctx context.Context) (roles map[string]string, err error) {
+	err = a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(gid, coalesce(owner, current_user)), '{}') FROM pg_prepared_xacts
+WHERE database = current_database() AND gid ~ '^[A-Za-z0-9._:-]+$'`).Scan(&roles)
+
+	maps.DeleteFunc(roles, func(gid, _ string) bool {
+		_, isApplication := receipt.ParseBranch(gid)
+		_, owner := sqlbranch.Owner{}.ParseGID(gid)
+		return !isApplication && owner == sqlbranch.Foreign
+	})
+	return roles, err
+}
+
+func (a *admin) Abandon(ctx context.Context) error {
+	roles, err := a.prepared(ctx)
+	if err != nil {
+		return err
+	}
+	for gid, role := range roles {
+		for _, statement := range []string{"SET ROLE " + quoteName(role), "ROLLBACK PREPARED '" + gid + "'", "RESET ROLE"} {
+			if _, err := a.conn.Exec(ctx, statement); err != nil {
+				return fmt.Errorf("roll back %s as the role %s: %w", gid, role, err)
+			}
+		}
+	}
+
+	_, err = a.conn.Exec(ctx, "DELETE FROM concordat.marker")
+	return err
+}
+
+func (a *admin) obstacles(ctx context.Context) ([]string, error) {
+	roles, err := a.prepared(ctx)
+	if err != nil {
+		return nil, err
+	}
+	var markers int
+	err = a.conn.QueryRow(ctx, "SELECT count(*) FROM concordat.marker").Scan(&markers)
+	return schema.Obstacles(slices.Sorted(maps.Keys(roles)), markers), err
+}
+
+// sqlDrop drops the schema without CASCADE, which would take an application's view on our tables with it.
+const sqlDrop = `DO $$ BEGIN
+	EXECUTE (SELECT coalesce('DROP ROUTINE ' || string_agg(oid::regprocedure::text, ', '), '') FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace);
+	DROP TABLE concordat.migration, concordat.participant, concordat.entry, concordat.overlay, concordat.marker;
+	DROP SCHEMA concordat;
+END $$`
+
+func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
+	// The locks below would keep the agent from settling branches, so look without them first.
+	if obstacles, err = a.obstacles(ctx); err != nil || len(obstacles) > 0 {
+		return obstacles, err
+	}
+
+	err = pgx.BeginFunc(ctx, a.conn, func(tx pgx.Tx) (err error) {
+		// A branch whose snapshot is older than StopBranches can still prepare. But it must write to one of these tables.
+		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '500ms'; LOCK concordat.migration, concordat.marker, concordat.entry"); err != nil {
+			return err
+		}
+		if obstacles, err = a.obstacles(ctx); err != nil || len(obstacles) > 0 {
+			return err
+		}
+
+		// The database's owner could create another schema of this name. Agents check the owner when they connect.
+		if _, err := tx.Exec(ctx, "SELECT pg_terminate_backend(pid)"+sqlAgentSessions); err != nil {
+			return fmt.Errorf("no branch is left, but the agents' sessions cannot be ended; stop the agents and repeat this command: %w", err)
+		}
+		_, err = tx.Exec(ctx, sqlDrop)
+		return err
+	})
+
+	switch code := codeOf(err); {
+	case code == lockNotAvailable, code == deadlockDetected:
+		return []string{"a running transaction uses Concordat's tables"}, nil
+	case err != nil, len(obstacles) > 0:
+		return obstacles, err
+	}
+	return nil, a.dropRoles(ctx)
+}
+
+// dropRoles drops the roles that setup creates, unless another database needs them, or another administrator has created them.
+func (a *admin) dropRoles(ctx context.Context) error {
+	for _, statement := range []string{
+		`DO $$ BEGIN
+			EXECUTE format('REVOKE CONNECT ON DATABASE %I FROM ` + schema.DefaultAgentUser + `', current_database());
+		EXCEPTION WHEN undefined_object THEN NULL;
+		END $$`,
+		"DROP ROLE IF EXISTS " + schema.DefaultAgentUser,
+		"DROP ROLE IF EXISTS " + ownerRole,
+	} {
+		_, err := a.conn.Exec(ctx, statement)
+		if code := codeOf(err); err != nil && code != dependentObjects && code != insufficientPrivilege {
+			return fmt.Errorf("the schema is removed, but not its roles: %w", err)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,308 @@
+package pgschema
+
+import (
+	"cmp"
+	"context"
+	"crypto/hmac"
+	"crypto/pbkdf2"
+	"crypto/rand"
+	"crypto/sha256"
+	"encoding/base64"
+	"errors"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// admin implements schema.Admin.
+type admin struct {
+	conn   *pgx.Conn
+	source schema.Source
+}
+
+// Connect opens a session that installs source. If a retry may succeed, the error is participant.Transient.
+func Connect(ctx context.Context, dsn string, source schema.Source) (schema.Admin, error) {
+	pool, err := ParseDSN(dsn)
+	if err != nil {
+		return nil, err
+	}
+	config := pool.ConnConfig
+	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 10*time.Second)
+	config.DefaultQueryExecMode = pgx.QueryExecModeDescribeExec
+	conn, err := pgx.ConnectConfig(ctx, config)
+	if err != nil {
+		return nil, WithAdvice(err, config)
+	}
+
+	// Applications queue behind a statement that waits for a lock, so it must not wait long.
+	a := &admin{conn, source}
+	_, err = conn.Exec(ctx, "SET lock_timeout = '5s'; SET jit = off; SET standard_conforming_strings = on; SET client_encoding = 'UTF8'; "+
+		"SET default_transaction_isolation = 'read committed'; SET default_transaction_read_only = off")
+	if err != nil {
+		return nil, errors.Join(err, a.Close())
+	}
+	return a, nil
+}
+
+func (a *admin) Close() error { return a.conn.Close(context.Background()) }
+
+// sqlAgentSessions selects the sessions of the database's agents.
+const sqlAgentSessions = ` FROM pg_stat_activity WHERE datname = current_database() AND starts_with(application_name, 'concordat:') AND pid <> pg_backend_pid()`
+
+func (a *admin) Inspect(ctx context.Context) (state schema.State, err error) {
+	if state.Installed, err = readInstalled(ctx, a.conn); err != nil || state.Version == 0 {
+		return state, err
+	}
+	if state.UpToDate, err = isUpToDate(ctx, a.conn, a.source, state.Installed); err != nil {
+		return state, err
+	}
+	err = a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(name, cluster_id), '{}'), EXISTS (SELECT`+sqlAgentSessions+`) FROM concordat.participant`).
+		Scan(&state.Clusters, &state.AgentConnected)
+	return state, err
+}
+
+// lock keeps other setups and removals out until the session ends.
+func (a *admin) lock(ctx context.Context) error {
+	const key int64 = 0x636f6e636f726461 // "concorda"
+	if _, err := a.conn.Exec(ctx, "SELECT pg_advisory_lock($1)", key); err != nil {
+		return fmt.Errorf("wait for another setup or removal of this database: %w", err)
+	}
+	return nil
+}
+
+// role is what a plan needs to know about a role.
+type role struct {
+	name                            string
+	exists, superuser, createsRoles bool
+	usable                          bool // the administrator has its privileges
+	grantable                       bool // the administrator may grant it
+	trustsAdmin                     bool // see sqlCanBecome
+}
+
+func (r role) String() string { return quoteName(r.name) }
+
+func (a *admin) readRole(ctx context.Context, name string) (role, error) {
+	r := role{name: name}
+	err := a.conn.QueryRow(ctx, `SELECT true, t.rolsuper, t.rolsuper OR t.rolcreaterole, pg_has_role(t.oid, 'USAGE'),
+	pg_has_role(t.oid, 'MEMBER WITH ADMIN OPTION') OR r.rolcreaterole AND current_setting('server_version_num')::int < 160000, `+sqlCanBecome("t.rolname")+`
+FROM pg_roles t, pg_roles r WHERE t.rolname = $1 AND r.rolname = current_user`, name).
+		Scan(&r.exists, &r.superuser, &r.createsRoles, &r.usable, &r.grantable, &r.trustsAdmin)
+	if errors.Is(err, pgx.ErrNoRows) {
+		err = nil
+	}
+	return r, err
+}
+
+// planner builds one plan.
+type planner struct {
+	*schema.Plan
+	*admin
+	options            schema.Options
+	self, agent, owner role
+}
+
+func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan, error) {
+	p := &planner{Plan: &schema.Plan{To: a.source.Version()}, admin: a, options: options}
+	p.Add("BEGIN")
+	p.Add("SET LOCAL search_path = pg_catalog, pg_temp")
+	p.Add("SET LOCAL standard_conforming_strings = on")
+	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.checkServer} {
+		if err := step(ctx); err != nil {
+			return nil, err
+		}
+	}
+	p.Add("COMMIT")
+
+	for _, statement := range p.Statements {
+		p.Script += strings.TrimSuffix(statement, ";\n") + ";\n"
+	}
+	return p.Plan, nil
+}
+
+func (p *planner) readRoles(ctx context.Context) (err error) {
+	var self, owner string
+	err = p.conn.QueryRow(ctx, `SELECT current_database(), current_user,
+	coalesce((SELECT pg_get_userbyid(nspowner) FROM pg_namespace WHERE nspname = 'concordat'), '')`).Scan(&p.Database, &self, &owner)
+	if err != nil {
+		return err
+	}
+	if p.self, err = p.readRole(ctx, self); err != nil {
+		return err
+	}
+	if p.agent, err = p.readRole(ctx, cmp.Or(p.options.AgentUser, self)); err != nil {
+		return err
+	}
+
+	// A developer who has only one ordinary role can use it for everything.
+	if owner == "" && p.agent.name == self && !p.self.superuser {
+		owner = self
+	}
+	p.owner, err = p.readRole(ctx, cmp.Or(owner, ownerRole))
+	return err
+}
+
+func (p *planner) planAgent(ctx context.Context) error {
+	holder := p.agent.name // of the privilege to connect
+	if p.agent.exists {
+		p.Require(p.agent.trustsAdmin, "the agent would refuse a schema that %s controls, because that role is no member of %s: use a superuser's DSN", p.self, p.agent)
+	} else {
+		p.CreateAgent(p.options)
+		p.Require(p.self.createsRoles, "%s may not create the role %s: use the DSN of a superuser, or of a role with CREATEROLE", p.self, p.agent)
+		verifier, err := scramVerifier(p.options.AgentPassword)
+		if err != nil {
+			return err
+		}
+		p.Add("CREATE ROLE %s LOGIN NOINHERIT PASSWORD '%s'", p.agent, verifier)
+		holder = "public"
+	}
+
+	var connects, grantable bool
+	err := p.conn.QueryRow(ctx, `SELECT has_database_privilege($1, current_database(), 'CONNECT'),
+	has_database_privilege(current_database(), 'CONNECT WITH GRANT OPTION')`, holder).Scan(&connects, &grantable)
+	p.Require(connects || grantable, "%s may not let %s connect: use the DSN of a superuser, or of the database's owner", p.self, p.agent)
+	if grantable && p.agent.name != p.self.name {
+		p.Add("GRANT CONNECT ON DATABASE %s TO %s", quoteName(p.Database), p.agent)
+	}
+	return err
+}
+
+// sqlAgentCanSet is the condition that the role $1 exists, and may SET ROLE to the row r of pg_roles.
+const sqlAgentCanSet = `pg_has_role((SELECT oid FROM pg_roles WHERE rolname = $1), r.oid,
+	CASE WHEN current_setting('server_version_num')::int < 160000 THEN 'MEMBER' ELSE 'SET' END) IS TRUE`
+
+// planApplications grants the applications' roles to the agent. Only the role that has prepared a transaction can finish it.
+func (p *planner) planApplications(ctx context.Context) error {
+	for _, name := range p.options.AppUsers {
+		app, err := p.readRole(ctx, name)
+		if err != nil {
+			return err
+		}
+		p.Require(app.exists, "--app-user: the role %s does not exist", app)
+		if !app.exists {
+			continue
+		}
+
+		var granted bool
+		if err := p.conn.QueryRow(ctx, `SELECT `+sqlAgentCanSet+` FROM pg_roles r WHERE rolname = $2`, p.agent.name, name).Scan(&granted); err != nil {
+			return err
+		}
+		if !granted {
+			p.Require(!app.superuser && name != p.self.name, "--app-user: %s is an administrator, and the agent would become one. "+
+				"Give the application a role of its own, or accept that with --agent-user %s", app, name)
+			p.Require(app.grantable, "--app-user: %s may not grant the role %s: use the DSN of a superuser, or of a role with its ADMIN OPTION", p.self, app)
+			p.Add("GRANT %s TO %s", app, p.agent)
+		}
+	}
+
+	var excluded []string
+	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r
+WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2) AND NOT `+sqlAgentCanSet+`
+	AND (has_database_privilege(r.oid, current_database(), 'CREATE') OR EXISTS (SELECT FROM pg_class c WHERE relkind IN ('r', 'p')
+		AND relnamespace IS DISTINCT FROM to_regnamespace('concordat') AND has_table_privilege(r.oid, c.oid, 'INSERT, UPDATE, DELETE'))) ORDER BY 1)`,
+		p.agent.name, append([]string{p.self.name}, p.options.AppUsers...)).Scan(&excluded)
+	p.WarnOfExcluded(excluded)
+	return err
+}
+
+func (p *planner) planSchema(ctx context.Context) error {
+	state, err := p.Inspect(ctx)
+	p.Require(err == nil, "%w", err)
+	pending, err := p.source.Pending(state.Installed)
+	p.Require(err == nil, "%w", err)
+	p.From = state.Version
+
+	if !p.owner.exists {
+		p.Require(p.self.createsRoles, "%s may not create the role %s: use the DSN of a superuser, or of a role with CREATEROLE", p.self, p.owner)
+		// Roles belong to the server, so the setup of another database may create it first.
+		p.Add("DO $$ BEGIN CREATE ROLE %s NOLOGIN; EXCEPTION WHEN duplicate_object OR unique_violation THEN NULL; END $$", p.owner)
+	}
+	if !p.owner.usable && !p.self.superuser {
+		p.Require(p.owner.grantable || !p.owner.exists, "%s may not act as the schema's owner %s: use the DSN of a superuser, or of the role that ran the first setup", p.self, p.owner)
+		p.Add("GRANT %s TO %s", p.owner, p.self)
+	}
+
+	if p.From == 0 {
+		var mayCreate bool
+		if err := p.conn.QueryRow(ctx, `SELECT has_database_privilege(current_database(), 'CREATE')`).Scan(&mayCreate); err != nil {
+			return err
+		}
+		p.Require(mayCreate, "%s may not create a schema: use the DSN of a superuser, or of the database's owner", p.self)
+		p.Add("CREATE SCHEMA concordat AUTHORIZATION %s", p.owner)
+	}
+
+	p.Add("SET LOCAL ROLE %s", p.owner)
+	p.Statements = append(p.Statements, pending...)
+	if !state.UpToDate {
+		p.Add("%s", p.source.Routines)
+	}
+	p.Add("GRANT USAGE ON SCHEMA concordat TO %s", p.agent)
+	p.Add("GRANT SELECT ON concordat.migration TO %s", p.agent)
+	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
+	p.Add("UPDATE concordat.participant SET closed = false WHERE closed")
+	return nil
+}
+
+func (p *planner) checkServer(ctx context.Context) error {
+	problems, err := CheckServer(ctx, p.conn, p.agent.name, p.owner.name)
+	if err != nil {
+		return err
+	}
+	p.Problems = append(p.Problems, problems...)
+
+	var durable bool
+	if err := p.conn.QueryRow(ctx, `SELECT current_setting('fsync')::boolean AND current_setting('full_page_writes')::boolean`).Scan(&durable); err != nil {
+		return err
+	}
+	if !durable {
+		p.Warn("fsync or full_page_writes is off: a machine crash may lose prepared branches")
+	}
+
+	// Only a change of the tables can stop a subscriber that works now.
+	level, then := pb.Finding_BROKEN, ", and then here with --allow-published"
+	if p.options.AllowPublished || p.From == p.To {
+		level, then = pb.Finding_ADVICE, ""
+	}
+	var findings sqlbranch.Findings
+	err = checkPublications(ctx, p.conn, &findings, level, then)
+	p.Note(findings)
+	return err
+}
+
+func (a *admin) Apply(ctx context.Context, plan *schema.Plan) error {
+	if err := plan.Err(); err != nil {
+		return err
+	}
+
+	for _, statement := range plan.Statements {
+		if _, err := a.conn.Exec(ctx, statement); err != nil {
+			_, _ = a.conn.Exec(ctx, "ROLLBACK") // if this fails too, the session's end rolls back
+			return fmt.Errorf("the setup has failed, and can be repeated: %w", err)
+		}
+	}
+	return nil
+}
+
+// scramVerifier returns a password in the form that the server stores (RFC 5802), which keeps the password itself out of
+// printed SQL and the server's log.
+func scramVerifier(password string) (string, error) {
+	const iterations = 4096 // the server's default
+	salt := []byte(rand.Text())
+	salted, err := pbkdf2.Key(sha256.New, password, salt, iterations, sha256.Size)
+	if err != nil {
+		return "", err
+	}
+
+	key := func(name string) []byte {
+		mac := hmac.New(sha256.New, salted)
+		mac.Write([]byte(name))
+		return mac.Sum(nil)
+	}
+	stored, encode := sha256.Sum256(key("Client Key")), base64.StdEncoding.EncodeToString
+	return fmt.Sprintf("SCRAM-SHA-256$%d:%s$%s:%s", iterations, encode(salt), encode(stored[:]), encode(key("Server Key"))), nil
+}

@@ -1,0 +1,81 @@
+// Package schema installs, upgrades and removes Concordat's tables and routines in a SQL database. It has what
+// PostgreSQL (pgschema) and MariaDB and MySQL (myschema) share. It is not public: its API may change in any release.
+//
+// Only an administrator's command changes a schema. Agents check it, and refuse one that does not fit.
+//
+// To change the schema after a release, add a file to the directory migrations, also if only routines.sql changes.
+// The file ends by recording its number, and the oldest version whose agents still work. A released migration is never
+// edited, and a released routine keeps its signature, because services upgrade their libraries months after the database.
+package schema
+
+import (
+	"errors"
+	"fmt"
+	"io/fs"
+)
+
+// SetupCommand is the command that errors advise.
+const SetupCommand = "'concordat database setup'"
+
+// ErrNotSetUp means that a database lacks the schema, or that the user may not use it.
+var ErrNotSetUp = errors.New("the database is not set up for this user: run " + SetupCommand + " with an administrator's DSN")
+
+// Source is the SQL of one version of the schema.
+type Source struct {
+	// Migrations change the tables. Migrations[i] leads from version i to version i+1, and runs once.
+	Migrations []string
+	// Routines creates or replaces the routines. It follows the migrations, and may be repeated.
+	Routines string
+}
+
+// MustLoad reads migrations/*.sql, in the order of their names, and routines.sql. It panics if that fails.
+func MustLoad(files fs.FS) Source {
+	read := func(name string) string {
+		text, err := fs.ReadFile(files, name)
+		if err != nil {
+			panic(err)
+		}
+		return string(text)
+	}
+
+	source := Source{Routines: read("routines.sql")}
+	names, _ := fs.Glob(files, "migrations/*.sql") // the pattern is valid
+	for _, name := range names {
+		source.Migrations = append(source.Migrations, read(name))
+	}
+	return source
+}
+
+// Version is the number of the last migration.
+func (s Source) Version() int { return len(s.Migrations) }
+
+// Installed is what the migrations have recorded in a database. It is zero before the first.
+type Installed struct {
+	Version     int
+	OldestAgent int // the oldest Source.Version of an agent that works with this schema
+}
+
+// Fits returns nil if an agent that was built with s can use the installed schema. Otherwise it says which side to upgrade.
+func (s Source) Fits(installed Installed) error {
+	switch {
+	case installed.Version == 0:
+		return ErrNotSetUp
+	case installed.Version < s.Version():
+		return fmt.Errorf("the database has schema version %d, and this agent needs %d: upgrade the database with %s of this release",
+			installed.Version, s.Version(), SetupCommand)
+	case s.Version() < installed.OldestAgent:
+		return fmt.Errorf("the database has schema version %d, which no longer supports agents made for version %d: upgrade the agent",
+			installed.Version, s.Version())
+	}
+	return nil
+}
+
+// Pending returns the migrations that a database lacks. It fails if the database is newer, because setup would then
+// replace its routines by older ones.
+func (s Source) Pending(installed Installed) ([]string, error) {
+	if installed.Version > s.Version() {
+		return nil, fmt.Errorf("the database has schema version %d, and this program knows only %d. A schema is never downgraded: upgrade this program",
+			installed.Version, s.Version())
+	}
+	return s.Migrations[installed.Version:], nil
+}
