@@ -231,7 +231,11 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 			list = append(list, finding{about, levelAdvice, "version", "runs " + st.GetVersion() + ", " + sum.best.GetNode() + " runs " + sum.best.GetVersion(), "finish the upgrade"})
 		}
 		for _, alert := range st.GetAlerts() {
-			list = append(list, finding{about, levelAdvice, "alert", alert, "concordat alerts list"})
+			level := levelAdvice
+			if strings.HasPrefix(alert, "split ") { // data are wrong, and no other check shows it
+				level = levelBroken
+			}
+			list = append(list, finding{about, level, "alert", alert, "concordat alerts list"})
 		}
 	}
 	return list

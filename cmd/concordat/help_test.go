@@ -174,6 +174,7 @@ var badUsage = map[string]string{
 
 	"tx list --limit many":       "--limit",
 	"tx list --limit 0":          "--limit: 1 to 1000",
+	"tx list --failed --all":     "only with --participant and --limit",
 	"tx list --all --limit 5":    "--all and --limit",
 	"tx list --state limbo":      `--state: must be one of aborted.*"limbo"`,
 	"tx list --order random":     "--order: id, oldest or newest",

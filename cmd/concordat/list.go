@@ -30,7 +30,14 @@ func newTxListCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "list",
 		Short: "List transactions",
-		Long: `List transactions. The list needs no leader, and may lag behind it. A
+		Long: `List the transactions in the cluster's log, followed by the latest interactive transactions.
+
+To learn why a transaction rolled back, use --failed. It lists the recent interactive
+transactions that rolled back or were retried, for example after a deadlock. The leader
+keeps those in memory, so a failover empties that list. In JSON they appear only with
+--failed or --interactive; jsonl then prints one Interactive per line.
+
+The list of the log needs no leader, and may lag behind it. A
 transaction must match all filters, and any one of the given states. The state
 "unfinished" means preparing, committing or aborting. "heuristic" selects transactions
 with a branch that was settled manually, whether acknowledged by an operator or not.
@@ -42,7 +49,8 @@ all pages; it may miss changes that happen in the meantime.
 WAITS FOR names the participants that have yet to vote or to acknowledge. Only the leader
 knows that: without one, it names no voter, and may name some that have acknowledged.
 A ! after the state marks a transaction that needs an operator: see 'concordat tx explain ID'.`,
-		Example: `  concordat tx list --state preparing,committing
+		Example: `  concordat tx list --failed
+  concordat tx list --state preparing,committing
   concordat tx list --unfinished --older-than 30s --order oldest
   concordat tx list --participant seats --limit 20 --after booking-41
   concordat tx list --needs-operator -o json
@@ -58,7 +66,11 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 	flags.Uint32Var(&req.Limit, "limit", 100, "maximum number of transactions to list, 1 to 1000")
 	flags.StringVar(&req.After, "after", "", "continue after this cursor from the previous page; with --order id, any transaction id works")
 	all := flags.Bool("all", false, "list all matching transactions instead of one page")
+	interactive := flags.Bool("interactive", false, "only recent interactive transactions, newest first, with name, caller, duration and retries")
+	failed := flags.Bool("failed", false, "like --interactive, but only those that rolled back or were retried")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, _ []string) (_ *output, err error) {
+		onlyInteractive := *interactive || *failed
+		onlyLog := slices.ContainsFunc([]string{"state", "unfinished", "needs-operator", "older-than", "order", "after", "all"}, flags.Changed)
 		named := slices.DeleteFunc(slices.Clone(*states), func(name string) bool { return strings.EqualFold(name, "heuristic") })
 		req.Heuristic = len(named) < len(*states)
 		req.States, err = parseStates(named, stateNames+", heuristic")
@@ -67,6 +79,8 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 		switch {
 		case err != nil:
 			return nil, err
+		case onlyInteractive && onlyLog:
+			return nil, usageErrorf("--interactive and --failed can be combined only with --participant and --limit")
 		case !known:
 			return nil, usageErrorf("--order: id, oldest or newest, got %q", *order)
 		case *olderThan < 0:
@@ -78,16 +92,56 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 		case *olderThan > 0:
 			req.MinAge = durationpb.New(*olderThan)
 		}
+
+		if onlyInteractive {
+			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Participant: req.GetParticipant(), Limit: req.GetLimit()})
+		}
 		if *all {
 			return a.allPages(cmd.Context(), c, req)
 		}
 		page, err := c.List(ctx, req)
 		out := pageOutput(page)
+		if err == nil && !onlyLog && a.format == formatTable {
+			appendLatestInteractive(ctx, c, out.text, req.GetParticipant())
+		}
 		if page.GetMore() && a.format != formatJSON {
 			out.note = line("Next page: --after %s", page.GetNext())
 		}
 		return out, err
 	})
+}
+
+func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (*output, error) {
+	list, more, err := explain.ListInteractive(ctx, c, req)
+	items := mapped(list, jsonValue)
+	out := &output{
+		value: object{"transactions": []any{}, "interactive": items, "more": more, "next": "", "index": count(c.Index())},
+		lines: items, text: new(text),
+	}
+	appendInteractive(out.text, list)
+	if more {
+		out.note = line("Older ones are left out: raise --limit.")
+	}
+	return out, err
+}
+
+// appendLatestInteractive adds a second table to a list, because a transaction that rolled back is not in the log. It
+// gives up quickly and silently: the first table must work without a leader.
+func appendLatestInteractive(ctx context.Context, c *client.Client, t *text, participant string) {
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+
+	if list, _, _ := explain.ListInteractive(ctx, c, &pb.ListReportsRequest{Participant: participant, Limit: 10}); len(list) > 0 {
+		appendInteractive(t.line("\nThe latest interactive transactions (more with --interactive or --failed)"), list)
+	}
+}
+
+func appendInteractive(t *text, list []explain.Interactive) {
+	t.header("ID", "STATE", "AGE", "NAME", "CALLER", "DURATION", "RETRIES", "FAILURE")
+	for _, i := range list {
+		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, explain.SecondsText(i.Seconds), i.Retries,
+			i.Failure+explain.IfSet(" at %s", i.Participant))
+	}
 }
 
 // parseStates parses the values of --state. allowed lists the valid ones for the error message.

@@ -29,6 +29,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/tcc"
 	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -103,6 +104,7 @@ func (s *fixture) params(dir string) testscript.Params {
 		"failing":     {"start|recover NAME", s.failing},
 		"node":        {"start|kill ID", s.node},
 		"leader":      {"VARIABLE VARIABLE", s.leader},
+		"deadlock":    {"ID", s.reportDeadlock},
 		"postgres":    {"NAME", s.postgres},
 		"mariadb":     {"NAME", s.mariaDB},
 		"sql":         {"DSN STATEMENT", func(ts *testscript.TestScript, args []string) { execute(ts, "pgx", args[0], args[1]) }},
@@ -133,6 +135,13 @@ func (s *fixture) params(dir string) testscript.Params {
 			return nil
 		},
 	}
+}
+
+// reportDeadlock reports a rollback, as a library does.
+func (s *fixture) reportDeadlock(ts *testscript.TestScript, args []string) {
+	report := &pb.Report{Name: "checkout", Retries: 2, Failure: pb.Report_DEADLOCK, Participant: "seats"}
+	_, err := s.Client.Report(s.T.Context(), &pb.ReportRequest{Id: args[0], Report: report})
+	ts.Check(err)
 }
 
 // servers returns the database servers. If they are not installed, only this script is skipped.

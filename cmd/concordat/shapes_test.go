@@ -111,10 +111,12 @@ var shapes = sync.OnceValue(func() []shape {
 		{"Attempt", "One execution of a transaction. Attempts are ordered by these fields, in this order.", &pb.Attempt{}},
 		{"Transactions", "A page of a list.", []field{
 			{"transactions", "list of Transaction", ""},
+			{"interactive", "list of Interactive", "With --interactive or --failed; transactions is then empty." + optional},
 			{"more", "boolean", "Whether there is another page."},
 			{"next", "string", "--after of the next page; empty if there is none."},
 			{"index", decimal, "The log index that the node had applied."},
 		}},
+		{"Interactive", "A recent interactive transaction.", &explain.Interactive{}},
 		{"Event", "A transaction entered a state, or was in it when the watch began.", []field{
 			{"kind", "string", "CHANGED or EXISTING."},
 			{"token", "string", "The value for --resume to continue after this event; empty if EXISTING."},

@@ -81,12 +81,13 @@ shows that it was first submitted afterwards.`,
 func newTxResolveCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "resolve ID…",
-		Short: "Give up branches, acknowledge a heuristic outcome, or replace a lost decision",
+		Short: "Finish a transaction that needs an operator",
 		Long: `With --give-up, stop waiting for the named participants to acknowledge the decision.
 Their data may then disagree with it. It is safe to repeat the command.
 
-With --acknowledge, confirm that you have checked the data of a finished transaction with
-heuristic or given-up branches. The cluster retains its record until then.
+With --acknowledge, confirm that you have checked the data of a transaction whose branches
+were committed or rolled back by hand, lost or given up. That ends the alerts
+needs_operator and split. The cluster keeps the evidence until then.
 
 With --commit or --abort, replace a decision that the cluster has lost or forgotten, and
 settle the transaction's prepared branches at all participants. 'concordat participants
@@ -219,6 +220,9 @@ func newTxExplainCommand(a *app) *cobra.Command {
 participants it is waiting for, and why calls to them failed. The output ends with
 commands that an operator can run.
 
+For a recent interactive transaction, it also says why that rolled back or was retried,
+and how to avoid it. 'concordat tx list --failed' shows the ids.
+
 Exit status: 1 if the id is unknown or may have committed in a lost history.`,
 		Example: `  concordat tx explain booking-42
   concordat tx explain booking-42 -o json`,
@@ -242,6 +246,13 @@ func explanationText(e *explain.Explanation) *text {
 		if items > 0 {
 			t.line("\n%s", title)
 		}
+	}
+	if i := e.Interactive; i != nil {
+		t.line("\nWhat its caller reports")
+		t.row("  name", i.Name)
+		t.row("  caller", i.Caller)
+		t.row("  duration", explain.SecondsText(i.Seconds))
+		t.row("  retries", i.Retries)
 	}
 	heading("What happened", len(e.Timeline))
 	for _, m := range e.Timeline {

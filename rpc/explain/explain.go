@@ -15,11 +15,13 @@ import (
 // Explanation is the output of 'tx explain'. The field comments here and below appear in docs/reference/cli.md.
 type Explanation struct {
 	ID       string          `json:"id"`
-	State    string          `json:"state"`   // The state of the transaction, or UNKNOWN.
+	State    string          `json:"state"`   // The state of the transaction, or UNKNOWN, ROLLED_BACK or SPLIT.
 	Summary  string          `json:"summary"` // The current state in one sentence.
 	Timeline []Moment        `json:"timeline"`
 	Waiting  []PendingBranch `json:"waiting"` // The branches that have yet to vote or to acknowledge.
 	Advice   []Advice        `json:"advice"`  // Suggested actions.
+
+	Interactive *Interactive `json:"interactive,omitempty"` // What the caller of a recent interactive transaction has reported.
 
 	PreparedAt []string `json:"prepared_at,omitempty"` // The participants that hold a branch of a transaction that the cluster has lost, or that was not submitted yet.
 
@@ -86,7 +88,7 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 		return e
 	}
 	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
-		"its application has given up its runs, or it finished so long ago that it was forgotten."
+		"its application has rolled it back, or it finished so long ago that it was forgotten."
 	e.offer("abort", "concordat tx abort "+id, "To make sure that it never begins, abort it:")
 	e.advise("concordat tx watch "+id+" --timeout 1m", "To wait until it is submitted:")
 	e.advise("", "If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once.")

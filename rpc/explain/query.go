@@ -51,6 +51,9 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 		e.describeRuns(censuses)
 	}
 
+	if reports, _ := c.ListReports(ctx, &pb.ListReportsRequest{Id: id, Limit: 1}); len(reports.GetTransactions()) > 0 {
+		e.describeReport(reports.GetTransactions()[0])
+	}
 	e.describeSplits(details.GetSplits())
 	return e, nil
 }

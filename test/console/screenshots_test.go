@@ -25,8 +25,8 @@ func TestScreenshots(t *testing.T) {
 		t.Fatal(&skip.Missing{What: "the fonts", Packages: []string{"fonts-inter", "fonts-jetbrains-mono"}})
 	}
 	t.Setenv("TMPDIR", "/var/tmp") // the pictures show a real disk
-	save := func(p *page, name string) {
-		p.do(chromedp.EmulateViewport(1400, 930, chromedp.EmulateScale(1.5)))
+	save := func(p *page, name string, height int64) {
+		p.do(chromedp.EmulateViewport(1400, height, chromedp.EmulateScale(1.5)))
 		p.focus("main")
 		eval[bool](p, `scrollTo(0, 0), true`)
 		p.save(filepath.Join(*screenshots, name), chromedp.CaptureScreenshot())
@@ -37,7 +37,14 @@ func TestScreenshots(t *testing.T) {
 		p := f.openNode(f.Follower(), "operator/ann")
 		p.visit("transaction?id=booking-42", "seats has applied", "The leader cannot reach it")
 		p.until(`/for \d\d s/.test(document.querySelector('h1').textContent)`)
-		save(p, "console.png")
+		save(p, "console.png", 930)
+	})
+	t.Run("interactive", func(t *testing.T) {
+		f := start(t, local.Config{})
+		f.reportBookings()
+		p := f.openNode(f.Follower(), "viewer/ann")
+		p.visit("interactive", "Deadlock at seats")
+		save(p, "interactive.png", 560)
 	})
 	t.Run("failover", func(t *testing.T) {
 		p, _ := openDemo(t)
@@ -47,6 +54,6 @@ func TestScreenshots(t *testing.T) {
 		p.until(`performance.now() > 19_000`)
 		p.press(`[aria-label^="Kill the leader"]`)
 		p.until(`performance.now() > 31_000`)
-		save(p, "failover.png")
+		save(p, "failover.png", 930)
 	})
 }

@@ -26,6 +26,7 @@ var reads = map[string]endpoint{
 	"nodes":        readNodes,
 	"alerts":       readAlerts,
 	"transactions": readTransactions,
+	"interactive":  readInteractive,
 	"transaction":  readTransaction,
 	"participants": readParticipants,
 	"census":       readCensus,
@@ -114,6 +115,16 @@ func readTransactions(ctx context.Context, c *client.Client, r *http.Request) (a
 	return object{"rows": rows, "next": list.GetNext()}, err
 }
 
+// readInteractive takes the query of GET /v1/reports.
+func readInteractive(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
+	req := &pb.ListReportsRequest{}
+	if err := jsonform.ParseQuery(r.URL.RawQuery, req); err != nil {
+		return nil, err
+	}
+	rows, more, err := explain.ListInteractive(ctx, c, req)
+	return object{"rows": rows, "more": more}, err
+}
+
 // readTransaction explains a transaction. The page asks for a census only if the participants would allow it.
 func readTransaction(ctx context.Context, c *client.Client, r *http.Request) (any, error) {
 	e, err := explain.Transaction(ctx, c, r.FormValue("id"), r.FormValue("census") == "true")
@@ -127,7 +138,8 @@ func readTransaction(ctx context.Context, c *client.Client, r *http.Request) (an
 			"vote": explain.EnumName(b.GetVote().String(), "VOTE_"), "settled": explain.EnumName(b.GetSettled().String(), "SETTLED_"),
 		})
 	}
-	return object{"explanation": e, "branches": branches}, nil
+	outcome := explain.EnumName(e.Transaction.GetOutcome().String(), "OUTCOME_")
+	return object{"explanation": e, "branches": branches, "outcome": outcome}, nil
 }
 
 // readParticipants returns the registry, or the entry with the given name. Unless the query has brief, each entry

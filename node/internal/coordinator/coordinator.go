@@ -73,8 +73,9 @@ type Coordinator struct {
 	current atomic.Pointer[Leadership]
 	// newest is the last attempt that this process allocated. A second leadership in the same term continues from
 	// it (P3). Only Lead uses it.
-	newest     fsm.Attempt
-	allowances sync.Map // *allowance by participant
+	newest       fsm.Attempt
+	allowances   sync.Map // *allowance by participant
+	reportCounts reportCounts
 }
 
 // New returns a Coordinator. Pass its Lead method to cluster.Replica.RunLeadership.

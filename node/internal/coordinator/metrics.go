@@ -179,6 +179,7 @@ func (c *Coordinator) Statistics() *pb.StatisticsResponse {
 	for code, n := range aborted {
 		out.Aborts[pb.Reason_Code(code).String()] = n
 	}
+	out.Rollbacks, out.Retried = c.reportCounts.get()
 	commits, aborts := latency(pb.Outcome_COMMIT), latency(pb.Outcome_ABORT)
 	for i, b := range commits.GetBucket() {
 		out.Latency = append(out.Latency, &pb.LatencyBucket{

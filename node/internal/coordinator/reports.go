@@ -2,8 +2,10 @@ package coordinator
 
 import (
 	"cmp"
+	"maps"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 	"unicode"
 	"unicode/utf8"
@@ -37,6 +39,34 @@ func newReports() *reports {
 	r := &reports{}
 	r.rolledBack.perCaller, r.retried.perCaller, r.committed.perCaller = keptRollbacks, keptRetries, keptCommits
 	return r
+}
+
+// reportCounts counts reports for the console's charts, over all leaderships of this process.
+type reportCounts struct {
+	mu        sync.Mutex        // guards the fields below
+	rollbacks map[string]uint64 // by the name of the failure
+	retried   uint64
+}
+
+func (c *reportCounts) addRollback(failure pb.Report_Failure) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.rollbacks == nil {
+		c.rollbacks = map[string]uint64{}
+	}
+	c.rollbacks[failure.String()]++
+}
+
+func (c *reportCounts) addRetried() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.retried++
+}
+
+func (c *reportCounts) get() (rollbacks map[string]uint64, retried uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return maps.Clone(c.rollbacks), c.retried
 }
 
 // reported is a report with what the leader knew when it arrived. It is immutable.
@@ -87,6 +117,7 @@ func (l *Leadership) ReportRollback(caller *access.Caller, id string, report *pb
 
 	r := &reported{id: id, caller: caller.String(), report: l.cleanReport(caller, report), endedAt: time.Now()}
 	l.reports.rolledBack.add(r.caller, r)
+	l.reportCounts.addRollback(r.report.GetFailure())
 }
 
 // reportDecision keeps the report of the Submit that began t. Repeated Submits therefore add no entry.
@@ -105,6 +136,7 @@ func (l *Leadership) reportDecision(t *transaction, rec *fsm.Txn) {
 		l.reports.rolledBack.add(r.caller, r)
 	case r.report.GetRetries() > 0:
 		l.reports.retried.add(r.caller, r)
+		l.reportCounts.addRetried()
 	default:
 		l.reports.committed.add(r.caller, r)
 	}

@@ -90,10 +90,14 @@ function rates(earlier, later) {
   const [witness] = pairs.toSorted((a, b) => b.now.status.term - a.now.status.term || b.before.status.applied_index - a.before.status.applied_index);
   const commits = rate(witness, (node) => node.commits);
   const aborts = Object.fromEntries(Object.keys(witness.now.aborts).map((reason) => [reason, rate(witness, (node) => node.aborts[reason])]));
-  const buckets = witness.now.latency.map(({ seconds }, i) =>
-    ({ seconds, count: pairs.reduce((sum, pair) => sum + rate(pair, (node) => node.latency[i].count), 0) }));
+  // Only the node that leads hears of rollbacks and retries of interactive transactions.
+  const total = (count) => pairs.reduce((sum, pair) => sum + rate(pair, count), 0);
+  for (const failure of new Set(pairs.flatMap(({ now }) => Object.keys(now.rollbacks ?? {})))) {
+    aborts[failure] = total((node) => node.rollbacks?.[failure]);
+  }
+  const buckets = witness.now.latency.map(({ seconds }, i) => ({ seconds, count: total((node) => node.latency[i].count) }));
   const latency = (q) => quantile(buckets, q) ?? (commits > 0 ? null : undefined);
-  return { commits, aborts, p50: latency(0.5), p99: latency(0.99) };
+  return { commits, aborts, retried: total((node) => node.retried), p50: latency(0.5), p99: latency(0.99) };
 }
 
 // Interpolates within a cumulative bucket, like histogram_quantile in Prometheus.

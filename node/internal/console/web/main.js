@@ -13,6 +13,7 @@ import { h, patchChildren, redraw, withFields } from './dom.js';
 import * as format from './format.js';
 import { acceptLink, signInPage, signOut } from './session.js';
 import { audit, backups } from './views/audit.js';
+import { interactive } from './views/interactive.js';
 import { members } from './views/members.js';
 import { overview } from './views/overview.js';
 import { participant, participants } from './views/participants.js';
@@ -20,9 +21,10 @@ import { transaction } from './views/transaction.js';
 import { transactions } from './views/transactions.js';
 import { badge, consoleLink, heading, href, icon, notice } from './widgets.js';
 
-const views = { overview, transactions, transaction, participants, participant, members, audit, backups };
+const views = { overview, transactions, transaction, interactive, participants, participant, members, audit, backups };
 const sections = {
-  overview: 'Overview', transactions: 'Transactions', participants: 'Participants', members: 'Members', audit: 'Audit log', backups: 'Backups',
+  overview: 'Overview', transactions: 'Transactions', interactive: 'Interactive',
+  participants: 'Participants', members: 'Members', audit: 'Audit log', backups: 'Backups',
 };
 const parents = { transaction: 'transactions', participant: 'participants' };
 

@@ -8,6 +8,7 @@ import * as format from './format.js';
 const icons = {
   overview: 'M1.5 8.5h3l2-5.5 3 10 2-4.5h3',
   transactions: 'M2.5 5h11L11 2.5M13.5 11h-11L5 13.5',
+  interactive: 'M5 4.5 1.5 8 5 11.5M11 4.5 14.5 8 11 11.5M9 3 7 13',
   participants: 'M2.5 4a5.5 2 0 0 0 11 0 5.5 2 0 0 0-11 0v8a5.5 2 0 0 0 11 0V4M2.5 8a5.5 2 0 0 0 11 0',
   members: 'M6 2h4v4H6zM1.5 10h4v4h-4zM10.5 10h4v4h-4zM8 6v2M3.5 10V8h9v2',
   audit: 'M3 1.5h7l3 3v10H3zM6 8h4M6 11h4',
@@ -32,7 +33,9 @@ export function badge(tone, text) {
   return h('span.badge', { class: tone }, text);
 }
 
-const stateTones = { STATE_PREPARING: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good', STATE_MAY_HAVE_COMMITTED: 'bad' };
+const stateTones = {
+  STATE_PREPARING: 'info', STATE_COMMITTING: 'warn', STATE_ABORTING: 'warn', STATE_COMMITTED: 'good', STATE_MAY_HAVE_COMMITTED: 'bad', SPLIT: 'bad',
+};
 
 export function stateBadge(state, suffix) {
   return badge(stateTones[state] ?? 'quiet', [format.words(state), suffix]);

@@ -6,6 +6,7 @@ import { age, cluster, lag } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { card, empty, figures, href, loaded, mark, roleBadge, table, transactionLink } from '../widgets.js';
+import { latestFailures } from './interactive.js';
 import { orphans } from './participants.js';
 import { columns } from './transactions.js';
 
@@ -19,6 +20,7 @@ export function overview() {
     h('div', orphans()),
     h('div.nodes', cluster.members.map(nodeCard)),
     h('div.halves', charts()),
+    h('div', latestFailures()),
     card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
       loaded(query('transactions', slow, 3), ({ rows }) =>
         table([columns.id, columns.waiting, columns.duration], rows.slice(0, 5), 'No transaction has waited for more than a second.'))),
@@ -73,6 +75,7 @@ function charts() {
       title: 'Throughput', note: 'transactions per second', minimum: 10,
       series: [
         { label: 'Committed', color: 'info', value: (s) => s.commits },
+        { label: 'Retried', color: 'teal', value: (s) => s.retried },
         { label: 'Aborted', color: 'quiet', value: (s) => abortRate(s, Object.keys(s.aborts ?? {})) },
       ],
     }),
@@ -83,7 +86,7 @@ function charts() {
         { label: 'p99', color: 'teal', value: (s) => s.p99, format: format.duration },
       ],
     }),
-    chart({ title: 'Aborts by reason', note: 'per second', minimum: 2, series: abortSeries() }),
+    chart({ title: 'Aborts by reason', note: 'and rollbacks, per second', minimum: 2, series: abortSeries() }),
     chart({
       title: 'In doubt', note: 'decided, not yet applied everywhere', minimum: 10,
       series: [

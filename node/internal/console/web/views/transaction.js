@@ -6,15 +6,17 @@ import { age, cluster } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
 import { badge, card, commandLine, empty, heading, loaded, mark, participantLink, stateBadge, table, transactionLink } from '../widgets.js';
+import { reportCard } from './interactive.js';
 
 export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
   const current = state.data?.explanation;
   return [
     current ? title(current) : heading(h('span.mono', id || 'Transaction')),
-    loaded(state, ({ explanation, branches }) => h('div.split',
+    loaded(state, ({ explanation, branches, outcome }) => h('div.split',
       h('div.stack',
-        branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches)),
+        explanation.interactive && reportCard(explanation.interactive),
+        branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
         card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
         card('What it blocks', '', blocks(explanation)),
         results(branches)),
@@ -32,8 +34,7 @@ function title({ id, state, summary, timeline: moments, waiting }) {
 }
 
 // Draws one lane for each branch: its vote, the common decision, and the delivery of that decision.
-function diagram({ state, waiting }, branches) {
-  const decision = state.match(/COMMIT|ABORT/)?.[0];
+function diagram({ waiting }, branches, decision) {
   const waits = (branch) => waiting.some(({ participant }) => participant === branch.participant);
   const vote = (branch) => {
     if (branch.application) return badge('good', 'Receipt');
@@ -52,7 +53,7 @@ function diagram({ state, waiting }, branches) {
     h('tbody', branches.map((branch, i) => h('tr',
       h('td.lane', participantLink(branch.participant)),
       h('td.lane', vote(branch)),
-      i === 0 && h('td.decision', { class: tone, rowspan: branches.length }, decision ?? 'None yet'),
+      i === 0 && h('td.decision', { class: tone, rowspan: branches.length }, decision || 'None yet'),
       h('td.lane', delivery(branch))))));
 }
 

@@ -5,6 +5,7 @@ import { age, cluster } from '../cluster.js';
 import { h, redraw } from '../dom.js';
 import * as format from '../format.js';
 import { badge, heading, href, loaded, pager, stateBadge, table, transactionLink } from '../widgets.js';
+import { latestFailures } from './interactive.js';
 
 export const columns = {
   id: ['Transaction', '', (t) => transactionLink(t.id)],
@@ -38,6 +39,7 @@ export function transactions(parameters) {
       h('span.note.pace', held ? 'Paused' : `Updates every ${list.seconds} s`),
       h('button', { onclick: refresh }, 'Refresh'),
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
+    h('div', Object.keys(parameters).length === 0 && latestFailures()),
     filters(parameters),
     loaded(list, ({ rows, next }) => [
       h('div.card', table([id, state, detail, begun, duration], rows, 'No transaction matches these filters.')),

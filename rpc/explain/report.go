@@ -1,0 +1,154 @@
+package explain
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// RolledBack is the State of an interactive transaction whose caller has reported a rollback. Unlike an aborted
+// transaction, it has no record in the log, and its id is still free.
+const RolledBack = "ROLLED_BACK"
+
+// Interactive is a recent interactive transaction. The field comments appear in docs/reference/cli.md.
+type Interactive struct {
+	ID          string    `json:"id"`     // Of its last run.
+	State       string    `json:"state"`  // COMMITTED, ABORTED or UNKNOWN according to the log, or ROLLED_BACK according to the caller.
+	Name        string    `json:"name"`   // Its name in the application.
+	Caller      string    `json:"caller"` // The identity that ran it.
+	Ended       time.Time `json:"ended"`
+	Seconds     float64   `json:"seconds"` // The duration of all its runs.
+	Retries     uint32    `json:"retries"`
+	Failure     string    `json:"failure,omitempty"`     // Why the latest failed run failed, such as DEADLOCK, or why the cluster aborted it.
+	Participant string    `json:"participant,omitempty"` // Where that happened.
+}
+
+// ListInteractive returns recent interactive transactions, newest first, and whether the limit has left some out.
+func ListInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (list []Interactive, more bool, err error) {
+	resp, err := c.ListReports(ctx, req)
+	list = []Interactive{}
+	for _, t := range resp.GetTransactions() {
+		list = append(list, interactiveOf(t))
+	}
+	return list, resp.GetMore(), err
+}
+
+func interactiveOf(t *pb.ReportedTransaction) Interactive {
+	r := t.GetReport()
+	out := Interactive{
+		ID: t.GetId(), State: Unknown, Name: r.GetName(), Caller: t.GetCaller(), Ended: t.GetEndedAt().AsTime(),
+		Seconds: r.GetDuration().AsDuration().Seconds(), Retries: r.GetRetries(),
+		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(),
+	}
+
+	switch {
+	case !t.GetLogged():
+		out.State = RolledBack
+	case t.GetOutcome() == pb.Outcome_COMMIT:
+		out.State = StateName(pb.State_STATE_COMMITTED)
+	case t.GetOutcome() == pb.Outcome_ABORT:
+		out.State = StateName(pb.State_STATE_ABORTED)
+	}
+
+	// The cluster's abort came after every failure that the report can know of.
+	if reason := t.GetReason(); reason != nil {
+		out.Failure = EnumName(reason.GetCode().String(), "CODE_")
+		out.Participant = reason.GetParticipant()
+	}
+	return out
+}
+
+// failures describes each kind of failure. cause follows "because of".
+var failures = map[pb.Report_Failure]struct{ cause, advice string }{
+	pb.Report_FAILURE_UNSPECIFIED: {
+		"a failure of unknown kind",
+		"See the error that the transaction returned to the application.",
+	},
+	pb.Report_APPLICATION_ERROR: {
+		"an error of the application",
+		"The transaction's function returned an error or threw an exception. The cluster is not told the message: look in the application's log.",
+	},
+	pb.Report_DEADLOCK: {
+		"a deadlock",
+		"Two transactions waited for each other's locks, and the database ended this one. A retry usually succeeds. To avoid the deadlock, " +
+			"lock rows in the same order everywhere. PostgreSQL's log, or SHOW ENGINE INNODB STATUS, shows the statements.",
+	},
+	pb.Report_LOCK_TIMEOUT: {
+		"a lock timeout",
+		"It waited too long for a lock or a pooled connection. This is also how a deadlock across two databases ends. " +
+			"Call services and lock rows in the same order everywhere, keep transactions short, and check the size of the pool.",
+	},
+	pb.Report_SERIALIZATION_FAILURE: {
+		"a serialization failure",
+		"A concurrent transaction changed data that this one had read. That is normal at REPEATABLE READ and SERIALIZABLE, so allow retries. " +
+			"For a popular row, READ COMMITTED with SELECT ... FOR UPDATE waits instead of failing.",
+	},
+	pb.Report_LOST_HOLD: {
+		"a lost hold",
+		"A service kept its database transaction open between calls, and a later call did not find it. After a restart or a deployment, a retry succeeds. " +
+			"If it keeps happening, let the load balancer hash the header Concordat-Run, and check that no two services have the same name.",
+	},
+	pb.Report_OTHER_CONFLICT: {
+		"a conflict",
+		"A retry may succeed. For example, a service had no free thread, or PostgreSQL had reached max_prepared_transactions. The application's error has the details.",
+	},
+	pb.Report_SECOND_CALL: {
+		"a second call to one database",
+		"Each call has its own database transaction, so the second would not have seen the work of the first. If both go to one service, " +
+			"turn on the transaction's option 'hold'. If two services share the database, or one calls back, let a single service do that work.",
+	},
+	pb.Report_MISSING_RECEIPT: {
+		"a call that did not join the transaction",
+		"That service may have committed its writes outside the transaction: check its data. Add Concordat's middleware to it, " +
+			"and let proxies and API gateways pass the headers Concordat-Transaction and Concordat-Receipts.",
+	},
+	pb.Report_ROLLBACK_ONLY: {
+		"something that forbids a commit",
+		"For example, the code sent COMMIT itself, or a service refused the call because its CONCORDAT_SIGNING_KEYS differ. " +
+			"A retry does not help. The application's error names the cause and the remedy.",
+	},
+	pb.Report_RUN_TIMEOUT: {
+		"a timeout",
+		"The transaction's function took longer than its timeout, which is 10 s by default and at most 60 s. Move slow work out of it, or raise the timeout.",
+	},
+	pb.Report_CANCELED: {
+		"a cancellation",
+		"The application canceled the transaction, for example because its own client had disconnected or its deadline had passed.",
+	},
+	pb.Report_CLUSTER_ERROR: {
+		"an error of the cluster",
+		"The cluster rejected a request or did not answer. The application's error has the reason, and 'concordat doctor' checks the cluster.",
+	},
+}
+
+// describeReport adds what the caller has reported. The report replaces the summary only if the cluster knows nothing of the id.
+func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
+	e.Interactive = new(interactiveOf(t))
+	report := t.GetReport()
+	failure, known := failures[report.GetFailure()]
+	if !known {
+		failure = failures[pb.Report_FAILURE_UNSPECIFIED]
+	}
+	cause := failure.cause + IfSet(" at %s", report.GetParticipant())
+
+	switch {
+	case e.State == Unknown && len(e.PreparedAt) == 0 && !t.GetLogged():
+		e.State = RolledBack
+		e.Summary = "its caller reports that it rolled back because of " + cause + "."
+		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id is still free")
+		e.Advice = nil
+	case e.State == Unknown && len(e.PreparedAt) == 0:
+		e.Summary = fmt.Sprintf("an earlier transaction with this id was %s, and its record has expired.", strings.ToLower(e.Interactive.State))
+		e.Advice = nil
+		return
+	case report.GetFailure() != pb.Report_FAILURE_UNSPECIFIED:
+		e.Summary += " An earlier run rolled back because of " + cause + "."
+	default:
+		return
+	}
+	e.Advice = append(e.Advice, Advice{Text: failure.advice})
+}

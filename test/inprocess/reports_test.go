@@ -1,0 +1,112 @@
+package inprocess
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/explain"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+func (env *testEnv) report(caller pb.CoordinatorClient, id string, report *pb.Report) error {
+	_, err := caller.Report(env.ctx(), &pb.ReportRequest{Id: id, Report: report})
+	return err
+}
+
+func (env *testEnv) wantInteractive(req *pb.ListReportsRequest, want ...string) {
+	env.t.Helper()
+	list, _, err := explain.ListInteractive(env.ctx(), env.client, req)
+	var got []string
+	for _, i := range list {
+		got = append(got, strings.TrimSpace(fmt.Sprintln(i.ID, i.State, i.Caller, i.Failure, i.Participant)))
+	}
+	if err != nil || !slices.Equal(got, want) {
+		env.t.Errorf("%v lists %q, %v; want %q", req, got, err, want)
+	}
+}
+
+func TestReports(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3})
+		web := env.tenant("web", env.follower())
+		deadlock := &pb.Report{Name: "checkout", Retries: 1, Failure: pb.Report_DEADLOCK, Participant: "shop"}
+		reporting := func(req *pb.SubmitRequest, report *pb.Report) *pb.SubmitRequest {
+			elapse(time.Second)
+			req.Report = report
+			return req
+		}
+		elapse(time.Second)
+
+		env.step("rollbacks, retries and aborts are listed once, newest first", func() {
+			env.wantNoLogEntries(func() { env.must(env.report(web, "web-1", deadlock)) })
+			cured := env.begin("web-2", "bank")
+			env.mustCommit(reporting(cured.request(), deadlock))
+			env.mustCommit(reporting(cured.request(), &pb.Report{Retries: 7}))
+			env.mustCommit(reporting(env.begin("web-3", "bank").request(), &pb.Report{}))
+			env.mustAbort(reporting(env.begin("web-4").request(branch("seats", addMin("none", -1, 0))), deadlock), pb.Reason_CONDITION, "seats")
+
+			env.wantInteractive(&pb.ListReportsRequest{Failed: true},
+				"web-4 ABORTED operator/admin CONDITION seats", "web-2 COMMITTED operator/admin DEADLOCK shop", "web-1 ROLLED_BACK client/web DEADLOCK shop")
+			env.wantInteractive(&pb.ListReportsRequest{Participant: "bank", Limit: 1}, "web-3 COMMITTED operator/admin")
+			stats, err := env.client.Statistics(env.ctx(), env.members[env.leader()].address)
+			if stats.GetRollbacks()["DEADLOCK"] != 1 || stats.GetRetried() != 1 {
+				t.Errorf("%v, %v", stats, err)
+			}
+		})
+		env.step("a report cannot contradict the log, whichever comes first", func() {
+			env.must(env.report(web, "web-3", deadlock))
+			env.wantInteractive(&pb.ListReportsRequest{Id: "web-3"}, "web-3 COMMITTED operator/admin")
+			env.mustCommit(env.begin("web-1", "bank").request())
+			env.wantInteractive(&pb.ListReportsRequest{Id: "web-1"}, "web-1 COMMITTED client/web DEADLOCK shop")
+		})
+		env.step("each kind of failure has its own advice", func() {
+			advice := map[string]bool{}
+			for kind, name := range pb.Report_Failure_name {
+				env.must(env.report(web, "web-"+name, &pb.Report{Failure: pb.Report_Failure(kind)}))
+				e, err := explain.Transaction(env.ctx(), env.client, "web-"+name, true)
+				if err != nil || e.State != explain.RolledBack || advice[e.Advice[0].Text] {
+					t.Fatalf("%s is explained as %+v, %v", name, e, err)
+				}
+				advice[e.Advice[0].Text] = true
+			}
+		})
+	})
+}
+
+func TestHostileReports(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		greedy, modest := env.tenant("greedy", 0), env.tenant("modest", 0)
+		hostile := &pb.Report{
+			Name: strings.Repeat("é", 1000) + "\x1b\n\u202e", Duration: durationpb.New(-time.Second), Failure: 99, Participant: "\x1b[2J",
+		}
+		cleaned := &pb.Report{Name: strings.Repeat("é", 97) + "\uFFFD\uFFFD\uFFFD"}
+
+		req := env.begin("commits", "bank").request()
+		req.Report = hostile
+		env.mustCommit(req)
+
+		env.must(env.report(modest, "modest-1", nil))
+		env.wantError(env.report(greedy, "modest-1", hostile), rpc.ReasonPermissionDenied)
+		for i := range 300 {
+			elapse(time.Millisecond)
+			env.must(env.report(greedy, fmt.Sprint("greedy-", i), hostile))
+		}
+
+		resp, err := greedy.ListReports(env.ctx(), &pb.ListReportsRequest{Limit: 1000})
+		env.must(err)
+		if list := resp.GetTransactions(); len(list) != 250 || list[0].GetId() != "greedy-299" || !proto.Equal(list[0].GetReport(), cleaned) {
+			t.Errorf("the client sees %d reports, first %v", len(list), list[0])
+		}
+		env.wantInteractive(&pb.ListReportsRequest{Id: "modest-1"}, "modest-1 ROLLED_BACK client/modest")
+	})
+}
