@@ -117,7 +117,16 @@ func (c *Caller) IDPrefix() string {
 
 // SeesID reports whether a response to the caller may include the transaction.
 func (c *Caller) SeesID(id string) bool {
-	return c.role != auth.Client || c.grant != nil && (c.grant.AllIDs || c.grant.IDPrefix != "" && strings.HasPrefix(id, c.grant.IDPrefix))
+	if c.role != auth.Client {
+		return true
+	}
+	if c.grant == nil {
+		return false
+	}
+
+	// Every id starts with the empty prefix, but a grant must allow all ids explicitly.
+	hasOwnPrefix := c.grant.IDPrefix != "" && strings.HasPrefix(id, c.grant.IDPrefix)
+	return c.grant.AllIDs || hasOwnPrefix
 }
 
 // SeesParticipant reports whether a response to the caller may include the participant.

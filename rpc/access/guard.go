@@ -216,13 +216,17 @@ func (g *Guard) admit(ctx context.Context, r *row, check func(*fsm.Policy) (*Cal
 	if r.Open || !g.Enforces() {
 		return &Caller{}, nil
 	}
+
 	c, err := check(g.policy.Load())
-	if err == errUnknownToken || c != nil && c.role == auth.Client && r.Client != nil && (err != nil || c.lacksGrant()) {
+	dependsOnGrant := c != nil && c.role == auth.Client && r.Client != nil
+	grantMayBeStale := dependsOnGrant && (err != nil || c.lacksGrant())
+	if err == errUnknownToken || grantMayBeStale {
 		if failed := g.fetch(ctx); failed != nil && err != nil {
 			return nil, failed
 		}
 		c, err = check(g.policy.Load())
 	}
+
 	if err != nil && c != nil { // an unknown sender cannot write to the log
 		return nil, g.logDenial(r.name(), err)
 	}

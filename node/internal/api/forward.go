@@ -45,11 +45,13 @@ func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, me
 	electionEnds := time.Now().Add(s.Cluster.Heartbeat + s.Cluster.Election)
 	deadline, limited := ctx.Deadline()
 	answerBy := deadline.Add(-min(time.Until(deadline)/4, answerTime))
+
 	for delays := retry.Backoff(retryMin, retryMax); ; {
 		r, err := atLeaderOnce(ctx, s, method, req, local)
 		if err == nil || isForwarded(ctx) { // the forwarding node retries
 			return r, err
 		}
+
 		e, wait := rpc.FromError(err), delays.NextBackOff()
 		maybeApplied = maybeApplied || !e.Definite()
 		switch {
@@ -60,6 +62,7 @@ func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, me
 		case slices.Contains(leaderLost, e.Reason) && ctx.Err() == nil && s.shouldRetry(maybeApplied && !clientRetries):
 			retry.Sleep(ctx, wait)
 		case maybeApplied && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil):
+			// A rejection of this try would tell the client that nothing has happened, which an earlier try makes untrue.
 			lost := rpc.Errorf(rpc.ReasonConnectionLost, "the leader was lost before it answered: repeat the call, with the same id: %w", err)
 			lost.Txn = e.Txn
 			return r, lost
@@ -86,6 +89,7 @@ func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req prot
 	if l := s.Coordinator.Leadership(); l != nil {
 		return local(l)
 	}
+
 	id, leaderCtx := s.leader.follow(s.Replica)
 	switch {
 	case id == "":
@@ -96,6 +100,7 @@ func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req prot
 	case isForwarded(ctx):
 		return nil, coordinator.NotLeader(s.Replica)
 	}
+
 	conn, err := s.peer(id)
 	if err != nil {
 		return nil, err
@@ -103,6 +108,7 @@ func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req prot
 	if conn.GetState() == connectivity.TransientFailure {
 		return nil, rpc.Errorf(rpc.ReasonUnreachable, "leader %s cannot be reached", id)
 	}
+
 	s.forwarded.Inc()
 	ctx, cancel := context.WithCancel(s.toPeer(access.Forward(ctx)))
 	defer cancel()

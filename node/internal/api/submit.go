@@ -25,17 +25,22 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	if err := cmp.Or(checkRun(req), s.checkSubmit(req)); err != nil {
 		return nil, err
 	}
+
+	// An earlier call may have used a chosen id, so this since must not pass for proof that the id is new.
 	if req.GetChosenId() && req.Since != nil {
 		req.Since = new(fsm.SinceOfCall(req.GetSince()))
 	}
+
 	hasID := req.Id != nil
 	if !hasID {
+		// The client must learn the generated id even if the outcome stays unknown, so answer before it gives up.
 		var cancel context.CancelFunc
 		ctx, cancel = coordinator.BeforeDeadline(ctx)
 		defer cancel()
 		req.Id = new(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
 		req.Since = cmp.Or(req.Since, new(s.Since()))
 	}
+
 	// A client that sends the cluster id knows the other nodes and can retry there.
 	knowsPeers := len(metadata.ValueFromIncomingContext(ctx, rpc.ClusterKey)) > 0
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "submit", req.GetId())
@@ -48,9 +53,12 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 		span.Set("outcome", resp.GetOutcome().String())
 	}
 	span.End(err)
+
 	if err == nil || rpc.FromError(err).Definite() {
 		return resp, err
 	}
+
+	// The transaction may still commit. The error names its id, with which the client can ask.
 	if !hasID {
 		if ctx.Err() != nil {
 			err = errors.New("no answer came before the call's deadline")
@@ -75,6 +83,7 @@ func (s *Server) checkSubmit(req *pb.SubmitRequest) error {
 	if t, d := req.GetTimeout(), req.GetTimeout().AsDuration(); t != nil && (!t.IsValid() || d < fsm.MinTimeout || d > fsm.MaxTimeout) {
 		return rpc.FieldErrorf("timeout", fmt.Sprintf("%s to %s", fsm.MinTimeout, fsm.MaxTimeout), "%s", d)
 	}
+
 	lim := s.Limits
 	switch k, receipts := len(req.GetBranches()), len(req.GetReceipts())+len(req.GetOwnReceipts()); {
 	case k+receipts == 0 || k > lim.Branches:
@@ -82,6 +91,7 @@ func (s *Server) checkSubmit(req *pb.SubmitRequest) error {
 	case k+receipts > lim.Branches:
 		return rpc.FieldErrorf("receipts", fmt.Sprintf("at most %d, together with own_receipts and branches", lim.Branches), "%d", k+receipts)
 	}
+
 	seen, total := make(map[string]int, len(req.GetBranches())), 0
 	for i, b := range req.GetBranches() {
 		field := fmt.Sprintf("branches[%d].participant", i)

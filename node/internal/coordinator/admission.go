@@ -24,29 +24,35 @@ func newQuotas(l Limits) quotas {
 
 // admit checks a new transaction against its submitter's share of the limits, and returns the size of its payloads. The
 // caller holds l.mu, so admit must not block.
-func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, applications []application, names []string, participants []*fsm.Participant) (bytes int, err error) {
+func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, receipts []preparedBranch, names []string, participants []*fsm.Participant) (bytes int, err error) {
 	reject := func(reason string, e *rpc.Error) (int, error) {
 		l.metrics.rejected.WithLabelValues(reason).Inc()
 		return 0, e
 	}
+
 	for i, name := range names {
 		p := l.clients[name]
-		if k := i - len(req.GetBranches()); k < 0 {
+		if payloads := req.GetBranches(); i < len(payloads) {
 			err = checkOpen(participants[i], name, fmt.Sprintf("branches[%d]", i))
-			bytes += len(req.GetBranches()[i].GetPayload())
-		} else if err = checkOpen(participants[i], name, applications[k].field); err == nil {
-			err = checkAgent(participants[i], p, applications[k].field)
+			bytes += len(payloads[i].GetPayload())
+		} else {
+			field := receipts[i-len(payloads)].field
+			if err = checkOpen(participants[i], name, field); err == nil {
+				err = checkAgent(participants[i], p, field)
+			}
 		}
 		if err != nil {
 			return 0, err
 		}
+
 		if p == nil {
-			continue
+			continue // this leader has not used it yet, so it has no load
 		}
 		if p.superseded.Load() { // the transaction could only abort, although the newer generation may have committed its id
 			return 0, participantErrorf(name, rpc.ReasonParticipantUnavailable,
 				"participant %s follows a newer generation than these nodes, which may have committed this id: see the alert history_lost", name)
 		}
+
 		// These limits apply only to transactions with a branch at this participant.
 		if p.undelivered.Check(submitter, 1) != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,
@@ -66,6 +72,8 @@ func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, applications
 			return reject("load", e)
 		}
 	}
+
+	// These limits apply to the whole cluster.
 	q := &l.quotas
 	if err := cmp.Or(q.unfinished.Check(submitter, 1), q.bytes.Check(submitter, bytes), q.active.Check(submitter, 1)); err != nil {
 		return reject("load", rpc.QuotaError(err))

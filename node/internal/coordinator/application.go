@@ -20,8 +20,8 @@ import (
 // The agent finds the other branches by itself.
 const maxReleasing = 1024
 
-// application is a parsed receipt.
-type application struct {
+// preparedBranch is a parsed receipt: a branch that an application has prepared.
+type preparedBranch struct {
 	receipt.Branch
 	participant string
 	field       string // of the request
@@ -34,14 +34,15 @@ func isSQL(p *fsm.Participant) bool {
 
 // parseReceipts parses the receipts of a run, followed by its own receipts. It returns INVALID_ARGUMENT for one that
 // is malformed, repeated, or of another id, run or cluster (A2).
-func (l *Leadership) parseReceipts(id, run string, receipts, own []string) ([]application, error) {
-	list := make([]application, 0, len(receipts)+len(own))
+func (l *Leadership) parseReceipts(id, run string, receipts, own []string) ([]preparedBranch, error) {
+	list := make([]preparedBranch, 0, len(receipts)+len(own))
 	for i := range cap(list) {
 		name, from := "receipts", receipts
 		if i >= len(receipts) {
 			name, from, i = "own_receipts", own, i-len(receipts)
 		}
 		field := fmt.Sprintf("%s[%d]", name, i)
+
 		participant, b, err := receipt.Parse(field, from[i])
 		switch {
 		case err != nil:
@@ -50,16 +51,16 @@ func (l *Leadership) parseReceipts(id, run string, receipts, own []string) ([]ap
 			return nil, rpc.FieldErrorf(field, "a branch of "+id+":"+run, "one of %s:%s", b.ID, b.Run)
 		case b.Cluster != l.clusterDigest:
 			return nil, rpc.FieldErrorf(field, "a branch of cluster "+l.ClusterID, "one from a database that another cluster uses as participant %s", participant)
-		case slices.ContainsFunc(list, func(a application) bool { return a.Name == b.Name }):
+		case slices.ContainsFunc(list, func(a preparedBranch) bool { return a.Name == b.Name }):
 			return nil, rpc.FieldErrorf(field, "each receipt once", "%q again", from[i])
 		}
-		list = append(list, application{b, participant, field})
+		list = append(list, preparedBranch{b, participant, field})
 	}
 	return list, nil
 }
 
 // parseSubmit is parseReceipts for a Submit, in which a participant has either receipts or a payload.
-func (l *Leadership) parseSubmit(req *pb.SubmitRequest) ([]application, error) {
+func (l *Leadership) parseSubmit(req *pb.SubmitRequest) ([]preparedBranch, error) {
 	list, err := l.parseReceipts(req.GetId(), req.GetRun(), req.GetReceipts(), req.GetOwnReceipts())
 	for _, a := range list {
 		if slices.ContainsFunc(req.GetBranches(), func(b *pb.Branch) bool { return b.GetParticipant() == a.participant }) {
@@ -69,9 +70,11 @@ func (l *Leadership) parseSubmit(req *pb.SubmitRequest) ([]application, error) {
 	return list, err
 }
 
-// checkNewID returns an error unless a Submit whose id has no record may begin, in the order of A6.
-func (l *Leadership) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, applications []application) error {
-	for _, a := range applications {
+// checkNewID returns an error unless a Submit whose id has no record may begin, in the order of A6. The order matters:
+// RUN_REFUSED tells the caller that its run has not committed, which is certain only if the earlier checks pass.
+func (l *Leadership) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts []preparedBranch) error {
+	// The cluster from before a restore may still be running, and may have rolled back its generation's branches (A7).
+	for _, a := range receipts {
 		if a.Generation != l.generation {
 			e := txnErrorf(a.ID, rpc.ReasonWrongGeneration, "%s: the branch is of generation %d, and the cluster of generation %d. "+
 				"Release the run; if no earlier try can have committed it, run the transaction again", a.field, a.Generation, l.generation)
@@ -79,9 +82,13 @@ func (l *Leadership) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, applicati
 			return e
 		}
 	}
+
+	// The state has forgotten something since the first try. That may be this id's commit, or its run's refusal.
 	if req.Since != nil && m.Expired(req.GetSince()) {
 		return expired(req.GetId())
 	}
+
+	// After a refusal, agents roll back the run's branches. A commit would apply only the rest (A3).
 	if req.GetRun() != "" {
 		if _, refusal := m.Run(req.GetId(), req.GetRun()); refusal != fsm.NotRefused {
 			return runRefused(req.GetId(), req.GetRun())
@@ -136,23 +143,30 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 
 	rec, refusal := l.run(id, run)
 	if rec == nil && refusal != fsm.RefusedCertain {
+		// If this log is an old copy, the run may have committed in the part that is missing.
 		if l.historyUnchecked() {
 			return 0, checkingHistory(id)
 		}
+
+		// The since proves that the run has not committed, unless a participant says that history was lost (A7).
 		proof := req.Since != nil && !l.lossClaimed(ctx)
 		if err := l.refuseRuns(ctx, id, causeReleased, &fsmpb.RefuseRuns_Run{Id: id, Run: run, Since: req.GetSince(), HasSince: proof}); err != nil {
 			return 0, err
 		}
 		rec, refusal = l.run(id, run)
 	}
+
+	// A Submit came first, so the run follows its decision.
 	if rec != nil {
 		return OutcomeOf(rec.State), nil
 	}
+
 	for _, a := range l.usableReceipts(ctx, req) {
 		if d, _ := l.decisionOf(a.participant, a.Branch, nil, refusal); d != nil {
 			l.rollBackReleased(access.CallerOf(ctx).String(), a.participant, d)
 		}
 	}
+
 	if refusal == fsm.RefusedCertain {
 		return pb.Outcome_ABORT, nil
 	}
@@ -161,7 +175,7 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 
 // usableReceipts returns the receipts of a Release that are valid, and whose participants the caller may know. The
 // others are no error: a caller passes on what services have sent, and one bad receipt must not keep all branches locked.
-func (l *Leadership) usableReceipts(ctx context.Context, req *pb.ReleaseRequest) (list []application) {
+func (l *Leadership) usableReceipts(ctx context.Context, req *pb.ReleaseRequest) (list []preparedBranch) {
 	receipts := req.GetReceipts()
 	for _, text := range receipts[:min(len(receipts), fsm.MaxBranches)] {
 		parsed, err := l.parseReceipts(req.GetId(), req.GetRun(), []string{text}, nil)
@@ -192,11 +206,15 @@ func (l *Leadership) decisionOf(participant string, b receipt.Branch, rec *fsm.T
 	case rec != nil && rec.State.Commit() && rec.Lists(participant, b.Name):
 		d.Outcome = pb.Outcome_COMMIT
 	case rec != nil, refusal == fsm.RefusedCertain:
+		// The run has aborted, or has committed without this branch, whose receipt the caller never got.
 	case b.Generation != l.generation:
+		// The run may have committed in a history that this log lacks.
 		return nil, true
 	case refusal == fsm.RefusedPresumed:
+		// The agent checks that no restore of its database has brought back a committed branch.
 		d.Presumed = true
 	default:
+		// The Submit may still come.
 		return nil, false
 	}
 	return d, false
@@ -222,16 +240,20 @@ func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.Applicatio
 	if id := req.GetClusterId(); id != "" && id != l.ClusterID {
 		return nil, rpc.Errorf(rpc.ReasonWrongCluster, "the branches are of cluster %.64q, this is %s", id, l.ClusterID)
 	}
+
 	prepared, errPrepared := l.parseBranches("prepared", participant, req.GetPrepared()...)
 	timedOut, errTimedOut := l.parseBranches("timed_out", participant, req.GetTimedOut()...)
 	committed, errCommitted := l.parseBranches("committed", participant, req.GetCommitted()...)
 	if err := cmp.Or(errPrepared, errTimedOut, errCommitted); err != nil {
 		return nil, err
 	}
+
 	if !l.mayAnswer(participant) || !isSQL(l.participant(participant)) {
 		return nil, participantErrorf(participant, rpc.ReasonParticipantUnavailable,
 			"the leader answers only a registered SQL database that it has reached; see the state of %s in 'concordat participants list'", participant)
 	}
+
+	// A deposed leader lacks the newest records, and would have markers deleted that its successor needs.
 	if err := l.Verify(ctx); err != nil {
 		return nil, err
 	}
@@ -267,7 +289,8 @@ func (l *Leadership) refuseTimedOut(ctx context.Context, participant string, bra
 	var runs []*fsmpb.RefuseRuns_Run
 	for _, b := range branches {
 		rec, refusal := l.run(b.ID, b.Run)
-		if rec == nil && refusal == fsm.NotRefused && b.Generation == l.generation && l.allowanceOf(participant).refusals.Allow() {
+		unknown := rec == nil && refusal == fsm.NotRefused
+		if unknown && b.Generation == l.generation && l.allowanceOf(participant).refusals.Allow() {
 			runs = append(runs, &fsmpb.RefuseRuns_Run{Id: b.ID, Run: b.Run})
 		}
 	}

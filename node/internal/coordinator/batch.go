@@ -38,6 +38,7 @@ func (p *participantClient) batch(c *call) {
 		p.dispatchBatches()
 		return
 	}
+
 	d := &p.delayed
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -68,12 +69,15 @@ func (p *participantClient) sendBatch(all []*call) {
 		}
 		calls, req.Decisions = append(calls, c), append(req.Decisions, c.decision)
 	}
+
 	batch := &call{op: twophase.Commit, timeout: p.l.Config.CallTimeout, response: response, method: pb.Participant_SettleApplications_FullMethodName}
 	batch.request = func() proto.Message {
 		req.Fence = p.l.settleFence(p.name)
 		return req
 	}
+
 	batch.done = func(err error) {
+		// Results are matched by position, so with a wrong count none of them can be trusted.
 		if n := len(response.GetResults()); err == nil && n != len(calls) {
 			err = fmt.Errorf("the participant returned %d results for %d decisions", n, len(calls))
 		}
@@ -84,6 +88,7 @@ func (p *participantClient) sendBatch(all []*call) {
 				c.done(readResult(response.GetResults()[i], c.response.(*pb.SettleResponse)))
 			}
 		}
+
 		p.batches.free()
 		p.dispatchBatches()
 	}

@@ -55,6 +55,7 @@ func (t *transaction) send(i int, c *call) {
 	b, p := &t.handler.branches[i], t.participants[i]
 	b.inFlight.cancel()
 	b.inFlight = c
+
 	if span := t.span.Child(opNames[c.op], t.id); span.Recording() {
 		span.Set("participant", p.name)
 		done := c.done
@@ -88,11 +89,13 @@ func (t *transaction) onResponse(i int, c *call, err error, handle func(now time
 		if err == nil {
 			return handle(now)
 		}
+
 		t.l.metrics.retries.WithLabelValues(p.name, opNames[c.op]).Inc()
 		if t.shared.driver.Branch(i).Failed == 0 { // later failures show only in the metric and the alert
 			t.l.Log.Debug("call failed; retrying", "txn", t.id, "participant", p.name, "op", opNames[c.op],
 				"reason", string(rpc.ReasonOf(err)), "error", err)
 		}
+
 		effects := t.shared.driver.OnFailed(now, i, c.op, err)
 		if errors.Is(err, twophase.ErrDown) && p.down() == nil {
 			// The participant is back, and its wake-up may have been handled before this failure.
@@ -113,12 +116,15 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 			Payload: rec.Payload(i), BudgetMs: uint32(max(budget.Milliseconds(), 1)),
 		}
 	}
+
 	c.done = func(err error) {
 		vote, err := readVote(ref, response, err)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect {
 			t.l.metrics.votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
 			t.handler.bytes += len(vote.Result)
 			t.l.quotas.bytes.Add(t.submitter, len(vote.Result))
+
+			// After a lock conflict, the transaction restarts once the holder of the lock is decided.
 			if vote.Reason != nil && vote.Reason.Code == twophase.ReasonConflict {
 				t.handler.blockedAt = participant
 				t.handler.sameBlocker++
@@ -140,6 +146,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 		reason := &fsm.Reason{Code: fsm.ReasonCode(code), Participant: ref.GetParticipant(), Message: message}
 		return twophase.PrepareResult{Vote: fsm.VoteAborted, Reason: reason}, nil
 	}
+
 	switch reason := rpc.ReasonOf(err); {
 	case reason == rpc.ReasonWrongIncarnation && errors.Is(err, twophase.ErrDown): // at every endpoint
 		return no(pb.Reason_INCARNATION, rpc.FromError(err).Message)
@@ -148,6 +155,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 	case err != nil:
 		return twophase.PrepareResult{}, err
 	case !sameBranch(ref, r.GetBranch()):
+		// A vote of another attempt says nothing about this one: that branch may be rolled back by now.
 		return twophase.PrepareResult{}, errBranchMismatch
 	case r.GetVote() == pb.Vote_VOTE_ABORTED && r.GetReason() == nil:
 		return twophase.PrepareResult{Vote: fsm.VoteAborted}, nil
@@ -165,6 +173,8 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 func (t *transaction) settle(i int, op twophase.Op) {
 	b, ref := &t.shared.driver.Record().Branches[i], branchRef(t.shared.driver.Record(), i)
 	c, response := t.l.settleCall(ref, b.Name(), op)
+
+	// The caller is about to settle its own branch, so the first call waits instead of competing with it.
 	c.own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0
 	c.done = func(err error) {
 		ack, err := t.l.readAck(ref, response, err)

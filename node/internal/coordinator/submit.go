@@ -29,51 +29,91 @@ type TransactionView struct {
 // An abort is a result, not an error. Submit returns ID_REUSED if the id has different content, and
 // OUTCOME_UNKNOWN if ctx or the leadership ends before the decision. The caller must have validated req.
 func (l *Leadership) Submit(ctx context.Context, req *pb.SubmitRequest) (TransactionView, error) {
-	applications, err := l.parseSubmit(req)
+	s, err := l.newSubmission(req)
 	if err != nil {
 		return TransactionView{}, err
 	}
-	if req.GetHeld() && req.GetRun() != "" {
+
+	interactive := req.GetRun() != ""
+	if interactive && req.GetHeld() {
 		l.rememberHeldRun(ctx, req.GetId(), req.GetRun())
 	}
-	content, digests := twophase.ContentDigest(twophase.Branches(req))
-	if req.GetRun() != "" && len(applications) == 0 { // no receipt names the run
-		content = fsm.DigestOf(append(content[:], req.GetRun()...))
-	}
-	own := digests[len(digests)-len(req.GetOwnReceipts()):]
-	view, err := l.submit(ctx, req, applications, content, digests, own)
-	if err == nil && req.GetRun() != "" && view.Record.Refused { // that is the outcome of the id, not of this run (A6)
+
+	view, err := l.submit(ctx, s)
+
+	// An id that was aborted before it began matches any content. But that is not the outcome of this run, which may
+	// have committed earlier and been forgotten. Told ABORT, the caller would roll back its own branches (A6).
+	if err == nil && interactive && view.Record.Refused {
 		return TransactionView{}, idReused(req.GetId(), view.Record)
 	}
-	view.Own = own
+
+	view.Own = s.own
 	return view, err
 }
 
-func (l *Leadership) submit(ctx context.Context, req *pb.SubmitRequest, applications []application, content fsm.Digest, digests, own []fsm.Digest) (TransactionView, error) {
-	t, finished, attached, err := l.lookUp(access.CallerOf(ctx).String(), req, applications, content)
+// submission is a parsed Submit.
+type submission struct {
+	req      *pb.SubmitRequest
+	receipts []preparedBranch
+	// content tells a retry from another transaction with the same id.
+	content fsm.Digest
+	// digests has one entry for each branch: payloads, then receipts, then own receipts. own is the last part.
+	digests, own []fsm.Digest
+}
+
+func (l *Leadership) newSubmission(req *pb.SubmitRequest) (submission, error) {
+	receipts, err := l.parseSubmit(req)
+	if err != nil {
+		return submission{}, err
+	}
+
+	content, digests := twophase.ContentDigest(twophase.Branches(req))
+	if req.GetRun() != "" && len(receipts) == 0 {
+		// Receipts name their run. Without any, two runs with equal payloads would pass for retries of each other.
+		content = fsm.DigestOf(append(content[:], req.GetRun()...))
+	}
+
+	own := digests[len(digests)-len(req.GetOwnReceipts()):]
+	return submission{req: req, receipts: receipts, content: content, digests: digests, own: own}, nil
+}
+
+// submit begins the transaction if its id is new. Otherwise the request is a retry, or reuses the id by mistake.
+func (l *Leadership) submit(ctx context.Context, s submission) (TransactionView, error) {
+	req := s.req
+	caller := access.CallerOf(ctx)
+
+	t, finished, attached, err := l.lookUp(caller.String(), req, s.receipts, s.content)
 	switch {
 	case err != nil:
 		return TransactionView{}, err
-	case finished != nil: // read from local state, which is stale on a deposed leader
+
+	case finished != nil:
+		// The record is from this node's state. If another node leads by now, the id may have expired and been used again.
 		if err := l.Verify(ctx); err != nil {
 			return TransactionView{}, err
 		}
-		if !finished.HasContent(content) {
+		if !finished.HasContent(s.content) {
 			return TransactionView{}, idReused(req.GetId(), finished)
 		}
 		return TransactionView{Record: finished}, nil
-	case t.digest != content:
-		rec, _, _ := t.state()
-		return TransactionView{}, idReused(req.GetId(), rec)
-	case !attached:
-		t.span, t.own = tracing.FromContext(ctx), own
-		if req.GetReport() != nil {
-			t.report = l.cleanReport(access.CallerOf(ctx), req.GetReport())
+
+	case attached:
+		if t.digest != s.content {
+			rec, _, _ := t.state()
+			return TransactionView{}, idReused(req.GetId(), rec)
 		}
-		t.begin(req, digests)
-		return l.await(ctx, t, req.GetWait(), own...)
+		return l.awaitVerified(ctx, t, req.GetWait(), s.own...)
 	}
-	return l.awaitVerified(ctx, t, req.GetWait(), own...)
+
+	t.span = tracing.FromContext(ctx)
+	t.own = s.own
+	if req.GetReport() != nil {
+		t.report = l.cleanReport(caller, req.GetReport())
+	}
+
+	// This needs no Verify: a quorum logs the decision during this call, which proves the leadership.
+	t.begin(req, s.digests)
+	return l.await(ctx, t, req.GetWait(), s.own...)
 }
 
 // awaitVerified waits like await and then verifies the leadership. A leader that was paused
@@ -88,29 +128,32 @@ func (l *Leadership) awaitVerified(ctx context.Context, t *transaction, wait pb.
 
 // lookUp returns the running transaction with the request's id (attached), or its finished record, or else a new
 // transaction that the caller must begin. Limits apply only to new ids, so they never reject a retry (P10).
-func (l *Leadership) lookUp(submitter string, req *pb.SubmitRequest, applications []application, content fsm.Digest) (t *transaction, finished *fsm.Txn, attached bool, err error) {
+func (l *Leadership) lookUp(submitter string, req *pb.SubmitRequest, receipts []preparedBranch, content fsm.Digest) (t *transaction, finished *fsm.Txn, attached bool, err error) {
 	id := req.GetId()
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	if l.closed {
 		return nil, nil, false, NotLeader(l.Replica)
 	}
 	if t := l.transactionLocked(id); t != nil {
 		return t, nil, true, nil
 	}
-	names := make([]string, 0, len(req.GetBranches())+len(applications))
+
+	names := make([]string, 0, len(req.GetBranches())+len(receipts))
 	for _, b := range req.GetBranches() {
 		names = append(names, b.GetParticipant())
 	}
-	for _, a := range applications {
+	for _, a := range receipts {
 		names = append(names, a.participant)
 	}
 	participants := make([]*fsm.Participant, len(names))
+
 	// A transaction is removed from the map only after its record is finished, so with l.mu held it cannot be
 	// missed in both places.
 	l.Replica.View(func(m *fsm.Machine) {
 		if finished = m.TxnOrOutcome(id); finished == nil {
-			err = l.checkNewID(m, req, applications)
+			err = l.checkNewID(m, req, receipts)
 		}
 		for i, name := range names {
 			participants[i] = m.Participant(name)
@@ -119,7 +162,8 @@ func (l *Leadership) lookUp(submitter string, req *pb.SubmitRequest, application
 	if finished != nil || err != nil {
 		return nil, finished, false, err
 	}
-	bytes, err := l.admit(submitter, req, applications, names, participants)
+
+	bytes, err := l.admit(submitter, req, receipts, names, participants)
 	if err != nil {
 		return nil, nil, false, err
 	}
@@ -130,6 +174,7 @@ func (l *Leadership) lookUp(submitter string, req *pb.SubmitRequest, application
 // caller's own. The transaction continues if ctx ends first (P11).
 func (l *Leadership) await(ctx context.Context, t *transaction, wait pb.Wait, own ...fsm.Digest) (TransactionView, error) {
 	defer t.addCaller(ctx)()
+
 	select {
 	case <-t.decided:
 	case <-ctx.Done():
@@ -137,11 +182,16 @@ func (l *Leadership) await(ctx context.Context, t *transaction, wait pb.Wait, ow
 			"the call ended before transaction %s was decided; it continues: submit it again with the same id, or get it, to learn its outcome", t.id)
 	}
 	rec, results, err := t.state()
-	if err == nil && wait == pb.Wait_COMPLETED && len(own) < len(t.participants) && !rec.MayHaveCommitted() { // its Rollback may wait for an operator
+
+	// The caller settles its own branches only after this response, so waiting for those would only delay it. And if
+	// the id may have committed in a lost history, its Rollback may wait for an operator.
+	othersWillSettle := len(own) < len(t.participants) && !rec.MayHaveCommitted()
+	if err == nil && wait == pb.Wait_COMPLETED && othersWillSettle {
 		early, cancel := BeforeDeadline(ctx)
 		defer cancel()
 		others, stop := t.completedExcept(own)
 		defer stop()
+
 		select {
 		case <-t.completed:
 		case <-others:
@@ -159,6 +209,7 @@ func (t *transaction) addCaller(ctx context.Context) (remove func()) {
 	if deadline, ok := ctx.Deadline(); ok {
 		left = min(left, time.Until(deadline))
 	}
+
 	t.shared.mu.Lock()
 	defer t.shared.mu.Unlock()
 	t.shared.callers++
@@ -209,7 +260,8 @@ func (l *Leadership) Get(ctx context.Context, id string) (TransactionView, error
 	for ; l.ctx.Err() == nil; retry.Sleep(ctx, getPause) {
 		rec, results, err := t.state()
 		beginFailed := rec == nil && err != nil
-		if beginFailed || rec != nil && (!rec.State.Finished() || rec.FinishIndex > 0) {
+		logged := rec != nil && (!rec.State.Finished() || rec.FinishIndex > 0)
+		if beginFailed || logged {
 			return TransactionView{Record: rec, Results: results}, nil
 		}
 		if ctx.Err() != nil {

@@ -121,10 +121,12 @@ func (t *transaction) enqueue(ev event) {
 		t.shared.mu.Unlock()
 		return
 	}
-	running := t.shared.handling
-	t.shared.handling, t.shared.inbox = true, append(t.shared.inbox, ev)
+	hasHandler := t.shared.handling
+	t.shared.handling = true
+	t.shared.inbox = append(t.shared.inbox, ev)
 	t.shared.mu.Unlock()
-	if !running {
+
+	if !hasHandler {
 		t.run()
 	}
 }
@@ -136,18 +138,22 @@ func (t *transaction) run() {
 		return
 	}
 	defer t.l.handlers.leave()
+
 	for {
 		effects, ok := t.handleNext()
 		if !ok {
 			return
 		}
+
 		for _, e := range effects {
 			t.execute(e)
 		}
 		if slices.ContainsFunc(effects, func(e twophase.Effect) bool { return e.Op == twophase.Decided }) { // its locks are being released
 			t.releaseWaiters()
 		}
-		if t.handler.beginFailed || t.shared.driver != nil && t.shared.driver.Finished() {
+
+		finished := t.shared.driver != nil && t.shared.driver.Finished()
+		if finished || t.handler.beginFailed {
 			t.retire()
 			return
 		}
@@ -158,12 +164,16 @@ func (t *transaction) run() {
 func (t *transaction) handleNext() (effects []twophase.Effect, ok bool) {
 	t.shared.mu.Lock()
 	defer t.shared.mu.Unlock()
-	i := slices.IndexFunc(t.shared.inbox, func(ev event) bool { return ev.urgent || t.shared.driver != nil && !t.handler.proposing })
+
+	// While a proposal is in flight, the driver's record is about to change, so it must not act on other events.
+	driverReady := t.shared.driver != nil && !t.handler.proposing
+	i := slices.IndexFunc(t.shared.inbox, func(ev event) bool { return ev.urgent || driverReady })
 	if i >= 0 {
 		ev := t.shared.inbox[i]
 		t.shared.inbox = slices.Delete(t.shared.inbox, i, i+1)
 		return ev.handle(t.l.now()), true
 	}
+
 	if t.shared.driver != nil {
 		t.updateCounters()
 		t.armTimer()
@@ -209,9 +219,11 @@ func (t *transaction) endPartialWaits() {
 // armTimer makes the timer fire no later than the driver requests. Firing early is harmless.
 func (t *transaction) armTimer() {
 	next := t.shared.driver.Next()
-	if next == 0 || t.handler.wakeAt != 0 && t.handler.wakeAt <= next {
+	firesInTime := t.handler.wakeAt != 0 && t.handler.wakeAt <= next
+	if next == 0 || firesInTime {
 		return
 	}
+
 	t.handler.wakeAt = next
 	if after := next - t.l.now(); t.handler.timer == nil {
 		t.handler.timer = time.AfterFunc(after, func() {
@@ -275,13 +287,19 @@ func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
 	attempt := t.l.attempts.Allocate()
 	begin := twophase.BeginCommand(req, attempt, t.digest, digests)
 	begin.Submitter = t.submitter
-	decides, delay := fsm.OnlyApplications(begin), shareDelay
+
+	decides := fsm.OnlyApplications(begin)
+	delay := shareDelay
 	if decides {
-		t.handler.decideSpan, delay = t.span.Child("decision", t.id), 0
+		t.handler.decideSpan = t.span.Child("decision", t.id)
+		delay = 0 // no Decide follows that could share the entry
 	}
 	t.l.Replica.ProposeThen(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: begin}}, delay, func(r fsm.Result, err error) {
 		t.postUrgent(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
 	})
+
+	// Preparing early is safe: an attempt whose Begin is never logged cannot commit, and a participant that asks about
+	// it is told to roll back.
 	if !decides {
 		t.start(twophase.Provisional(req, attempt, t.digest, digests))
 	}
@@ -306,9 +324,11 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 		t.handler.decideSpan.End(err)
 		t.handler.decideSpan = tracing.Span{}
 	}
+
 	switch {
 	case err != nil:
-		// If the Begin may still be applied, the attempt stays open until the leadership ends.
+		// If the Begin may still be applied, the attempt stays open until the leadership ends. Otherwise a participant
+		// could be told to roll back a branch that the next leader commits.
 		if cluster.NotApplied(err) {
 			if t.shared.driver != nil { // Prepares were sent, so the attempt's number must not be reused
 				t.l.attempts.Abandon(attempt)
@@ -317,6 +337,7 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 			}
 		}
 		t.fail(proposeError(err, t.id))
+
 	case r.Rejection != nil:
 		t.l.attempts.Abandon(attempt)
 		if r.Txn == nil || !r.Txn.State.Finished() {
@@ -327,6 +348,7 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 		t.shared.rec = r.Txn
 		closeOnce(t.decided)
 		closeOnce(t.completed)
+
 	default:
 		t.l.metrics.phases.WithLabelValues("begin").Observe(t.age().Seconds())
 		t.shared.rec = r.Txn
@@ -341,6 +363,7 @@ func (t *transaction) onBegin(now time.Duration, attempt fsm.Attempt, r fsm.Resu
 		}
 		return t.shared.driver.OnApplied(now, r.Txn)
 	}
+
 	t.handler.beginFailed = true
 	return nil
 }
@@ -384,6 +407,8 @@ func (t *transaction) decide() {
 	if t.shared.results == nil { // this is its first Decide
 		t.l.metrics.phaseEnded(t, "prepare")
 	}
+
+	// The log omits large results, so the waiting callers get them from memory.
 	results := make([][]byte, len(t.participants))
 	for i := range results {
 		results[i] = t.shared.driver.Branch(i).Answer.Result
@@ -391,6 +416,9 @@ func (t *transaction) decide() {
 	t.shared.mu.Lock()
 	t.shared.results = results
 	t.shared.mu.Unlock()
+
+	// No participant or caller learns the decision until it is applied. Before that, the next leader could lack it, and
+	// decide otherwise.
 	t.handler.proposing = true
 	t.handler.decideSpan = t.span.Child("decision", t.id)
 	t.l.Replica.ProposeThen(twophase.DecideCommand(t.shared.driver), 0, t.applied)
@@ -405,12 +433,14 @@ func (t *transaction) applied(r fsm.Result, err error) {
 		}
 		t.handler.decideSpan.End(err)
 		t.handler.decideSpan = tracing.Span{}
+
 		if err != nil {
 			if t.l.ctx.Err() == nil {
 				t.l.Log.Warn("command was not applied; retrying", "txn", t.id, "error", err)
 			}
 			return t.shared.driver.OnNotApplied(now)
 		}
+
 		if old := t.shared.driver.Record().Attempt; r.Txn.Attempt != old { // restarted; the old attempt needs no acknowledgements
 			t.l.metrics.restarts.Inc()
 			t.l.attempts.Abandon(old)
@@ -441,15 +471,18 @@ func (t *transaction) branchAt(participant string) int {
 // find a finished one in the replicated state.
 func (t *transaction) retire() {
 	t.shared.mu.Lock()
-	t.shared.retired, t.shared.inbox = true, nil
+	t.shared.retired = true
+	t.shared.inbox = nil
 	t.updateCounters()
 	t.shared.mu.Unlock()
+
 	if t.shared.driver != nil && t.shared.driver.Finished() {
 		t.l.attempts.Finished(t.shared.driver.Record().Attempt)
 		if !t.handler.nextAttempt.IsZero() { // decided before its Restart was applied
 			t.l.attempts.Abandon(t.handler.nextAttempt)
 		}
 	}
+
 	if t.handler.timer != nil {
 		t.handler.timer.Stop()
 	}
