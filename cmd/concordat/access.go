@@ -17,7 +17,7 @@ import (
 func newAccessCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "access",
-		Short: "Manage grants and revocations",
+		Short: "Set what clients may do, and revoke identities",
 		Example: `  concordat access grant client/shop --participant seats,payments
   concordat access list`,
 	}, newAccessListCommand(a), newAccessGrantCommand(a), newAccessRevokeCommand(a), newAccessReinstateCommand(a))

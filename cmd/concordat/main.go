@@ -70,24 +70,33 @@ func newRootCommand(a *app) *cobra.Command {
 	root := group(&cobra.Command{
 		Use:   "concordat",
 		Short: "A highly available transaction coordinator",
-		Long: `Concordat uses two-phase commit to commit a transaction at all of its participants
-or at none. A cluster of three nodes keeps working when one of them fails.
+		Long: `Concordat uses two-phase commit to commit a transaction in all of its databases and
+services (its participants) or in none. A cluster of three nodes keeps working when one fails.
 
 Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction aborted;
 4 the cluster is unavailable, or the outcome is unknown (the transaction id is printed).`,
 		Example: `  concordat demo
   concordat dev --postgres seats=postgres://127.0.0.1/seats
+  concordat tx list --failed
   concordat server --id n1 --data-dir data/n1 --peers n1=127.0.0.1:7101
   concordat cluster bootstrap
   concordat agent kv --name seats --data-dir data/seats --listen 127.0.0.1:7301
   concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'`,
-	},
-		newDemoCommand(a), newDevCommand(a), newInitCommand(a), newServerCommand(a), newAgentCommand(a), newDatabaseCommand(a),
-		newTxCommand(a), newKVCommand(a), newClusterCommand(a), newParticipantsCommand(a),
-		newCertCommand(a), newAccessCommand(a), newTokenCommand(a), newAuditCommand(a),
-		newBackupCommand(a), newRestoreCommand(a), newConfigCommand(a), newVersionCommand(a),
-		newAlertsCommand(a), newDoctorCommand(a), newUICommand(a), newBenchCommand(a),
-	)
+	})
+	section := func(title string, commands ...*cobra.Command) {
+		root.AddGroup(&cobra.Group{ID: title, Title: title + ":"})
+		for _, cmd := range commands {
+			cmd.GroupID = title
+		}
+		group(root, commands...)
+	}
+	section("Try and develop", newDemoCommand(a), newDevCommand(a), newKVCommand(a), newBenchCommand(a))
+	section("Inspect and troubleshoot", newTxCommand(a), newUICommand(a), newDoctorCommand(a), newAlertsCommand(a))
+	section("Set up and run", newInitCommand(a), newServerCommand(a), newAgentCommand(a), newDatabaseCommand(a), newConfigCommand(a))
+	section("Operate", newClusterCommand(a), newParticipantsCommand(a), newBackupCommand(a), newRestoreCommand(a))
+	section("Control access", newCertCommand(a), newAccessCommand(a), newTokenCommand(a), newAuditCommand(a))
+	group(root, newVersionCommand(a))
+
 	for _, cmd := range everyCommand(root) {
 		if len(settingsOf(cmd)) > 0 {
 			cmd.Flags().StringVar(&a.config, "config", "", configUsage)

@@ -31,7 +31,7 @@ const (
 func newParticipantsCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "participants",
-		Short: "Show and change the registry of participants",
+		Short: "List, add and remove the databases and services that take part in transactions",
 		Example: `  concordat participants list
   concordat participants add seats --endpoint 127.0.0.1:7301`,
 	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a), newParticipantsAcknowledgeCommand(a),
@@ -133,7 +133,7 @@ func findParticipant(ctx context.Context, c *client.Client, name string) (*pb.Pa
 func newParticipantsAcknowledgeCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "acknowledge NAME",
-		Short: "Acknowledge a participant's claim of lost history, or lift its quarantine",
+		Short: "End the alert history_lost or quarantined of a participant",
 		Long: `A participant that has recorded more than the nodes' logs have claims that the cluster
 has lost history. Its first claim starts a new generation and raises the alert
 history_lost. Once you know the cause, end that alert with this command.
@@ -190,7 +190,7 @@ With --instance, the command fails if the instance has changed again since your 
 func newParticipantsRemoveCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "remove NAME",
-		Short: "Drain and remove a participant",
+		Short: "Remove a participant once its transactions have finished",
 		Long: `Stop sending new transactions to a participant, and remove it once its last branch is
 settled. Until then its state is draining, and the command lists its unfinished
 transactions. If --wait expires first, the exit status is 4 and the drain continues.

@@ -20,7 +20,7 @@ import (
 func newTxCommand(a *app) *cobra.Command {
 	return group(&cobra.Command{
 		Use:   "tx",
-		Short: "Submit, inspect and resolve transactions",
+		Short: "List, explain, submit and resolve transactions",
 		Example: `  concordat tx submit --branch 'seats={"ops":[{"op":"put","key":"1A","value":"ann"}]}'
   concordat tx get booking-42`,
 	}, newTxSubmitCommand(a), newTxGetCommand(a), newTxListCommand(a), newTxWatchCommand(a), newTxExplainCommand(a),
@@ -215,7 +215,7 @@ func nextTryText(d *durationpb.Duration) string {
 func newTxExplainCommand(a *app) *cobra.Command {
 	return a.query(&cobra.Command{
 		Use:   "explain ID",
-		Short: "Explain a transaction's history, what it is waiting for and what to do",
+		Short: "Explain why a transaction rolled back or is stuck, and what to do",
 		Long: `Explain a transaction in plain words: when it began, how each participant voted, which
 participants it is waiting for, and why calls to them failed. The output ends with
 commands that an operator can run.

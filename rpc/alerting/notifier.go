@@ -171,12 +171,8 @@ func (n *Notifier) due(posted map[string]message, now time.Time) (due []message)
 
 // message converts an alert. Its labels depend neither on the posting node nor on the transactions.
 func (n *Notifier) message(a *pb.Alert, now time.Time) message {
-	name := "Concordat" // ConcordatNeedsOperator for needs_operator
-	for word := range strings.SplitSeq(a.GetName(), "_") {
-		name += strings.ToUpper(word[:1]) + word[1:]
-	}
 	labels := map[string]string{
-		"alertname": name, "kind": a.GetName(), "severity": strings.ToLower(a.GetSeverity().String()),
+		"alertname": "concordat_" + a.GetName(), "kind": a.GetName(), "severity": strings.ToLower(a.GetSeverity().String()),
 		"cluster": n.ClusterID(), "participant": a.GetParticipant(),
 	}
 	if node, ok := strings.CutPrefix(a.GetSource(), "node/"); ok {

@@ -162,12 +162,12 @@ func TestBody(t *testing.T) {
 		}
 		r.set(http.StatusOK, undelivered("seats", "b-1", "b-2"), disk)
 		r.start()
-		const want = `[{"labels":{"alertname":"ConcordatUndelivered","cluster":"c1","kind":"undelivered","participant":"seats","severity":"warning"},` +
+		const want = `[{"labels":{"alertname":"concordat_undelivered","cluster":"c1","kind":"undelivered","participant":"seats","severity":"warning"},` +
 			`"annotations":{"action":"start it","count":"2",` +
 			`"description":"participant seats has not applied decisions. Transactions: 2, the oldest are b-1, b-2. What to do: start it.",` +
 			`"retries":"20","summary":"participant seats has not applied decisions","transactions":"b-1, b-2"},` +
 			`"startsAt":"2000-01-01T00:00:00Z","endsAt":"2000-01-01T00:04:00Z","generatorURL":"http://n1:7080/"},` +
-			`{"labels":{"alertname":"ConcordatDiskReserve","cluster":"c1","kind":"disk_reserve","node":"n2","severity":"critical"},` +
+			`{"labels":{"alertname":"concordat_disk_reserve","cluster":"c1","kind":"disk_reserve","node":"n2","severity":"critical"},` +
 			`"annotations":{"action":"free disk space","count":"0","description":"the disk has 1 % left. What to do: free disk space.",` +
 			`"retries":"0","summary":"the disk has 1 % left","transactions":""},` +
 			`"startsAt":"2000-01-01T00:00:00Z","endsAt":"2000-01-01T00:04:00Z","generatorURL":"http://n1:7080/"}]`

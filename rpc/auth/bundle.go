@@ -259,7 +259,7 @@ func (b *bundle) expiryError(verb string) error {
 		what, when, remedy = "CA", b.caExpires, "replace it with the three steps of 'concordat cert rotate-ca'"
 	}
 	if !b.managed {
-		remedy = "get a new certificate and chain from whoever issued it"
+		remedy = "get a new certificate and chain from the CA that issued it"
 	}
 	return fmt.Errorf("the %s of %s %s at %s; %s", what, b.Identity, verb, timeText(when), remedy)
 }

@@ -215,11 +215,11 @@ func TestOwnCertificateIsChecked(t *testing.T) {
 	root := newRoot("root")
 	const id = production + "/node/n1"
 	for want, cert := range map[string]issued{
-		"key usage serverAuth":   root.issue(id, func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[:1] }),
-		"is not valid before":    root.issue(id, func(c *x509.Certificate) { c.NotBefore = time.Now().Add(time.Hour) }),
-		"from whoever issued it": root.below("old", "", -time.Minute).issue(id, nil),
-		"unknown authority":      newRoot("other").issue(id, nil),
-		"no identity":            root.issue("", nil),
+		"key usage serverAuth":       root.issue(id, func(c *x509.Certificate) { c.ExtKeyUsage = c.ExtKeyUsage[:1] }),
+		"is not valid before":        root.issue(id, func(c *x509.Certificate) { c.NotBefore = time.Now().Add(time.Hour) }),
+		"from the CA that issued it": root.below("old", "", -time.Minute).issue(id, nil),
+		"unknown authority":          newRoot("other").issue(id, nil),
+		"no identity":                root.issue("", nil),
 	} {
 		_, err := FindServer(cert.mount(t.TempDir(), root), n1, nil, nil)
 		wantError(t, err, want)

@@ -60,7 +60,6 @@ func TestEveryAlertHasARule(t *testing.T) {
 		}
 	}
 	if len(missing) > 0 {
-		t.Errorf("no rule in docs/deploy/prometheus/rules.yml selects these kinds of concordat_alerts: %s; "+
-			"add each to ConcordatNodeAlert or ConcordatNodeAlertCritical, or write a rule for it", missing)
+		t.Errorf("no rule in docs/deploy/prometheus/rules.yml selects these kinds of concordat_alerts: %s", missing)
 	}
 }

@@ -103,7 +103,7 @@ func readRules(t *testing.T, l *linter) (rules []rule) {
 }
 
 var (
-	alertName     = regexp.MustCompile(`^Concordat[A-Z]\w+$`)
+	alertName     = regexp.MustCompile(`^concordat_[a-z_]+$`)
 	quotedCommand = regexp.MustCompile(`'concordat ([^']+)'`)
 )
 
@@ -125,7 +125,7 @@ func checkRules(t *testing.T, c catalog) {
 		labels := l.lint(x.Expr)
 		severity := x.Labels["severity"]
 		if !alertName.MatchString(x.Alert) || severity != "critical" && severity != "warning" || !labels["cluster"] || len(x.Annotations) != 4 {
-			t.Errorf("%s must have the prefix Concordat, a severity, the label cluster, and four annotations: %+v", name, x)
+			t.Errorf("%s must have the prefix concordat_, a severity, the label cluster, and four annotations: %+v", name, x)
 		}
 		if _, err := model.ParseDuration(x.For); x.For != "" && err != nil {
 			t.Errorf("%s: %v", name, err)

@@ -1,7 +1,6 @@
 package deploy
 
 import (
-	"maps"
 	"regexp"
 	"strings"
 	"testing"
@@ -9,20 +8,25 @@ import (
 
 var runbookEntry = regexp.MustCompile(`(?m)^### (\w+)\n\n[^#]`)
 
-// checkRunbook requires a runbook entry for every Prometheus alert and every alert of nodes and participants, and
-// no other entries.
+// checkRunbook requires that each alert has one name: every alert of nodes and participants has a Prometheus rule of
+// that name, and the runbook has an entry for every rule and no others.
 func checkRunbook(t *testing.T, c catalog) {
 	alerts, entries := set{}, set{}
-	for _, gauge := range []string{"concordat_alerts", "concordat_participant_alerts"} {
-		maps.Copy(alerts, c[gauge].labels["kind"])
-	}
 	for _, r := range readRules(t, newLinter(c)) {
 		if r.Alert == "" {
 			continue
 		}
-		alerts[r.Alert] = true
-		if url := r.Annotations["runbook_url"]; !strings.HasSuffix(url, "/docs/operate/runbook.md#"+strings.ToLower(r.Alert)) {
+		name := strings.TrimPrefix(r.Alert, "concordat_")
+		alerts[name] = true
+		if url := r.Annotations["runbook_url"]; !strings.HasSuffix(url, "/docs/operate/runbook.md#"+name) {
 			t.Errorf("runbook_url of %s is %q", r.Alert, url)
+		}
+	}
+	for _, gauge := range []string{"concordat_alerts", "concordat_participant_alerts"} {
+		for name := range c[gauge].labels["kind"] {
+			if !alerts[name] {
+				t.Errorf("docs/deploy/prometheus/rules.yml has no rule concordat_%s", name)
+			}
 		}
 	}
 	for _, m := range runbookEntry.FindAllStringSubmatch(readFile(t, "docs/operate/runbook.md"), -1) {

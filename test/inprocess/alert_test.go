@@ -139,7 +139,7 @@ func TestDownAfterItsVote(t *testing.T) {
 				t.Errorf("%s is not in %s", part, text)
 			}
 		}
-		if a.Labels["alertname"] != "ConcordatUndelivered" || a.Labels["severity"] != "warning" || a.Labels["cluster"] == "" || a.GeneratorURL == "" {
+		if a.Labels["alertname"] != "concordat_undelivered" || a.Labels["severity"] != "warning" || a.Labels["cluster"] == "" || a.GeneratorURL == "" {
 			t.Errorf("posted %v from %q", a.Labels, a.GeneratorURL)
 		}
 		env.crashLeader()

@@ -17,7 +17,7 @@ groups:
 
   - name: concordat-cluster
     rules:
-      - alert: ConcordatNoLeader
+      - alert: concordat_no_leader
         expr: sum by (cluster) (concordat_leader) == 0
         for: 15s
         labels: {severity: critical}
@@ -25,8 +25,8 @@ groups:
           summary: Cluster {{ $labels.cluster }} has no leader.
           description: There has been no leader for 15 s. Transactions cannot begin or be decided, and prepared branches hold their locks.
           action: Run 'concordat cluster status' and start any nodes that are down. If all are running, check for a network partition and check their logs for a stalled disk.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnoleader
-      - alert: ConcordatQuorumLost
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
+      - alert: concordat_quorum_lost
         expr: avg by (cluster) (up{job="concordat-node"}) <= 0.5
         for: 30s
         labels: {severity: critical}
@@ -34,8 +34,8 @@ groups:
           summary: Cluster {{ $labels.cluster }} has lost its quorum.
           description: Only {{ $value | humanizePercentage }} of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
           action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatquorumlost
-      - alert: ConcordatNodeDown
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quorum_lost
+      - alert: concordat_node_down
         expr: up{job="concordat-node"} == 0
         for: 1m
         labels: {severity: warning}
@@ -43,8 +43,8 @@ groups:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is down.
           description: Scrapes of {{ $labels.instance }} have failed for one minute. A three-node cluster cannot tolerate another failure.
           action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodedown
-      - alert: ConcordatNodeWaiting
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
+      - alert: concordat_node_waiting
         expr: concordat_raft_term == 0
         for: 5m
         labels: {severity: warning}
@@ -52,8 +52,8 @@ groups:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} runs, but has no data.
           description: The node has waited with an empty data directory for five minutes, so it does not count for the quorum.
           action: Read what it waits for in its log or at /readyz. Run 'concordat cluster bootstrap' only if the cluster has never existed.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodewaiting
-      - alert: ConcordatLeaderChanges
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_waiting
+      - alert: concordat_leader_changes
         expr: max by (cluster) (increase(concordat_leader_changes_total[15m])) > 4
         for: 1m
         labels: {severity: warning}
@@ -61,8 +61,8 @@ groups:
           summary: The leader of cluster {{ $labels.cluster }} changes often.
           description: The leader changed {{ $value | printf "%.0f" }} times in 15 minutes. Clients wait during each election.
           action: Check log sync latency and CPU on each node. Put the Raft log on a dedicated disk, and use --wan if the nodes are far apart.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatleaderchanges
-      - alert: ConcordatNodeBehind
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#leader_changes
+      - alert: concordat_node_behind
         expr: max by (cluster) (concordat_raft_commit_index) - on (cluster) group_right () concordat_raft_applied_index > 10000
         for: 5m
         labels: {severity: warning}
@@ -70,8 +70,8 @@ groups:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is behind.
           description: The node is {{ $value | printf "%.0f" }} entries behind, which leaves fewer nodes ready to replace the leader.
           action: Check its log sync latency, CPU and connection to the leader. A node that was down for a long time must receive a snapshot first.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodebehind
-      - alert: ConcordatSlowLog
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_behind
+      - alert: concordat_slow_log
         expr: concordat:log_sync_seconds:p99_5m > 0.1
         for: 10m
         labels: {severity: warning}
@@ -79,8 +79,8 @@ groups:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} syncs its log slowly.
           description: The p99 sync latency is {{ $value | humanizeDuration }}. Slow syncs delay transactions.
           action: Check for other processes that write to this disk. The Raft log needs syncs that take a few milliseconds.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatslowlog
-      - alert: ConcordatDiskNearReserve
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#slow_log
+      - alert: concordat_disk_near_reserve
         expr: concordat_disk_free_ratio < 2 * concordat_disk_reserve_ratio
         for: 10m
         labels: {severity: warning}
@@ -88,8 +88,8 @@ groups:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is low on disk space.
           description: Only {{ $value | humanizePercentage }} of the disk is free, less than twice the reserve.
           action: Free up space or enlarge the disk before it reaches the reserve.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatdisknearreserve
-      - alert: ConcordatDiskReserve
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#disk_near_reserve
+      - alert: concordat_disk_reserve
         expr: concordat_disk_free_ratio and on (cluster, node) concordat_alerts{kind="disk_reserve"} > 0
         for: 30s
         labels: {severity: critical}
@@ -97,27 +97,72 @@ groups:
           summary: Free disk space on node {{ $labels.node }} of cluster {{ $labels.cluster }} is below the reserve.
           description: Only {{ $value | humanizePercentage }} of the disk is free. As leader, this node finishes running transactions but rejects new ones.
           action: Free up space or enlarge the disk. The node detects this within a second.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatdiskreserve
-      - alert: ConcordatNodeAlert
-        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"certificate|stale_endpoint|stranger|join"}) > 0
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#disk_reserve
+      - alert: concordat_stranger
+        expr: max by (cluster, node) (concordat_alerts{kind="stranger"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} raised an alert ({{ $labels.kind }}).
-          description: The cluster works, but needs the attention of an operator.
-          action: Run 'concordat alerts list' for the cause and the recommended action.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodealert
-      - alert: ConcordatNodeAlertCritical
-        expr: max by (cluster, node, kind) (concordat_alerts{kind=~"history_lost|lost_decision|quarantined|split"}) > 0
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} has refused another node, or was refused.
+          description: A removed node, a restored copy or another cluster uses the same addresses.
+          action: Run 'concordat alerts list' for the address and the reason.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stranger
+      - alert: concordat_join
+        expr: max by (cluster, node) (concordat_alerts{kind="join"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} reports a join that does not complete.
+          description: A new node has not caught up, or has not removed the node that it replaces.
+          action: Read the reason in the log of the new node.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#join
+      - alert: concordat_stale_endpoint
+        expr: max by (cluster) (concordat_alerts{kind="stale_endpoint"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} skips an address of a participant.
+          description: Another process answers at that address.
+          action: Run 'concordat alerts list' for the participant, and register its current addresses.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stale_endpoint
+      - alert: concordat_history_lost
+        expr: max by (cluster) (concordat_alerts{kind="history_lost"}) > 0
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} raised a critical alert ({{ $labels.kind }}).
-          description: Transactions wait for an operator, or data may be inconsistent.
-          action: Run 'concordat alerts list' for the cause and the recommended action.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodealertcritical
+          summary: Cluster {{ $labels.cluster }} lacks transactions that a participant has seen.
+          description: The nodes may have been restored from older data.
+          action: Run 'concordat alerts list' for the participant, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#history_lost
+      - alert: concordat_quarantined
+        expr: max by (cluster) (concordat_alerts{kind="quarantined"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} refuses the transactions of a participant.
+          description: The participant has reported lost history for a second time.
+          action: Run 'concordat alerts list' for the participant, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quarantined
+      - alert: concordat_lost_decision
+        expr: max by (cluster) (concordat_alerts{kind="lost_decision"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} no longer knows the decisions of prepared branches.
+          description: They keep their locks until an operator decides them.
+          action: List them with 'concordat participants census --needs-operator', find out whether each has committed, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
+      - alert: concordat_split
+        expr: max by (cluster) (concordat_alerts{kind="split"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} has transactions that are applied only in part.
+          description: A database has committed a branch that had to roll back.
+          action: Run 'concordat alerts list' for the transactions, repair the data, then run 'concordat tx resolve ID --acknowledge'.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#split
       # The second condition spares short-lived certificates that are renewed in time.
-      - alert: ConcordatCertificateExpiring
+      - alert: concordat_certificate_expiring
         expr: |
           concordat_certificate_remaining_seconds < 7 * 86400
             and on (cluster, instance) (concordat_alerts{kind="certificate"} > 0 or concordat_participant_alerts{kind="certificate"} > 0)
@@ -127,29 +172,20 @@ groups:
           summary: The certificate of {{ $labels.instance }} in cluster {{ $labels.cluster }} is about to expire.
           description: It or its CA expires in {{ $value | humanizeDuration }}. All peers then refuse the process.
           action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatcertificateexpiring
-      - alert: ConcordatCertificateReloadFailed
-        expr: concordat_certificate_reload_failed > 0
-        for: 1m
-        labels: {severity: warning}
-        annotations:
-          summary: The process at {{ $labels.instance }} in cluster {{ $labels.cluster }} cannot reload its credentials.
-          description: It still uses the previous ones, and may not start again with these files.
-          action: Run 'concordat alerts list' for the cause and the recommended action.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatcertificatereloadfailed
-
-  - name: concordat-transactions
-    rules:
-      - alert: ConcordatInDoubtTooOld
-        expr: max by (cluster) (concordat_in_doubt_oldest_seconds) > 60
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate_expiring
+      - alert: concordat_certificate
+        expr: max by (cluster, instance) (concordat_alerts{kind="certificate"} > 0 or concordat_participant_alerts{kind="certificate"} > 0)
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: Cluster {{ $labels.cluster }} cannot deliver a decision.
-          description: The oldest in-doubt transaction is {{ $value | humanizeDuration }} old. Its branches hold their locks until they receive the decision.
-          action: Run 'concordat tx list' and start the participants that the transaction is waiting for. Delivery resumes automatically.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatindoubttooold
-      - alert: ConcordatUndecided
+          summary: The process at {{ $labels.instance }} in cluster {{ $labels.cluster }} needs new credentials.
+          description: Its certificate expires soon, or its files cannot be reloaded.
+          action: Run 'concordat alerts list' for the cause and the recommended action.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate
+
+  - name: concordat-transactions
+    rules:
+      - alert: concordat_preparing
         expr: max by (cluster) (concordat_alerts{kind="preparing"}) > 0
         for: 30s
         labels: {severity: critical}
@@ -157,8 +193,8 @@ groups:
           summary: Cluster {{ $labels.cluster }} has a stuck undecided transaction.
           description: The leader did not decide it within --alert-after. The Raft log may not be accepting entries.
           action: Check the leader's log and the log sync latency. Use 'concordat tx abort ID' to abort a transaction that is waiting for votes.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatundecided
-      - alert: ConcordatNeedsOperator
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#preparing
+      - alert: concordat_needs_operator
         expr: max by (cluster) (concordat_state_needs_operator) and on (cluster) concordat_alerts{kind="needs_operator"} > 0
         for: 30s
         labels: {severity: critical}
@@ -166,16 +202,16 @@ groups:
           summary: Cluster {{ $labels.cluster }} has transactions that need manual resolution.
           description: '{{ $value }} transactions have branches that were settled heuristically or given up. Their participants may be inconsistent.'
           action: List them with 'concordat tx list --needs-operator', check and repair the data, then run 'concordat tx resolve ID --acknowledge'.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatneedsoperator
-      - alert: ConcordatHeuristic
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#needs_operator
+      - alert: concordat_heuristic
         expr: sum by (cluster, participant) (increase(concordat_heuristic_total[10m])) > 0
         labels: {severity: critical}
         annotations:
           summary: Participant {{ $labels.participant }} reported a heuristic outcome.
           description: Cluster {{ $labels.cluster }} found a branch that is missing or was settled contrary to the decision.
           action: Find the transaction with 'concordat tx list --needs-operator'. Determine how the branch was settled and repair the data.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatheuristic
-      - alert: ConcordatFaultAborts
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#heuristic
+      - alert: concordat_fault_aborts
         expr: concordat:fault_aborts:ratio_rate5m > 0.05
         for: 10m
         labels: {severity: warning}
@@ -183,8 +219,8 @@ groups:
           summary: Faults are aborting transactions in cluster {{ $labels.cluster }}.
           description: '{{ $value | humanizePercentage }} of the decided transactions were aborted by timeouts or other faults.'
           action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatfaultaborts
-      - alert: ConcordatSlowDecisions
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
+      - alert: concordat_slow_decisions
         expr: concordat:decision_seconds:p99_5m > 1
         for: 10m
         labels: {severity: warning}
@@ -192,8 +228,8 @@ groups:
           summary: Decisions of cluster {{ $labels.cluster }} are slow.
           description: The p99 latency from Submit to the decision is {{ $value | humanizeDuration }}.
           action: Compare the phases on the dashboard. A slow decide phase points to the Raft log; a slow prepare phase points to a participant or its locks.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatslowdecisions
-      - alert: ConcordatRejecting
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#slow_decisions
+      - alert: concordat_rejecting
         expr: sum by (cluster, reason) (rate(concordat_admission_rejected_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
@@ -201,8 +237,8 @@ groups:
           summary: Cluster {{ $labels.cluster }} is rejecting transactions ({{ $labels.reason }}).
           description: Admission control rejects {{ $value | printf "%.1f" }} Submits per second.
           action: If the reason is load, reduce the request rate or find the slow phase. If it is participant, start the participant that is down. If it is disk, free up space on the leader.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatrejecting
-      - alert: ConcordatIDProtectionShort
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#rejecting
+      - alert: concordat_id_protection_short
         expr: max by (cluster) (concordat_id_protection_shortened_seconds) > 0
         for: 5m
         labels: {severity: warning}
@@ -210,11 +246,11 @@ groups:
           summary: Cluster {{ $labels.cluster }} forgets transaction ids before --retention expires.
           description: Ids are forgotten {{ $value | humanizeDuration }} early because there are too many. A retry with a forgotten id runs the transaction again.
           action: Raise --retention-outcomes on every node. Each id takes 38 bytes of memory.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatidprotectionshort
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#id_protection_short
 
   - name: concordat-participants
     rules:
-      - alert: ConcordatParticipantUnreachable
+      - alert: concordat_participant_unreachable
         expr: min by (cluster, participant) (concordat_participant_reachable) == 0
         for: 30s
         labels: {severity: critical}
@@ -222,8 +258,8 @@ groups:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is unreachable.
           description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
           action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatparticipantunreachable
-      - alert: ConcordatParticipantDown
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
+      - alert: concordat_participant_down
         expr: up{job="concordat-participant"} == 0
         for: 1m
         labels: {severity: warning}
@@ -231,8 +267,8 @@ groups:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is down.
           description: Scrapes of {{ $labels.instance }} have failed for one minute.
           action: Check its log and restart it with the same data. It recovers its prepared branches automatically.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatparticipantdown
-      - alert: ConcordatUndelivered
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_down
+      - alert: concordat_undelivered
         expr: max by (cluster, participant) (concordat_participant_undelivered) > 0 and on (cluster) concordat_alerts{kind="undelivered"} > 0
         for: 2m
         labels: {severity: warning}
@@ -240,8 +276,8 @@ groups:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has undelivered branches.
           description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
           action: Start the participant. If it is permanently lost, run 'concordat tx resolve ID --give-up NAME' and repair the data manually.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatundelivered
-      - alert: ConcordatUndeliveredMany
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered
+      - alert: concordat_undelivered_many
         expr: max by (cluster, participant) (concordat_participant_undelivered) > 1000
         for: 30s
         labels: {severity: critical}
@@ -249,29 +285,65 @@ groups:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is nearing the limit of undelivered branches.
           description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
           action: Start the participant now.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatundeliveredmany
-      - alert: ConcordatPreparedTooLong
-        expr: max by (cluster, participant) (concordat_participant_oldest_prepared_seconds) > 60
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered_many
+      - alert: concordat_in_doubt
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="in_doubt"}) > 0
         for: 30s
         labels: {severity: warning}
         annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} holds an old branch.
-          description: A branch has been prepared for {{ $value | humanizeDuration }} and still holds its locks. Inquiries have not settled it.
-          action: Check that the participant can reach the nodes in --nodes. The alert in its log names the transaction.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatpreparedtoolong
-      - alert: ConcordatParticipantAlert
-        expr: sum by (cluster, participant, kind) (concordat_participant_alerts) > 0
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} gets no decision for prepared branches.
+          description: They keep their locks until it does.
+          action: Check that the cluster has a leader, and that the participant can reach the nodes.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#in_doubt
+      - alert: concordat_settle
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="settle"}) > 0
         for: 30s
-        labels: {severity: warning}
+        labels: {severity: critical}
         annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} raised an alert ({{ $labels.kind }}).
-          description: The participant has {{ $value }} branches that need the attention of an operator.
-          action: Run 'concordat alerts list' or check the participant's log for the recommended action.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatparticipantalert
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} cannot commit or roll back branches.
+          description: It knows their decisions, and keeps retrying. Meanwhile they keep their locks.
+          action: Run 'concordat alerts list' for the error, and fix its cause.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#settle
+      - alert: concordat_generation
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="generation"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches from before a restore of the cluster.
+          description: They keep their locks until an operator decides them.
+          action: List them with 'concordat participants census --needs-operator', find out whether each has committed, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#generation
+      - alert: concordat_forgotten
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="forgotten"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches of which the cluster has no record.
+          description: They keep their locks until an operator decides them.
+          action: List them with 'concordat participants census --needs-operator', find out whether each has committed, and follow the runbook.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#forgotten
+      - alert: concordat_mismatch
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="mismatch"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches that differ from the record of the cluster.
+          description: They keep their locks until an operator decides them.
+          action: Check whether the participant was renamed, or runs on the data of another.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#mismatch
+      - alert: concordat_nodes
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="nodes"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} reaches no node.
+          description: It refuses all transactions.
+          action: Restart it with the addresses from 'concordat cluster members' in --nodes, or check the firewall.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#nodes
 
   - name: concordat-databases
     rules:
-      - alert: ConcordatDatabaseDown
+      - alert: concordat_database_down
         expr: min by (cluster, participant) (concordat_database_up) == 0
         for: 30s
         labels: {severity: critical}
@@ -279,8 +351,8 @@ groups:
           summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is unreachable.
           description: The participant has been unable to query it for 30 s. New transactions abort, and prepared branches keep their locks.
           action: Start the database. Its prepared branches are then settled automatically.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatdatabasedown
-      - alert: ConcordatDatabaseInstanceChanged
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#database_down
+      - alert: concordat_instance
         expr: max by (cluster, participant) (concordat_database_instance_changed) > 0
         for: 30s
         labels: {severity: critical}
@@ -288,9 +360,9 @@ groups:
           summary: The database instance of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} has changed.
           description: The database was restored, copied or failed over. Decisions are still delivered and verified, but nothing is rolled back and a missing record is not treated as proof.
           action: Check for missing branches with 'concordat participants census'. If this is the correct database, run 'concordat participants accept-instance NAME'.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatdatabaseinstancechanged
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#instance
       # A prepared transaction holds its locks and, in PostgreSQL, stops vacuum from removing newer dead rows.
-      - alert: ConcordatStrayPrepared
+      - alert: concordat_stray_prepared
         expr: max by (cluster, participant, whose) (concordat_database_prepared_oldest_seconds{whose!="ours"}) > 3600
         for: 5m
         labels: {severity: warning}
@@ -298,8 +370,8 @@ groups:
           summary: The database of participant {{ $labels.participant }} has an old prepared transaction.
           description: The transaction has another owner ({{ $labels.whose }}) and is {{ $value | humanizeDuration }} old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
           action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatstrayprepared
-      - alert: ConcordatPreparedCapacity
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stray_prepared
+      - alert: concordat_prepared_capacity
         expr: sum by (cluster, participant) (concordat_database_prepared) > on (cluster, participant) 0.4 * max by (cluster, participant) (concordat_database_prepared_capacity)
         for: 2m
         labels: {severity: warning}
@@ -307,8 +379,8 @@ groups:
           summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} is nearing its limit of prepared transactions.
           description: '{{ $value }} transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.'
           action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatpreparedcapacity
-      - alert: ConcordatBranchStranded
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#prepared_capacity
+      - alert: concordat_branch_stranded
         expr: sum by (cluster, participant) (increase(concordat_mysql_stranded_total[10m])) > 10
         for: 1m
         labels: {severity: critical}
@@ -316,4 +388,4 @@ groups:
           summary: The database of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} has a stranded branch.
           description: The branch holds locks but is neither listed as prepared nor committed. This is a rare MariaDB problem; the branch reappears after a restart.
           action: Restart the database. The branch is then settled automatically.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatbranchstranded
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#branch_stranded

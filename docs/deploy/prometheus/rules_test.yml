@@ -11,16 +11,16 @@ tests:
       - {series: 'concordat_leader{cluster="c", node="n1"}', values: '1x4 0x8'}
       - {series: 'concordat_leader{cluster="c", node="n2"}', values: '0x12'}
     alert_rule_test:
-      - {eval_time: 1m, alertname: ConcordatNoLeader}
+      - {eval_time: 1m, alertname: concordat_no_leader}
       - eval_time: 2m
-        alertname: ConcordatNoLeader
+        alertname: concordat_no_leader
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: Cluster c has no leader.
               description: There has been no leader for 15 s. Transactions cannot begin or be decided, and prepared branches hold their locks.
               action: Run 'concordat cluster status' and start any nodes that are down. If all are running, check for a network partition and check their logs for a stalled disk.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnoleader
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
 
   - name: a brief failover does not alert
     interval: 1s
@@ -28,8 +28,8 @@ tests:
       - {series: 'concordat_leader{cluster="c", node="n1"}', values: '1x60 0x120'}
       - {series: 'concordat_leader{cluster="c", node="n2"}', values: '0x62 1x118'}
     alert_rule_test:
-      - {eval_time: 1m15s, alertname: ConcordatNoLeader}
-      - {eval_time: 2m, alertname: ConcordatNoLeader}
+      - {eval_time: 1m15s, alertname: concordat_no_leader}
+      - {eval_time: 2m, alertname: concordat_no_leader}
 
   - name: two of three nodes are down
     interval: 15s
@@ -38,25 +38,25 @@ tests:
       - {series: 'up{job="concordat-node", cluster="c", node="n2", instance="b"}', values: '1x4 0x16'}
       - {series: 'up{job="concordat-node", cluster="c", node="n3", instance="d"}', values: '1x8 0x12'}
     alert_rule_test:
-      - {eval_time: 1m45s, alertname: ConcordatQuorumLost}
+      - {eval_time: 1m45s, alertname: concordat_quorum_lost}
       - eval_time: 3m
-        alertname: ConcordatQuorumLost
+        alertname: concordat_quorum_lost
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
               summary: Cluster c has lost its quorum.
               description: Only 33.33% of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
               action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatquorumlost
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quorum_lost
       - eval_time: 2m30s
-        alertname: ConcordatNodeDown
+        alertname: concordat_node_down
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node: n2, job: concordat-node, instance: b}
             exp_annotations:
               summary: Node n2 of cluster c is down.
               description: Scrapes of b have failed for one minute. A three-node cluster cannot tolerate another failure.
               action: Check the node's log; after a disk failure it names the affected file. Restart the node, or replace it if the disk is lost.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodedown
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_down
 
   - name: aborts that the application did not cause
     interval: 15s
@@ -74,16 +74,16 @@ tests:
         eval_time: 25m
         exp_samples: [{labels: '{cluster="c"}', value: 0.1}]
     alert_rule_test:
-      - {eval_time: 12m, alertname: ConcordatFaultAborts}
+      - {eval_time: 12m, alertname: concordat_fault_aborts}
       - eval_time: 28m
-        alertname: ConcordatFaultAborts
+        alertname: concordat_fault_aborts
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c}
             exp_annotations:
               summary: Faults are aborting transactions in cluster c.
               description: 10% of the decided transactions were aborted by timeouts or other faults.
               action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatfaultaborts
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
 
   - name: one node is behind
     interval: 1m
@@ -92,16 +92,16 @@ tests:
       - {series: 'concordat_raft_applied_index{cluster="c", node="n1"}', values: '100000+1000x20'}
       - {series: 'concordat_raft_applied_index{cluster="c", node="n2"}', values: '80000+1000x20'}
     alert_rule_test:
-      - {eval_time: 4m, alertname: ConcordatNodeBehind}
+      - {eval_time: 4m, alertname: concordat_node_behind}
       - eval_time: 6m
-        alertname: ConcordatNodeBehind
+        alertname: concordat_node_behind
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, node: n2}
             exp_annotations:
               summary: Node n2 of cluster c is behind.
               description: The node is 20000 entries behind, which leaves fewer nodes ready to replace the leader.
               action: Check its log sync latency, CPU and connection to the leader. A node that was down for a long time must receive a snapshot first.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatnodebehind
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#node_behind
 
   - name: a heuristic, and an unreachable participant
     interval: 15s
@@ -109,26 +109,26 @@ tests:
       - {series: 'concordat_heuristic_total{cluster="c", node="n1", participant="seats", settled="COMMITTED"}', values: '0x8 1x40'}
       - {series: 'concordat_participant_reachable{cluster="c", node="n1", participant="seats"}', values: '1x8 0x20'}
     alert_rule_test:
-      - {eval_time: 1m45s, alertname: ConcordatHeuristic}
+      - {eval_time: 1m45s, alertname: concordat_heuristic}
       - eval_time: 2m30s
-        alertname: ConcordatHeuristic
+        alertname: concordat_heuristic
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: seats}
             exp_annotations:
               summary: Participant seats reported a heuristic outcome.
               description: Cluster c found a branch that is missing or was settled contrary to the decision.
               action: Find the transaction with 'concordat tx list --needs-operator'. Determine how the branch was settled and repair the data.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatheuristic
-      - {eval_time: 2m, alertname: ConcordatParticipantUnreachable}
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#heuristic
+      - {eval_time: 2m, alertname: concordat_participant_unreachable}
       - eval_time: 4m
-        alertname: ConcordatParticipantUnreachable
+        alertname: concordat_participant_unreachable
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: seats}
             exp_annotations:
               summary: Participant seats of cluster c is unreachable.
               description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
               action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatparticipantunreachable
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
 
   - name: changed database instance, stranded branch and foreign prepared transaction
     interval: 1m
@@ -142,46 +142,46 @@ tests:
       - {series: 'concordat_database_prepared_capacity{cluster="c", participant="bank"}', values: '100x104'}
       - {series: 'concordat_mysql_stranded_total{cluster="c", participant="ledger"}', values: '0+1x20 20+5x80'}
     alert_rule_test:
-      - {eval_time: 90m, alertname: ConcordatDatabaseDown}
-      - {eval_time: 3m, alertname: ConcordatDatabaseInstanceChanged}
+      - {eval_time: 90m, alertname: concordat_database_down}
+      - {eval_time: 3m, alertname: concordat_instance}
       - eval_time: 6m
-        alertname: ConcordatDatabaseInstanceChanged
+        alertname: concordat_instance
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: bank}
             exp_annotations:
               summary: The database instance of participant bank in cluster c has changed.
               description: The database was restored, copied or failed over. Decisions are still delivered and verified, but nothing is rolled back and a missing record is not treated as proof.
               action: Check for missing branches with 'concordat participants census'. If this is the correct database, run 'concordat participants accept-instance NAME'.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatdatabaseinstancechanged
-      - {eval_time: 60m, alertname: ConcordatStrayPrepared}
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#instance
+      - {eval_time: 60m, alertname: concordat_stray_prepared}
       - eval_time: 70m
-        alertname: ConcordatStrayPrepared
+        alertname: concordat_stray_prepared
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, participant: bank, whose: foreign}
             exp_annotations:
               summary: The database of participant bank has an old prepared transaction.
               description: The transaction has another owner (foreign) and is 1h 10m 0s old. It holds locks and, in PostgreSQL, holds back vacuum on every table.
               action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatstrayprepared
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stray_prepared
       - eval_time: 5m
-        alertname: ConcordatPreparedCapacity
+        alertname: concordat_prepared_capacity
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, participant: bank}
             exp_annotations:
               summary: The database of participant bank in cluster c is nearing its limit of prepared transactions.
               description: 81 transactions are prepared, over 40 % of max_prepared_transactions. An agent uses at most half; further branches wait and then abort.
               action: Run 'concordat participants census' to see who owns them. Raising max_prepared_transactions requires a database restart.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatpreparedcapacity
-      - {eval_time: 19m, alertname: ConcordatBranchStranded}
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#prepared_capacity
+      - {eval_time: 19m, alertname: concordat_branch_stranded}
       - eval_time: 40m
-        alertname: ConcordatBranchStranded
+        alertname: concordat_branch_stranded
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, participant: ledger}
             exp_annotations:
               summary: The database of participant ledger in cluster c has a stranded branch.
               description: The branch holds locks but is neither listed as prepared nor committed. This is a rare MariaDB problem; the branch reappears after a restart.
               action: Restart the database. The branch is then settled automatically.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatbranchstranded
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#branch_stranded
 
   - name: a node's certificate expires in two days; a short-lived one is renewed in time
     interval: 15s
@@ -192,11 +192,11 @@ tests:
       - {series: 'concordat_alerts{cluster="c", node="n2", instance="b", kind="certificate"}', values: '0x20'}
     alert_rule_test:
       - eval_time: 2m
-        alertname: ConcordatCertificateExpiring
+        alertname: concordat_certificate_expiring
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, node: n1, instance: a}
             exp_annotations:
               summary: The certificate of a in cluster c is about to expire.
               description: It or its CA expires in 2d 0h 0m 0s. All peers then refuse the process.
               action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#concordatcertificateexpiring
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate_expiring

@@ -134,7 +134,7 @@ function alertList({ alerts, silent }) {
   if (alerts.length + silent.length === 0) return empty('No alert is firing.');
   return h('ul.items',
     alerts.map((alert) => h('li.marked', mark(alert.severity === 'CRITICAL' ? 'bad' : 'warn'), h('div',
-      h('h3', format.words(alert.name)),
+      h('h3.mono', alert.name),
       h('p.note', `${format.words(alert.severity)} at ${alert.participant || alert.source} for ${format.duration(age(alert.starts_at))}`),
       h('p', alert.summary),
       h('p.note', alert.action),
