@@ -30,7 +30,7 @@ type cluster struct {
 	nodes     *local.Cluster
 	client    *client.Client
 	stores    map[string]store // by participant
-	relays    relays
+	relays    *local.Relays
 	started   sync.WaitGroup // done when processes is complete
 	closers   []func() error
 	bookings  atomic.Int64 // number of the latest booking
@@ -49,11 +49,10 @@ func startCluster(ctx context.Context, o Options, dir string) (*cluster, error) 
 func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) {
 	c.started.Add(1)
 	defer c.started.Done()
-	c.relays.origin = c.originOf
-	c.relays.ctx, c.relays.cancel = context.WithCancel(context.Background())
+	c.relays = local.NewRelays(c.pids)
 	cfg := local.Config{Binary: o.Binary, Dir: dir, Nodes: 3, Participants: participants}
-	if canCutOff {
-		cfg.Proxy = c.relays.listen
+	if local.CanCutOff {
+		cfg.Proxy = c.relays.Listen
 	}
 	if o.Databases {
 		if cfg.Databases, err = c.startDatabases(ctx); err != nil {
@@ -70,11 +69,11 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 	c.closers = append(c.closers, c.client.Close)
 	var list []*process
 	for _, n := range c.nodes.Nodes {
-		list = append(list, &process{child: n.Process, name: n.ID, address: n.RPC, relays: &c.relays})
+		list = append(list, &process{child: n.Process, name: n.ID, address: n.RPC, relays: c.relays})
 	}
 	for _, name := range participants {
 		p := c.nodes.Participants[name]
-		list = append(list, &process{child: p.Process, name: name, address: p.Endpoint, relays: &c.relays})
+		list = append(list, &process{child: p.Process, name: name, address: p.Endpoint, relays: c.relays})
 		if c.stores[name] == nil {
 			c.stores[name] = &kvStore{participant: name, client: c.client}
 		}
@@ -88,25 +87,22 @@ func (c *cluster) start(ctx context.Context, o Options, dir string) (err error) 
 
 // close stops all processes.
 func (c *cluster) close() (err error) {
-	c.relays.healAll() // so that they can shut down cleanly
+	c.relays.HealAll() // so that they can shut down cleanly
 	for _, closer := range slices.Backward(c.closers) {
 		err = errors.Join(err, closer())
 	}
-	c.relays.cancel()
-	c.relays.running.Wait()
+	c.relays.Close()
 	return err
 }
 
-// originOf returns the name of the process that opened an accepted connection, or "" if none did.
-func (c *cluster) originOf(conn net.Conn) string {
+// pids returns the current id of each process, by its name.
+func (c *cluster) pids() map[string]int {
 	c.started.Wait()
-	inode := socketInode(conn)
+	pids := map[string]int{}
 	for _, p := range c.processes {
-		if hasSocket(p.PID(), inode) {
-			return p.name
-		}
+		pids[p.name] = p.PID()
 	}
-	return ""
+	return pids
 }
 
 // leader waits until a leader is ready and returns it.
@@ -131,8 +127,8 @@ func (c *cluster) process(name string) (*process, error) {
 type process struct {
 	child
 	name, address string
-	relays        *relays // nil for a database server
-	fault         string  // caused by the console; guarded by controls.mu
+	relays        *local.Relays // nil for a database server
+	fault         string        // caused by the console; guarded by controls.mu
 }
 
 // child is what a local.Process and a database server have in common.
@@ -175,10 +171,10 @@ func (p *process) startFault(fault string) error {
 	case cutOff:
 		if p.relays == nil {
 			return errors.New("a database server cannot be cut off, but its participant can")
-		} else if !canCutOff {
+		} else if !local.CanCutOff {
 			return errors.New("cannot cut off a process in a cluster without relays")
 		}
-		p.relays.cut(p.name)
+		p.relays.Cut(p.name)
 		return nil
 	}
 	return rpc.FieldErrorf("fault", "killed, paused, cut off or empty", "%.32q", fault)
@@ -191,7 +187,7 @@ func (p *process) endFault(ctx context.Context, fault string) error {
 	case paused:
 		return p.Resume()
 	case cutOff:
-		p.relays.heal(p.name)
+		p.relays.Heal(p.name)
 	}
 	return nil
 }

@@ -18,7 +18,7 @@ func TestMain(m *testing.M) { os.Exit(testcluster.Main(m, testcluster.Build())) 
 
 // The demo's invariants hold after the leader is cut off and a participant is paused under load.
 func TestCutOffAndPause(t *testing.T) {
-	if !canCutOff {
+	if !local.CanCutOff {
 		skip.IfMissing(t, skip.NeedsLinux("/proc"))
 	}
 	must := func(err error) {

@@ -1,4 +1,4 @@
-package demo
+package local
 
 import (
 	"context"
@@ -16,39 +16,56 @@ import (
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
-// canCutOff says whether relays work on this system.
-const canCutOff = runtime.GOOS == "linux"
+// CanCutOff says whether Relays work on this system.
+const CanCutOff = runtime.GOOS == "linux"
 
 // originDelay is when a relay looks for the origin of a connection at the latest. It cannot once the origin has closed it.
 const originDelay = 200 * time.Millisecond
 
-// relays are TCP proxies in front of the children. While a child is cut off, its traffic stalls and no
+// Relays are TCP proxies in front of the children. While a child is cut off, its traffic stalls and no
 // connection is refused or closed, as if a cable were unplugged. Healing closes the stalled connections.
-type relays struct {
-	origin func(net.Conn) string // see cluster.originOf
+type Relays struct {
+	pids func() map[string]int
 	// The end of ctx closes all listeners and connections, and heals all cuts.
 	ctx     context.Context
 	cancel  context.CancelFunc
 	running sync.WaitGroup
-	cuts    sync.Map // from the name of a child that is cut off to a chan struct{} that heal closes
+	cuts    sync.Map // from the name of a child that is cut off to a chan struct{} that Heal closes
 }
 
-func (r *relays) cut(child string) { r.cuts.LoadOrStore(child, make(chan struct{})) }
+// NewRelays returns relays whose method Listen is a Config.Proxy. pids returns the current process id of each child by
+// its name, so that a cut also stops the connections that the child has opened.
+func NewRelays(pids func() map[string]int) *Relays {
+	r := &Relays{pids: pids}
+	r.ctx, r.cancel = context.WithCancel(context.Background())
+	return r
+}
 
-func (r *relays) heal(child string) {
+// Close closes all listeners and connections.
+func (r *Relays) Close() {
+	r.cancel()
+	r.running.Wait()
+}
+
+// Cut stalls the traffic from and to a child.
+func (r *Relays) Cut(child string) { r.cuts.LoadOrStore(child, make(chan struct{})) }
+
+// Heal ends the cut of a child, if there is one.
+func (r *Relays) Heal(child string) {
 	if healed, ok := r.cuts.LoadAndDelete(child); ok {
 		close(healed.(chan struct{}))
 	}
 }
 
-func (r *relays) healAll() {
+// HealAll ends all cuts.
+func (r *Relays) HealAll() {
 	for child := range r.cuts.Range {
-		r.heal(child.(string))
+		r.Heal(child.(string))
 	}
 }
 
-// listen starts a relay to target, an address of child, and returns the relay's address.
-func (r *relays) listen(child, target string) (string, error) {
+// Listen starts a relay to target, an address of child, and returns the relay's address.
+func (r *Relays) Listen(child, target string) (string, error) {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return "", err
@@ -67,7 +84,7 @@ func (r *relays) listen(child, target string) (string, error) {
 }
 
 // forward copies data in both directions until either side closes.
-func (r *relays) forward(inbound net.Conn, child, target string) {
+func (r *Relays) forward(inbound net.Conn, child, target string) {
 	defer inbound.Close()
 	// Finding the origin takes milliseconds, which would slow every failover. Data waits for it only during a cut.
 	origin := sync.OnceValue(func() string { return r.origin(inbound) })
@@ -111,6 +128,17 @@ func (r *relays) forward(inbound net.Conn, child, target string) {
 	}
 	r.running.Go(func() { copyTo(outbound, inbound) })
 	copyTo(inbound, outbound)
+}
+
+// origin returns the name of the child that opened an accepted connection, or "" if none did.
+func (r *Relays) origin(conn net.Conn) string {
+	pids, inode := r.pids(), socketInode(conn)
+	for child, pid := range pids {
+		if hasSocket(pid, inode) {
+			return child
+		}
+	}
+	return ""
 }
 
 // hasSocket reports whether a process has the socket with the given inode open.
