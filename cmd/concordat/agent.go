@@ -66,6 +66,7 @@ type agentFlags struct {
 
 	// For SQL databases.
 	dsn          string
+	otlp         string
 	passwordFile string
 	password     func(context.Context) (string, error) // nil without a password file
 	maxBranches  int
@@ -116,6 +117,7 @@ func (f *agentFlags) check(a *app) (err error) {
 		checkDuration("--alert-after", f.AlertAfter),
 		checkDuration("--forget-every", f.ForgetEvery),
 		a.checkNodes(),
+		checkOTLP(f.otlp),
 	}
 	if f.dataDir != nil && *f.dataDir == "" {
 		errs = append(errs, errors.New("--data-dir: specify the participant's data directory"))
@@ -146,6 +148,13 @@ func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 	if f.Credentials, err = a.serverCredentials(ctx, f.Logger, auth.Participant.Named(f.Name), []string{f.MetricsListen}, f.Nodes); err != nil {
 		return err
 	}
+
+	stopTracing, err := exportSpans(ctx, f.otlp, f.Name, f.Logger)
+	if err != nil {
+		return err
+	}
+	defer stopTracing()
+
 	rm, err := f.openResource(ctx)
 	if err != nil {
 		return err
@@ -208,6 +217,7 @@ func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string) *agent
 	f := newAgentFlags(a, cmd, open)
 	f.checkKind = f.checkDatabase
 	flags := cmd.Flags()
+	otlpFlag(flags, &f.otlp)
 	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
 	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")

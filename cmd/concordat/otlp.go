@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/spf13/pflag"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracehttp"
@@ -19,6 +20,12 @@ import (
 // spanFlushTimeout is how long an unreachable collector can delay a shutdown.
 const spanFlushTimeout = 2 * time.Second
 
+// otlpFlag adds the flag --otlp-endpoint.
+func otlpFlag(flags *pflag.FlagSet, endpoint *string) {
+	flags.StringVar(endpoint, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: no tracing)")
+	secret(flags, "otlp-endpoint", withPassword)
+}
+
 // checkOTLP returns an error unless endpoint is valid for exportSpans.
 func checkOTLP(endpoint string) error {
 	if u, err := url.Parse(endpoint); endpoint != "" && (err != nil || u.Host == "" || u.Scheme != "http" && u.Scheme != "https") {
@@ -29,14 +36,14 @@ func checkOTLP(endpoint string) error {
 
 // exportSpans enables tracing and sends the spans to the path v1/traces below endpoint, until stop is called. It does
 // nothing if endpoint is empty. If the collector is slow, spans are dropped; transactions never wait for it.
-func exportSpans(ctx context.Context, endpoint, nodeID string, log hclog.Logger) (stop func(), err error) {
+func exportSpans(ctx context.Context, endpoint, instance string, log hclog.Logger) (stop func(), err error) {
 	if endpoint == "" {
 		return func() {}, nil
 	}
 	if endpoint, err = url.JoinPath(endpoint, "v1/traces"); err != nil {
 		return nil, err
 	}
-	node, err := otelresource.New(ctx, otelresource.WithAttributes(attribute.String("service.name", "concordat"), attribute.String("service.instance.id", nodeID)), otelresource.WithFromEnv())
+	process, err := otelresource.New(ctx, otelresource.WithAttributes(attribute.String("service.name", "concordat"), attribute.String("service.instance.id", instance)), otelresource.WithFromEnv())
 	if err != nil {
 		return nil, err
 	}
@@ -45,7 +52,7 @@ func exportSpans(ctx context.Context, endpoint, nodeID string, log hclog.Logger)
 		return nil, err
 	}
 	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("cannot export spans", "error", err) }))
-	provider := trace.NewTracerProvider(trace.WithBatcher(exporter), trace.WithResource(node))
+	provider := trace.NewTracerProvider(trace.WithBatcher(exporter), trace.WithResource(process))
 	tracing.Enable(provider)
 	return func() {
 		ctx, cancel := context.WithTimeout(context.Background(), spanFlushTimeout)

@@ -121,9 +121,8 @@ func (f *serverFlags) define(flags *pflag.FlagSet) {
 	flags.StringVar(&cfg.Advertise, "advertise", "", "gRPC address that clients and other nodes use to reach this node (default: --listen)")
 	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "HTTP address that clients use to reach this node (default: --http-listen)")
 	flags.BoolVar(&cfg.Profiling, "pprof", false, "serve Go's profiles under /debug/pprof on --http-listen")
-	flags.StringVar(&f.otlp, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: no tracing)")
+	otlpFlag(flags, &f.otlp)
 	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
-	secret(flags, "otlp-endpoint", withPassword)
 
 	flags.IntVar(&l.InFlight, "max-in-flight", l.InFlight, "maximum number of unfinished transactions; one identity gets at most 94 % of this and of the other load limits")
 	flags.IntVar(&l.InFlightBytes, "max-in-flight-bytes", l.InFlightBytes, "maximum payload of all unfinished transactions, in bytes")

@@ -145,7 +145,10 @@ type ApplicationDecision struct {
 	// COMMIT or ABORT.
 	Outcome Outcome `protobuf:"varint,2,opt,name=outcome,proto3,enum=concordat.v1.Outcome" json:"outcome,omitempty"`
 	// The ABORT comes only from a refusal, so it does not apply to a branch from before a restore (A7).
-	Presumed      bool `protobuf:"varint,3,opt,name=presumed,proto3" json:"presumed,omitempty"`
+	Presumed bool `protobuf:"varint,3,opt,name=presumed,proto3" json:"presumed,omitempty"`
+	// The W3C Trace Context of the leader's span, if it records one. It is not in the call's metadata, because one call
+	// has the decisions of many transactions.
+	Traceparent   string `protobuf:"bytes,4,opt,name=traceparent,proto3" json:"traceparent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -199,6 +202,13 @@ func (x *ApplicationDecision) GetPresumed() bool {
 		return x.Presumed
 	}
 	return false
+}
+
+func (x *ApplicationDecision) GetTraceparent() string {
+	if x != nil {
+		return x.Traceparent
+	}
+	return ""
 }
 
 type SettleApplicationsRequest struct {
@@ -1948,11 +1958,12 @@ var File_concordat_v1_participant_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
-	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\"z\n" +
+	"\x1econcordat/v1/participant.proto\x12\fconcordat.v1\x1a\x18concordat/v1/types.proto\"\x9c\x01\n" +
 	"\x13ApplicationDecision\x12\x16\n" +
 	"\x06branch\x18\x01 \x01(\tR\x06branch\x12/\n" +
 	"\aoutcome\x18\x02 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x12\x1a\n" +
-	"\bpresumed\x18\x03 \x01(\bR\bpresumed\"\x87\x01\n" +
+	"\bpresumed\x18\x03 \x01(\bR\bpresumed\x12 \n" +
+	"\vtraceparent\x18\x04 \x01(\tR\vtraceparent\"\x87\x01\n" +
 	"\x19SettleApplicationsRequest\x12)\n" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12?\n" +
 	"\tdecisions\x18\x02 \x03(\v2!.concordat.v1.ApplicationDecisionR\tdecisions\"\xbc\x01\n" +

@@ -58,6 +58,26 @@ func (s Span) Child(name, id string) Span {
 	return child
 }
 
+// Traceparent returns the W3C header that names s as a parent, or "" if s is not recorded.
+func (s Span) Traceparent() string {
+	if !s.Recording() {
+		return ""
+	}
+	carrier := propagation.MapCarrier{}
+	propagation.TraceContext{}.Inject(trace.ContextWithSpan(context.Background(), s.span), carrier)
+	return carrier["traceparent"]
+}
+
+// Continue starts a child of the span whose Traceparent another process has sent. Without one it records nothing.
+func Continue(traceparent, name, id string) Span {
+	if traceparent == "" || tracer.Load() == nil {
+		return Span{}
+	}
+	ctx := propagation.TraceContext{}.Extract(context.Background(), propagation.MapCarrier{"traceparent": traceparent})
+	_, span := Start(ctx, name, id)
+	return span
+}
+
 // Recording reports whether Set has an effect.
 func (s Span) Recording() bool { return s.span != nil && s.span.IsRecording() }
 

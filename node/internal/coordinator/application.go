@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // This file has the leader's rules for application branches (docs/design/interactive-protocol.md).
@@ -163,6 +164,7 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 
 	for _, a := range l.usableReceipts(ctx, req) {
 		if d, _ := l.decisionOf(a.participant, a.Branch, nil, refusal); d != nil {
+			d.Traceparent = tracing.FromContext(ctx).Traceparent()
 			l.rollBackReleased(access.CallerOf(ctx).String(), a.participant, d)
 		}
 	}

@@ -58,6 +58,10 @@ func (t *transaction) send(i int, c *call) {
 
 	if span := t.span.Child(opNames[c.op], t.id); span.Recording() {
 		span.Set("participant", p.name)
+		if c.decision != nil {
+			c.decision.Traceparent = span.Traceparent()
+		}
+
 		done := c.done
 		c.done = func(err error) {
 			if r, ok := c.response.(*pb.PrepareResponse); ok && err == nil {

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
 // noMarker labels a commit of an application branch that is not prepared and has no marker. The response is
@@ -35,6 +36,7 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 	resp := &pb.SettleApplicationsResponse{}
 	var decisions []sqldb.ApplicationDecision
 	var results []*pb.SettleApplicationsResponse_Result // of decisions
+	var spans []tracing.Span                            // of decisions
 	owned := s.owns(req.GetFence().GetClusterId())
 	for _, p := range req.GetDecisions() {
 		result := &pb.SettleApplicationsResponse_Result{}
@@ -46,12 +48,21 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 			result.Message = "the outcome must be COMMIT or ABORT; only ABORT can be presumed"
 		} else {
 			decisions, results = append(decisions, d), append(results, result)
+			spans = append(spans, tracing.Continue(p.GetTraceparent(), "settle", b.ID))
 		}
 	}
 	if len(decisions) == 0 {
 		return resp, nil
 	}
+
 	settlements, err := s.settleApplications(ctx, db, decisions)
+	for i, span := range spans {
+		if span.Recording() && err == nil {
+			span.Set("settled", settlements[i].Settled.String())
+		}
+		span.Set("participant", s.cfg.Name)
+		span.End(err)
+	}
 	if err != nil {
 		return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot settle the application branches now, try again: %w", err)
 	}
