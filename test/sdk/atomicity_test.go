@@ -29,8 +29,8 @@ const (
 	hotRows        = 3               // in each database
 )
 
-// TestAllOrNothing runs random trees of calls behind unreliable proxies, while processes are killed and paused. Every
-// piece of work adds a row to a table without a key, so the databases show what was applied, and how often.
+// TestAllOrNothing runs random graphs of calls behind unreliable load balancers, while processes are killed and paused.
+// Every piece of work adds a row to a table without a key, so the databases show what was applied, and how often.
 func TestAllOrNothing(t *testing.T) {
 	if *duration == 0 {
 		t.Skip("needs -duration; see make soak PARTS=all-or-nothing")
@@ -164,8 +164,9 @@ func newTestbed(t *testing.T) *testbed {
 	b := &testbed{System: Start(t, local.Config{Nodes: 3, Participants: []string{kv}}, databases...), t: t}
 	b.proxies.seen = &b.seen
 	for _, url := range b.URLs() {
-		b.client.Nodes = append(b.client.Nodes, b.proxies.front(t, "call to a node", b.HTTP, url))
-		b.mute.Nodes = append(b.mute.Nodes, b.proxies.mute(t, b.HTTP, url))
+		node := func() string { return url }
+		b.client.Nodes = append(b.client.Nodes, b.proxies.front(t, "call to a node", b.HTTP, node))
+		b.mute.Nodes = append(b.mute.Nodes, b.proxies.mute(t, b.HTTP, node))
 	}
 	return b
 }
@@ -223,10 +224,12 @@ func (b *testbed) settle(workloads ...*workload) {
 	eventually.True(b.t, "the proxies have delivered everything", func() bool { return b.proxies.underWay.Load() == 0 })
 	for _, w := range workloads {
 		for _, m := range w.members {
-			eventually.True(b.t, "every connection of "+m.language+" is back in its pool", func() bool {
-				n, err := m.InUse(b.t.Context())
-				return err == nil && n == 0
-			})
+			for _, r := range m.replicas {
+				eventually.True(b.t, "every connection of "+m.language+" is back in its pool", func() bool {
+					n, err := r.InUse(b.t.Context())
+					return err == nil && n == 0
+				})
+			}
 		}
 	}
 	for _, d := range b.Databases {
@@ -285,11 +288,22 @@ type workload struct {
 
 // member is an application that is both a caller and a service. Its pool "a" is in PostgreSQL, and "b" in MariaDB.
 type member struct {
-	*App
 	language  string
-	front     string // the URL of its proxy
+	front     string // the URL of its load balancer
 	databases map[string]*Database
-	down      atomic.Bool
+
+	replicas [2]*App
+	down     atomic.Pointer[App] // the replica that is known to be down, if any
+	turn     atomic.Int64
+}
+
+// next returns the replicas in turn, without one that is down.
+func (m *member) next() *App {
+	for {
+		if r := m.replicas[m.turn.Add(1)%2]; r != m.down.Load() {
+			return r
+		}
+	}
 }
 
 func (b *testbed) newWorkload() *workload { return &workload{testbed: b} }
@@ -298,38 +312,35 @@ func (w *workload) join(language, variant string, env ...string) {
 	i := len(w.members)
 	a, b := w.Databases[i%2], w.Databases[2+(i+i/2)%2]
 	m := &member{language: language, databases: map[string]*Database{"a": a, "b": b}}
-	m.App = w.StartApp(w.t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)}, env...)
-	m.front = w.proxies.front(w.t, "call to a service", plain, m.URL)
+	env = append(env, fmt.Sprint("SERVICE_NAME=service-", i))
+	for r := range m.replicas {
+		m.replicas[r] = w.StartApp(w.t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)}, env...)
+	}
+	m.front = w.proxies.front(w.t, "call to a service", plain, func() string { return m.next().URL })
 	w.members = append(w.members, m)
 }
 
-// outages returns the faults of the applications. Transactions in progress meet them, and new ones go elsewhere.
+// outages returns the faults of the applications. Transactions in progress meet them, and new ones go to the other replica.
 func (w *workload) outages() (list []outage) {
 	for _, m := range w.members {
-		name := "caller and service in " + m.language
+		name := "replica in " + m.language
 		list = append(list, outage{"paused: " + name, func() {
-			defer m.down.Store(false)
-			w.freeze(m, func() { m.down.Store(true) })
+			r := m.next()
+			defer m.down.Store(nil)
+			w.freeze(r, func() { m.down.Store(r) })
 		}}, outage{"killed: " + name, func() {
 			w.databasesUp.Lock()
 			defer w.databasesUp.Unlock()
-			must(w.t, m.Kill())
-			m.down.Store(true)
-			must(w.t, m.Start())
-			m.Ready(w.t)
-			m.down.Store(false)
+
+			r := m.next()
+			must(w.t, r.Kill())
+			m.down.Store(r)
+			must(w.t, r.Start())
+			r.Ready(w.t)
+			m.down.Store(nil)
 		}})
 	}
 	return list
-}
-
-// up returns a random member that is not known to be down.
-func (w *workload) up() *member {
-	for {
-		if m := pick(w.members); !m.down.Load() {
-			return m
-		}
-	}
 }
 
 // start runs transactions until stop is called.
@@ -366,12 +377,12 @@ func (w *workload) missing(before map[string]int) (names []string) {
 	for _, name := range []string{"report: no response", "report: unknown-outcome", "report: already-committed", "report: missing-receipt", "report: other", "ran again"} {
 		need(name, 1)
 	}
-	commits := []string{"with a nested call", "with a chosen id", "with a payload", "with independent calls"}
+	commits := []string{"with a nested call", "with a chosen id", "with a payload", "with independent calls", "with a diamond"}
 	for _, d := range w.Databases {
 		commits = append(commits, "at "+d.Participants[0])
 	}
 	for _, m := range w.members {
-		commits = append(commits, "by a caller in "+m.language, "through a service in "+m.language)
+		commits = append(commits, "by a caller in "+m.language, "through a service in "+m.language, "with repeated calls to "+m.language)
 	}
 	for _, name := range commits {
 		need("committed "+name, before["committed "+name]+3)
@@ -379,117 +390,11 @@ func (w *workload) missing(before map[string]int) (names []string) {
 	return names
 }
 
-// plan is one transaction, and what its callers have reported.
-type plan struct {
-	name        string
-	id          string // if it is chosen
-	independent bool   // its services declare their calls independent, and so may share a database
-	used        map[*Database]bool
-	entries     []entry
-	traits      map[string]bool // of the work that is not optional
-	reports     []Response      // Message is nil if the caller has not answered
-}
-
-// entry is a piece of work.
-type entry struct {
-	name string
-	// If a request catches the failure of a call, it writes a witness after the call has succeeded. The work of that
-	// call must be applied exactly if the witness is.
-	witness  string
-	optional bool   // it is itself a witness
-	hot      hotRow // to which it also adds 1, if any
-}
-
-type hotRow struct {
-	*Database
-	row int64
-}
-
-func (p *plan) newName() string { return Unique(p.name + ".") }
-
-func (p *plan) has(trait, witness string) {
-	if witness == "" {
-		p.traits[trait] = true
-	}
-}
-
-func (p *plan) write(pool string, e entry) Step {
-	p.entries = append(p.entries, e)
-	return Exec(pool, "INSERT INTO ledger VALUES ('"+e.name+"')")
-}
-
-// free returns the pools of m that a request may use without being a second call.
-func (p *plan) free(m *member) []string {
-	return slices.DeleteFunc([]string{"a", "b"}, func(pool string) bool { return p.used[m.databases[pool]] })
-}
-
-// request returns the steps of the caller's function, at depth 0, or of a handler.
-func (w *workload) request(p *plan, m *member, depth int, witness string) (steps []Step) {
-	pools := p.free(m)
-	if len(pools) > 1 && !oneIn(4) {
-		pools = []string{pick(pools)}
-	}
-	if depth == 0 && oneIn(3) {
-		pools = nil
-	}
-	for _, pool := range pools {
-		d := m.databases[pool]
-		p.used[d] = depth == 0 || !p.independent
-		p.has("at "+d.Participants[0], witness)
-		e := entry{name: p.newName(), witness: witness}
-		if oneIn(6) && !p.independent {
-			e.hot = hotRow{d, 1 + seed.Rand.Int64N(hotRows)}
-			steps = append(steps, Begin(pool, Add(pool, e.hot.row, 1), p.write(pool, e)))
-		} else {
-			steps = append(steps, p.write(pool, e))
-		}
-	}
-	var calls []Step
-	optional := false
-	for range []int{pick([]int{0, 1, 2, 2}), pick([]int{0, 1}), 0}[depth] {
-		callee := w.up()
-		if len(p.free(callee)) == 0 {
-			continue
-		}
-		// Without the header, the route /required refuses the call. Another route would commit it alone.
-		url := callee.front + "/required"
-		if len(pools) > 0 && oneIn(3) {
-			// The witness is in a branch that has begun, so it cannot fail unless the whole request does.
-			e := entry{name: p.newName(), witness: witness, optional: true}
-			calls, optional = append(calls, Try(Call(url, w.request(p, callee, depth+1, e.name)...), p.write(pools[0], e))), true
-			continue
-		}
-		p.has("through a service in "+callee.language, witness)
-		if depth > 0 {
-			p.has("with a nested call", witness)
-		}
-		if p.independent {
-			p.has("with independent calls", witness)
-		}
-		calls = append(calls, Call(url, w.request(p, callee, depth+1, witness)...))
-	}
-	switch {
-	case len(calls) > 1 && !optional && oneIn(2):
-		steps = append(steps, Parallel(calls...).With("cancel", oneIn(2)))
-	case !optional && oneIn(2):
-		steps = append(calls, steps...)
-	default:
-		steps = append(steps, calls...)
-	}
-	if depth > 0 && p.independent {
-		steps = append([]Step{Op("independent")}, steps...)
-	}
-	if oneIn(30) {
-		steps = append(steps, Fail(http.StatusInternalServerError))
-	}
-	return steps
-}
-
 // transact plans a transaction and runs it.
 func (w *workload) transact() {
-	caller := w.up()
-	p := &plan{name: Unique("t"), independent: oneIn(8), used: map[*Database]bool{}, traits: map[string]bool{}}
-	steps := w.request(p, caller, 0, "")
+	caller := pick(w.members)
+	p := newPlan(w.members)
+	steps := p.request([]*member{caller}, "")
 	if len(p.entries) == 0 {
 		return
 	}
@@ -499,7 +404,7 @@ func (w *workload) transact() {
 		steps = append(steps, Payload(kv, fmt.Sprintf(`{"ops": [{"op": "add", "key": %q, "delta": 1}]}`, e.name)))
 	}
 	p.traits["by a caller in "+caller.language] = true
-	transaction := Transaction(steps...).With("timeout", longestTimeout-upTo(2*time.Second))
+	transaction := Transaction(steps...).With("timeout", longestTimeout-upTo(2*time.Second)).With("hold", p.hold)
 	if oneIn(3) {
 		p.id, p.traits["with a chosen id"] = IDPrefix+p.name, true
 		transaction = transaction.With("id", p.id)
@@ -515,7 +420,7 @@ func (w *workload) transact() {
 		}
 		ctx, cancel := context.WithTimeout(w.t.Context(), cluster.Patience)
 		defer cancel()
-		r, err := caller.Post(ctx, "/run", nil, transaction.With("client", client).With("deadline", deadline))
+		r, err := caller.next().Post(ctx, "/run", nil, transaction.With("client", client).With("deadline", deadline))
 		if ctx.Err() == context.DeadlineExceeded {
 			w.t.Errorf("a caller in %s hangs in %s", caller.language, JSON(transaction))
 		}

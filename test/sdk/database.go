@@ -130,24 +130,36 @@ func (d *Database) Do(t testing.TB, statement string) {
 // Column returns the last column of a query.
 func (d *Database) Column(t testing.TB, query string) (values []string) {
 	t.Helper()
-	rows, err := d.Query(query)
+	values, err := lastColumn(d.Query(query))
 	if err != nil {
 		t.Fatalf("%s: %v", query, err)
 	}
+	return values
+}
+
+// lastColumn takes the results of a Query.
+func lastColumn(rows *sql.Rows, queryErr error) (values []string, err error) {
+	if queryErr != nil {
+		return nil, queryErr
+	}
 	defer rows.Close()
 	columns, err := rows.Columns()
-	must(t, err)
+	if err != nil {
+		return nil, err
+	}
+
 	var last sql.NullString
 	targets := make([]any, len(columns))
 	for i := range targets {
 		targets[i] = &last
 	}
 	for rows.Next() {
-		must(t, rows.Scan(targets...))
+		if err := rows.Scan(targets...); err != nil {
+			return nil, err
+		}
 		values = append(values, last.String)
 	}
-	must(t, rows.Err())
-	return values
+	return values, rows.Err()
 }
 
 // Prepared returns the names of the prepared branches in the database's server. MariaDB and MySQL omit the colon after RUN.

@@ -97,9 +97,9 @@ var mishaps = []mishap{
 	}},
 }
 
-// front returns the URL of a proxy for the server at base.
-func (u *unreliable) front(t *testing.T, kind string, client *http.Client, base string) string {
-	return u.listen(t, client, base, func(d delivery) *Message {
+// front returns the URL of a proxy that sends each copy of a call to the URL that backend returns.
+func (u *unreliable) front(t *testing.T, kind string, client *http.Client, backend func() string) string {
+	return u.listen(t, client, backend, func(d delivery) *Message {
 		if !oneIn(10) {
 			return d.send()
 		}
@@ -110,8 +110,8 @@ func (u *unreliable) front(t *testing.T, kind string, client *http.Client, base 
 }
 
 // mute returns the URL of a proxy that answers no Submit or Release, and delivers only some, late.
-func (u *unreliable) mute(t *testing.T, client *http.Client, base string) string {
-	return u.listen(t, client, base, func(d delivery) *Message {
+func (u *unreliable) mute(t *testing.T, client *http.Client, backend func() string) string {
+	return u.listen(t, client, backend, func(d delivery) *Message {
 		if d.request.Method != http.MethodPost || strings.HasSuffix(d.request.Path, ":check") {
 			return d.send()
 		}
@@ -123,14 +123,14 @@ func (u *unreliable) mute(t *testing.T, client *http.Client, base string) string
 }
 
 // listen runs a proxy. It delivers a call even if the sender has gone.
-func (u *unreliable) listen(t *testing.T, client *http.Client, base string, handle func(delivery) *Message) string {
+func (u *unreliable) listen(t *testing.T, client *http.Client, backend func() string, handle func(delivery) *Message) string {
 	server := httptest.NewServer(Handler(func(request *Message) *Message {
 		u.underWay.Add(1)
 		defer u.underWay.Add(-1)
 		send := func() *Message {
 			ctx, cancel := context.WithTimeout(t.Context(), Timeout)
 			defer cancel()
-			if response, err := Send(ctx, client, base, request); err == nil {
+			if response, err := Send(ctx, client, backend(), request); err == nil {
 				return response
 			}
 			return nil
