@@ -101,23 +101,30 @@ func (b *bench) serve(work step) step {
 		}
 	})))
 	b.atEnd(func() error { service.Close(); return nil })
-	client := &http.Client{Transport: concordat.Transport(&http.Transport{MaxIdleConnsPerHost: sessions})}
-	return func(ctx context.Context, account uint64) error {
-		request, err := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprint(service.URL, "?", account), nil)
-		if err != nil {
-			return err
-		}
-		response, err := client.Do(request)
-		if err != nil {
-			return err
-		}
-		defer response.Body.Close()
-		body, err := io.ReadAll(response.Body)
-		if response.StatusCode != http.StatusOK {
-			return fmt.Errorf("%s: %s", response.Status, body)
-		}
+	client := newServiceClient()
+	return func(ctx context.Context, account uint64) error { return callService(ctx, client, service.URL, account) }
+}
+
+func newServiceClient() *http.Client {
+	return &http.Client{Transport: concordat.Transport(&http.Transport{MaxIdleConnsPerHost: sessions})}
+}
+
+// callService posts to a service, with a row's id as the query.
+func callService(ctx context.Context, client *http.Client, url string, id uint64) error {
+	request, err := http.NewRequestWithContext(ctx, http.MethodPost, fmt.Sprint(url, "?", id), nil)
+	if err != nil {
 		return err
 	}
+	response, err := client.Do(request)
+	if err != nil {
+		return err
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %s", response.Status, body)
+	}
+	return err
 }
 
 // byHandInSteps returns a system that sends each statement by itself, as an application does. It does the work in one

@@ -42,6 +42,7 @@ var experiments = []experiment{
 	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
 	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
 	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
+	{"holds", holds, false},
 	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
 	{"retention", retention, false}, // only by name
 }

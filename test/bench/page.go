@@ -55,6 +55,11 @@ func (r *results) quotients() []quotient {
 			list = append(list, quotient{what, toByHand(commitRate)}, quotient{what + ", p99 latency", toByHand(p99)})
 		}
 	}
+
+	for _, l := range balancings {
+		held := threeCalls + l.String()
+		list = append(list, quotient{held + " / one merged call", r.rates(held, l.merged(), holdCallers)})
+	}
 	return list
 }
 
@@ -77,7 +82,7 @@ func (r *results) loops() string {
 
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained),
+	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained),
 		r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }
