@@ -202,8 +202,12 @@ func lockWaits(c *C) string {
 	if c.Engine.IsPostgres() {
 		return strings.Join(c.A.Column(c, "SELECT query FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND pg_blocking_pids(pid) <> '{}'"), "\n")
 	}
+	if c.Engine == MySQL {
+		const waiters = "performance_schema.data_lock_waits JOIN performance_schema.threads ON thread_id = requesting_thread_id"
+		return strings.Join(c.A.Column(c, "SELECT processlist_info FROM "+waiters), "\n")
+	}
 
-	// The table innodb_trx is a cache, which is not refreshed while it is read this often.
+	// MariaDB's table innodb_trx is a cache, which is not refreshed while it is read this often.
 	transactions := strings.Split(c.A.Column(c, "SHOW ENGINE INNODB STATUS")[0], "\n---TRANSACTION")[1:]
 	return strings.Join(slices.DeleteFunc(transactions, func(t string) bool { return !strings.Contains(t, "\nLOCK WAIT") }), "\n")
 }
