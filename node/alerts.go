@@ -20,6 +20,7 @@ const (
 	alertDisk        = "disk_reserve" // free disk space is below the reserve
 	alertCertificate = "certificate"  // it expires soon, or its file cannot be reloaded
 	alertStranger    = "stranger"     // this node has refused another, or was refused
+	alertAgent       = "agent"        // this node cannot serve a database of its list
 	alertJoin        = "join"         // a learner does not catch up, or a replaced member is not removed
 )
 
@@ -70,6 +71,10 @@ func (n *Node) monitor(ctx context.Context) {
 		if overdue := n.overdueJoins(joining); len(overdue) > 0 {
 			add(alertJoin, pb.Alert_WARNING, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
 				"the new node logs the reason as 'still joining'; to give a learner up, run 'concordat cluster remove NODE'")
+		}
+		if failing := n.failingAgents(); len(failing) > 0 {
+			add(alertAgent, pb.Alert_WARNING, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
+				"'concordat doctor' and the node's log have the cause; a database stays usable while another node serves it")
 		}
 		n.alerts.Replace(alerts)
 		if low && n.Leads() {

@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -31,6 +32,9 @@ type Config struct {
 	Credentials *auth.Credentials
 	// Dial changes how the node connects to participants and to other nodes.
 	Dial []rpc.DialOption
+
+	// Agents, if set, has the agents that run inside this node. The Node starts and stops it.
+	Agents *agent.Host
 
 	// Replaces names the member whose place this node takes, if any. Only Join reads it.
 	Replaces string

@@ -27,6 +27,7 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/console"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
 	"github.com/concordat-tx/concordat/node/internal/gateway"
+	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/alerting"
@@ -90,6 +91,7 @@ func Start(cfg Config) (*Node, error) {
 	}
 	cfg.Cluster.RPCAddress = cmp.Or(cfg.Advertise, cfg.RPCListener.Addr().String())
 	cfg.Cluster.HTTPAddress = cmp.Or(cfg.HTTPAdvertise, cfg.HTTPListener.Addr().String())
+	cfg.Agents = cmp.Or(cfg.Agents, &agent.Host{})
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, metrics: prometheus.NewRegistry(), health: health.NewServer(),
 		exit: make(chan error, 1), alerts: coordinator.AlertSet{Log: cfg.Logger},
@@ -128,14 +130,14 @@ func (n *Node) open() (err error) {
 	})
 	n.api = api.New(api.Deps{
 		Replica: n.replica, Coordinator: n.coordinator, Cluster: *c, Limits: n.cfg.Limits, Dial: dial, Metrics: n.metrics, Log: n.log,
-		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List, Credentials: n.cfg.Credentials,
+		Version: Version(), DiskLow: n.diskLow.Load, Alerts: n.alerts.List, Agents: n.cfg.Agents.Status, Credentials: n.cfg.Credentials,
 	})
 	n.guard.Leader, n.guard.IsMember = n.api, n.api.IsMember
 	calls := meter.NewCalls()
 	n.metrics.MustRegister(calls)
 	n.rpcServer = rpc.NewServer(rpc.ServerOptions{
 		Credentials: n.cfg.Credentials, IsRevokedNode: n.guard.IsRevokedNode, Logger: n.log, Health: n.health,
-		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, access.Quotas()},
+		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, n.api.CheckCluster, n.guard.Unary, n.cfg.Agents.Interceptor(), access.Quotas()},
 		StreamInterceptors: []grpc.StreamServerInterceptor{n.guard.Stream},
 	})
 	n.api.Register(n.rpcServer)
@@ -165,6 +167,7 @@ func (n *Node) serve() {
 	n.wg.Go(func() { n.cfg.Credentials.Watch(ctx) })
 	n.wg.Go(func() { n.monitor(ctx) })
 	n.wg.Go(func() { n.notify(ctx, n.alerts.List) })
+	n.startAgents()
 	n.log.Info("serving", "node", n.cfg.Cluster.NodeID, "listen", n.cfg.RPCListener.Addr().String(), "http", n.cfg.HTTPListener.Addr().String(), "version", Version())
 }
 
@@ -214,6 +217,7 @@ func (n *Node) close() error {
 	n.api.EndForwarded()
 	err := errors.Join(stopHTTP(n.httpServer), n.console.Close(), n.gateway.Close(), n.replica.Close(ctx))
 	n.api.Close()
+	n.cfg.Agents.Stop()
 	n.wg.Wait()
 	return err
 }

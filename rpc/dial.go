@@ -138,13 +138,20 @@ func AlwaysMultiplex() DialOption {
 
 // Dial returns a connection to addr (host:port) without blocking. It connects on first use and reconnects 20 to
 // 250 ms after a failure. It uses TLS only with WithCredentials. The caller must close it.
+//
+// If WithPeer names a participant, addr may also be an endpoint inside a node. The server must then be that node.
 func Dial(addr string, opts ...DialOption) (*Conn, error) {
+	cfg := newDialConfig(opts)
+	m := &mux.Client{Threshold: cfg.threshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
+	server := cfg.peer
+	if node, address := SplitEndpoint(addr); node != "" && cfg.peer.Role == auth.Participant {
+		addr, server, m.Metadata = address, auth.Node.Named(node), []string{agentKey, cfg.peer.Name}
+	}
 	if err := CheckAddress("address", addr); err != nil {
 		return nil, err
 	}
-	cfg := newDialConfig(opts)
-	transport := cfg.credentials.GRPC(cfg.peer)
-	m := &mux.Client{Threshold: cfg.threshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
+
+	transport := cfg.credentials.GRPC(server)
 	grpcOpts := []grpc.DialOption{
 		grpc.WithTransportCredentials(transport),
 		grpc.WithUnaryInterceptor(cfg.interceptor), // outermost; gRPC ignores nil

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
 	"net"
 	"net/url"
 	"os"
@@ -22,7 +21,6 @@ import (
 	"github.com/concordat-tx/concordat/participant/kv"
 	"github.com/concordat-tx/concordat/participant/mysql"
 	"github.com/concordat-tx/concordat/participant/postgres"
-	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/tcc"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
@@ -52,11 +50,8 @@ func newAgentCommand(a *app) *cobra.Command {
 		newAgentHTTPCommand(a))
 }
 
-// agentStore is the data store of a participant.
-type agentStore interface {
-	resource.Manager
-	io.Closer
-}
+// defaultMaxBranches is how many branches the agent of a SQL database executes at once.
+const defaultMaxBranches = 16
 
 // agentFlags are the flags of a participant.
 type agentFlags struct {
@@ -79,7 +74,7 @@ type agentFlags struct {
 }
 
 // opener opens the store of one kind of participant.
-type opener func(context.Context, *agentFlags) (agentStore, error)
+type opener func(context.Context, *agentFlags) (agent.Store, error)
 
 // newAgentFlags makes cmd run a participant.
 func newAgentFlags(a *app, cmd *cobra.Command, open opener) *agentFlags {
@@ -170,7 +165,7 @@ func (f *agentFlags) run(ctx context.Context, a *app) (err error) {
 
 // openResource calls f.open and retries transient errors every second, so that a participant can be started
 // before its database.
-func (f *agentFlags) openResource(ctx context.Context) (agentStore, error) {
+func (f *agentFlags) openResource(ctx context.Context) (agent.Store, error) {
 	if f.dataDir != nil {
 		if err := os.MkdirAll(*f.dataDir, 0o700); err != nil {
 			return nil, fmt.Errorf("--data-dir: %w", err)
@@ -206,7 +201,7 @@ with the cluster at --nodes, retrying until that succeeds.
 	return cmd
 }
 
-func openKV(ctx context.Context, f *agentFlags) (agentStore, error) {
+func openKV(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return kv.Open(ctx, kv.Options{
 		Name: f.Name, Dir: filepath.Join(*f.dataDir, "kv"), Work: kv.Operations, NewIncarnation: f.newIncarnation, Logger: agent.Slog(f.Logger.Named("kv")),
 	})
@@ -220,7 +215,7 @@ func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string) *agent
 	otlpFlag(flags, &f.otlp)
 	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
-	flags.IntVar(&f.maxBranches, "max-branches", 16, "maximum number of branches to execute concurrently, each on its own database connection")
+	flags.IntVar(&f.maxBranches, "max-branches", defaultMaxBranches, "maximum number of branches to execute concurrently, each on its own database connection")
 	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
 	secret(flags, "dsn", withPassword)
 	return f
@@ -284,7 +279,7 @@ Connect to PostgreSQL directly, or through a pooler in session mode.
 	return cmd
 }
 
-func openPostgres(ctx context.Context, f *agentFlags) (agentStore, error) {
+func openPostgres(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return postgres.Open(ctx, postgres.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
 		Work: sqlWork(f, postgres.Statements), SynchronousReplication: f.synchronous,
@@ -321,7 +316,7 @@ Branches cannot use non-transactional engines like MyISAM.
 	return cmd
 }
 
-func openMySQL(ctx context.Context, f *agentFlags) (agentStore, error) {
+func openMySQL(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return mysql.Open(ctx, mysql.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
 		Work: sqlWork(f, mysql.Statements),
@@ -347,7 +342,7 @@ process per name, and keep its --data-dir.
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
 	var o tcc.Options
-	f := newAgentFlags(a, cmd, func(ctx context.Context, _ *agentFlags) (agentStore, error) { return tcc.Open(ctx, o) })
+	f := newAgentFlags(a, cmd, func(ctx context.Context, _ *agentFlags) (agent.Store, error) { return tcc.Open(ctx, o) })
 	f.dataDirFlag(cmd)
 	serviceURL := cmd.Flags().String("url", "", "base URL of the service, to which /try, /confirm and /cancel are appended")
 	plain := cmd.Flags().Bool("allow-plain-http", false, "allow an unencrypted --url on another machine")

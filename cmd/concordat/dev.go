@@ -74,7 +74,7 @@ machine can read a password in its command line.`,
 		if d.log, err = a.logger(*level); err != nil {
 			return nil, err
 		}
-		err = errors.Join(d.add("postgres", *postgres, openPostgres), d.add("mysql", *mysql, openMySQL), d.add("kv", *kv, openKV))
+		err = errors.Join(d.add("postgres", *postgres), d.add("mysql", *mysql), d.add("kv", *kv))
 		if err != nil {
 			return nil, usageError(err)
 		}
@@ -95,7 +95,7 @@ type dev struct {
 	port               uint16
 	allowSQL, takeOver bool
 	log                hclog.Logger
-	agents             []*agentFlags
+	agents             []nodeAgent
 
 	certificates auth.Directory
 	operator     *client.Client
@@ -113,7 +113,7 @@ type devReady struct {
 }
 
 // add adds an agent for each value of the flag. Its errors do not quote a value, which may contain a password.
-func (d *dev) add(flag string, values []string, open opener) error {
+func (d *dev) add(flag string, values []string) error {
 	for _, value := range values {
 		name, dsn, _ := strings.Cut(value, "=")
 		switch {
@@ -124,15 +124,16 @@ func (d *dev) add(flag string, values []string, open opener) error {
 		case d.runs(name):
 			return fmt.Errorf("--%s: two participants have the name %s", flag, name)
 		}
-		f := &agentFlags{open: open, dsn: dsn, allowSQL: d.allowSQL}
-		f.Name, f.Logger, f.NoRegister, f.Version = name, d.log.Named(name), true, node.Version()
-		d.agents = append(d.agents, f)
+		d.agents = append(d.agents, nodeAgent{
+			name: name, log: d.log.Named(name), postgres: when(flag == "postgres", dsn), mysql: when(flag == "mysql", dsn),
+			allowSQL: d.allowSQL, maxBranches: defaultMaxBranches,
+		})
 	}
 	return nil
 }
 
 func (d *dev) runs(name string) bool {
-	return slices.ContainsFunc(d.agents, func(f *agentFlags) bool { return f.Name == name })
+	return slices.ContainsFunc(d.agents, func(n nodeAgent) bool { return n.name == name })
 }
 
 // run runs all parts until ctx is done or one of them fails.
@@ -173,17 +174,8 @@ func (d *dev) run(ctx context.Context) error {
 		if err := d.setUpCluster(ctx); err != nil {
 			return err
 		}
-		ready := make(chan struct{}, len(d.agents))
-		for i, f := range d.agents {
-			f.Nodes, f.Listener = []string{grpc.Addr().String()}, listeners[4+i]
-			parts.Go(func() error { return prefixed("participant "+f.Name, d.runAgent(ctx, f, ready)) })
-		}
-		for range d.agents {
-			select {
-			case <-ready:
-			case <-ctx.Done():
-				return nil
-			}
+		if err := d.startAgents(ctx, cfg.Agents, rpc.NodeEndpoint(cfg.Cluster.NodeID, grpc.Addr().String())); err != nil {
+			return err
 		}
 		cfg.Logger.SetLevel(d.log.GetLevel())
 		return d.serveConsole(ctx, web, devReady{
@@ -222,7 +214,7 @@ func (d *dev) lockDirectory(ctx context.Context) (_ *flock.Flock, err error) {
 	return lock, err
 }
 
-// listen opens the ports of HTTP, gRPC and the console, which users see, and any free ones for Raft and the agents.
+// listen opens the ports of HTTP, gRPC and the console, which users see, and any free one for Raft.
 func (d *dev) listen() (list []net.Listener, err error) {
 	file, ports := filepath.Join(d.dir, "ports"), []uint16{d.port, d.port + 1, d.port + 2}
 	if d.port == 0 {
@@ -230,7 +222,7 @@ func (d *dev) listen() (list []net.Listener, err error) {
 		last, _ := os.ReadFile(file) // missing at the first start
 		_, _ = fmt.Sscan(string(last), &ports[0], &ports[1], &ports[2])
 	}
-	for _, port := range append(ports, make([]uint16, 1+len(d.agents))...) {
+	for _, port := range append(ports, 0) {
 		address := fmt.Sprint("127.0.0.1:", port)
 		l, err := net.Listen("tcp", address)
 		if err != nil && d.port == 0 {
@@ -255,6 +247,7 @@ func (d *dev) nodeConfig(http, grpc, raft net.Listener) (cfg node.Config, err er
 		cfg.Logger, _ = d.logger("error")
 	}
 	cfg.HTTPListener, cfg.RPCListener = http, grpc
+	cfg.Agents = &agent.Host{}
 	cfg.DiskReserve = 0 // the disk of a workstation is often nearly full
 	c := &cfg.Cluster
 	c.NodeID, c.DataDir, c.Listener = "dev", filepath.Join(d.dir, "node"), raft
@@ -306,54 +299,67 @@ func (d *dev) setUpCluster(ctx context.Context) error {
 	return err
 }
 
-// runAgent serves a participant until ctx is done. It sends on ready once applications can use it.
-func (d *dev) runAgent(ctx context.Context, f *agentFlags, ready chan<- struct{}) (err error) {
-	f.dataDir = new(filepath.Join(d.dir, "participants", f.Name))
-	if f.Credentials, err = d.issue(auth.Participant.Named(f.Name)); err != nil {
+// startAgents runs the participants inside the node, at its endpoint. It returns once applications can use them.
+func (d *dev) startAgents(ctx context.Context, host *agent.Host, endpoint string) error {
+	specs := map[string]agent.Spec{}
+	checks, checking := errgroup.WithContext(ctx) // at once, so that dev names every server that is not running
+	for _, n := range d.agents {
+		n.kvDir = filepath.Join(d.dir, "participants", n.name)
+		specs[n.name] = n
+		checks.Go(func() error { return prefixed("participant "+n.name, d.checkData(checking, n.flags())) })
+	}
+	if err := checks.Wait(); err != nil {
 		return err
 	}
+
+	host.Set(specs)
+	opening, cancel := context.WithTimeout(ctx, devStartTimeout)
+	defer cancel()
+	closed := func(a *pb.AgentStatus) bool { return a.GetIncarnation() == "" }
+	if local.Poll(opening, func() bool { return !slices.ContainsFunc(host.Status(), closed) }) != nil {
+		return fmt.Errorf("not all agents have started: %v", host.Status())
+	}
+
+	for _, n := range d.agents {
+		if err := d.register(ctx, n.name, endpoint); err != nil {
+			return prefixed("participant "+n.name, err)
+		}
+	}
+	return nil
+}
+
+// checkData opens the data of a participant once. The node would retry after any error, but a developer wants to see it.
+func (d *dev) checkData(ctx context.Context, f *agentFlags) error {
 	rm, err := d.openResource(ctx, f)
 	if err != nil {
 		return err
 	}
-	defer func() { err = errors.Join(err, rm.Close()) }()
-	f.ResourceManager = rm
-	parts, ctx := errgroup.WithContext(ctx)
-	parts.Go(func() error { return agent.Serve(ctx, f.Service) })
-	parts.Go(func() error {
-		err := d.register(ctx, f)
-		if err == nil {
-			ready <- struct{}{}
-		}
-		return err
-	})
-	return parts.Wait()
+	return rm.Close()
 }
 
 // register does what an operator would: it replaces the endpoint of the last start, and accepts the data as they are.
 // It returns when the node reaches the participant and has bound its database, so that applications can name branches.
-func (d *dev) register(ctx context.Context, f *agentFlags) error {
+func (d *dev) register(ctx context.Context, name, endpoint string) error {
 	ctx, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
-	req := &pb.AddParticipantRequest{Name: f.Name, Endpoints: []string{f.Listener.Addr().String()}, AcceptIncarnation: true}
-	_, err := d.operator.AddParticipant(ctx, req)
-	for rpc.ReasonOf(err) == rpc.ReasonParticipantUnavailable && ctx.Err() == nil { // the agent still recovers its branches
-		_, err = d.operator.AddParticipant(ctx, req)
+
+	req := &pb.AddParticipantRequest{Name: name, Endpoints: []string{endpoint}, AcceptIncarnation: true}
+	if _, err := d.operator.AddParticipant(ctx, req); err != nil {
+		return err
 	}
-	db, isDatabase := f.ResourceManager.(agent.Database)
-	if isDatabase && err == nil {
-		if now, bound := db.Instance(); now != bound {
-			_, err = d.operator.AcceptInstance(ctx, f.Name, &pb.AcceptInstanceRequest{Instance: now})
-		}
+
+	data, err := d.operator.DescribeParticipant(ctx, name)
+	if data.GetInstance() != data.GetBoundInstance() {
+		_, err = d.operator.AcceptInstance(ctx, name, &pb.AcceptInstanceRequest{Instance: data.GetInstance()})
 	}
 	if err != nil {
 		return err
 	}
+
 	return prefixed("the node has not reached it", local.Poll(ctx, func() bool {
-		id, _ := f.ResourceManager.Identity(ctx)
-		list, _ := d.operator.ListParticipants(ctx)
-		reachable := slices.ContainsFunc(list, func(p *pb.ParticipantInfo) bool { return p.GetName() == f.Name && p.GetReachable() })
-		return reachable && (!isDatabase || id.Binding.ClusterID == d.clusterID)
+		data, _ := d.operator.DescribeParticipant(ctx, name)
+		p, _ := findParticipant(ctx, d.operator, name)
+		return p.GetReachable() && (data.GetKind() == "kv" || data.GetClusterId() == d.clusterID)
 	}))
 }
 

@@ -9,12 +9,13 @@ import (
 	"time"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // openResource opens the data of a participant, which must not belong to another cluster.
-func (d *dev) openResource(ctx context.Context, f *agentFlags) (agentStore, error) {
+func (d *dev) openResource(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	if f.dsn != "" {
 		if err := d.prepareDatabase(ctx, f); err != nil {
 			return nil, err

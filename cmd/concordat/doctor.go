@@ -105,7 +105,7 @@ Exit status: 0 nothing is BROKEN; 1 something is BROKEN; 4 no node responds.`,
 		if err != nil {
 			return nil, err
 		}
-		return findingsOutput(slices.Concat(examineNodes(s), examineParticipants(ctx, c), []finding{a.examineCredentials()}, a.examineTrust(ctx, c, s)), *all), nil
+		return findingsOutput(slices.Concat(examineNodes(s), examineAgents(ctx, c, s), examineParticipants(ctx, c), []finding{a.examineCredentials()}, a.examineTrust(ctx, c, s)), *all), nil
 	})
 }
 
@@ -279,16 +279,15 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	if endpoints := endpointsText(p); !p.GetReachable() && strings.Contains(endpoints, "TLS handshake") {
 		return append(list, finding{about, levelBroken, "credentials", endpoints, "install current credentials in the process that the message names"})
 	}
+	if err != nil && slices.ContainsFunc(p.GetEndpoints(), inNode) {
+		return append(list, finding{about, levelBroken, "reachable", "no node serves it: " + endpointsText(p),
+			"see the findings about the nodes; if you have taken it off their lists, run: concordat participants remove " + p.GetName()})
+	}
 	if err != nil {
 		return append(list, finding{about, levelBroken, "reachable", err.Error(), "start it, or register its new address: concordat participants add " + p.GetName() + " --endpoint HOST:PORT"})
 	}
 	for _, e := range p.GetEndpointStates() {
-		if e.GetProblem() == "" {
-			list = append(list, finding{about, levelFine, "reachable", "answers at " + e.GetAddress(), ""})
-		} else {
-			list = append(list, finding{about, levelAdvice, "endpoint", e.GetAddress() + " " + problemText(e) + "; another endpoint is reachable",
-				"if this endpoint is no longer used: concordat participants remove " + p.GetName() + " --endpoint " + e.GetAddress()})
-		}
+		list = append(list, examineEndpoint(p.GetName(), e))
 	}
 	for _, alert := range d.GetAlerts() {
 		if alert.GetName() == "certificate" {
@@ -317,4 +316,17 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 		list = append(list, finding{about, f.GetLevel().String(), f.GetSubject(), f.GetMessage(), f.GetMend()})
 	}
 	return list
+}
+
+// examineEndpoint reports on one endpoint of a participant that the leader reaches.
+func examineEndpoint(name string, e *pb.EndpointState) finding {
+	about, problem := "participant/"+name, e.GetAddress()+" "+problemText(e)
+	switch {
+	case e.GetProblem() == "":
+		return finding{about, levelFine, "reachable", "answers at " + e.GetAddress(), ""}
+	case inNode(e.GetAddress()):
+		return finding{about, levelAdvice, "endpoint", problem, "see the findings about that node, and check that the leader can reach it"}
+	}
+	return finding{about, levelAdvice, "endpoint", problem + "; another endpoint is reachable",
+		"if this endpoint is no longer used: concordat participants remove " + name + " --endpoint " + e.GetAddress()}
 }

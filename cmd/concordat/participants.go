@@ -35,7 +35,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 		Example: `  concordat participants list
   concordat participants add seats --endpoint 127.0.0.1:7301`,
 	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a), newParticipantsAcknowledgeCommand(a),
-		newParticipantsCensusCommand(a), newParticipantsAcceptInstanceCommand(a), newParticipantsConformCommand(a))
+		newParticipantsCensusCommand(a), newParticipantsAcceptInstanceCommand(a), newParticipantsNewIncarnationCommand(a), newParticipantsConformCommand(a))
 }
 
 func newParticipantsListCommand(a *app) *cobra.Command {
@@ -95,7 +95,7 @@ keep the registered endpoints.`,
   concordat participants add seats --accept-incarnation`,
 		Args: cobra.ExactArgs(1),
 	})
-	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant, host:port (may be repeated)")
+	endpoints := cmd.Flags().StringSlice("endpoint", nil, "address of the participant: host:port, or NODE@host:port for the agent inside a node (may be repeated)")
 	accept := cmd.Flags().Bool("accept-incarnation", false, "accept the participant's data although it was restored or wiped since it registered")
 	join := cmd.Flags().Bool("join", false, "add --endpoint to the registered endpoints instead of replacing them")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
@@ -164,7 +164,8 @@ but prepares nothing, rolls nothing back and draws no conclusion from a missing 
 
 First check that the database has all prepared and committed transactions ('concordat
 participants census NAME'). If it was restored to an earlier point in time, it does not:
-restart the participant with --new-incarnation instead.
+run 'concordat participants new-incarnation' instead, or restart a separate agent with
+--new-incarnation.
 
 With --instance, the command fails if the instance has changed again since your check.`,
 		Example: `  concordat participants accept-instance payments --reason 'standby promoted'

@@ -24,6 +24,7 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 )
@@ -39,7 +40,9 @@ member joins them. A cluster of three nodes tolerates the loss of one. On Ctrl-C
 SIGTERM the node transfers its leadership and shuts down gracefully.
 
 All ports use TLS. If all nodes run on this machine, they create their credentials in the
-user's configuration directory. For several machines, see 'concordat init'.`,
+user's configuration directory. For several machines, see 'concordat init'.
+
+` + databasesFileHelp,
 		Example: `  concordat server --id n1 --data-dir data/n1 --listen 127.0.0.1:7001 --http-listen 127.0.0.1:7201 \
       --peers n1=127.0.0.1:7101,n2=127.0.0.1:7102,n3=127.0.0.1:7103`,
 	})
@@ -93,6 +96,10 @@ func (a *app) nodeCommand(cmd *cobra.Command) *cobra.Command {
 			return usageError(err)
 		}
 		cfg.Logger, cfg.Cluster.Logger = log.Named("node"), log.Named("cluster")
+		cfg.Agents = &agent.Host{}
+		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
+			return usageError(err)
+		}
 		return serverError(cmp.Or(cfg.Validate(), checkOTLP(f.otlp)))
 	}
 	cmd.RunE = func(_ *cobra.Command, args []string) error { return serverError(f.run(a, cmd, args)) }
@@ -104,6 +111,7 @@ type serverFlags struct {
 	cfg                node.Config
 	peers              []string
 	listen, http, raft string // --listen, --http-listen and --raft-listen
+	databasesFile      string
 	otlp               string
 	wan                bool
 }
@@ -120,6 +128,7 @@ func (f *serverFlags) define(flags *pflag.FlagSet) {
 	flags.StringVar(&f.http, "http-listen", "127.0.0.1:7201", "address to serve the HTTP API, metrics and health checks on")
 	flags.StringVar(&cfg.Advertise, "advertise", "", "gRPC address that clients and other nodes use to reach this node (default: --listen)")
 	flags.StringVar(&cfg.HTTPAdvertise, "http-advertise", "", "HTTP address that clients use to reach this node (default: --http-listen)")
+	flags.StringVar(&f.databasesFile, "databases-file", "", databasesFileUsage)
 	flags.BoolVar(&cfg.Profiling, "pprof", false, "serve Go's profiles under /debug/pprof on --http-listen")
 	otlpFlag(flags, &f.otlp)
 	flags.BoolVar(&f.wan, "wan", false, "use longer Raft timeouts, for nodes connected by a wide-area network")
@@ -215,6 +224,11 @@ func (f *serverFlags) run(a *app, cmd *cobra.Command, args []string) error {
 	if cfg.Credentials, err = a.serverCredentials(ctx, cfg.Logger, auth.Node.Named(cfg.Cluster.NodeID), own, peers); err != nil {
 		return err
 	}
+	onHangup(ctx, func() {
+		if err := loadDatabases(cfg.Agents, f.databasesFile, cfg.Logger); err != nil {
+			cfg.Logger.Error("cannot reload the list of databases; keeping the previous one", "error", err)
+		}
+	})
 	cfg.Cluster.Fatal = func(err error) { // err has been logged
 		if errors.Is(err, datadir.ErrReplace) {
 			fmt.Fprintln(a.stderr, replaceAdvice(cmd, cfg.Cluster.NodeID, member, err))
@@ -341,17 +355,6 @@ func (a *app) serverCredentials(ctx context.Context, log hclog.Logger, id auth.I
 		fields = append(fields, "curl", "curl -K "+dir.CurlFile())
 	}
 	log.Info("credentials", fields...)
-	hangup := make(chan os.Signal, 1)
-	signal.Notify(hangup, syscall.SIGHUP)
-	go func() {
-		for {
-			select {
-			case <-hangup:
-				creds.Reload()
-			case <-ctx.Done():
-				return
-			}
-		}
-	}()
+	onHangup(ctx, func() { creds.Reload() })
 	return creds, nil
 }

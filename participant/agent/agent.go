@@ -2,7 +2,7 @@
 // change in any release.
 //
 // Services call participant.Serve, which calls Serve. The concordat program and the tests in test/ import this package
-// for the settings and the parts that services do not get.
+// for the settings and the parts that services do not get. A node runs agents inside its own process with a Host.
 package agent
 
 import (

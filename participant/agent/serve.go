@@ -18,6 +18,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -78,13 +79,8 @@ func Serve(ctx context.Context, s Service) (err error) {
 	s.Guard.Leader = c
 	registry, calls := prometheus.NewRegistry(), meter.NewCalls()
 	registry.MustRegister(slices.Concat(meter.Process(cmp.Or(s.Version, "unknown")), meter.Credentials(s.Credentials), []prometheus.Collector{calls})...)
-	if rm, ok := s.ResourceManager.(interface{ Collectors() []prometheus.Collector }); ok {
-		named := prometheus.WrapRegistererWith(prometheus.Labels{"participant": s.Name}, registry)
-		for _, collector := range rm.Collectors() {
-			if err := named.Register(collector); err != nil {
-				return fmt.Errorf("metrics: %w", err)
-			}
-		}
+	if err := registerCollectors(registry, s.Name, s.ResourceManager); err != nil {
+		return err
 	}
 	// Recover the prepared branches before serving any call.
 	cfg := s.Config
@@ -99,11 +95,29 @@ func Serve(ctx context.Context, s Service) (err error) {
 		Interceptors:       []grpc.UnaryServerInterceptor{calls.Unary, s.Guard.Unary, access.Quotas()},
 		StreamInterceptors: []grpc.StreamServerInterceptor{s.Guard.Stream},
 	})
-	pb.RegisterParticipantServer(g, branches)
-	if kv, ok := s.ResourceManager.(pb.KVServer); ok {
-		pb.RegisterKVServer(g, kv)
-	}
+	registerServices(g, branches, s.ResourceManager)
 	return s.serve(ctx, g, c, registry)
+}
+
+// registerServices registers the gRPC services of a participant.
+func registerServices(r grpc.ServiceRegistrar, branches *Server, rm resource.Manager) {
+	pb.RegisterParticipantServer(r, branches)
+	if kv, ok := rm.(pb.KVServer); ok {
+		pb.RegisterKVServer(r, kv)
+	}
+}
+
+// registerCollectors registers the metrics of a resource manager, if it has any, with the participant's name as a label.
+func registerCollectors(registry prometheus.Registerer, name string, rm resource.Manager) error {
+	if rm, ok := rm.(interface{ Collectors() []prometheus.Collector }); ok {
+		named := prometheus.WrapRegistererWith(prometheus.Labels{"participant": name}, registry)
+		for _, collector := range rm.Collectors() {
+			if err := named.Register(collector); err != nil {
+				return fmt.Errorf("metrics: %w", err)
+			}
+		}
+	}
+	return nil
 }
 
 // findCredentials sets Credentials, unless the caller has.

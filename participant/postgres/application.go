@@ -39,6 +39,8 @@ var errNotAccepted = participant.Transient(errors.New("the new instance or incar
 
 // PreparedApplications lists the prepared application branches of this cluster and participant.
 func (s *store) PreparedApplications(ctx context.Context) (branches []receipt.Branch, err error) {
+	_ = s.checkInstance() // an operator may have accepted a new instance at another endpoint, which ends the alert here
+
 	if s.cluster.Load() == nil { // another endpoint may have bound the data
 		if _, err := s.Identity(ctx); err != nil {
 			return nil, err

@@ -192,7 +192,7 @@ func (g *Guard) Pages(next http.Handler) http.Handler {
 func (g *Guard) admitCall(ctx context.Context, r *row, req any) (*Caller, error) {
 	// A participant that has just started must not serve a revoked caller. Describe is exempt, because a new leader
 	// calls it before it answers any request (P14).
-	if g.LacksPolicy() && g.self.Role != auth.Node && !r.Open && r.Method != pb.Participant_Describe_FullMethodName {
+	if g.LacksPolicy() && !r.Open && r.Method != pb.Participant_Describe_FullMethodName {
 		if err := g.fetch(ctx); err != nil {
 			return nil, err
 		}
@@ -202,7 +202,10 @@ func (g *Guard) admitCall(ctx context.Context, r *row, req any) (*Caller, error)
 		if err != nil {
 			return c, err
 		}
-		return c, r.authorize(call{c, req, g.participantOf(req)})
+		if err := r.authorize(call{c, req, g.participantOf(ctx, req)}); err != nil {
+			return c, err
+		}
+		return c, checkAgent(ctx, p)
 	})
 	if err != nil {
 		return nil, err
@@ -252,9 +255,12 @@ func authenticate(ctx context.Context, p *fsm.Policy) (*Caller, error) {
 }
 
 // participantOf returns the value of call.participant.
-func (g *Guard) participantOf(req any) string {
+func (g *Guard) participantOf(ctx context.Context, req any) string {
 	if g.self.Role == auth.Participant {
 		return g.self.Name
+	}
+	if agent := rpc.AgentOf(ctx); agent != "" { // that agent serves the call, whatever the request names
+		return agent
 	}
 	switch r := req.(type) {
 	case interface{ GetParticipant() string }:

@@ -10,6 +10,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -40,7 +41,7 @@ func (g *Guard) store(p, outdated *fsm.Policy) {
 
 // Follow fetches the policy every second until ctx is done. While no leader answers, the last policy applies.
 func (g *Guard) Follow(ctx context.Context) {
-	for g.Enforces() {
+	for g.fetchesPolicy() {
 		if err := g.fetch(ctx); err != nil {
 			g.log.Debug("keeping the previous policy", "error", err)
 		}
@@ -52,7 +53,10 @@ func (g *Guard) Follow(ctx context.Context) {
 
 // LacksPolicy reports whether a participant still refuses all calls but Describe, because no leader has sent it the
 // policy.
-func (g *Guard) LacksPolicy() bool { return g.Enforces() && g.policy.Load() == noPolicy }
+func (g *Guard) LacksPolicy() bool { return g.fetchesPolicy() && g.policy.Load() == noPolicy }
+
+// fetchesPolicy is false in a node, which gets the policy from its replica, also for the agents inside it.
+func (g *Guard) fetchesPolicy() bool { return g.Enforces() && g.self.Role != auth.Node }
 
 // fetch updates the policy to at least the one that the leader had when fetch was called, or returns NOT_READY.
 // One request is in flight at a time. It also serves all callers that arrived before it started.

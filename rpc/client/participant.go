@@ -3,6 +3,7 @@ package client
 import (
 	"context"
 	"slices"
+	"strings"
 
 	"google.golang.org/protobuf/proto"
 
@@ -82,7 +83,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 	if err != nil {
 		return rpc.FromError(err)
 	}
-	for _, addr := range endpoints {
+	for _, addr := range append(endpoints, c.viaListedNodes(endpoints)...) {
 		if e = c.try(ctx, addr, auth.Participant.Named(name), call); e == nil {
 			return nil
 		}
@@ -104,6 +105,22 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 	}
 	relayed.Participant = name
 	return relayed
+}
+
+// viaListedNodes returns further ways to the endpoints that are inside nodes. Behind a forwarded port, the client
+// reaches a node only at an address in its own list. TLS rejects the pairs in which that address is another node's.
+func (c *Client) viaListedNodes(endpoints []string) (more []string) {
+	for _, listed := range c.listed {
+		if slices.ContainsFunc(endpoints, func(e string) bool { return strings.HasSuffix(e, "@"+listed) }) {
+			return nil // the client uses the advertised addresses
+		}
+		for _, e := range endpoints {
+			if node, _ := rpc.SplitEndpoint(e); node != "" {
+				more = append(more, rpc.NodeEndpoint(node, listed))
+			}
+		}
+	}
+	return more
 }
 
 // endpoints returns a participant's addresses that the leader considers healthy, or all of them if none is.

@@ -148,6 +148,8 @@ type StatisticsResponse struct {
 	Retried uint64 `protobuf:"varint,16,opt,name=retried,proto3" json:"retried,omitempty"`
 	// For an operator: this node, and the processes that are connected to it.
 	Trusts []*Trust `protobuf:"bytes,12,rep,name=trusts,proto3" json:"trusts,omitempty"`
+	// For an operator: the agents inside this node.
+	Agents []*AgentStatus `protobuf:"bytes,30,rep,name=agents,proto3" json:"agents,omitempty"`
 	// Only the leader sets the remaining fields.
 	//
 	// The number of undecided transactions.
@@ -267,6 +269,13 @@ func (x *StatisticsResponse) GetRetried() uint64 {
 func (x *StatisticsResponse) GetTrusts() []*Trust {
 	if x != nil {
 		return x.Trusts
+	}
+	return nil
+}
+
+func (x *StatisticsResponse) GetAgents() []*AgentStatus {
+	if x != nil {
+		return x.Agents
 	}
 	return nil
 }
@@ -485,6 +494,95 @@ func (x *DetailsResponse) GetSplits() []string {
 	return nil
 }
 
+// AgentStatus describes an agent that runs inside a node. It contains neither a DSN nor a password.
+type AgentStatus struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participant's name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The settings that should be equal on all nodes, as text.
+	Settings string `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
+	// Which data the agent has opened, as in DescribeResponse. Empty while the database is not open.
+	Incarnation string `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
+	Instance    string `protobuf:"bytes,4,opt,name=instance,proto3" json:"instance,omitempty"`
+	// Why the agent cannot serve the database, and for how long. Empty if it can.
+	Problem        string  `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
+	ProblemSeconds float64 `protobuf:"fixed64,6,opt,name=problem_seconds,json=problemSeconds,proto3" json:"problem_seconds,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *AgentStatus) Reset() {
+	*x = AgentStatus{}
+	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AgentStatus) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AgentStatus) ProtoMessage() {}
+
+func (x *AgentStatus) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_inspection_proto_msgTypes[6]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AgentStatus.ProtoReflect.Descriptor instead.
+func (*AgentStatus) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_inspection_proto_rawDescGZIP(), []int{6}
+}
+
+func (x *AgentStatus) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AgentStatus) GetSettings() string {
+	if x != nil {
+		return x.Settings
+	}
+	return ""
+}
+
+func (x *AgentStatus) GetIncarnation() string {
+	if x != nil {
+		return x.Incarnation
+	}
+	return ""
+}
+
+func (x *AgentStatus) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *AgentStatus) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+func (x *AgentStatus) GetProblemSeconds() float64 {
+	if x != nil {
+		return x.ProblemSeconds
+	}
+	return 0
+}
+
 var File_concordat_v1_inspection_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_inspection_proto_rawDesc = "" +
@@ -494,7 +592,7 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\x05Trust\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x10\n" +
 	"\x03cas\x18\x02 \x03(\tR\x03cas\x12\x16\n" +
-	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\xe1\x06\n" +
+	"\x06issuer\x18\x03 \x01(\tR\x06issuer\"\x94\a\n" +
 	"\x12StatisticsResponse\x124\n" +
 	"\x06status\x18\x01 \x01(\v2\x1c.concordat.v1.StatusResponseR\x06status\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x12\x1a\n" +
@@ -506,7 +604,8 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\alatency\x18\b \x03(\v2\x1b.concordat.v1.LatencyBucketR\alatency\x12M\n" +
 	"\trollbacks\x18\x0f \x03(\v2/.concordat.v1.StatisticsResponse.RollbacksEntryR\trollbacks\x12\x18\n" +
 	"\aretried\x18\x10 \x01(\x04R\aretried\x12+\n" +
-	"\x06trusts\x18\f \x03(\v2\x13.concordat.v1.TrustR\x06trusts\x12\x1c\n" +
+	"\x06trusts\x18\f \x03(\v2\x13.concordat.v1.TrustR\x06trusts\x121\n" +
+	"\x06agents\x18\x1e \x03(\v2\x19.concordat.v1.AgentStatusR\x06agents\x12\x1c\n" +
 	"\tpreparing\x18\t \x01(\rR\tpreparing\x12\x19\n" +
 	"\bin_doubt\x18\n" +
 	" \x01(\rR\ainDoubt\x125\n" +
@@ -532,7 +631,14 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\n" +
 	"blocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x16\n" +
 	"\x06blocks\x18\x04 \x03(\tR\x06blocks\x12\x16\n" +
-	"\x06splits\x18\x05 \x03(\tR\x06splits2\xa5\x01\n" +
+	"\x06splits\x18\x05 \x03(\tR\x06splits\"\xbe\x01\n" +
+	"\vAgentStatus\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +
+	"\vincarnation\x18\x03 \x01(\tR\vincarnation\x12\x1a\n" +
+	"\binstance\x18\x04 \x01(\tR\binstance\x12\x18\n" +
+	"\aproblem\x18\x05 \x01(\tR\aproblem\x12'\n" +
+	"\x0fproblem_seconds\x18\x06 \x01(\x01R\x0eproblemSeconds2\xa5\x01\n" +
 	"\n" +
 	"Inspection\x12O\n" +
 	"\n" +
@@ -551,7 +657,7 @@ func file_concordat_v1_inspection_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_inspection_proto_rawDescData
 }
 
-var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
+var file_concordat_v1_inspection_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
 var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*StatisticsRequest)(nil),  // 0: concordat.v1.StatisticsRequest
 	(*Trust)(nil),              // 1: concordat.v1.Trust
@@ -559,25 +665,27 @@ var file_concordat_v1_inspection_proto_goTypes = []any{
 	(*LatencyBucket)(nil),      // 3: concordat.v1.LatencyBucket
 	(*DetailsRequest)(nil),     // 4: concordat.v1.DetailsRequest
 	(*DetailsResponse)(nil),    // 5: concordat.v1.DetailsResponse
-	nil,                        // 6: concordat.v1.StatisticsResponse.AbortsEntry
-	nil,                        // 7: concordat.v1.StatisticsResponse.RollbacksEntry
-	(*StatusResponse)(nil),     // 8: concordat.v1.StatusResponse
+	(*AgentStatus)(nil),        // 6: concordat.v1.AgentStatus
+	nil,                        // 7: concordat.v1.StatisticsResponse.AbortsEntry
+	nil,                        // 8: concordat.v1.StatisticsResponse.RollbacksEntry
+	(*StatusResponse)(nil),     // 9: concordat.v1.StatusResponse
 }
 var file_concordat_v1_inspection_proto_depIdxs = []int32{
-	8, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
-	6, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
+	9, // 0: concordat.v1.StatisticsResponse.status:type_name -> concordat.v1.StatusResponse
+	7, // 1: concordat.v1.StatisticsResponse.aborts:type_name -> concordat.v1.StatisticsResponse.AbortsEntry
 	3, // 2: concordat.v1.StatisticsResponse.latency:type_name -> concordat.v1.LatencyBucket
-	7, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
+	8, // 3: concordat.v1.StatisticsResponse.rollbacks:type_name -> concordat.v1.StatisticsResponse.RollbacksEntry
 	1, // 4: concordat.v1.StatisticsResponse.trusts:type_name -> concordat.v1.Trust
-	0, // 5: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
-	4, // 6: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
-	2, // 7: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
-	5, // 8: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
-	7, // [7:9] is the sub-list for method output_type
-	5, // [5:7] is the sub-list for method input_type
-	5, // [5:5] is the sub-list for extension type_name
-	5, // [5:5] is the sub-list for extension extendee
-	0, // [0:5] is the sub-list for field type_name
+	6, // 5: concordat.v1.StatisticsResponse.agents:type_name -> concordat.v1.AgentStatus
+	0, // 6: concordat.v1.Inspection.Statistics:input_type -> concordat.v1.StatisticsRequest
+	4, // 7: concordat.v1.Inspection.Details:input_type -> concordat.v1.DetailsRequest
+	2, // 8: concordat.v1.Inspection.Statistics:output_type -> concordat.v1.StatisticsResponse
+	5, // 9: concordat.v1.Inspection.Details:output_type -> concordat.v1.DetailsResponse
+	8, // [8:10] is the sub-list for method output_type
+	6, // [6:8] is the sub-list for method input_type
+	6, // [6:6] is the sub-list for extension type_name
+	6, // [6:6] is the sub-list for extension extendee
+	0, // [0:6] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_inspection_proto_init() }
@@ -593,7 +701,7 @@ func file_concordat_v1_inspection_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_inspection_proto_rawDesc), len(file_concordat_v1_inspection_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   8,
+			NumMessages:   9,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -1701,9 +1701,11 @@ type DescribeResponse struct {
 	// to detect lost history (P14).
 	Floor *Attempt `protobuf:"bytes,13,opt,name=floor,proto3" json:"floor,omitempty"`
 	// For display; optional. The oldest orphans that are prepared, then those that were rolled back last.
-	Orphans       []*Orphan `protobuf:"bytes,14,rep,name=orphans,proto3" json:"orphans,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Orphans []*Orphan `protobuf:"bytes,14,rep,name=orphans,proto3" json:"orphans,omitempty"`
+	// This process does not reach its database now, so the leader prefers another endpoint; optional.
+	DatabaseUnreachable bool `protobuf:"varint,30,opt,name=database_unreachable,json=databaseUnreachable,proto3" json:"database_unreachable,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *DescribeResponse) Reset() {
@@ -1825,6 +1827,13 @@ func (x *DescribeResponse) GetOrphans() []*Orphan {
 		return x.Orphans
 	}
 	return nil
+}
+
+func (x *DescribeResponse) GetDatabaseUnreachable() bool {
+	if x != nil {
+		return x.DatabaseUnreachable
+	}
+	return false
 }
 
 // Orphan is an application branch that has been prepared for over 1 s without a decision, or that this process has
@@ -2083,7 +2092,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xd0\x03\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x83\x04\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12 \n" +
@@ -2101,7 +2110,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	" \x01(\tR\binstance\x12%\n" +
 	"\x0ebound_instance\x18\v \x01(\tR\rboundInstance\x12+\n" +
 	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12.\n" +
-	"\aorphans\x18\x0e \x03(\v2\x14.concordat.v1.OrphanR\aorphans\"\xb9\x01\n" +
+	"\aorphans\x18\x0e \x03(\v2\x14.concordat.v1.OrphanR\aorphans\x121\n" +
+	"\x14database_unreachable\x18\x1e \x01(\bR\x13databaseUnreachable\"\xb9\x01\n" +
 	"\x06Orphan\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12)\n" +
 	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +

@@ -38,6 +38,8 @@ func forbidden(from, to string) string {
 		return ""
 	case layer == "cluster" && to == "rpc/retry": // all loops back off in the same way
 		return ""
+	case from == "node" && to == "participant/agent": // a node runs agents, and knows none of their kinds
+		return ""
 	case layer == "participant" && target == "participant" && kind(from) != kind(to) && slices.Contains(kinds, kind(to)):
 		return "neither the runtime nor another kind knows a kind of participant"
 	case layer != target && !slices.Contains(below[layer], target):

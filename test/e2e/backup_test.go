@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
@@ -117,4 +118,26 @@ func hashAt(t *testing.T, dataDir string, index uint64) string {
 	}
 	_, hash := m.Snapshot().Hash()
 	return hash
+}
+
+// A node whose certificate the backup has revoked would lead a cluster that no other process talks to.
+func TestRestoreRefusesARevokedCertificate(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, local.Config{Nodes: 1})
+	nodes, file, dir := "--nodes="+c.Nodes[0].RPC, filepath.Join(c.Dir, "backup"), filepath.Join(c.Dir, "restored")
+	request := auth.Request{Identity: auth.Node.Named("n2")}
+	leaked, err := c.Credentials.Issue(request)
+	must(t, err)
+	outputOf(t, "access", "revoke", "--serial", leaked.Self().Serial(), nodes)
+	outputOf(t, "backup", file, nodes)
+
+	restore := func(credentials string) []string {
+		return []string{"restore", file, "--id", "n2", "--data-dir", dir, "--credentials", credentials}
+	}
+	expectFailure(t, 1, restore(leaked.Path()), leaked.Self().Serial(), "is revoked", "concordat cert issue node n2")
+	expectFailure(t, 2, restore(c.Credentials.File(auth.Admin)), "specify the file of node/n2")
+
+	_, err = c.Credentials.Issue(request)
+	must(t, err)
+	outputOf(t, restore(leaked.Path())...)
 }

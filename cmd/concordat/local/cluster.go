@@ -1,12 +1,14 @@
 package local
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io"
 	"math/rand/v2"
 	"net"
+	"os"
 	"path/filepath"
 	"slices"
 	"strings"
@@ -31,6 +33,9 @@ type Config struct {
 	Nodes        int
 	Participants []string
 	Databases    map[string]Database
+	// AgentsInNodes makes the nodes run the agents of the SQL databases. These participants then have no process, and
+	// are not in Cluster.Participants. Of their Args, only flags in the forms --name and --name=value are supported.
+	AgentsInNodes bool
 	// ServerArgs and ParticipantArgs are added to each command line.
 	ServerArgs, ParticipantArgs []string
 	// Insecure turns TLS and access control off.
@@ -58,6 +63,8 @@ type Node struct {
 	ID, RPC, HTTP, Raft string
 	// Front is the advertised gRPC address: RPC, or the address of its proxy.
 	Front string
+	// DatabasesFile is the node's --databases-file if Config.AgentsInNodes is set.
+	DatabasesFile string
 }
 
 // Participant is a participant process.
@@ -149,9 +156,17 @@ func (c *Cluster) createProcesses() (failed error) {
 			"server", "--id", n.ID, "--data-dir", filepath.Join(c.cfg.Dir, n.ID), "--peers", strings.Join(peers, ","),
 			"--listen", n.RPC, "--raft-listen", n.Raft, "--http-listen", n.HTTP,
 		}
+		if c.cfg.AgentsInNodes {
+			n.DatabasesFile = filepath.Join(c.cfg.Dir, n.ID+"-databases.yaml")
+			args = append(args, "--databases-file", n.DatabasesFile)
+			failed = errors.Join(failed, os.WriteFile(n.DatabasesFile, c.databasesFile(), 0o600))
+		}
 		n.Process = c.process(n.ID, n.RPC, n.Front, append(args, c.cfg.ServerArgs...))
 	}
 	for _, name := range c.cfg.Participants {
+		if c.inNodes(name) {
+			continue
+		}
 		p := &Participant{Endpoint: address(name, "7301")}
 		c.Participants[name] = p
 		db, hasDatabase := c.cfg.Databases[name]
@@ -170,6 +185,28 @@ func (c *Cluster) createProcesses() (failed error) {
 		}
 	}
 	return failed
+}
+
+// inNodes reports whether the nodes run the agents of a participant.
+func (c *Cluster) inNodes(name string) bool {
+	kind := c.cfg.Databases[name].Kind
+	return c.cfg.AgentsInNodes && (kind == "postgres" || kind == "mysql")
+}
+
+// databasesFile returns the content of a node's --databases-file.
+func (c *Cluster) databasesFile() (file []byte) {
+	for _, name := range c.cfg.Participants {
+		if !c.inNodes(name) {
+			continue
+		}
+		db := c.cfg.Databases[name]
+		file = fmt.Appendf(file, "%s:\n  %s: %q\n  allow-sql: true\n", name, db.Kind, db.DSN)
+		for _, arg := range db.Args {
+			key, value, _ := strings.Cut(strings.TrimPrefix(arg, "--"), "=")
+			file = fmt.Appendf(file, "  %s: %s\n", key, cmp.Or(value, "true"))
+		}
+	}
+	return file
 }
 
 // process returns the Process of a child with the given gRPC addresses.
@@ -262,6 +299,9 @@ func (c *Cluster) Ready(ctx context.Context) error {
 		}
 		inactive := slices.Clone(c.cfg.Participants)
 		for _, p := range list {
+			if c.inNodes(p.GetName()) && len(p.GetEndpoints()) < len(c.Nodes) {
+				continue
+			}
 			inactive = slices.DeleteFunc(inactive, func(name string) bool { return name == p.GetName() && p.GetState() == "active" })
 		}
 		missing = "not registered: " + strings.Join(inactive, ", ")
@@ -306,7 +346,9 @@ func (c *Cluster) Processes() []*Process {
 		list = append(list, n.Process)
 	}
 	for _, name := range c.cfg.Participants {
-		list = append(list, c.Participants[name].Process)
+		if !c.inNodes(name) {
+			list = append(list, c.Participants[name].Process)
+		}
 	}
 	return list
 }

@@ -98,6 +98,15 @@ groups:
           description: Only {{ $value | humanizePercentage }} of the disk is free. As leader, this node finishes running transactions but rejects new ones.
           action: Free up space or enlarge the disk. The node detects this within a second.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#disk_reserve
+      - alert: concordat_agent
+        expr: max by (cluster, node) (concordat_alerts{kind="agent"}) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} cannot serve a database of its list.
+          description: The database stays usable while another node serves it.
+          action: Run 'concordat doctor' for the cause.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#agent
       - alert: concordat_stranger
         expr: max by (cluster, node) (concordat_alerts{kind="stranger"}) > 0
         for: 30s

@@ -47,7 +47,7 @@ func checkEndpoints(endpoints []string, least int) error {
 	for i, e := range endpoints {
 		field := fmt.Sprintf("endpoints[%d]", i)
 		once := require(!slices.Contains(endpoints[:i], e), field, "each endpoint once", "%q again", e)
-		if err := cmp.Or(rpc.CheckAddress(field, e), checkBytes(field, len(e), fsm.MaxEndpointBytes), once); err != nil {
+		if err := cmp.Or(rpc.CheckEndpoint(field, e), checkBytes(field, len(e), fsm.MaxEndpointBytes), once); err != nil {
 			return err
 		}
 	}

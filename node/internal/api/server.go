@@ -38,6 +38,8 @@ type Deps struct {
 	DiskLow func() bool
 	// Alerts returns this node's own alerts.
 	Alerts func() []*pb.Alert
+	// Agents describes the agents inside this node.
+	Agents func() []*pb.AgentStatus
 	// Credentials are nil with --insecure.
 	Credentials *auth.Credentials
 }

@@ -72,6 +72,7 @@ func (s *Server) Statistics(ctx context.Context, _ *pb.StatisticsRequest) (out *
 		out.DiskFreeRatio = new(disk.FreePercent() / 100)
 	}
 	if caller.MayOperate() {
+		out.Agents = s.Agents()
 		for _, t := range s.Credentials.Trusts() {
 			out.Trusts = append(out.Trusts, &pb.Trust{Identity: t.String(), Cas: t.CAs, Issuer: t.Issuer})
 		}

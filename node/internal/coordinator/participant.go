@@ -30,6 +30,8 @@ const (
 	maxProbeTimeout = 4 * time.Second
 	// checkEvery is the probe interval for a reachable participant.
 	checkEvery = 5 * time.Second
+	// checkNodesEvery replaces it for agents inside nodes. Only a probe reveals that one of them has lost its database.
+	checkNodesEvery = 500 * time.Millisecond
 	// maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.
 	maxDownBytes = 1 << 10
 )
@@ -74,11 +76,17 @@ type participantClient struct {
 // endpoint is a registered address of a participant and the result of its last probe.
 type endpoint struct {
 	address  string
-	problem  error         // nil if the endpoint is healthy
+	problem  error         // nil if the endpoint may be called
 	since    time.Time     // when the problem was first found
 	timedOut bool          // the last probe timed out
 	timeout  time.Duration // of the next probe
+	// noDatabase means that the process answers, but does not reach its database. The leader still calls it if no
+	// endpoint is better: the database may only be slow, and then all its agents say this.
+	noDatabase bool
 }
+
+func (e endpoint) usable() bool  { return e.problem == nil }
+func (e endpoint) healthy() bool { return e.usable() && !e.noDatabase }
 
 var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.ErrDown)
 
@@ -178,6 +186,10 @@ func (p *participantClient) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		p.probeAll(ctx)
 		wait := checkEvery
+		if slices.ContainsFunc(p.snapshot(), endpoint.inNode) {
+			p.dropFormerAgents(ctx)
+			wait = checkNodesEvery
+		}
 		if p.down() != nil {
 			wait = time.Duration(max(1, len(p.snapshot()))) * probePause
 		}
@@ -234,6 +246,7 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 		if raised(d, "nodes") != nil {
 			return errNoNodes
 		}
+		p.recordDatabase(address, d.GetDatabaseUnreachable())
 		p.bind(ctx, conn)
 	case e.problem == nil && !IsUnreachable(err): // it was identified before, and it still responds
 		return nil
@@ -281,6 +294,18 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 	}
 	p.lostBranches.Store(raised(d, "generation", "forgotten"))
 	return p.l.compareHistory(p.name, d)
+}
+
+// recordDatabase stores whether the process at an endpoint reaches its database. recordProbe then acts on it.
+func (p *participantClient) recordDatabase(address string, unreachable bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if e := p.endpoint(address); e != nil {
+		if unreachable && e.healthy() {
+			e.since = time.Now()
+		}
+		e.noDatabase = unreachable
+	}
 }
 
 // recordProbe stores the result of a probe.
@@ -339,11 +364,8 @@ func (p *participantClient) update(change func()) {
 		}
 	}
 	var old *rpc.Conn
-	if e := p.endpoint(p.inUse); e == nil || e.problem != nil {
-		old, p.conn, p.inUse = p.conn, nil, ""
-		if i := slices.IndexFunc(p.endpoints, func(e endpoint) bool { return e.problem == nil }); i >= 0 {
-			p.inUse = p.endpoints[i].address
-		}
+	if best := p.bestEndpoint(); best != p.inUse {
+		old, p.conn, p.inUse = p.conn, nil, best
 	}
 	before, now := p.problem, error(nil)
 	if p.inUse == "" {
@@ -375,6 +397,20 @@ func (p *participantClient) update(change func()) {
 	}
 }
 
+// bestEndpoint returns the address to call, or "" if there is none. Among equals it keeps the one in use, because a
+// switch fails the calls in flight. The caller holds p.mu.
+func (p *participantClient) bestEndpoint() string {
+	for _, good := range []func(endpoint) bool{endpoint.healthy, endpoint.usable} {
+		if e := p.endpoint(p.inUse); e != nil && good(*e) {
+			return p.inUse
+		}
+		if i := slices.IndexFunc(p.endpoints, good); i >= 0 {
+			return p.endpoints[i].address
+		}
+	}
+	return ""
+}
+
 // snapshot returns a copy of the endpoints.
 func (p *participantClient) snapshot() []endpoint {
 	p.mu.Lock()
@@ -391,8 +427,10 @@ func closeConn(conn *rpc.Conn) {
 // describeProblem returns a short description of the endpoint's problem, or "".
 func (e *endpoint) describeProblem() string {
 	switch {
-	case e.problem == nil:
+	case e.healthy():
 		return ""
+	case e.usable():
+		return "does not reach the database"
 	case wrongEndpoint(e.problem), e.problem == errNoNodes, errors.As(e.problem, new(*auth.CertificateError)):
 		return rpc.FromError(e.problem).Message
 	case rpc.ReasonOf(e.problem) == rpc.ReasonUnimplemented:

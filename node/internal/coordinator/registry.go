@@ -47,7 +47,7 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 	info.Reachable, info.Undelivered = p.down() == nil, uint32(p.undelivered.Used())
 	for _, e := range p.snapshot() {
 		state := &pb.EndpointState{Address: e.address, Problem: e.describeProblem()}
-		if e.problem != nil {
+		if !e.healthy() {
 			state.ProblemSeconds = time.Since(e.since).Seconds()
 		}
 		info.EndpointStates = append(info.EndpointStates, state)
@@ -107,6 +107,9 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		if err := l.mayRegister(c); err != nil { // the participant can delay its answer until it is removed
 			return nil, err
 		}
+		if err := l.checkAttach(ctx, req, endpoint, d); err != nil {
+			return nil, err
+		}
 		if err := l.compareHistory(name, d); err != nil {
 			if e, ok := errors.AsType[supersededError](err); ok { // it is not registered, so no alert gives the advice
 				err = participantErrorf(name, rpc.ReasonWrongGeneration, "participant %s %w: %s", name, e, e.advice())
@@ -130,6 +133,9 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		return nil, e
 	}
 	l.client(name).probeAll(ctx)
+	if slices.ContainsFunc(l.client(name).snapshot(), endpoint.inNode) {
+		l.client(name).requestProbe() // ends a wait of checkEvery
+	}
 	l.logAbout(name, hclog.Info, "participant registered", "endpoints", r.Participant.Endpoints, "kind", r.Participant.Kind)
 	return l.participantInfo(r.Participant), nil
 }

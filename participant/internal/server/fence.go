@@ -205,6 +205,20 @@ func (f *fence) forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 	return nil
 }
 
+// StoreFloor makes the highest floor that the Server has received durable. A leader compares that floor with its log to
+// detect that the nodes were restored from older copies (P14). A separate process remembers it across such a restore,
+// but an agent inside a node loses its memory together with the node.
+func (s *Server) StoreFloor(ctx context.Context) error {
+	floor := *s.fence.floor.Load()
+	if !s.fence.binding.Load().Floor.Less(floor) {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
+	defer cancel()
+	return s.fence.forget(ctx, floor, nil)
+}
+
 // storeMax stores a if it is above the attempt in p.
 func storeMax(p *atomic.Pointer[rpc.Attempt], a rpc.Attempt) {
 	for old := p.Load(); old.Less(a); old = p.Load() {

@@ -21,10 +21,14 @@ import (
 // frameOverhead is the maximum number of bytes that a frame adds to a request or a response.
 const frameOverhead = 16 << 10
 
+// ownServices is the prefix of Concordat's methods, as opposed to gRPC's health checks and reflection.
+const ownServices = "/concordat."
+
 // Client multiplexes the calls of one connection. It falls back to unary calls if the server lacks Carry.
 type Client struct {
 	Threshold       int64 // a call is multiplexed if at least this many are in flight, including itself
 	MaxRequestBytes int
+	Metadata        []string     // names and values that every call of a Concordat service carries
 	Intercepted     bool         // the connection has another interceptor, which InvokeAsync must not bypass
 	InFlight        atomic.Int64 // all calls, multiplexed or not; only the Client modifies it
 
@@ -37,6 +41,9 @@ type Client struct {
 // Intercept is a grpc.UnaryClientInterceptor. It must be the innermost one, because it makes the call itself.
 func (c *Client) Intercept(ctx context.Context, method string, req, reply any, cc *grpc.ClientConn, invoke grpc.UnaryInvoker, opts ...grpc.CallOption) error {
 	defer c.InFlight.Add(-1)
+	if len(c.Metadata) > 0 && strings.HasPrefix(method, ownServices) {
+		ctx = metadata.AppendToOutgoingContext(ctx, c.Metadata...)
+	}
 	in, isMessage := req.(proto.Message)
 	out, isReply := reply.(proto.Message)
 	if c.InFlight.Add(1) >= c.Threshold && c.supports(method) && muxable(opts) && isMessage && isReply {
@@ -49,7 +56,7 @@ func (c *Client) Intercept(ctx context.Context, method string, req, reply any, c
 
 // supports reports whether calls of a method may use the stream.
 func (c *Client) supports(method string) bool {
-	return !c.unsupported.Load() && strings.HasPrefix(method, "/concordat.")
+	return !c.unsupported.Load() && strings.HasPrefix(method, ownServices)
 }
 
 // muxable reports whether the stream supports all of a call's options.
@@ -128,7 +135,7 @@ func (c *Client) InvokeAsync(cc *grpc.ClientConn, method string, req, reply prot
 		go a.invoke()
 		return a.cancel
 	}
-	call := callHeader{method: method}
+	call := callHeader{method: method, metadata: c.Metadata}
 	if timeout > 0 {
 		call.timeoutUs = uint64(max(timeout.Microseconds(), 1))
 	}

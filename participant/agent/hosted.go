@@ -1,0 +1,273 @@
+package agent
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/prometheus/client_golang/prometheus"
+	"google.golang.org/grpc"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant/internal/server"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+const (
+	// openTimeout bounds one try to open a database, and reopenPause separates two tries.
+	openTimeout = 30 * time.Second
+	reopenPause = time.Second
+	// pingEvery is how often an agent reads its identity from the database. If that fails or takes longer than
+	// pingTimeout, the leader prefers the agent of another node.
+	pingEvery   = 250 * time.Millisecond
+	pingTimeout = time.Second
+	// storeFloorEvery is how often an agent calls Server.StoreFloor.
+	storeFloorEvery = 5 * time.Second
+)
+
+var (
+	errStarting       = errors.New("the agent is connecting to the database")
+	errNotRegistered  = errors.New("the agent is not registered yet")
+	errNewIncarnation = errors.New("the database has a new incarnation")
+)
+
+// hosted is one agent inside a node.
+type hosted struct {
+	name   string
+	spec   Spec
+	node   *Node
+	cancel context.CancelFunc // stops run
+
+	mu           sync.Mutex // guards the fields below
+	open         *openStore // nil while the database is not open
+	problem      error      // why the database is not open, or the error of the last ping
+	unregistered error      // why the endpoint is not in the registry
+	problemSince time.Time  // since when either of them is set
+}
+
+// openStore is an agent between opening and closing its database.
+type openStore struct {
+	ctx         context.Context // ends before the database is closed
+	store       Store
+	server      *Server
+	incarnation string
+	methods     methods
+	users       sync.WaitGroup // the calls in flight and the background tasks
+}
+
+// run serves the database until ctx ends. No error is final: an administrator may still start the database, set it
+// up or correct a password, and none of that should need a restart of the node.
+func (a *hosted) run(ctx context.Context) {
+	for ; ctx.Err() == nil; retry.Sleep(ctx, reopenPause) {
+		a.report(ctx, &a.problem, a.openAndServe(ctx))
+	}
+}
+
+// openAndServe returns when ctx ends or the database must be opened again.
+func (a *hosted) openAndServe(ctx context.Context) error {
+	opening, cancel := context.WithTimeout(ctx, openTimeout)
+	defer cancel()
+	store, err := a.spec.Open(opening)
+	if err != nil {
+		return err
+	}
+	defer store.Close()
+
+	// Read this before the Server does. If it changes in between, the first ping notices that.
+	identity, err := store.Identity(opening)
+	if err != nil {
+		return err
+	}
+
+	metrics := prometheus.NewRegistry()
+	if err := registerCollectors(metrics, a.name, store); err != nil {
+		return err
+	}
+	if err := a.node.Metrics.Register(metrics); err != nil {
+		return err
+	}
+	defer a.node.Metrics.Unregister(metrics)
+
+	asParticipant := rpc.WithInterceptor(a.node.Guard.AsParticipant(a.name))
+	cluster, err := client.New([]string{a.node.Address}, append(slices.Clip(a.node.Dial), asParticipant)...)
+	if err != nil {
+		return err
+	}
+	defer cluster.Close()
+
+	cfg := a.node.Config
+	cfg.Name, cfg.ResourceManager, cfg.Cluster = a.name, store, cluster
+	branches, err := Open(opening, cfg)
+	if err != nil {
+		return err
+	}
+	defer branches.Close()
+
+	return a.serve(ctx, &openStore{store: store, server: branches, incarnation: identity.Incarnation, methods: methods{}}, cluster)
+}
+
+// serve accepts calls until ping returns, then cancels them and waits for them.
+func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client) error {
+	ctx, cancel := context.WithCancel(ctx)
+	o.ctx = ctx
+	registerServices(o.methods, o.server, o.store)
+	a.mu.Lock()
+	a.open, a.problem, a.unregistered = o, nil, errNotRegistered
+	a.mu.Unlock()
+
+	o.users.Go(func() { a.stayRegistered(ctx, cluster, o.incarnation) })
+	o.users.Go(func() {
+		for retry.Sleep(ctx, storeFloorEvery) == nil {
+			_ = o.server.StoreFloor(ctx) // the next round repeats it, and ping reports a database that is down
+		}
+	})
+	err := a.ping(ctx, o)
+
+	a.mu.Lock()
+	a.open = nil
+	a.mu.Unlock()
+	cancel()
+	o.users.Wait()
+	return err
+}
+
+// ping keeps a.problem current. It returns if the database was restored, or removed and set up again: the Server
+// serves only the incarnation that it has loaded.
+func (a *hosted) ping(ctx context.Context, o *openStore) error {
+	errSilent := fmt.Errorf("the database has not answered within %s", pingTimeout)
+	for retry.Sleep(ctx, pingEvery) == nil {
+		// A driver may return long after its context has ended, so a timer reports the silence.
+		silent := time.AfterFunc(pingTimeout, func() { a.report(ctx, &a.problem, errSilent) })
+		limited, cancel := context.WithTimeout(ctx, 2*pingTimeout)
+		identity, err := o.store.Identity(limited)
+		cancel()
+
+		switch late := !silent.Stop(); {
+		case err == nil && identity.Incarnation != o.incarnation:
+			return errNewIncarnation
+		case late:
+		case err != nil && !server.IsTransient(err):
+			return err
+		default:
+			a.report(ctx, &a.problem, err)
+		}
+	}
+	return ctx.Err()
+}
+
+// stayRegistered adds the node's endpoint to the participant whenever the registry lacks it, until ctx ends. So it is
+// enough for an operator to add one endpoint after a restore: the other nodes follow.
+func (a *hosted) stayRegistered(ctx context.Context, cluster *client.Client, incarnation string) {
+	registered := func() bool {
+		p := a.node.Registry(a.name)
+		return p != nil && p.State != fsm.ParticipantRemoved && p.Incarnation == incarnation && slices.Contains(p.Endpoints, a.node.Endpoint)
+	}
+	req := &pb.AddParticipantRequest{Name: a.name, Endpoints: []string{a.node.Endpoint}, Join: true}
+
+	for ; ctx.Err() == nil; retry.Sleep(ctx, time.Second) {
+		for range retry.Tries(ctx, registerPauseMin, registerPauseMax) {
+			if registered() {
+				break
+			}
+			limited, cancel := context.WithTimeout(ctx, registerTimeout)
+			_, err := cluster.AddParticipant(limited, req)
+			cancel()
+			if err == nil {
+				break
+			}
+			a.report(ctx, &a.unregistered, fmt.Errorf("the agent cannot register: %w", err))
+		}
+		a.report(ctx, &a.unregistered, nil)
+	}
+}
+
+// report stores err in one of the agent's two problems, and logs a change. It ignores the errors of a shutdown.
+func (a *hosted) report(ctx context.Context, problem *error, err error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if ctx.Err() != nil || fmt.Sprint(*problem) == fmt.Sprint(err) {
+		return
+	}
+
+	if a.problem == nil && a.unregistered == nil {
+		a.problemSince = time.Now()
+	}
+	*problem = err
+	switch {
+	case err != nil:
+		a.node.Logger.Warn("this node cannot serve a database; retrying", "participant", a.name, "error", err)
+	case a.problem == nil && a.unregistered == nil:
+		a.node.Logger.Info("serving a database", "participant", a.name, "endpoint", a.node.Endpoint)
+	}
+}
+
+func (a *hosted) status() *pb.AgentStatus {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+
+	st := &pb.AgentStatus{Name: a.name, Settings: a.spec.Summary()}
+	for _, err := range []error{a.unregistered, a.problem} {
+		if err != nil {
+			st.Problem, st.ProblemSeconds = err.Error(), time.Since(a.problemSince).Seconds()
+		}
+	}
+	if a.open != nil {
+		st.Incarnation = a.open.incarnation
+		if db, ok := a.open.store.(Database); ok {
+			st.Instance, _ = db.Instance()
+		}
+	}
+	return st
+}
+
+// call runs one gRPC method of the agent.
+func (a *hosted) call(ctx context.Context, method string, req any) (any, error) {
+	a.mu.Lock()
+	o, unreachable := a.open, a.problem != nil
+	if o != nil {
+		o.users.Add(1)
+		defer o.users.Done()
+	}
+	a.mu.Unlock()
+
+	switch {
+	case o == nil: // the cause may name hosts and users, so only operators get it
+		return nil, rpc.Errorf(rpc.ReasonUnreachable, "the node has not opened the database of %s; 'concordat doctor' says why", a.name)
+	case o.methods[method] == nil:
+		return nil, rpc.Errorf(rpc.ReasonUnimplemented, "participant %s does not serve %s", a.name, method)
+	}
+
+	ctx, cancel := context.WithCancel(ctx)
+	defer cancel()
+	defer context.AfterFunc(o.ctx, cancel)()
+	resp, err := o.methods[method](ctx, req)
+	if o.ctx.Err() != nil { // a Prepare that was cancelled must not abort its transaction: another node repeats it
+		return nil, rpc.Errorf(rpc.ReasonConnectionLost, "the agent of %s stopped during the call", a.name)
+	}
+	if d, ok := resp.(*pb.DescribeResponse); ok && err == nil {
+		d.DatabaseUnreachable = unreachable
+	}
+	return resp, err
+}
+
+// methods has the handlers of an agent's services, by full method name. They take a request that is already decoded.
+type methods map[string]grpc.UnaryHandler
+
+// RegisterService implements grpc.ServiceRegistrar.
+func (m methods) RegisterService(service *grpc.ServiceDesc, impl any) {
+	for _, method := range service.Methods {
+		m["/"+service.ServiceName+"/"+method.MethodName] = func(ctx context.Context, req any) (any, error) {
+			// A generated handler decodes a request and passes it through an interceptor, which may replace it.
+			skipDecoding := func(any) error { return nil }
+			return method.Handler(impl, ctx, skipDecoding, func(ctx context.Context, _ any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+				return handle(ctx, req)
+			})
+		}
+	}
+}

@@ -1,0 +1,65 @@
+package databases
+
+import (
+	"context"
+	"net"
+	"sync/atomic"
+	"testing"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
+)
+
+// The states of a link.
+const (
+	linkUp        = iota
+	linkBlackHole // connections stay open, and no data passes
+	linkReset     // a connection is closed as soon as it carries data
+)
+
+// link is the network between one node and one database server: a TCP proxy that a test can break.
+type link struct {
+	net.Listener
+	state atomic.Int32
+}
+
+func newLink(t testing.TB, server string) *link {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	l := &link{Listener: listener}
+	t.Cleanup(func() {
+		l.state.Store(linkReset)
+		_ = l.Close()
+	})
+
+	go func() {
+		for {
+			in, err := l.Accept()
+			if err != nil {
+				return
+			}
+			out, err := net.Dial("tcp", server)
+			if err != nil {
+				_ = in.Close()
+				continue
+			}
+			go l.forward(in, out)
+			go l.forward(out, in)
+		}
+	}()
+	return l
+}
+
+func (l *link) forward(from, to net.Conn) {
+	defer to.Close()
+	for buffer := make([]byte, 32<<10); ; {
+		n, err := from.Read(buffer)
+		// A black hole also swallows the end of a connection.
+		_ = local.Poll(context.Background(), func() bool { return l.state.Load() != linkBlackHole })
+		if err != nil || l.state.Load() == linkReset {
+			return
+		}
+		if _, err := to.Write(buffer[:n]); err != nil {
+			return
+		}
+	}
+}
