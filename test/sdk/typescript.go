@@ -40,7 +40,7 @@ func buildTypeScript(dir string) ([]string, error) {
 	if err := Command(dir, "npm", "install", "--offline", "--no-audit", filepath.Join(library, "concordat.tgz")); err != nil {
 		return nil, err
 	}
-	for _, name := range []string{"@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "sequelize", "typeorm"} {
+	for _, name := range []string{"@opentelemetry", "@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "sequelize", "typeorm"} {
 		if err := os.Symlink(filepath.Join(modules, name), filepath.Join(dir, "node_modules", name)); err != nil {
 			return nil, err
 		}

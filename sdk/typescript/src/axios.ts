@@ -1,12 +1,12 @@
-import { Readable } from "node:stream";
+import { PassThrough, Readable } from "node:stream";
+import { buffer } from "node:stream/consumers";
+import { urlToHttpOptions } from "node:url";
 import type { AxiosError, AxiosInstance, AxiosRequestConfig, AxiosResponse, InternalAxiosRequestConfig } from "axios";
-import { isLocal, makeCall, type OutgoingCall, RECEIPTS_HEADER, TRANSACTION_HEADER } from "./adapter.js";
+import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
 
 /**
  * Makes the requests of an axios instance, or of `axios` itself, take part in transactions, and returns it. The rules
  * are those of this library's `fetch`. It adds an interceptor, which `axios.create()` does not pass on: wrap each instance.
- *
- * In a transaction, only the default adapter follows redirects, because the adapter "fetch" would hide their receipts.
  */
 export function wrap<Axios extends { interceptors: object; create: unknown }>(axios: Axios): Axios {
   // The types of axios for ESM and for CommonJS are not assignable to each other.
@@ -25,7 +25,7 @@ export function wrap<Axios extends { interceptors: object; create: unknown }>(ax
     const { adapter } = config;
     config.adapter = (final) => {
       final.adapter = adapter; // a retry sends this configuration again
-      return makeCall((call) => sendInRun(call, bare, final)) ?? send(bare, final);
+      return makeCall(() => callOf(bare, final))?.then(settle) ?? send(bare, final);
     };
     return config;
   };
@@ -50,45 +50,119 @@ async function send(
   }
 }
 
-async function sendInRun(
-  call: OutgoingCall,
-  bare: AxiosInstance,
-  config: InternalAxiosRequestConfig,
-): Promise<AxiosResponse> {
-  const changes: AxiosRequestConfig = {
-    headers: config.headers.concat(call.sign(describe(config.method, bare.getUri(config)))),
-    signal: config.signal ? AbortSignal.any([config.signal as AbortSignal, call.signal]) : call.signal,
-    fetchOptions: { ...config.fetchOptions, redirect: "manual" },
+/** A response, with the error that axios has made of its status. */
+interface Result {
+  response: AxiosResponse;
+  error?: AxiosError;
+}
 
-    beforeRedirect(next, response, ...rest) {
-      // This hook cannot wait. If the response fails the run, `sign` throws that failure.
-      call.receive({ status: response.statusCode, receipts: response.headers[RECEIPTS_HEADER] }).catch(() => {});
-      config.beforeRedirect?.(next, response, ...rest);
-
-      const description = `${describe(next.method, next.href)} after a redirect, which maxRedirects: 0 avoids`;
-      Object.assign(next.headers, call.sign(description));
-    },
-  };
-
-  const response = await send(bare, config, changes).catch(async (error?: AxiosError) => {
-    if (error?.response) await receive(call, error.response);
-    throw error;
-  });
-  await receive(call, response);
+function settle({ response, error }: Result): AxiosResponse {
+  if (error) throw error;
   return response;
 }
 
-/** Leaves out the credentials and the query, which do not belong in an error message. */
-function describe(method: string | undefined, url: string): string {
-  return `${method?.toUpperCase()} ${url.replace(/(?<=\/\/)[^/]*@|\?.*/g, "")}`;
+/** The default of axios. */
+const MAX_REDIRECTS = 21;
+
+function callOf(bare: AxiosInstance, config: InternalAxiosRequestConfig): OutgoingCall<Result> {
+  const { maxRedirects = MAX_REDIRECTS, data } = config;
+  const headers = config.headers.concat(data?.getHeaders?.()); // the package form-data has its boundary there
+  headers.delete("transfer-encoding");
+
+  // The value false keeps axios from adding a header of its own.
+  const suppressed = Object.fromEntries(Object.entries(headers).filter(([, value]) => value === false));
+  let content: Promise<unknown> | undefined;
+  let latest = {};
+
+  return {
+    method: config.method?.toUpperCase() ?? "GET",
+    url: new URL(bare.getUri(config), config.socketPath ? "http://localhost" : undefined),
+    headers: lowerCase(headers.toJSON(true)),
+    signal: config.signal as AbortSignal | undefined,
+
+    async send({ method, url, headers, withBody, signal, closeConnection, endsHold }) {
+      content ??= inMemory(data);
+      latest = { method, url: url.href, headers };
+
+      const changes: AxiosRequestConfig = {
+        ...latest,
+        ...(endsHold && { cancelToken: undefined, timeout: 0, onDownloadProgress: undefined }),
+        baseURL: undefined,
+        params: undefined,
+        headers: {
+          ...suppressed,
+          ...headers,
+          ...(closeConnection && config.httpVersion !== 2 && { connection: "close" }),
+        },
+        data: withBody ? await content : undefined,
+        signal,
+        maxRedirects: 0,
+        fetchOptions: { ...config.fetchOptions, redirect: "manual" },
+      };
+
+      try {
+        return responseOf({ response: await send(bare, config, changes) });
+      } catch (thrown) {
+        // If a successful response breaks off, the application sees a failed call, which must leave nothing.
+        const error = thrown as AxiosError | undefined;
+        if (
+          !error?.response ||
+          (error.response.status < 400 && config.validateStatus?.(error.response.status) !== false)
+        )
+          throw error;
+        return responseOf({ response: error.response, error });
+      }
+    },
+
+    follow(next, { response }, count) {
+      if (maxRedirects === 0 || config.fetchOptions?.redirect === "manual") return false;
+      if (count > maxRedirects) {
+        const details = { code: "ERR_FR_TOO_MANY_REDIRECTS", isAxiosError: true, config };
+        throw Object.assign(new Error("Maximum number of redirects exceeded"), details);
+      }
+      if (!config.beforeRedirect) return true;
+
+      const options = { ...urlToHttpOptions(next.url), method: next.method, headers: next.headers };
+      Reflect.apply(config.beforeRedirect, undefined, [
+        options,
+        { headers: response.headers, statusCode: response.status },
+        latest,
+      ]);
+
+      const { protocol, hostname, port = "", path } = options;
+      next.url = Object.assign(new URL(path ?? "", next.url), { protocol, hostname, port });
+      next.method = options.method;
+      next.headers = lowerCase(options.headers);
+      return true;
+    },
+  };
 }
 
-async function receive(call: OutgoingCall, { status, headers, data }: AxiosResponse): Promise<void> {
-  const text = () => (typeof data === "string" || Buffer.isBuffer(data) ? data.toString() : "");
-  try {
-    await call.receive({ status, receipts: headers[RECEIPTS_HEADER]?.toString(), text });
-  } catch (error) {
-    if (data instanceof Readable) data.destroy(); // frees the connection
-    throw error;
-  }
+function lowerCase(headers: object): Record<string, string> {
+  return Object.fromEntries(Object.entries(headers).map(([name, value]) => [name.toLowerCase(), String(value)]));
+}
+
+/** A stream can be sent only once. */
+async function inMemory(data: unknown): Promise<unknown> {
+  if (data instanceof Readable || data instanceof ReadableStream) return buffer(data);
+  if (typeof Object(data).pipe !== "function") return data;
+
+  // The package form-data has a stream of the old kind, which cannot be iterated.
+  const copy = new PassThrough();
+  return buffer((data as Readable).on("error", (error) => copy.destroy(error)).pipe(copy));
+}
+
+function responseOf(value: Result): CallResponse<Result> {
+  const { status, headers, data } = value.response;
+
+  return {
+    value,
+    status,
+    header: (name) => headers[name]?.toString(),
+    text: () => (typeof data === "string" || Buffer.isBuffer(data) ? data.toString() : ""),
+    discard() {
+      if (data instanceof Readable) data.destroy();
+      if (data instanceof ReadableStream) data.cancel().catch(() => {});
+    },
+  };
 }

@@ -5,6 +5,7 @@ import { globals } from "./globals.js";
 import { loadSigningKeys } from "./headers.js";
 import { LockTimeouts } from "./lock-timeouts.js";
 import { checkId } from "./names.js";
+import { callSite } from "./report.js";
 import { checkIsolation, isStricter } from "./sql/control.js";
 import { duration, within } from "./time.js";
 import {
@@ -54,7 +55,7 @@ export class Client {
     return this.#cluster;
   }
 
-  #execute<T>(work: Work<T>, options: TransactionOptions & RunPlan): Promise<Result & { value: T }> {
+  #execute<T>(work: Work<T>, options: RunPlan): Promise<Result & { value: T }> {
     const client = { coordinator: this.#coordinator(), lockTimeouts: this.#lockTimeouts, signingKey: this.#signingKey };
     return new Transaction(client, work, options).execute();
   }
@@ -75,13 +76,22 @@ export class Client {
     const { isolation } = options;
     checkIsolation(isolation);
     const request = current();
-    if (!request) return this.#execute(work, { ...options, onlyPayloads: false });
+    if (!request) {
+      const label = options.name || work.name || callSite(Client.prototype.transaction);
+      return this.#execute(work, { ...options, label, onlyPayloads: false });
+    }
 
     request.checkOpen();
     const { id, signal } = request;
     try {
       if ((options.id ?? id) !== id) {
         throw new TypeError("a nested transaction joins the run, so it cannot have an id; remove it, or use local()");
+      }
+      if (options.hold && request.holdMode === "not asked" && request.role !== "test") {
+        throw request.fail(
+          "rollback-only",
+          "this transaction has the option hold, but joins one without it; give the outermost transaction that option",
+        );
       }
       if (isolation && (!request.isolation || isStricter(isolation, request.isolation)))
         request.setIsolation(isolation);
@@ -104,7 +114,7 @@ export class Client {
     if (branches.length === 0) throw new RangeError("submit() needs 1 to 64 branches, got none");
 
     const addAll = () => branches.forEach(addBranch);
-    const { id, pending, results } = await this.#execute(addAll, { ...options, onlyPayloads: true });
+    const { id, pending, results } = await this.#execute(addAll, { ...options, label: "submit", onlyPayloads: true });
     return { id, pending, results };
   }
 

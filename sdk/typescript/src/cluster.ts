@@ -1,7 +1,7 @@
 // Finding a node, and repeating a call.
 
 import { ConcordatError } from "./errors.js";
-import { race, sleep } from "./time.js";
+import { race, sleep, within } from "./time.js";
 import { type Transport, TryError } from "./transport.js";
 
 export const TRY_TIMEOUT = 5000;
@@ -38,7 +38,7 @@ export interface Tries {
 export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 2 ** tries, 500), signal);
 
 export class Cluster {
-  /** The Submits that are unanswered and being repeated (L8). */
+  /** The Submits that are unanswered and being repeated. */
   readonly unanswered = new Set<Promise<unknown>>();
   #status?: Status;
   #search?: Promise<Status | TryError>;
@@ -87,7 +87,7 @@ export class Cluster {
     if (this.#status === status) [this.#status, this.#failedNode] = [undefined, failedNode];
   }
 
-  /** Waits until a run may start (L8), and returns the Status for it. */
+  /** Returns the Status for a new run. It waits for a leader, or the run would leave locks that nothing can decide. */
   async ready(signal: AbortSignal, id?: string): Promise<Status> {
     let last: TryError | undefined;
     for (let n = 0; ; n++) {
@@ -97,11 +97,29 @@ export class Cluster {
           throw new ConcordatError("cluster", message, { id, reason: "NO_LEADER" });
         });
       }
+
       const status = await this.#node(signal, STATUS_AGE);
       if (!(status instanceof TryError)) return status;
       if (!last || !signal.aborted) last = status;
       if (status.permanent || !(await pause(n, signal))) throw last.as("cluster", id);
     }
+  }
+
+  /** Makes one short try, and ignores its result. */
+  async tryOnce(path: string, body: object): Promise<void> {
+    await within(1000, undefined, async (signal) => {
+      const status = await this.#node(signal);
+      if (status instanceof TryError) return;
+
+      const { node, cluster_id, timeline } = status;
+      await this.transport.send(
+        `${node}/v1/transactions${path}`,
+        1000,
+        signal,
+        `${cluster_id}/${timeline}`,
+        JSON.stringify(body),
+      );
+    });
   }
 
   /** Repeats a call until it has an answer that another try would not change, or the signal aborts. */
@@ -115,6 +133,7 @@ export class Cluster {
     const content = body && JSON.stringify(body);
     let { timeline } = status;
     let last: TryError | undefined;
+
     for (let n = 0; ; n++) {
       const now = await this.#node(signal);
       let error: TryError;
@@ -126,12 +145,16 @@ export class Cluster {
         const cluster = `${status.cluster_id}/${timeline}`;
         const answer = await this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content);
         if (!(answer instanceof TryError)) return answer;
+
+        // A try that was sent and not rejected may have committed, whatever later tries say.
         error = answer;
         tries.sent ||= error.sent;
         tries.unanswered ||= error.sent && !error.rejected;
         if (error.action !== "RESEND") return error;
         this.forget(now, now.node);
       }
+
+      // A try that the deadline has cut short says less about the cause than the one before.
       if (!last || !signal.aborted) last = error;
       if (!signal.aborted) tries.onRepeat?.();
       if (!(await pause(n, signal))) return last;

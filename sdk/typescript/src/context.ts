@@ -92,6 +92,9 @@ export function afterCommit(callback: () => unknown): Promise<unknown> {
 /**
  * Declares that the handler neither reads nor changes what other calls of the run have written to its databases, as
  * with one call for each item of an order. Each call is then a branch of its own, instead of a `second-call`.
+ * Such calls do not see each other's writes, wait for each other's locks, and can lose updates; the option `hold` of
+ * the transaction has none of these risks.
+ *
  * It throws after the request's first statement, and does nothing outside a run.
  */
 export function independent(): void {
@@ -120,5 +123,5 @@ export function addBranch({ participant, payload }: Payload): void {
   }
   request.check();
   request.payloads.push({ participant, payload: JSON.parse(JSON.stringify(payload)) });
-  for (const scope of request.openScopes) request.scopesWithRemoteWork.add(scope);
+  request.noteRemoteWrite(request.openScopes);
 }

@@ -4,6 +4,7 @@ import { type Answer, type Cluster, pause, type Status, TRY_TIMEOUT, type Tries 
 import type { Payload } from "./context.js";
 import { ConcordatError } from "./errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "./names.js";
+import type { Report } from "./report.js";
 import type { Request } from "./request.js";
 import { race, within } from "./time.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
@@ -87,7 +88,7 @@ class ClusterDecision implements Decision {
   /** Gives up the run, and returns its outcome if that is certain. */
   async #release(request: Request): Promise<string | undefined> {
     const receipts = [...request.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
-    const body = { run: request.run, since: this.status.index, receipts };
+    const body = { run: request.run, since: this.status.index, receipts, held: this.plan.hold || undefined };
 
     // The tries go on after the waiting, or the locks would stay until the run's timeout.
     const tries = within(10_000, undefined, (signal) =>
@@ -97,7 +98,11 @@ class ClusterDecision implements Decision {
     return answer instanceof TryError ? undefined : answer?.outcome;
   }
 
-  async commit(request: Request): Promise<Result> {
+  report(report: Report): Promise<void> {
+    return this.cluster.tryOnce(`/${this.id}:report`, { report });
+  }
+
+  async commit(request: Request, report: Report): Promise<Result> {
     const { id, plan } = this;
     const body: Submission = {
       id,
@@ -109,9 +114,12 @@ class ClusterDecision implements Decision {
       receipts: [...request.receipts],
       own_receipts: request.ownReceipts,
       branches: request.payloads,
+      held: plan.hold || undefined, // the agents then end the holds whose response was lost
+      report: plan.onlyPayloads ? undefined : report,
     };
 
-    if (body.receipts.length + body.own_receipts.length + body.branches.length === 0) {
+    const nothingToCommit = body.receipts.length + body.own_receipts.length + body.branches.length === 0;
+    if (nothingToCommit) {
       if (request.exposed) await this.#release(request); // a failed call may have left a branch
       return resultOf(id, {});
     }
@@ -137,6 +145,8 @@ class ClusterDecision implements Decision {
     const answer = await submit;
     if (answer instanceof TryError) return this.#recover(request, body, answer, tries);
     if (answer.outcome === "COMMIT") return this.#complete(request, body, answer);
+
+    // Only an explicit ABORT allows a rollback. Any other answer may hide a commit.
     if (answer.outcome !== "ABORT") {
       return this.#recover(request, body, new TryError("the response has no outcome"), {
         sent: true,
@@ -155,6 +165,8 @@ class ClusterDecision implements Decision {
   /** Ends a run whose Submit has failed. It returns only if the run has committed nevertheless. */
   async #recover(request: Request, body: Submission, failure: TryError, tries: Tries): Promise<Answer> {
     const error = failure.as("cluster", this.id);
+
+    // The cluster has never heard of the run, so it cannot commit it.
     if (!tries.sent) {
       await this.rollBack(request);
       this.plan.signal?.throwIfAborted();

@@ -2,8 +2,8 @@
  * What went wrong. Except after `already-committed` and `unknown-outcome`, the run is rolled back. After
  * `missing-receipt` and `rollback-only`, work that took no part in it may have been committed alone.
  *
- * - `conflict`: a lock timeout, a deadlock or a serialization failure. `transaction` reports it when no retry is left.
- * - `second-call`: the run has a branch in that database already. Merge the calls, or see `independent`.
+ * - `conflict`: a lock timeout, a deadlock, a serialization failure or a lost hold, and no retry is left.
+ * - `second-call`: an earlier call of the run has used that database. Give the transaction the option `hold`.
  * - `missing-receipt`: a call succeeded without receipts, so the service may have committed its work alone.
  * - `rollback-only`: something else forbids the commit. The message says what.
  * - `timeout`: the run took longer than its timeout.
@@ -20,6 +20,31 @@ export type ErrorKind =
 /** Why a run cannot commit. A later kind takes precedence over an earlier one. */
 export const FAILURES = ["conflict", "second-call", "missing-receipt", "rollback-only"] as const;
 export type FailureKind = (typeof FAILURES)[number];
+
+/** The failures that a retry may cure, by their word in the header Concordat-Receipts. `other` has no word there. */
+export const CONFLICTS = {
+  "lock-timeout": "a conflict with another transaction ended in a lock timeout",
+  deadlock: "a conflict with another transaction ended in a deadlock",
+  serialization: "a conflict with another transaction ended in a serialization failure",
+  "lost-hold": "a service has lost its hold on the transaction's earlier calls, as after a restart or its maxTimeout",
+  other: "the transaction had a conflict",
+};
+export type ConflictKind = keyof typeof CONFLICTS;
+
+export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
+
+const INDEPENDENT =
+  "call independent() in both. Independent calls do not see each other's writes, wait for each other's locks, and can lose updates";
+
+/** The remedy for a second call, which depends on whether the request holds, or why it does not. */
+export const SECOND_CALL_ADVICE = {
+  "not asked":
+    "give the caller's transaction the option hold, as in { hold: true }; every service on the way must allow holds",
+  "turned off": "this service has holding turned off; raise its max holds (the option maxHolds) above 0",
+  "call-back": `this is a call-back to a service that is waiting for its own call; pass the data with that call, or call after its response, or ${INDEPENDENT}`,
+  holding: `if two services, or a service and the caller, use the same database, let one of them do the work through one pool, or ${INDEPENDENT}`,
+};
+export type HoldMode = keyof typeof SECOND_CALL_ADVICE;
 
 export interface Details {
   id?: string;

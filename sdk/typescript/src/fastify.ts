@@ -1,6 +1,6 @@
-import type { FastifyPluginAsync } from "fastify";
+import type { FastifyInstance, FastifyPluginAsync } from "fastify";
 import { type RouteOptions, Service, type ServiceOptions, waitForCallbacks } from "./adapter.js";
-import { incomingOf, serve } from "./http.js";
+import { incomingOf, intercept, serve } from "./http.js";
 
 declare module "fastify" {
   interface FastifyContextConfig {
@@ -15,6 +15,7 @@ declare module "fastify" {
  */
 export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, options) => {
   const service = new Service(options);
+  if (options.serviceName) interceptFirst(fastify, service);
 
   fastify.addHook("onRequest", (request, reply, done) => {
     const route = { ...options, ...request.routeOptions.config.concordat };
@@ -26,6 +27,20 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
   });
   fastify.addHook("onClose", () => waitForCallbacks());
 };
+
+/** Earlier hooks, such as those for CORS and authentication, would answer the OPTIONS request that ends a hold. */
+function interceptFirst({ server, prefix }: FastifyInstance, service: Service): void {
+  const listeners = server.listeners("request");
+  const base = prefix.replace(/\/?$/, "/");
+
+  server.removeAllListeners("request").on("request", (req, res) => {
+    const isBelowPrefix = `${req.url?.split("?")[0]}/`.startsWith(base);
+    const answered = isBelowPrefix && intercept(service, req, res);
+
+    if (answered) answered.catch((error) => res.destroy(error));
+    else for (const listener of listeners) listener.call(server, req, res);
+  });
+}
 
 // As fastify-plugin does: the hooks apply outside the plugin too.
 Object.assign(plugin, { [Symbol.for("skip-override")]: true, [Symbol.for("fastify.display-name")]: "concordat" });

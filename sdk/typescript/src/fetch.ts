@@ -1,5 +1,6 @@
 import { AsyncLocalStorage } from "node:async_hooks";
-import { isLocal, makeCall, type OutgoingCall, RECEIPTS_HEADER, TRANSACTION_HEADER } from "./adapter.js";
+import { hasSubscribers } from "node:diagnostics_channel";
+import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
 
 type Input = string | URL | Request;
 
@@ -14,7 +15,7 @@ const REQUEST = Symbol("request");
  * response must have receipts, or the call fails with `missing-receipt`. So call servers that take no part in `local`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
-  const inRun = makeCall((call) => fetchInRun(call, new Request(input, init), init));
+  const inRun = makeCall(() => callOf(new Request(input, init), init));
   return inRun ?? send(input, isLocal() ? withoutTransaction(input, init) : init);
 }
 
@@ -38,59 +39,59 @@ function withoutTransaction(input: Input, init?: RequestInit): RequestInit | und
   return { ...init, headers };
 }
 
-/** Follows redirects as the Fetch standard says. fetch itself would hide them, and with them their receipts. */
-async function fetchInRun(call: OutgoingCall, request: Request, init?: RequestInit): Promise<Response> {
-  const signal = AbortSignal.any([request.signal, call.signal]);
-  const headers = new Headers(request.headers);
-  let { method } = request;
-  let url = new URL(request.url);
-  let body = request.body && (await request.arrayBuffer());
+function callOf(request: Request, init?: RequestInit): OutgoingCall<Response> {
+  let content: Promise<Blob> | undefined;
+  let redirected = false;
 
-  for (let redirects = 0; redirects <= MAX_REDIRECTS; redirects++) {
-    const note = redirects > 0 ? ' after a redirect, which redirect: "manual" avoids' : "";
-    const signed = call.sign(`${method} ${url.origin}${url.pathname}${note}`);
-    for (const [name, value] of Object.entries(signed)) headers.set(name, value);
+  return {
+    method: request.method,
+    url: new URL(request.url),
+    headers: Object.fromEntries(request.headers),
+    signal: request.signal,
+    // Tracers subscribe to this channel and append their header, and two values would make it invalid.
+    propagatesTrace: hasSubscribers("undici:request:create"),
 
-    const response = await send(url, { ...init, method, headers, body, signal, redirect: "manual" });
-    await receive(call, response);
+    async send({ method, url, headers, withBody, signal, closeConnection, endsHold }) {
+      // After status 421, fetch itself sends the request once more. It can read a Blob twice, unlike a stream.
+      if (request.body) content ??= request.blob();
 
-    const { status } = response;
-    const location = [301, 302, 303, 307, 308].includes(status) && response.headers.get("location");
-    if (!location || request.redirect === "manual") {
-      // A Request follows its signal only for as long as it is referenced.
-      return Object.defineProperties(response, { redirected: { value: redirects > 0 }, [REQUEST]: { value: request } });
-    }
+      const response = await send(url, {
+        ...init,
+        ...(endsHold && { integrity: "" }),
+        method,
+        headers: closeConnection ? { ...headers, connection: "close" } : headers,
+        body: withBody ? await content : undefined,
+        signal,
+        redirect: "manual",
+      });
 
-    await response.body?.cancel();
-    const next = new URL(location, url);
-    if (request.redirect === "error" || !/^https?:$/.test(next.protocol)) break;
+      // A Request and a combined signal follow their sources only for as long as they are referenced.
+      Object.defineProperties(response, { redirected: { value: redirected }, [REQUEST]: { value: [request, signal] } });
+      return responseOf(response);
+    },
 
-    if (next.origin !== url.origin) {
-      for (const name of ["authorization", "proxy-authorization", "cookie", "host"]) headers.delete(name);
-    }
-    const becomesGet = status === 303 ? method !== "HEAD" : status <= 302 && method === "POST";
-    if (becomesGet) {
-      [method, body] = ["GET", null];
-      for (const name of ["type", "length", "encoding", "language", "location"]) headers.delete(`content-${name}`);
-    }
-    url = next;
-  }
-
-  const cause = new Error(`cannot follow the redirect of ${url.origin}${url.pathname}`);
-  throw new TypeError("fetch failed", { cause });
+    follow(_next, _response, count) {
+      if (request.redirect === "error" || count > MAX_REDIRECTS) {
+        const cause = new Error(count > MAX_REDIRECTS ? "redirect count exceeded" : "unexpected redirect");
+        throw new TypeError("fetch failed", { cause });
+      }
+      redirected = request.redirect === "follow";
+      return redirected;
+    },
+  };
 }
 
-async function receive(call: OutgoingCall, { status, headers, body }: Response): Promise<void> {
+function responseOf(value: Response): CallResponse<Response> {
   let reader: ReadableStreamDefaultReader<Uint8Array> | undefined;
-  const text = async () => {
-    reader = body?.getReader();
-    return new TextDecoder().decode((await reader?.read())?.value);
-  };
 
-  try {
-    await call.receive({ status, receipts: headers.get(RECEIPTS_HEADER), text });
-  } catch (error) {
-    (reader ?? body)?.cancel().catch(() => {}); // frees the connection
-    throw error;
-  }
+  return {
+    value,
+    status: value.status,
+    header: (name) => value.headers.get(name),
+    async text() {
+      reader = value.body?.getReader();
+      return new TextDecoder().decode((await reader?.read())?.value);
+    },
+    discard: () => void (reader ?? value.body)?.cancel().catch(() => {}),
+  };
 }

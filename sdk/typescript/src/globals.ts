@@ -3,6 +3,7 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { Context } from "./context.js";
+import type { Holder } from "./holds/holder.js";
 import type { TestCluster } from "./test-cluster.js";
 
 /** The version in package.json. Copies use each other's internal objects, so their versions must be equal. */
@@ -17,6 +18,8 @@ interface Globals {
   connections: WeakMap<object, { statements: number }>;
   /** One promise for each request of a service whose afterCommit callbacks have neither run nor been dropped. */
   pendingCallbacks: Set<Promise<void>>;
+  /** One for each service that has a name. */
+  holders: Set<Holder>;
   /** Set in test mode. */
   testCluster?: TestCluster;
 }
@@ -29,6 +32,7 @@ holder[KEY] ??= {
   wrapped: new WeakSet(),
   connections: new WeakMap(),
   pendingCallbacks: new Set(),
+  holders: new Set(),
 };
 
 export const globals = holder[KEY];

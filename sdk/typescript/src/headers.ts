@@ -2,10 +2,13 @@
 // header decides what the caller commits. So neither is believed without a signature.
 
 import { createHmac, timingSafeEqual } from "node:crypto";
-import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
+import { formatTickets, parseTickets, type Tickets } from "./holds/tickets.js";
+import { isId, isParticipant, MAX_TIMEOUT, millis, randomName } from "./names.js";
 
 export const TRANSACTION_HEADER = "concordat-transaction";
 export const RECEIPTS_HEADER = "concordat-receipts";
+/** Lets a load balancer send all calls of a holding run to one replica. */
+export const RUN_HEADER = "concordat-run";
 
 /** By how much the clocks of a caller and a service may differ, in ms. */
 const CLOCK_SKEW = 30_000;
@@ -18,6 +21,25 @@ export interface RunParameters {
   lockTimeout: number;
   /** The end of the run by the caller's clock, since 1970. */
   expires: number;
+  /** Present in a holding run, even if there is no ticket yet. */
+  tickets?: Tickets;
+  end?: End;
+}
+
+/** The two ways to end a hold. */
+export type End = "prepare" | "drop";
+
+/** The content of a receipts header. */
+export interface Receipts {
+  /** Such as "none", or a count and the receipts. */
+  words: string[];
+  tickets: Tickets;
+  /** The tickets stand for no write. */
+  readOnly: boolean;
+  /** The participants with protected reads that have ended. */
+  reads: string[];
+  /** Where a failure has happened. */
+  participant?: string;
 }
 
 /** Ties a response to one call, so that it cannot be replayed for another. */
@@ -54,8 +76,11 @@ function splitSignature(header: string): [value: string, signature: string] {
 }
 
 export function signRequest(key: string, parameters: RunParameters): CallSignature & { header: string } {
-  const { id, run, timeout, lockTimeout, expires } = parameters;
-  const value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockTimeout)};expires=${expires};call=${randomName(16)}`;
+  const { id, run, timeout, lockTimeout, expires, tickets, end } = parameters;
+  let value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockTimeout)};expires=${expires};call=${randomName(16)}`;
+  if (tickets) value += `;hold=${formatTickets(tickets)}`;
+  if (end) value += `;end=${end}`;
+
   const signature = hmac(key, "concordat-request", value);
   return { key, signature, header: `${value};sig=${signature}` };
 }
@@ -109,7 +134,45 @@ function parseRequest(value: string): RunParameters | undefined {
 
   const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && named("sig").length === 0;
   const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
-  return validNames && validTimes ? { id, run, timeout, lockTimeout, expires } : undefined;
+  if (!validNames || !validTimes) return undefined;
+
+  const list = single("hold", /^.*$/);
+  const tickets = list === undefined ? undefined : parseTickets(list);
+  const end = single("end", /^(prepare|drop)$/) as End | undefined;
+  const validHold = (tickets || named("hold").length === 0) && (end || named("end").length === 0);
+  return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end } : undefined;
+}
+
+export function formatReceipts({ words, tickets, readOnly, reads, participant }: Receipts): string {
+  const parts = [words.join(" ")];
+  if (tickets.size > 0) parts.push(`hold=${formatTickets(tickets)}`);
+  if (tickets.size > 0 && readOnly) parts.push("read-only");
+  if (reads.length > 0) parts.push(`read=${reads.join("+")}`);
+  if (participant) parts.push(`participant=${participant}`);
+  return parts.join(";");
+}
+
+/** Returns undefined if a list is malformed. A failure counts even then. */
+export function parseReceipts(value: string): Receipts | undefined {
+  const [first = "", ...parts] = value.split(";");
+  const parameter = (name: string) =>
+    parts
+      .filter((part) => part.startsWith(`${name}=`))
+      .map((part) => part.slice(name.length + 1))
+      .join("+");
+
+  const words = first.split(" ");
+  const tickets = parseTickets(parameter("hold"));
+  const reads = parameter("read").split("+").filter(Boolean);
+  if (words[0] !== "failed" && !(tickets && reads.every(isParticipant))) return undefined;
+
+  return {
+    words,
+    tickets: tickets ?? new Map(),
+    readOnly: parts.includes("read-only"),
+    reads: reads.filter(isParticipant),
+    participant: [parameter("participant")].find(isParticipant),
+  };
 }
 
 export function signResponse(call: CallSignature, value: string): string {

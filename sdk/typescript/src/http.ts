@@ -2,8 +2,17 @@
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
-import { type IncomingRequest, isActive, type RouteOptions, type Service, TRANSACTION_HEADER } from "./adapter.js";
-import { holdResponse } from "./held-response.js";
+import { finished } from "node:stream/promises";
+import {
+  type IncomingRequest,
+  isActive,
+  type Reply,
+  type RequestHead,
+  type RouteOptions,
+  type Service,
+} from "./adapter.js";
+import { bufferResponse } from "./buffered-response.js";
+import { listenForWorkers, passToWorker } from "./workers.js";
 
 // A registered symbol, so that a second copy of this library does not join the same request again.
 const INCOMING = Symbol.for("concordat.incoming");
@@ -18,7 +27,7 @@ export function incomingOf(req: IncomingMessage): IncomingRequest | undefined {
  * Runs a handler in the transaction of its caller, or as local work if there is none. It answers a header that it cannot
  * verify with status 403, without running the handler. If the handler throws or rejects, so does this function.
  *
- * In a transaction, it holds the response until that is ended. If the status is below 400, it prepares the handler's
+ * In a transaction, it buffers the response until that is ended. If the status is below 400, it prepares the handler's
  * work and adds the receipts. Otherwise, and after a disconnection or the timeout, it rolls back. If the work cannot
  * commit, it replaces a successful response by status 409 or 500. A handler that flushes or writes more than 1 MiB is
  * prepared at that moment, and its later statements fail.
@@ -26,7 +35,7 @@ export function incomingOf(req: IncomingMessage): IncomingRequest | undefined {
  * A second call for the same request only applies the options of the route.
  *
  * @example
- * koa.use((ctx, next) => serve(service, ctx.req, ctx.res, next));
+ * http.createServer((req, res) => serve(service, req, res, () => handler(req, res)).catch(() => res.destroy()));
  */
 export async function serve(
   service: Service,
@@ -37,13 +46,12 @@ export async function serve(
 ): Promise<void> {
   const begun = incomingOf(req);
   begun?.configure(route);
-  const incoming = begun ?? begin(service, req, res, route);
 
-  if (incoming.rejection) {
-    const { status, headers, body } = incoming.rejection;
-    res.writeHead(status, headers).end(body);
-    return;
-  }
+  // An ordinary request goes on in the same tick, as it would without this library.
+  const received = begun ?? service.receive(headOf(req), route);
+  const incoming = received instanceof Promise ? await received : received;
+  if (incoming.reply) return send(incoming.reply, req, res);
+  if (!begun) attach(incoming, req, res);
 
   // Since the first call, a middleware may have begun a transaction of its own around an ordinary request.
   const keepsContext = begun && !begun.joined;
@@ -55,13 +63,37 @@ export async function serve(
   }
 }
 
-function begin(service: Service, req: Message, res: ServerResponse, route: RouteOptions): IncomingRequest {
-  const incoming = service.receive(req.method ?? "", req.headers[TRANSACTION_HEADER]?.toString(), route);
-  req[INCOMING] = incoming;
+/**
+ * Answers a request that ends a hold or belongs to another replica, and returns undefined for all others. `serve` does
+ * that too, but CORS or authentication before it would answer first. So call this before all other middleware.
+ */
+export function intercept(service: Service, req: IncomingMessage, res: ServerResponse): Promise<void> | undefined {
+  return service.intercept(headOf(req))?.then((reply) => send(reply, req, res));
+}
 
+function headOf(req: IncomingMessage): RequestHead {
+  return { method: req.method ?? "", header: (name) => req.headers[name]?.toString() };
+}
+
+async function send(
+  { status, headers, body, holder }: Reply,
+  req: IncomingMessage,
+  res: ServerResponse,
+): Promise<void> {
+  if (holder && (await passToWorker(req, res, holder))) return;
+
+  // The sender must see this answer to try again, and may get a broken connection instead while it is still writing.
+  const willBeSentAgain = status === 421 || status === 429;
+  if (willBeSentAgain) await finished(req.resume()).catch(() => {});
+
+  res.writeHead(status, headers).end(body);
+}
+
+function attach(incoming: IncomingRequest, req: Message, res: ServerResponse): void {
+  req[INCOMING] = incoming;
   bindEvents(incoming, req);
-  if (incoming.joined) holdResponse(incoming, res);
-  return incoming;
+  if (incoming.joined) bufferResponse(incoming, res);
+  if (incoming.holder) listenForWorkers(req, incoming.holder);
 }
 
 /** A body parser continues from the events of req, which would have the context of the socket. */

@@ -1,62 +1,44 @@
 import { enter } from "./context.js";
 import { ConcordatError, messageOf } from "./errors.js";
 import { globals } from "./globals.js";
-import { type CallSignature, loadSigningKeys, RECEIPTS_HEADER, signResponse, verifyRequest } from "./headers.js";
-import { MAX_TIMEOUT } from "./names.js";
-import { Request } from "./request.js";
-import { checkIsolation, type IsolationLevel } from "./sql/control.js";
-import { duration } from "./time.js";
-
-/** The options that a route can override. */
-export interface RouteOptions {
-  /**
-   * - `accept`, the default: join the caller's transaction, if there is one.
-   * - `require`: also answer 400 to a request without one.
-   * - `refuse`: answer 403 to a request with one. Use it where a handler begins a transaction that it must decide alone.
-   */
-  incoming?: "accept" | "require" | "refuse";
-  /** The isolation level in a caller's transaction. By default, the request's first statement fixes it. */
-  isolation?: IsolationLevel;
-  /**
-   * Lets a POST, PUT, PATCH or DELETE succeed although it has used no wrapped pool and made no call. By default that
-   * fails the run, because the handler's work has probably escaped the transaction.
-   */
-  allowNoWork?: boolean;
-}
-
-export interface ServiceOptions extends RouteOptions {
-  /** The keys shared with callers, each of at least 32 characters. The default is CONCORDAT_SIGNING_KEYS. */
-  signingKeys?: readonly string[];
-  /** The longest that a caller may keep this service's locks: 1 to 60000 ms, which is the default. */
-  maxTimeout?: number;
-}
+import { type CallSignature, formatReceipts, RECEIPTS_HEADER, signResponse } from "./headers.js";
+import type { Hold } from "./holds/hold.js";
+import type { Holder } from "./holds/holder.js";
+import { DONE, type Tickets } from "./holds/tickets.js";
+import { mergeOptions, type RouteOptions, type ServiceOptions } from "./options.js";
+import type { Request } from "./request.js";
+import type { Span } from "./tracing.js";
 
 /** A response of the library, which the adapter sends instead of the handler's. */
 export interface Reply {
   status: number;
   headers: Record<string, string>;
   body: string;
+  /** With status 421: the `holder` of the requests that have begun the hold. An adapter may pass the request there. */
+  holder?: string;
 }
 
 /** One request to a service, with or without a transaction. */
 export interface IncomingRequest {
   /** If this is set, send it and do not run the handler. */
-  readonly rejection?: Reply;
+  readonly reply?: Reply;
   /** It has joined a transaction, so the response must wait for `finish`. */
   readonly joined: boolean;
+  /** In a holding run: identifies this service in this process. */
+  readonly holder?: string;
   /** If it has joined, this aborts at the timeout and on `cancel`. */
   readonly signal?: AbortSignal;
   /** Calls work in the request's transaction, or else as local work. */
   run<T>(work: () => T): T;
-  /** Applies the options of a route that was not known at the start. Look at `rejection` again afterwards. */
+  /** Applies the options of a route that was not known at the start. Look at `reply` again afterwards. */
   configure(route: ServiceOptions): void;
   /** Reports an exception of the handler. Its work then cannot commit, even if an error handler answers 200. */
   fail(): void;
   /** Rolls back, for example because the caller has disconnected. */
   cancel(reason: unknown): void;
   /**
-   * Prepares the work if the status is below 400, and otherwise rolls it back. Call it once, before the first byte of
-   * the response; with `streaming` if the handler is still running. It never rejects.
+   * Prepares or holds the work if the status is below 400, and otherwise rolls it back. Call it once, before the first
+   * byte of the response; with `streaming` if the handler is still running. It never rejects.
    *
    * @returns the headers to add to the response, and a replacement for it if it claims a success that cannot commit
    */
@@ -66,57 +48,9 @@ export interface IncomingRequest {
   ): Promise<{ headers: Reply["headers"]; replacement?: Reply }>;
 }
 
-/** Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster. */
-export class Service {
-  readonly #options: ServiceOptions;
-  readonly #keys: readonly string[];
-  readonly #maxTimeout: number;
+export const ROUTE_REFUSES = "this route refuses transactions; call it outside the transaction, or as local work";
 
-  /** @throws {TypeError | RangeError} for an invalid option or key */
-  constructor(options: ServiceOptions = {}) {
-    this.#options = mergeOptions({}, options);
-    this.#keys = loadSigningKeys(options.signingKeys);
-    this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
-  }
-
-  /**
-   * Begins a request. Call it for every request, also one without a transaction.
-   *
-   * @param header the value of Concordat-Transaction, if any. Join repeated headers with a comma.
-   */
-  receive(method: string, header: string | null | undefined, route: RouteOptions = {}): IncomingRequest {
-    const options = mergeOptions(this.#options, route);
-    if (header === undefined || header === null) return new OrdinaryRequest(options);
-    if (options.incoming === "refuse") return new OrdinaryRequest({}, refusal(ROUTE_REFUSES));
-
-    const verified = verifyRequest(this.#keys, header);
-    if ("refusal" in verified) return new OrdinaryRequest({}, refusal(verified.refusal));
-
-    const request = new Request({
-      ...verified.parameters,
-      timeout: Math.min(verified.parameters.timeout, this.#maxTimeout),
-      role: "service",
-      signingKey: this.#keys[0],
-      isolation: options.isolation,
-    });
-    return new JoinedRequest(request, verified.call, method, options);
-  }
-}
-
-const ROUTE_REFUSES = "this route refuses transactions; call it outside the transaction, or as local work";
-
-function mergeOptions(base: RouteOptions, route: RouteOptions): RouteOptions {
-  const { incoming = base.incoming, isolation = base.isolation, allowNoWork = base.allowNoWork } = route;
-
-  // A misspelled "refuse" must not accept.
-  if (incoming !== undefined && !["accept", "require", "refuse"].includes(incoming)) {
-    throw new TypeError(`incoming must be "accept", "require" or "refuse"; got "${incoming}"`);
-  }
-  checkIsolation(isolation);
-  return { incoming, isolation, allowNoWork };
-}
-
-function reply(status: number, text: string, headers: Reply["headers"] = {}): Reply {
+export function reply(status: number, text: string, headers: Reply["headers"] = {}): Reply {
   const body = `${text}\n`;
   const plainText = {
     "content-type": "text/plain; charset=utf-8",
@@ -126,17 +60,17 @@ function reply(status: number, text: string, headers: Reply["headers"] = {}): Re
   return { status, body, headers: { ...plainText, ...headers } };
 }
 
-function refusal(reason: string): Reply {
+export function refusal(reason: string): Reply {
   return reply(403, `the header Concordat-Transaction is refused: ${reason}`, { [RECEIPTS_HEADER]: "refused" });
 }
 
 /** A request that has joined no transaction, and so has nothing to prepare or roll back. */
-class OrdinaryRequest implements IncomingRequest {
+export class OrdinaryRequest implements IncomingRequest {
   readonly joined = false;
 
   constructor(
     options: RouteOptions,
-    public rejection?: Reply,
+    public reply?: Reply,
   ) {
     this.configure(options);
   }
@@ -149,7 +83,7 @@ class OrdinaryRequest implements IncomingRequest {
   configure(route: RouteOptions): void {
     // In test mode no call has the header, so such a route could not be tested.
     if (mergeOptions({}, route).incoming !== "require" || globals.testCluster) return;
-    this.rejection ??= reply(400, "this route requires a transaction; call it with the header Concordat-Transaction");
+    this.reply ??= reply(400, "this route requires a transaction; call it with the header Concordat-Transaction");
   }
 
   fail(): void {}
@@ -161,23 +95,32 @@ class OrdinaryRequest implements IncomingRequest {
   }
 }
 
-class JoinedRequest implements IncomingRequest {
+export class JoinedRequest implements IncomingRequest {
   readonly joined = true;
-  rejection?: Reply;
+  reply?: Reply;
 
   constructor(
-    private readonly request: Request,
+    readonly request: Request,
     private readonly call: CallSignature,
     private readonly method: string,
     private options: RouteOptions,
-  ) {}
+    private readonly span: Span,
+    private readonly service?: Holder,
+  ) {
+    // A cancelled handler may never answer.
+    request.signal.addEventListener("abort", () => span.end({ "concordat.id": request.id }, true));
+  }
+
+  get holder(): string | undefined {
+    return this.service?.id;
+  }
 
   get signal(): AbortSignal {
     return this.request.signal;
   }
 
   run<T>(work: () => T): T {
-    return enter(this.request, work);
+    return this.span.run(() => enter(this.request, work));
   }
 
   configure(route: ServiceOptions): void {
@@ -194,7 +137,7 @@ class JoinedRequest implements IncomingRequest {
       const reason = hasOtherKeys
         ? "this route has its own signingKeys; sign the call with one of them"
         : ROUTE_REFUSES;
-      this.rejection = refusal(reason);
+      this.reply = refusal(reason);
       this.cancel(new Error(reason));
     } else if (route.isolation) {
       this.request.setIsolation(route.isolation);
@@ -215,32 +158,98 @@ class JoinedRequest implements IncomingRequest {
 
   async finish(status: number, { streaming = false } = {}) {
     const { request } = this;
-    if (this.rejection) return { headers: this.rejection.headers, replacement: this.rejection };
+    if (this.reply) return { headers: this.reply.headers, replacement: this.reply };
     request.responding = streaming;
 
-    const succeeded = status < 400;
-    let error: unknown;
-    try {
-      await (succeeded ? this.#prepare(status) : request.drainBriefly());
-    } catch (cause) {
-      error = request.failure ?? cause;
-    }
-    await request.close();
-
-    const prepared = succeeded && !error;
-    if (prepared) request.watchForCommit();
-
-    const headers = { [RECEIPTS_HEADER]: signResponse(this.call, this.#receipts(prepared)) };
-    if (!error) return { headers };
-
-    const isConflict = error instanceof ConcordatError && ["conflict", "second-call"].includes(error.kind);
-    return { headers, replacement: reply(isConflict ? 409 : 500, messageOf(error), headers) };
+    return this.span.run(async () => {
+      try {
+        return { headers: await (status < 400 ? this.#succeed(status) : this.#endAfterFailure()) };
+      } catch (error) {
+        const replacement = await this.reject(error);
+        return { headers: this.#headers(), replacement: status < 400 ? replacement : undefined };
+      }
+    });
   }
 
-  async #prepare(status: number): Promise<void> {
-    const { request, options, method } = this;
+  async #succeed(status: number): Promise<Reply["headers"]> {
+    const { request } = this;
     await request.drain();
+    this.#checkDidWork(status);
+    await request.endWork();
 
+    if (!request.hold) return this.#prepare();
+    return this.#keep(request.hold, await request.endCall());
+  }
+
+  /** A 404 is the result of a read too, on which the caller may base a write. So that read is held, or reported. */
+  async #endAfterFailure(): Promise<Reply["headers"]> {
+    const { request } = this;
+    await request.drainBriefly();
+
+    if (request.hold && request.seemsReadOnly) {
+      await request.endLocalTransactions();
+      if (await request.endCall()) return this.#keep(request.hold, true);
+    }
+
+    await this.#close(true);
+    return this.#headers();
+  }
+
+  async #prepare(ticket?: string): Promise<Reply["headers"]> {
+    await this.request.prepare();
+    await this.#close(false);
+
+    this.request.watchForCommit();
+    return this.#headers({ ticket });
+  }
+
+  async #keep(hold: Hold, readOnly: boolean): Promise<Reply["headers"]> {
+    this.request.checkAlive();
+    const ticket = hold.keep(this.request);
+    await this.#close(false);
+
+    if (this.request.failure) throw this.request.failure;
+    return this.#headers({ ticket, readOnly });
+  }
+
+  /** Serves end=prepare. */
+  prepareHold(hold: Hold | undefined, ticket?: string): Promise<Reply> {
+    const { request } = this;
+
+    return this.span.run(async () => {
+      try {
+        if (!hold) throw request.failConflict("lost-hold");
+        await hold.enter(request, ticket);
+        hold.handOver(request);
+
+        await request.endWork();
+        return reply(200, "prepared", await this.#prepare(DONE));
+      } catch (cause) {
+        // The application has seen its calls succeed, so the run cannot go on without them.
+        if (request.signal.aborted) request.failConflict("lost-hold", cause);
+        if (!request.failure) request.fail("rollback-only", "the hold could not be prepared", { cause });
+        return this.reject(cause);
+      }
+    });
+  }
+
+  /** Rolls back, and returns the reply that reports an error. */
+  async reject(cause: unknown): Promise<Reply> {
+    await this.#close(true);
+
+    const error = this.request.failure ?? cause;
+    const isConflict = error instanceof ConcordatError && ["conflict", "second-call"].includes(error.kind);
+    return reply(isConflict ? 409 : 500, messageOf(error), this.#headers());
+  }
+
+  async #close(failed: boolean): Promise<void> {
+    await this.request.close();
+    this.span.end({ "concordat.id": this.request.id }, failed);
+  }
+
+  /** A handler that has lost its context, or uses a pool that is not wrapped, looks as if it had done nothing. */
+  #checkDidWork(status: number): void {
+    const { request, options, method } = this;
     const expectsWork = ["POST", "PUT", "PATCH", "DELETE"].includes(method) || options.incoming === "require";
     const didWork = request.usedPool || request.exposed;
     const onlyRedirects = [301, 307, 308].includes(status);
@@ -250,15 +259,28 @@ class JoinedRequest implements IncomingRequest {
           "wrap the pool, and keep the context with AsyncResource.bind. If there is no such work, set allowNoWork for the route or the service",
       );
     }
-    await request.prepare();
   }
 
-  #receipts(prepared: boolean): string {
-    const { failure, lockTimedOut, ownReceipts, receipts } = this.request;
-    if (failure?.kind === "conflict" && lockTimedOut) return "failed conflict lock-timeout";
-    if (failure) return `failed ${failure.kind} ${failure.participant ?? ""}`.trim();
+  /** Without `kept`, the request leaves nothing, and so lists neither receipts nor tickets. */
+  #headers(kept?: { ticket?: string; readOnly?: boolean }): Reply["headers"] {
+    const { request, service } = this;
+    const own: Tickets = new Map(service && kept?.ticket ? [[service.name, kept.ticket]] : []);
 
-    const all = [...ownReceipts, ...receipts];
-    return prepared && all.length > 0 ? `${all.length} ${all.join(" ")}` : "none";
+    const value = formatReceipts({
+      words: this.#words(kept ? [...request.ownReceipts, ...request.receipts] : []),
+      tickets: kept ? new Map([...own, ...request.changedTickets]) : own,
+      readOnly: kept?.readOnly ?? false,
+      reads: [...request.protectedReads],
+      participant: request.failure && request.failedParticipant,
+    });
+    return { [RECEIPTS_HEADER]: signResponse(this.call, value) };
+  }
+
+  #words(receipts: string[]): string[] {
+    const { failure, conflict } = this.request;
+    if (!failure) return receipts.length > 0 ? [String(receipts.length), ...receipts] : ["none"];
+
+    const detail = failure.kind === "conflict" ? conflict !== "other" && conflict : failure.participant;
+    return detail ? ["failed", failure.kind, detail] : ["failed", failure.kind];
   }
 }

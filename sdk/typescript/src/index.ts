@@ -12,6 +12,7 @@ export {
 export type { PoolOptions } from "./drivers/pool.js";
 export { ConcordatError, type ErrorKind } from "./errors.js";
 export { fetch } from "./fetch.js";
-export type { RouteOptions, ServiceOptions } from "./incoming.js";
+export { finishHolds } from "./holds/holder.js";
+export type { RouteOptions, ServiceOptions } from "./options.js";
 export type { IsolationLevel } from "./sql/control.js";
 export type { CallOptions, Outcome, Result, Run, SubmitOptions, TransactionOptions } from "./transaction.js";

@@ -1,7 +1,7 @@
 import type { Knex } from "knex";
 import { outside } from "./context.js";
 import { joinPool } from "./drivers/custom.js";
-import { checkNotReplaced, closeAfterCallbacks, type PoolOptions } from "./drivers/pool.js";
+import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { globals, markWrapped } from "./globals.js";
 
 interface Connection {
@@ -35,6 +35,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   const joined = joinPool<Connection>(
     {
       driver: client.driver,
+      size: client.pool?.max,
       acquire,
       exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
       release(connection, discard) {
@@ -54,7 +55,7 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   client.releaseConnection = async (connection: Connection) => {
     if (!joined.release(connection)) await outside(() => release(connection));
   };
-  closeAfterCallbacks(client, "destroy");
+  drainBefore(client, "destroy", joined.drain);
   markWrapped(client);
   return knex;
 }

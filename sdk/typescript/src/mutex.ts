@@ -1,3 +1,5 @@
+import { race } from "./time.js";
+
 /** Runs asynchronous functions one at a time, in the order of their arrival. */
 export class Mutex {
   #last: Promise<unknown> = Promise.resolve();
@@ -6,5 +8,16 @@ export class Mutex {
     const result = this.#last.then(work);
     this.#last = result.catch(() => {});
     return result;
+  }
+
+  /** Waits for the lock, and returns the function that unlocks it. It rejects if the signal aborts first. */
+  async lock(signal: AbortSignal): Promise<() => void> {
+    const locked = new Promise<() => void>((grant) => this.run(() => new Promise<void>(grant)));
+    try {
+      return await race(locked, signal);
+    } catch (error) {
+      void locked.then((unlock) => unlock());
+      throw error;
+    }
   }
 }

@@ -1,8 +1,7 @@
 import mysql from "mysql2";
 import type { Pool as PromisePool } from "mysql2/promise";
 import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
-import { type PoolOptions, tolerateRollback } from "./drivers/pool.js";
-import { markWrapped } from "./globals.js";
+import type { PoolOptions } from "./drivers/pool.js";
 
 /**
  * Makes a pool of `mysql2` or `mysql2/promise` take part in transactions, and returns it. Inside a run, all its
@@ -13,10 +12,5 @@ export function wrap<P extends mysql.Pool | PromisePool>(pool: P, options: PoolO
   const hasPromises = "pool" in pool;
   instrumentMysql2(mysql);
   wrapMysql2Pool((hasPromises ? pool.pool : pool) as mysql.Pool, options);
-
-  if (hasPromises && markWrapped(pool)) {
-    tolerateRollback(pool, "query");
-    tolerateRollback(pool, "execute");
-  }
   return pool;
 }

@@ -1,6 +1,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
+import type { RemoteHold } from "./calls/remote-hold.js";
 import { local, outside, type Payload } from "./context.js";
 import { Branch, type Source } from "./database/branch.js";
 import type { LocalTransaction, Scope } from "./database/local-transaction.js";
@@ -8,11 +9,24 @@ import { MysqlProtocol } from "./database/mysql.js";
 import { Ownership } from "./database/ownership.js";
 import { PostgresProtocol } from "./database/postgres.js";
 import { TestProtocol } from "./database/test-mode.js";
-import { ConcordatError, type Details, FAILURES, type FailureKind, messageOf } from "./errors.js";
+import {
+  CONFLICTS,
+  ConcordatError,
+  type ConflictKind,
+  type Details,
+  FAILURES,
+  type FailureKind,
+  type HoldMode,
+  messageOf,
+  SECOND_CALL_ADVICE,
+} from "./errors.js";
 import { globals } from "./globals.js";
 import type { RunParameters } from "./headers.js";
+import type { Hold } from "./holds/hold.js";
+import { DONE, MAX_TICKETS, type Tickets } from "./holds/tickets.js";
 import { Mutex } from "./mutex.js";
-import { MAX_RECEIPTS, millis } from "./names.js";
+import { MAX_RECEIPTS, millis, participantOf } from "./names.js";
+import { tolerateRefusedWork } from "./rejections.js";
 import { type IsolationLevel, isStricter } from "./sql/control.js";
 import { race, within } from "./time.js";
 
@@ -22,6 +36,7 @@ const GRACE_PERIOD = 500;
 export interface RequestOptions extends RunParameters {
   /** `test` is a caller in test mode. */
   role: "caller" | "service" | "test";
+  holdMode: HoldMode;
   signingKey?: string;
   isolation?: IsolationLevel;
 }
@@ -41,24 +56,36 @@ export class Request {
   /** ID:RUN */
   readonly name: string;
   readonly role: RequestOptions["role"];
+  readonly holdMode: HoldMode;
   readonly lockTimeout: number;
   readonly expires: number;
   readonly signingKey?: string;
   isolation?: IsolationLevel;
   independent = false;
 
+  readonly branches = new Map<Source, Branch>();
   /** The receipts of its calls. */
   readonly receipts = new Set<string>();
   readonly payloads: Payload[] = [];
-  /** The local transactions and savepoints that were open during a call with receipts, or when a payload was added. */
-  readonly scopesWithRemoteWork = new Set<Scope>();
+  /** The participants in which it or its calls have made protected reads that have ended. */
+  readonly protectedReads = new Set<string>();
   callbacks: Callback[] = [];
   readonly ownership = new Ownership();
 
+  /** The hold of which it is a call. That owns its branches. */
+  hold?: Hold;
+  /** The holds that its calls have begun, and which it must end. */
+  readonly remoteHolds: RemoteHold[] = [];
+  /** The tickets that its calls have returned. */
+  readonly changedTickets: Tickets = new Map();
+  readonly callQueue = new Mutex();
+
   failure?: ConcordatError<FailureKind>;
-  /** One of its conflicts was a lock timeout. */
-  lockTimedOut = false;
-  /** The response has started. Statements that have begun may finish, but nobody gets another connection. */
+  /** Its first conflict, or a lock timeout if it had one. */
+  conflict?: ConflictKind;
+  /** Where it has failed, if that was in a database. */
+  failedParticipant?: string;
+  /** The response has started. Statements that have begun may finish, but the pools give it no more connections. */
   responding = false;
   ended = false;
   usedPool = false;
@@ -73,17 +100,23 @@ export class Request {
   readonly #deadline: number;
   readonly #timer: NodeJS.Timeout;
   readonly #controller = new AbortController();
-  readonly #branches = new Map<Source, Branch>();
   readonly #turn = new Mutex();
   /** The application's database operations that have begun and not ended. */
   readonly #operations = new Set<Promise<unknown>>();
+  readonly #givenTickets?: Tickets;
+  /** For each call that has written and each payload, the local transactions and savepoints that were open. */
+  readonly #remoteWrites: Scope[][] = [];
   #forbidden?: string;
+  #wasUsedTooLate = false;
+  #leftHold?: Promise<void>;
 
   constructor(options: RequestOptions) {
     this.id = options.id;
     this.run = options.run;
     this.name = `${options.id}:${options.run}`;
     this.role = options.role;
+    this.holdMode = options.holdMode;
+    this.#givenTickets = options.tickets;
     this.lockTimeout = options.lockTimeout;
     this.expires = options.expires;
     this.signingKey = options.signingKey;
@@ -93,6 +126,7 @@ export class Request {
     this.#deadline = performance.now() + options.timeout;
     this.#timer = setTimeout(() => this.cancel(this.#timedOut()), options.timeout);
     setMaxListeners(0, this.signal);
+    tolerateRefusedWork();
   }
 
   /** Aborts at the timeout, and when the request is cancelled. */
@@ -104,15 +138,40 @@ export class Request {
     return this.#deadline - performance.now();
   }
 
+  /** How long it may wait for a connection that others use, in ms. */
+  get poolTimeout(): number {
+    return Math.max(millis(this.lockTimeout), 1000);
+  }
+
+  /** The tickets for its next call, if it is holding. */
+  get tickets(): Tickets | undefined {
+    return this.#givenTickets && new Map([...this.#givenTickets, ...this.changedTickets]);
+  }
+
+  /** Work of the application may have failed only because it is in a transaction. */
+  get hasRefusedWork(): boolean {
+    return Boolean(this.failure) || this.signal.aborted || this.#wasUsedTooLate;
+  }
+
+  get #isWorking(): boolean {
+    return this.calls + this.#operations.size > 0;
+  }
+
+  /** Nothing shows that it has written, or still may. A stored function can hide a write, so `endCall` asks too. */
+  get seemsReadOnly(): boolean {
+    const hasWritten = [...this.branches.values()].some((branch) => branch.seemsWritten || branch.lost);
+    return !hasWritten && !this.#isWorking && this.callbacks.length + this.#remoteWrites.length === 0;
+  }
+
   /** The receipts of its prepared branches. */
   get ownReceipts(): string[] {
-    return [...this.#branches.values()].filter(({ state }) => state === "prepared").map(({ receipt }) => receipt);
+    return [...this.branches.values()].filter(({ state }) => state === "prepared").map(({ receipt }) => receipt);
   }
 
   /** The innermost scope of each open local transaction. The running code may be inside any of them. */
   get openScopes(): Scope[] {
     const scopes: Scope[] = [];
-    for (const { sessions } of this.#branches.values()) {
+    for (const { sessions } of this.branches.values()) {
       for (const { scope } of sessions) if (scope) scopes.push(scope);
     }
     return scopes;
@@ -140,6 +199,7 @@ export class Request {
   }
 
   #tooLate(): ConcordatError {
+    this.#wasUsedTooLate = true;
     const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns, or use afterCommit() or local()`;
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
@@ -152,15 +212,35 @@ export class Request {
     return failure;
   }
 
-  failConflict(lockTimedOut: boolean, cause?: unknown): ConcordatError {
-    this.lockTimedOut ||= lockTimedOut;
-    const what = lockTimedOut ? "a lock timeout" : "a deadlock or a serialization failure";
-    return this.fail("conflict", `a conflict with another transaction ended in ${what}`, { cause });
+  failConflict(kind: ConflictKind, cause?: unknown): ConcordatError {
+    if (!this.conflict || kind === "lock-timeout") this.conflict = kind;
+    return this.fail("conflict", CONFLICTS[kind], { cause });
   }
 
-  failSecondCall(participant: string, call?: string): ConcordatError {
-    const message = `the run has a branch in participant ${participant} already, whose work this one could not see; merge the calls and use one pool for that database, or call independent() in the handler`;
-    return this.fail("second-call", call ? `${message} (${call})` : message, { participant });
+  failSecondCall(participant: string, detail?: string): ConcordatError {
+    const message =
+      `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction; ` +
+      SECOND_CALL_ADVICE[this.holdMode];
+    return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
+  }
+
+  /** A read and a write in two database transactions can lose an update, although the isolation level forbids that. */
+  checkProtectedReads(): void {
+    if (this.protectedReads.size === 0) return;
+
+    const written = [...this.receipts, ...this.ownReceipts].map(participantOf);
+    const both = written.find((participant) => this.protectedReads.has(participant));
+    if (both) throw this.failSecondCall(both, "one has read and the other has written, which could lose an update");
+  }
+
+  checkTickets(): void {
+    if ((this.tickets?.size ?? 0) <= MAX_TICKETS) return;
+    throw this.fail("rollback-only", `at most ${MAX_TICKETS} services can hold in one transaction; split it`);
+  }
+
+  /** Records a call that has written, or a payload. The rollback of one of these scopes could not undo it. */
+  noteRemoteWrite(scopes: Scope[]): void {
+    this.#remoteWrites.push(scopes);
   }
 
   failSessionLock(): ConcordatError {
@@ -204,26 +284,33 @@ export class Request {
   async branch(source: Source): Promise<Branch> {
     this.checkOpen();
     this.usedPool = true;
-    return this.#branches.get(source) ?? this.track(this.inTurn(() => this.#connect(source)));
+    return this.branches.get(source) ?? this.track(this.inTurn(() => this.#connect(source)));
   }
 
   async #connect(source: Source): Promise<Branch> {
     this.check();
-    let branch = this.#branches.get(source);
+    let branch = this.branches.get(source);
     if (branch) return branch;
+
+    branch = this.hold?.branches.get(source);
+    if (branch) {
+      branch.beginCall(this);
+      this.branches.set(source, branch);
+      return branch;
+    }
 
     const protocol = source.dialect === "postgres" ? PostgresProtocol : MysqlProtocol;
     branch = new Branch(this, source, this.role === "test" ? TestProtocol : protocol);
 
-    const runMayHoldLocks = this.role === "service" || this.exposed || this.#branches.size > 0;
-    await branch.connect(runMayHoldLocks);
-    this.#branches.set(source, branch);
+    const runMayHoldLocks = this.role === "service" || this.exposed || this.branches.size > 0;
+    await (this.hold ? this.hold.add(branch) : branch.connect(runMayHoldLocks));
+    this.branches.set(source, branch);
     return branch;
   }
 
   /**
-   * Waits for operations that the application has not awaited, such as the insert of an audit row. Refusing them would
-   * end the process with an unhandled rejection. An ORM needs several ticks to get from one statement to the next.
+   * Waits for operations that the application has not awaited, such as the insert of an audit row. They belong to the
+   * request like any other. An ORM needs several ticks to get from one statement to the next.
    */
   async drain(signal = this.signal): Promise<void> {
     do {
@@ -237,28 +324,78 @@ export class Request {
     if (!this.failure) await within(GRACE_PERIOD, this.signal, (signal) => this.drain(signal));
   }
 
-  /** Ends the work and prepares the branches. Call `drain` first. */
-  async prepare(): Promise<void> {
+  /** Refuses further work, and rolls back the local transactions that are still open. */
+  async endLocalTransactions(): Promise<void> {
     if (this.remaining <= 0) this.cancel(this.#timedOut());
-    this.#checkAlive();
-    if (this.calls > 0)
+    this.checkAlive();
+
+    // The receipts of such a call would come too late, and the run would commit without its work.
+    if (this.calls > 0) {
       throw this.fail("rollback-only", "a call is still in progress; await all calls before you return");
+    }
 
     this.ended = true;
-    clearTimeout(this.#timer);
     await this.#each((branch) => branch.endWork());
-    this.#checkAlive(); // cancelled branches are rolled back, and would look like ones that only read
+    this.checkAlive();
+  }
 
+  /** Ends the work of a request that has succeeded, and throws unless that may commit. Call `drain` first. */
+  async endWork(): Promise<void> {
+    await this.endLocalTransactions();
     this.#dropUndoneCallbacks();
+
     const obstacle = this.#forbidden ?? this.#obstacle();
     if (obstacle) throw this.fail("rollback-only", obstacle);
+  }
 
+  /** Makes the held branches ready for the next call, and reports whether this one only read. */
+  async endCall(): Promise<boolean> {
+    this.checkAlive();
+    await this.#each((branch) => branch.endCall());
+    return this.seemsReadOnly;
+  }
+
+  /** Prepares the holds that it began, and then its own branches. Call `endWork` first. */
+  async prepare(): Promise<void> {
+    await this.#prepareRemoteHolds();
+    this.checkAlive();
+    clearTimeout(this.#timer);
+
+    if (this.role === "service" && this.receipts.size + this.branches.size > MAX_RECEIPTS) {
+      throw this.fail("rollback-only", `the request has more than ${MAX_RECEIPTS} branches; merge its calls`);
+    }
+
+    // A service learns the outcome for its callbacks from one branch, which must be prepared even if it only read.
     const watched = this.role === "service" && this.callbacks.length > 0;
     await this.#each((branch, i) => branch.prepare(watched && i === 0), this.remaining);
     if (this.failure) throw this.failure;
+
+    this.checkProtectedReads();
   }
 
-  #checkAlive(): void {
+  async #prepareRemoteHolds(): Promise<void> {
+    // A hold stays in the list until it is prepared, so that it is dropped after a failure.
+    for (const hold of [...this.remoteHolds]) {
+      await hold.prepare(this);
+      this.remoteHolds.shift();
+    }
+
+    // A ticket that is not done stands for work without a receipt, which the commit would leave out.
+    const [open] = [...this.changedTickets].find(([, ticket]) => ticket !== DONE) ?? [];
+    if (open) {
+      throw this.fail(
+        "rollback-only",
+        `the service ${open} has not prepared its hold; check that gateways send OPTIONS requests to the same service as other requests`,
+      );
+    }
+  }
+
+  async dropRemoteHolds(): Promise<void> {
+    await Promise.all(this.remoteHolds.splice(0).map((hold) => hold.drop(this)));
+  }
+
+  /** A cancellation rolls the branches back, after which they would look like ones that only read. */
+  checkAlive(): void {
     if (this.failure) throw this.failure;
     this.signal.throwIfAborted();
   }
@@ -282,7 +419,7 @@ export class Request {
 
   /** Returns why the work of a request that has no failure must not commit. */
   #obstacle(): string | undefined {
-    if ([...this.scopesWithRemoteWork].some((scope) => scope.undone)) {
+    if (this.#remoteWrites.flat().some((scope) => scope.undone)) {
       return (
         "a local transaction or savepoint was rolled back, but a call or payload from the time when it was open would commit; " +
         "let the request fail, or make the call when no such transaction is open"
@@ -290,11 +427,8 @@ export class Request {
     }
     if (this.role !== "service") return undefined;
 
-    if (this.callbacks.length > 0 && this.#branches.size === 0) {
+    if (this.callbacks.length > 0 && (this.hold ?? this).branches.size === 0) {
       return "afterCommit() needs a statement on a wrapped pool, because a service learns the outcome from its database";
-    }
-    if (this.receipts.size + this.#branches.size > MAX_RECEIPTS) {
-      return `the request has more than ${MAX_RECEIPTS} branches; merge its calls`;
     }
     return undefined;
   }
@@ -306,17 +440,25 @@ export class Request {
     if (!(this.role === "test" && this.ended)) void this.close();
   }
 
-  /** Rolls back what is not prepared, and returns all connections. `commit` still works, on other connections. */
+  /** Rolls back what is neither prepared nor held, and returns the connections. `commit` still works, on other ones. */
   async close(): Promise<void> {
     this.#stopWork();
-    await this.#each((branch) => branch.close());
+    const { hold } = this;
+
+    if (hold) {
+      // Only once, because the branches may then be serving the next call.
+      this.#leftHold ??= this.inTurn(() => hold.leave(this));
+      await this.#leftHold;
+    } else {
+      await Promise.all([this.#each((branch) => branch.close()), this.dropRemoteHolds()]);
+    }
   }
 
   /** Rolls back all branches of a caller. If that fails for a prepared one, the agent does it. */
   async rollBack(): Promise<void> {
     this.#stopWork();
     const rollBack = (branch: Branch) => (branch.state === "prepared" ? branch.settle("ROLLBACK") : branch.close());
-    await this.#each(rollBack).catch(() => {});
+    await Promise.all([this.#each(rollBack).catch(() => {}), this.dropRemoteHolds()]);
   }
 
   /** Commits the prepared branches of a caller. */
@@ -325,19 +467,20 @@ export class Request {
   }
 
   #stopWork(): void {
-    const wasWorking = !this.ended && this.calls + this.#operations.size > 0;
+    const wasWorking = !this.ended && this.#isWorking;
     this.ended = true;
+    this.ownership.close();
     clearTimeout(this.#timer);
     if (!wasWorking) return;
 
     this.#controller.abort(new ConcordatError("no-transaction", "the request has ended", { id: this.id }));
-    for (const branch of this.#branches.values()) branch.interrupt();
+    for (const branch of this.branches.values()) branch.interrupt();
   }
 
   /** Runs a step that no cancellation interrupts in all branches at once. It closes a connection that hangs. */
   #each(step: (branch: Branch, i: number) => Promise<void>, timeout = 0): Promise<void> {
     return this.inTurn(async () => {
-      const steps = [...this.#branches.values()].map((branch, i) => branch.limit(timeout, () => step(branch, i)));
+      const steps = [...this.branches.values()].map((branch, i) => branch.limit(timeout, () => step(branch, i)));
       for (const result of await Promise.allSettled(steps)) if (result.status === "rejected") throw result.reason;
     });
   }
@@ -359,7 +502,7 @@ export class Request {
 
   /** Runs the callbacks of a service in the background, if and when its watched branch commits. */
   watchForCommit(): void {
-    const [watched] = this.#branches.values();
+    const [watched] = this.branches.values();
     if (!watched || this.callbacks.length === 0) return;
 
     const pending: Promise<void> = outside(async () => {

@@ -4,9 +4,11 @@ import { enter } from "./context.js";
 import { ConcordatError } from "./errors.js";
 import type { LockTimeouts } from "./lock-timeouts.js";
 import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT, participantOf, randomName } from "./names.js";
+import { type Failure, failureOf, type Report } from "./report.js";
 import { Request } from "./request.js";
 import type { IsolationLevel } from "./sql/control.js";
 import { duration, race, sleep, within } from "./time.js";
+import { startSpan } from "./tracing.js";
 
 export interface CallOptions {
   /** The time for all runs and tries, in ms. The default is 30000, or 5000 more than the timeout. */
@@ -17,7 +19,7 @@ export interface CallOptions {
 
 export interface SubmitOptions extends CallOptions {
   /**
-   * Makes the transaction commit at most once however often it is called, for as long as the cluster remembers the id
+   * An idempotency key: the transaction commits at most once, for as long as the cluster remembers the id
    * (an hour by default). 1 to 48 of `[A-Za-z0-9._-]`, starting with the prefix of the client's grant. An abort that
    * the cluster has logged uses up the id; an error of the function does not.
    */
@@ -33,10 +35,16 @@ export interface TransactionOptions extends SubmitOptions {
   /** How often the function may run again, for any reason; 0 means one run. By default only the deadline limits it. */
   maxRetries?: number;
   /**
-   * After a lock timeout, transactions with the same name wait only briefly for locks for 10 s, because they probably
-   * deadlock. The default is the name of the function, or the source text of an anonymous one.
+   * Names the transaction in the console and in traces. The default is the name of the function, or else the file and
+   * line of this call. After a lock timeout, transactions with the same name or function wait only briefly for locks
+   * for 10 s, because they probably deadlock.
    */
   name?: string;
+  /**
+   * Lets the function call a service several times, and read its writes. Each service then keeps one database
+   * transaction and its connection until the end, and needs a `serviceName`. Parallel calls run one after the other.
+   */
+  hold?: boolean;
   /** The isolation level in the caller's own databases. By default, the first statement in each fixes it. */
   isolation?: IsolationLevel;
 }
@@ -63,7 +71,9 @@ export interface Outcome extends Result {
 
 export type Work<T> = (run: Run) => T | PromiseLike<T>;
 
-export interface RunPlan extends SubmitOptions {
+export interface RunPlan extends TransactionOptions {
+  /** The name in reports. Never the source text of a function, which may contain SQL values. */
+  label: string;
   /** It comes from `submit`, which has no function of the application. */
   onlyPayloads: boolean;
 }
@@ -81,8 +91,10 @@ export interface Coordinator {
 export interface Decision {
   readonly id: string;
   /** Commits a prepared run. It throws Retry if the run has failed but another may succeed. */
-  commit(request: Request): Promise<Result>;
+  commit(request: Request, report: Report): Promise<Result>;
   rollBack(request: Request): Promise<void>;
+  /** Tells the cluster of a rollback that it has not logged. It never rejects. */
+  report?(report: Report): Promise<void>;
 }
 
 /** The error of a run that is rolled back, and after which another run may succeed. */
@@ -96,6 +108,7 @@ export const MAX_DEADLINE = 2 ** 31 - 1;
 const COMMIT_ALLOWANCE = 5000;
 /** How many runs are retried because a proxy may have repeated a call. */
 const MAX_REPEATED_CALLS = 3;
+const MAX_NAME = 100;
 
 /** One call of `transaction` or `submit`. */
 export class Transaction<T> {
@@ -105,11 +118,14 @@ export class Transaction<T> {
   readonly #maxRetries: number;
   #retries = 0;
   #repeatedCalls = 0;
+  /** The latest run, and the number of runs before it. */
+  #latest?: { decision: Decision; retries: number };
+  #failure: Failure = {};
 
   constructor(
     private readonly client: { coordinator: Coordinator; lockTimeouts: LockTimeouts; signingKey?: string },
     private readonly work: Work<T>,
-    private readonly options: TransactionOptions & RunPlan,
+    private readonly options: RunPlan,
   ) {
     const { id, timeout = DEFAULT_TIMEOUT, maxRetries = Number.POSITIVE_INFINITY } = options;
     const { deadline = Math.max(DEFAULT_DEADLINE, timeout + COMMIT_ALLOWANCE) } = options;
@@ -129,26 +145,70 @@ export class Transaction<T> {
     return this.#retries < this.#maxRetries;
   }
 
-  /** Runs the function until a run has an outcome that another run would not change. */
-  execute(): Promise<Result & { value: T }> {
-    return within(this.#deadline, this.options.signal, async (signal) => {
-      let cause: ConcordatError | undefined; // of the last run that ended by itself
+  get #report(): Report {
+    return {
+      name: [...this.options.label].slice(-MAX_NAME).join(""),
+      duration: `${((performance.now() - this.#begun) / 1000).toFixed(3)}s`,
+      retries: this.#latest?.retries ?? 0,
+      ...this.#failure,
+    };
+  }
 
-      for (;;) {
-        try {
-          return await this.#run(signal);
-        } catch (error) {
-          if (!(error instanceof Retry)) {
-            const atDeadline = signal.aborted || this.#remaining < 10; // timers may fire early
-            const cutShort =
-              atDeadline && error instanceof ConcordatError && ["timeout", "cluster"].includes(error.kind);
-            throw cause && cutShort ? cause : error;
-          }
-          cause = error.error;
+  async execute(): Promise<Result & { value: T }> {
+    const span = startSpan("concordat.transaction");
+    let failed = false;
+
+    try {
+      return await span.run(() =>
+        within(this.#deadline, this.options.signal, (signal) => this.#runUntilDecided(signal)),
+      );
+    } catch (error) {
+      failed = true;
+      await span.run(() => this.#reportRollback(error));
+      throw error;
+    } finally {
+      const { name, retries, failure } = this.#report;
+      const id = this.#latest?.decision.id;
+      span.end(
+        { "concordat.name": name, "concordat.id": id, "concordat.retries": retries, "concordat.failure": failure },
+        failed,
+      );
+    }
+  }
+
+  async #reportRollback(error: unknown): Promise<void> {
+    const decision = this.#latest?.decision;
+    const isOwn = error instanceof ConcordatError && error.id === decision?.id;
+    const mayBeLogged = isOwn && ["aborted", "already-committed", "unknown-outcome"].includes(error.kind);
+    if (mayBeLogged || this.options.onlyPayloads) return;
+
+    const sent = decision?.report?.(this.#report);
+    if (!this.options.signal?.aborted) await sent;
+  }
+
+  /** Runs the function until a run has an outcome that another run would not change. */
+  async #runUntilDecided(signal: AbortSignal): Promise<Result & { value: T }> {
+    let previous: { error: ConcordatError; failure: Failure } | undefined;
+
+    for (;;) {
+      try {
+        return await this.#run(signal);
+      } catch (error) {
+        if (error instanceof Retry) {
+          previous = { error: error.error, failure: this.#failure };
+          await this.#backOff(error.error, signal);
+          continue;
         }
-        await this.#backOff(cause, signal);
+
+        // If the deadline has cut this run short, the one before tells why the time ran out.
+        const atDeadline = signal.aborted || this.#remaining < 10; // timers may fire early
+        const cutShort = atDeadline && error instanceof ConcordatError && ["timeout", "cluster"].includes(error.kind);
+        if (!previous || !cutShort) throw error;
+
+        this.#failure = previous.failure;
+        throw previous.error;
       }
-    });
+    }
   }
 
   /** Waits before a retry, or throws if none is left. */
@@ -170,6 +230,7 @@ export class Transaction<T> {
     const { coordinator, lockTimeouts, signingKey } = this.client;
     const decision = await coordinator.begin(options, signal);
     options.signal?.throwIfAborted();
+    this.#latest = { decision, retries: this.#retries };
 
     const timeout = Math.max(Math.min(this.#timeout, this.#remaining), 1);
     const lockTimeout = lockTimeouts.choose({
@@ -185,22 +246,41 @@ export class Transaction<T> {
       lockTimeout: lockTimeout.ms,
       expires: Math.ceil(Date.now() + timeout),
       role: coordinator.role,
+      holdMode: options.hold ? "holding" : "not asked",
+      tickets: options.hold ? new Map() : undefined,
       signingKey,
       isolation: options.isolation,
     });
 
+    // Phase one: do the work and prepare it. No Submit has been sent, so a rollback is always safe.
     const value = await this.#prepare(request).catch(async (error: unknown) => {
       const reported = this.#explain(request, error);
-      if (request.failure?.kind === "conflict" && request.lockTimedOut) lockTimeout.exceeded?.();
+      const failure = failureOf(request);
+      if (failure === "LOCK_TIMEOUT") lockTimeout.exceeded?.();
 
       await request.drainBriefly();
       await decision.rollBack(request);
+      this.#failure = { failure, participant: request.failure?.participant ?? request.failedParticipant };
       throw reported;
     });
 
-    const result = await decision.commit(request).finally(() => request.close());
+    // Phase two: the cluster decides.
+    const result = await this.#commit(decision, request);
     await request.runCallbacks();
     return { ...result, value };
+  }
+
+  async #commit(decision: Decision, request: Request): Promise<Result> {
+    try {
+      return await decision.commit(request, this.#report);
+    } catch (thrown) {
+      const { reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
+      const failure = reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
+      this.#failure = { failure: this.options.signal?.aborted ? "CANCELED" : failure, participant };
+      throw thrown;
+    } finally {
+      await request.close();
+    }
   }
 
   /** Calls the function and prepares. After a timeout or a cancellation it does not wait for the function. */
@@ -213,7 +293,9 @@ export class Transaction<T> {
     try {
       const running = enter(request, async () => await work({ id, signal }));
       const value = await race(running, signal);
+
       await request.drain();
+      await request.endWork();
       await request.prepare();
 
       const forcesRetry = this.client.coordinator.forceRetry && this.#retries === 0 && this.#mayRetry;
@@ -225,15 +307,16 @@ export class Transaction<T> {
   }
 
   /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */
-  #explain({ failure, receipts }: Request, error: unknown): unknown {
+  #explain({ failure, receipts, protectedReads }: Request, error: unknown): unknown {
     if (!failure) return error;
 
     const { id, kind, message, participant } = failure;
     const reported = error === failure ? failure : new ConcordatError(kind, message, { id, participant, cause: error });
     if (kind === "conflict") return new Retry(reported);
 
-    // If the run has no receipt of that participant, the first call was probably a proxy's copy of the second.
-    const repeatedByProxy = kind === "second-call" && ![...receipts].map(participantOf).includes(participant ?? "");
+    // If the run knows of no first call to that participant, it was probably a proxy's copy of the second.
+    const known = [...[...receipts].map(participantOf), ...protectedReads];
+    const repeatedByProxy = kind === "second-call" && !known.includes(participant ?? "");
     return repeatedByProxy && this.#repeatedCalls++ < MAX_REPEATED_CALLS ? new Retry(reported) : reported;
   }
 }

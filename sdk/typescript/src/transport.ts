@@ -10,6 +10,7 @@ import * as tls from "node:tls";
 import { outside } from "./context.js";
 import { ConcordatError, type ErrorKind, messageOf } from "./errors.js";
 import { race, within } from "./time.js";
+import { traceHeaders } from "./tracing.js";
 
 /** How to reach the cluster. */
 export interface ClusterOptions {
@@ -139,7 +140,7 @@ export class Transport {
     const headers = {
       "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
       ...(body && { "content-type": "application/json" }),
-      ...(cluster && { "concordat-cluster": cluster }),
+      ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }), // a Status is shared by many transactions
       ...(this.#token && { authorization: `Bearer ${this.#token}` }),
     };
     const { protocol } = new URL(url);

@@ -1,10 +1,10 @@
 import type { DataSource, QueryRunner } from "typeorm";
 import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
 import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
-import { current } from "./context.js";
+import { current, waitForCallbacks } from "./context.js";
 import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
-import { closeAfterCallbacks, type PoolOptions } from "./drivers/pool.js";
+import { drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { markWrapped } from "./globals.js";
 
 /**
@@ -12,7 +12,7 @@ import { markWrapped } from "./globals.js";
  * initialized before or afterwards. If it is strict, initialize it in `local`.
  *
  * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. Its event then has a new query
- * runner, with the `data` of the original one.
+ * runner, with the `data` of the original one. The query cache is neither read nor filled.
  */
 export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSource {
   const { type, replication } = dataSource.options as { type: string; replication?: unknown };
@@ -40,8 +40,19 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
     return runner;
   };
 
-  closeAfterCallbacks(dataSource, "destroy");
+  bypassCache(dataSource);
+  drainBefore(dataSource, "destroy", waitForCallbacks);
   return dataSource;
+}
+
+/** A run must read its own writes, and other requests must not see those before the commit. */
+function bypassCache({ queryResultCache: cache }: DataSource): void {
+  if (!cache) return;
+  const get = cache.getFromCache.bind(cache);
+  const store = cache.storeInCache.bind(cache);
+
+  cache.getFromCache = async (...args) => (current() ? undefined : get(...args));
+  cache.storeInCache = async (...args) => (current() ? undefined : store(...args));
 }
 
 function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void {

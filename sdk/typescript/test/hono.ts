@@ -1,17 +1,17 @@
 // An example of an adapter for a framework with the Fetch standard's Request and Response: Hono.
 
-import { type Reply, Service, type ServiceOptions, TRANSACTION_HEADER } from "concordat/adapter";
+import { type Reply, Service, type ServiceOptions } from "concordat/adapter";
 import type { MiddlewareHandler } from "hono";
 
 const toResponse = ({ body, status, headers }: Reply) => new Response(body, { status, headers });
 
-/** Register it before any middleware that changes the status of a response. */
+/** Register it first: before CORS, authentication, and any middleware that changes the status of a response. */
 export function middleware(options?: ServiceOptions): MiddlewareHandler {
   const service = new Service(options);
 
   return async (c, next) => {
-    const incoming = service.receive(c.req.method, c.req.header(TRANSACTION_HEADER));
-    if (incoming.rejection) return toResponse(incoming.rejection);
+    const incoming = await service.receive(c.req);
+    if (incoming.reply) return toResponse(incoming.reply);
 
     const { signal } = c.req.raw;
     signal.addEventListener("abort", () => incoming.cancel(signal.reason));

@@ -1,11 +1,12 @@
 import type { EventEmitter } from "node:events";
 import { setTimeout as delay } from "node:timers/promises";
 import { messageOf } from "../errors.js";
-import { MAX_TIMEOUT, millis, qualifierOf } from "../names.js";
+import type { HoldSlots } from "../holds/slots.js";
+import { isParticipant, MAX_TIMEOUT, millis, qualifierOf } from "../names.js";
 import type { Request } from "../request.js";
-import { codes, isConflict, isLockTimeout } from "../sql/codes.js";
+import { codes, conflictOf, isDisconnection } from "../sql/codes.js";
 import { type IsolationLevel, isolationIn, isStricter } from "../sql/control.js";
-import type { Statement } from "../sql/statement.js";
+import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
 import type { Dialect } from "../sql/tokens.js";
 import { race, within } from "../time.js";
 import type { LocalTransaction } from "./local-transaction.js";
@@ -19,9 +20,10 @@ const SCHEMA_VERSION = 1;
 export interface Source<Connection extends EventEmitter = EventEmitter> {
   dialect: Dialect;
   participant?: string;
+  slots: HoldSlots;
   acquire(): Promise<Connection>;
   release(connection: Connection, discard: boolean): void;
-  /** Reports whether somebody waits because all connections are in use. */
+  /** Reports whether a request waits because all connections are in use. */
   exhausted(): boolean;
   /** Returns the last column of each row. NULL is "". */
   query(connection: Connection, sql: string): Promise<string[]>;
@@ -43,6 +45,14 @@ export interface Protocol {
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
   /** Returns "prepared", "committed" or "absent". */
   outcome?(): Promise<string>;
+  /** Ends one call of a held branch, so that the next does not inherit its settings. */
+  endCall?(): void;
+  /** Reports whether that call has written, although all its statements looked like reads. */
+  callHasWritten?(): Promise<boolean>;
+  /** Returns the participants, separated by "+", if a level protects reads. The level is a literal or NULL. */
+  protectedReads?(level: string): Promise<string>;
+  /** Returns the name of the database in the cluster. It needs a session outside a transaction. */
+  participant?(): Promise<string>;
   /** Only in PostgreSQL. */
   savepoints?: PostgresSavepoints;
 }
@@ -51,7 +61,7 @@ export interface Protocol {
 export interface PostgresSavepoints {
   /** The settings that stored functions may change with SET LOCAL. */
   readonly hiddenSettings: string[];
-  /** Reports whether anything has written or locked a row since the outermost savepoint. */
+  /** Reports whether anything has written or locked a row in the current local transaction. */
   hasWritten(): Promise<boolean>;
   /** Remembers the values of the local settings, and forgets those of the session settings. */
   saveSettings(local: string[], session: string[]): Promise<void>;
@@ -65,12 +75,12 @@ export interface PostgresSavepoints {
 /** How long one of the library's own steps may take before its connection counts as dead, in ms. */
 const STEP_TIMEOUT = 5000;
 
-/** The one database transaction of a request in one pool. Methods that send SQL need the request's turn. */
+/** The one database transaction of a request or a hold in one pool. Methods that send SQL need the request's turn. */
 export class Branch {
   readonly protocol: Protocol;
-  readonly scheduler = new Scheduler(this);
+  scheduler: Scheduler;
   /** The connections that the application holds. All of them share the one below. */
-  readonly sessions = new Set<Session>();
+  sessions = new Set<Session>();
   connection?: EventEmitter;
   state: "new" | "running" | "prepared" | "ended" = "new";
   receipt = "";
@@ -79,24 +89,80 @@ export class Branch {
   modifiedRows = false;
   /** Why the branch cannot go on. */
   lost?: Error;
+  /** It stays open between calls. */
+  readonly held: boolean;
+  /** The number of calls after its first. Each has a savepoint, which stays open. */
+  depth = 0;
+  /** A statement of the current request has failed, has written, or has looked like a write. */
+  seemsWritten = false;
+  /** Is called once, when the connection has left the branch. */
+  onRelease?: () => void;
 
   #isolation?: IsolationLevel;
-  /** The first local transaction has chosen the level, which may be weaker than the session's default. */
+  /** An earlier local transaction or call has chosen the level, which may be weaker than the session's default. */
   #isolationIsLocal = false;
   /** The session may have state that the application did not mean to leave in the pool. */
   #dirtySession = false;
   /** The application has set a lock timeout of its own, and so expects that error. */
   #ownLockTimeout = false;
+  /** A statement has changed the session in a way that the end of its call cannot undo. */
+  #irreversibleChange = false;
+  #sawWriteStatement = false;
+  /** An earlier call has used it, whose work cannot be repeated without a retry of the run. */
+  #continued = false;
+  #causedFailure = false;
   #deferred: string[] = [];
   #rejectQuery?: (error: unknown) => void;
   #inStatement = false;
 
   constructor(
-    readonly request: Request,
+    public request: Request,
     readonly source: Source,
     protocol: new (branch: Branch) => Protocol,
   ) {
+    this.held = request.hold !== undefined;
+    this.scheduler = new Scheduler(this, request);
     this.protocol = new protocol(this);
+  }
+
+  /** Gives a held branch to its next request. The connections of earlier handlers stay with their ended requests. */
+  passTo(request: Request): void {
+    this.request = request;
+    this.scheduler = new Scheduler(this, request);
+    this.sessions = new Set();
+    this.seemsWritten = false;
+    this.#ownLockTimeout = false;
+    this.#isolationIsLocal = this.#isolation !== undefined && !request.isolation;
+    this.#continued = true;
+  }
+
+  /** Continues a held branch in a later call, behind a savepoint that can undo the call. */
+  beginCall(request: Request): void {
+    if (this.#irreversibleChange) {
+      throw request.fail(
+        "rollback-only",
+        "an earlier call has changed the database session in a way that cannot be undone, so this call would inherit its tenant or role; " +
+          (this.source.dialect === "postgres"
+            ? "give set_config a literal or a parameter as its name and scope"
+            : "pass such values as parameters instead of with SET or USE, or set them once when the pool opens a connection"),
+      );
+    }
+
+    this.passTo(request);
+    this.defer(`SAVEPOINT concordat_call_${++this.depth}`);
+  }
+
+  /** Ends a call of a held branch. Afterwards `seemsWritten` also covers hidden writes. */
+  async endCall(): Promise<void> {
+    await this.ensureRunning(); // the next call's savepoint needs a transaction
+    this.protocol.endCall?.();
+    this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
+  }
+
+  /** Undoes the latest call after the first. If that fails, the branch is lost. */
+  async undoCall(): Promise<void> {
+    const savepoint = `SAVEPOINT concordat_call_${this.depth--}`;
+    await this.sql(`ROLLBACK TO ${savepoint}`, `RELEASE ${savepoint}`).catch(this.#sever);
   }
 
   /**
@@ -105,7 +171,7 @@ export class Branch {
    */
   async connect(mayDeadlock: boolean): Promise<void> {
     const { request, source } = this;
-    const limit = Math.max(millis(request.lockTimeout), 1000);
+    const limit = request.poolTimeout;
     const conflict = new AbortController();
     const timer = setInterval(() => mayDeadlock && source.exhausted() && conflict.abort(), limit);
 
@@ -113,7 +179,7 @@ export class Branch {
       await this.#acquire(MAX_TIMEOUT, AbortSignal.any([request.signal, conflict.signal]));
     } catch (error) {
       if (!conflict.signal.aborted) throw error;
-      throw request.failConflict(true, new Error(`the pool had no free connection for ${limit} ms`));
+      throw request.failConflict("lock-timeout", new Error(`the pool had no free connection for ${limit} ms`));
     } finally {
       clearInterval(timer);
     }
@@ -140,6 +206,9 @@ export class Branch {
 
     if (!discard) connection?.off("error", this.#sever);
     if (connection) this.source.release(connection, discard);
+
+    this.onRelease?.();
+    this.onRelease = undefined;
   }
 
   /** Closes the connection, which rolls back a running branch. */
@@ -151,8 +220,10 @@ export class Branch {
 
   /** Closes the connection if work of the application does not end soon. It needs no turn. */
   interrupt(): void {
+    const { request } = this;
+
     setTimeout(() => {
-      if (!this.#inStatement) return;
+      if (!this.#inStatement || this.request !== request) return;
       this.#sever(this.request.signal.reason);
 
       // MariaDB and MySQL would go on with the statement, and keep its locks.
@@ -228,7 +299,11 @@ export class Branch {
     const { state = "", errno } = codes(cause);
 
     const noSlotToPrepare = state === "53200" && step === "prepare";
-    if (isConflict(cause) || noSlotToPrepare) return request.failConflict(isLockTimeout(cause), cause);
+    const lostHold = this.#continued && isDisconnection(cause) && !request.signal.aborted;
+    const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "other" : conflictOf(cause);
+    this.#causedFailure = state !== "YC001"; // a second call names its participant itself
+    if (conflict) return request.failConflict(conflict, cause);
+
     if (state === "YC001") return request.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
     if (step === "prepare" && ["YC003", "25P02", ""].includes(state)) {
       return request.fail("rollback-only", "the branch was lost before it was prepared", { cause });
@@ -274,15 +349,19 @@ export class Branch {
       this.#isolationIsLocal = false;
       level = await this.#defaultIsolation();
     }
-    if (!level) return;
 
-    if (isStricter(level, await this.isolation())) {
-      throw request.fail(
-        "rollback-only",
-        `a local transaction needs the isolation level ${level}, but the request's first statement has fixed it at ${this.#isolation}; ` +
-          `give the route or the transaction function the option isolation: "${level}"`,
-      );
-    }
+    // The route of a later call may ask for more than the one that has begun the branch.
+    if (request.isolation && (!level || isStricter(request.isolation, level))) level = request.isolation;
+    if (!level || !isStricter(level, await this.isolation())) return;
+
+    const [fixedBy, owner] = this.#continued
+      ? ["an earlier call", "the whole service"]
+      : ["the request's first statement", "the route or the transaction function"];
+    throw request.fail(
+      "rollback-only",
+      `this work needs the isolation level ${level}, but ${fixedBy} has fixed it at ${this.#isolation}; ` +
+        `give ${owner} the option isolation: "${level}"`,
+    );
   }
 
   /** Returns the level with which the branch starts: the stricter of the route's and its first local transaction's. */
@@ -318,9 +397,13 @@ export class Branch {
 
   /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
   async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
-    const { traits, localSettings } = statement;
+    const { traits, localSettings, sessionSettings } = statement;
     await this.step();
 
+    const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
+    this.#irreversibleChange ||= this.source.dialect === "postgres" ? hasUnknownSetting : traits.has("session");
+    this.#sawWriteStatement ||= traits.has("write");
+    this.seemsWritten ||= traits.has("write");
     this.#dirtySession ||= traits.has("session");
     this.#ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
 
@@ -329,8 +412,14 @@ export class Branch {
       this.modifiedRows ||= statement.modifiesRows;
       return result;
     } catch (cause) {
-      const expected = isLockTimeout(cause) && (traits.has("own-wait") || this.#ownLockTimeout);
-      if (isConflict(cause) && !expected) this.request.failConflict(isLockTimeout(cause), cause);
+      this.seemsWritten = true;
+
+      const conflict = conflictOf(cause);
+      const expected = conflict === "lock-timeout" && (traits.has("own-wait") || this.#ownLockTimeout);
+      if (conflict && !expected) {
+        this.#causedFailure = true;
+        this.request.failConflict(conflict, cause);
+      }
 
       const { state, errno } = codes(cause);
       if (state === "YC003" || errno === 1399) {
@@ -345,9 +434,9 @@ export class Branch {
   async endWork(): Promise<void> {
     for (const session of this.sessions) await session.abandonTransaction().catch(() => {}); // sets `lost`
 
-    if (this.lost && !this.request.failure) {
-      this.request.fail("rollback-only", "a branch cannot commit", { cause: this.lost });
-    }
+    if (!this.lost || this.request.failure) return;
+    if (this.#continued) this.request.failConflict("lost-hold", this.lost);
+    else this.request.fail("rollback-only", "a branch cannot commit", { cause: this.lost });
   }
 
   /** Prepares the branch, or ends it if it only read. A watched branch is prepared in any case. */
@@ -361,9 +450,11 @@ export class Branch {
       throw this.#explain(error, "prepare");
     }
 
-    // Whoever has released a connection has left it as intended. Whoever still holds one can no longer reset it.
-    this.#dirtySession = [...this.sessions].some((session) => session.changedState);
+    // The application has left a released connection as it intended, but can no longer reset one that it still has.
+    // In a hold, the reset may have been part of a call that was undone.
+    if (!this.held) this.#dirtySession = [...this.sessions].some((session) => session.changedState);
     await this.#cleanUp();
+    if (this.state === "ended") await this.#noteProtectedReads();
 
     // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
     if (this.state === "ended") this.#release();
@@ -378,12 +469,37 @@ export class Branch {
     }
   }
 
+  /** Tells the run that reads have ended whose isolation level promises no lost updates, so that it refuses a write. */
+  async #noteProtectedReads(): Promise<void> {
+    const { request } = this;
+    const level = this.#isolation;
+    const mayBeProtected = !level || isStricter(level, "read committed");
+    const writeMayFollow = request.role === "service" && !this.held && !request.failure;
+    if (!mayBeProtected || !writeMayFollow || request.independent) return;
+
+    try {
+      const list = (await this.protocol.protectedReads?.(level ? `'${level}'` : "NULL")) ?? "";
+      for (const participant of list.split("+").filter(isParticipant)) request.protectedReads.add(participant);
+    } catch (cause) {
+      request.fail("rollback-only", "cannot learn the isolation level of the request's reads", { cause });
+      this.#sever(cause);
+    }
+  }
+
+  async #noteFailedParticipant(): Promise<void> {
+    const name = this.source.participant ?? (await this.protocol.participant?.().catch(() => ""));
+    if (name && isParticipant(name)) this.request.failedParticipant ??= name;
+  }
+
   /** Rolls back unless the branch is prepared, and returns the connection. */
   async close(): Promise<void> {
     if (this.state === "running") {
       this.state = "ended";
       this.#deferred = [];
       await this.protocol.rollBack().then(() => this.#cleanUp(), this.#sever);
+
+      if (!this.#sawWriteStatement && !this.lost) await this.#noteProtectedReads();
+      if (this.#causedFailure) await this.#noteFailedParticipant();
     }
     this.#release();
   }

@@ -1,3 +1,5 @@
+import { participantOf } from "../names.js";
+import type { Request } from "../request.js";
 import type { IsolationLevel } from "../sql/control.js";
 import type { Statement } from "../sql/statement.js";
 import type { Branch, Protocol, Source } from "./branch.js";
@@ -11,6 +13,8 @@ export class MysqlProtocol implements Protocol {
   #looksLikeWriter = false;
   /** The write counters before the first statement. A SELECT can write through a stored function. */
   #counters?: string;
+  /** The same for each call of a held branch. */
+  readonly #callCounters = new WeakMap<Request, string>();
   /** A plain read may have fixed the snapshot. */
   #hasRead = false;
   /** The transactions that needed a new snapshot and got none, and whether each has made a locking read since. */
@@ -53,13 +57,27 @@ export class MysqlProtocol implements Protocol {
       throw this.branch.request.fail(
         "rollback-only",
         "a read after a lock would use the snapshot of an earlier local transaction, and miss what was committed before the lock; " +
-          'give the route or the transaction function the option isolation: "read committed"',
+          `give ${this.branch.held ? "the whole service" : "the route or the transaction function"} the option isolation: "read committed"`,
       );
     }
 
     this.#hasRead ||= !writes;
     this.#looksLikeWriter ||= writes;
-    if (!this.#looksLikeWriter) this.#counters ??= await this.branch.writeCounters();
+    if (!writes) await this.#saveCounters();
+  }
+
+  async #saveCounters(): Promise<void> {
+    const { branch } = this;
+    if (branch.seemsWritten || this.#callCounters.has(branch.request)) return;
+
+    const counters = await branch.writeCounters();
+    this.#callCounters.set(branch.request, counters);
+    this.#counters ??= counters;
+  }
+
+  async callHasWritten(): Promise<boolean> {
+    const before = this.#callCounters.get(this.branch.request);
+    return before !== undefined && before !== (await this.branch.writeCounters());
   }
 
   /**
@@ -70,7 +88,8 @@ export class MysqlProtocol implements Protocol {
     const { branch } = this;
     if ((await branch.isolation()) !== "repeatable read") return;
 
-    if (alone && (await this.#onlyRead())) {
+    // The reads of an earlier call must keep their snapshot: the caller relies on one transaction.
+    if (alone && branch.depth === 0 && (await this.#onlyRead())) {
       await branch.step(`XA END ${this.#xid}`, `XA ROLLBACK ${this.#xid}`);
       await this.#start(branch.chooseIsolation(transaction.mode.isolation));
     } else {
@@ -108,6 +127,14 @@ export class MysqlProtocol implements Protocol {
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
     await this.branch.sql(`XA ${verb} ${this.#xid}`);
+  }
+
+  protectedReads(level: string): Promise<string> {
+    return this.branch.sql(`CALL concordat_protected_reads(${level})`);
+  }
+
+  async participant(): Promise<string> {
+    return participantOf(this.branch.receipt);
   }
 
   outcome(): Promise<string> {

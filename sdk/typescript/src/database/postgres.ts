@@ -10,6 +10,7 @@ const FUNCTION_TRAITS_AGE = 10_000;
 const functionTraits = new WeakMap<Source, { words: string[]; at: number }>();
 /** The last receipt that the database has named. Later branches copy its participant and owner. */
 const lastReceipts = new WeakMap<Source, string>();
+const participants = new WeakMap<Source, string>();
 
 /** A branch as a prepared transaction of PostgreSQL. The agent creates the routines in the schema concordat. */
 export class PostgresProtocol implements Protocol, PostgresSavepoints {
@@ -20,6 +21,9 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   #mustPrepareFunctions: string[] = [];
   #unknownScopeFunctions: string[] = [];
   #mustPrepare = false;
+  /** The settings that stored functions may change for the session. */
+  #hiddenSessionSettings: string[] = [];
+  #savedSettings = false;
 
   constructor(private readonly branch: Branch) {}
 
@@ -33,6 +37,9 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
       isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN",
       `CALL concordat.begin_branch(${this.branch.beginArguments})`,
     );
+
+    if (this.branch.held && this.#hiddenSessionSettings.length > 0)
+      await this.saveSettings([], this.#hiddenSessionSettings);
   }
 
   /** Learns what stored functions do that the text of a calling statement does not show. */
@@ -47,6 +54,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     const names = (prefix: string) =>
       known.words.filter((word) => word.startsWith(prefix)).map((word) => word.slice(prefix.length));
     this.hiddenSettings = names("local-setting:");
+    this.#hiddenSessionSettings = names("session-setting:");
     this.#lockingFunctions = names("session-lock:");
     this.#mustPrepareFunctions = names("must-prepare:");
     this.#unknownScopeFunctions = names("unknown-scope:");
@@ -117,12 +125,36 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     return this.branch.sql(`SELECT concordat.branch_outcome(${this.#name})`);
   }
 
-  async hasWritten(): Promise<boolean> {
+  protectedReads(level: string): Promise<string> {
+    return this.branch.sql(`SELECT concordat.protected_reads(${level})`);
+  }
+
+  async participant(): Promise<string> {
+    const { branch } = this;
+    const name = participants.get(branch.source) || (await branch.sql("SELECT min(name) FROM concordat.participant"));
+    participants.set(branch.source, name);
+    return name;
+  }
+
+  endCall(): void {
+    if (this.#savedSettings) this.branch.defer("CALL concordat.end_call()");
+  }
+
+  callHasWritten(): Promise<boolean> {
+    return this.#hasWrittenAt(this.branch.depth);
+  }
+
+  hasWritten(): Promise<boolean> {
+    return this.#hasWrittenAt(this.branch.depth + 1);
+  }
+
+  async #hasWrittenAt(depth: number): Promise<boolean> {
     // As text, because the application may have its own parser for booleans.
-    return (await this.branch.step("SELECT concordat.savepoint_has_written()::text")) === "true";
+    return (await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::text`)) === "true";
   }
 
   async saveSettings(local: string[], session: string[]): Promise<void> {
+    this.#savedSettings = true;
     this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
   }
 

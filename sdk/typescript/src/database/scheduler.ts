@@ -8,6 +8,7 @@
 // Beside one that has written, only a read can run; anything else fails the run.
 
 import { Mutex } from "../mutex.js";
+import type { Request } from "../request.js";
 import { codes } from "../sql/codes.js";
 import { isStricter } from "../sql/control.js";
 import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
@@ -20,6 +21,8 @@ const PATIENCE = {
   minimum: 1,
   /** For a single read beside a writer. That is common, and the writer holds locks meanwhile. */
   read: 100,
+  /** For code that the writer has started. That is usually the writer itself, but may be a background task. */
+  descendant: 100,
   /** For any other statement beside a writer. */
   maximum: 1000,
 };
@@ -39,6 +42,8 @@ export interface Job<T = unknown> {
   statement: Statement;
   /** The transactions that its sender is known to be inside. They are probably waiting for it. */
   inside: readonly LocalTransaction[];
+  /** The transactions in which its sender's chain of awaits and callbacks has started. */
+  ancestors: readonly LocalTransaction[];
   /** Is called when the statement's turn has come, and may refuse it. */
   admit(): void;
   query(): Promise<T>;
@@ -61,7 +66,10 @@ export class Scheduler {
   readonly #otherStatements = new Mutex();
   readonly #sleepers = new Set<() => void>();
 
-  constructor(private readonly branch: Branch) {}
+  constructor(
+    private readonly branch: Branch,
+    private readonly request: Request,
+  ) {}
 
   get #postgres() {
     return this.branch.protocol.savepoints;
@@ -81,13 +89,14 @@ export class Scheduler {
   }
 
   async #runWhenPossible<T>(job: Job<T>): Promise<T> {
-    const { branch } = this;
-    const { request } = branch;
+    const { branch, request } = this;
     let waited = 0;
     let progress = request.progress;
 
     // Progress is counted and not timed, so that a slow machine does not make a busy transaction look idle.
     const attempt = () => {
+      request.check(); // a held branch may be serving the next call by now
+
       const idle = progress === request.progress && request.calls === 0 && request.ownership.delivering === 0;
       const idleFor = idle ? waited : 0;
       progress = request.progress;
@@ -120,7 +129,6 @@ export class Scheduler {
   async #attempt<T>(job: Job<T>, idleFor: number): Promise<{ result: T } | { wait: number }> {
     const { branch } = this;
     const { transaction } = job.scope;
-    branch.request.check();
 
     const isolation = job.statement.isolation ?? transaction.mode.isolation;
     await branch.ensureRunning(isolation ?? (transaction.singleStatement ? undefined : "default"));
@@ -137,25 +145,28 @@ export class Scheduler {
       await branch.protocol.beforeStatement?.(job.statement, transaction, this.#started.size === 1);
       return { result: await (other ? this.#runBeside(other, job) : this.#runAsCurrent(job)) };
     } finally {
-      branch.request.progress++;
+      this.request.progress++;
       if (transaction.singleStatement) await this.commit(job.scope);
     }
   }
 
   #patience(job: Job): number {
     if (this.#comesFromCurrent(job)) return PATIENCE.minimum;
-    if (!canRunBeside(job)) return PATIENCE.maximum;
+
+    const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.#current);
+    const longest = descendsFromCurrent ? PATIENCE.descendant : PATIENCE.maximum;
+    if (!canRunBeside(job)) return longest;
     if (this.#readsBesideWriters) return PATIENCE.minimum;
 
     // A transaction that reads now may write later, which is safe only if it has waited.
     const { singleStatement, mode } = job.scope.transaction;
-    return singleStatement || mode.readOnly ? PATIENCE.read : PATIENCE.maximum;
+    return singleStatement || mode.readOnly ? PATIENCE.read : longest;
   }
 
   /** Records a statement of a transaction, unless it would see what it must not. */
   #start(transaction: LocalTransaction): void {
     if (this.#withUnknownSetting && this.#withUnknownSetting !== transaction) {
-      throw this.branch.request.fail(
+      throw this.request.fail(
         "rollback-only",
         "another local transaction has changed a setting that cannot be restored, so this statement would inherit it; " +
           "give set_config a literal or a parameter as its name and scope, and use one scope for a setting in each statement",
@@ -218,11 +229,15 @@ export class Scheduler {
   async #saveSettings(transaction: LocalTransaction, { localSettings, sessionSettings }: Statement): Promise<void> {
     const local = [...localSettings, ...(this.#postgres?.hiddenSettings ?? [])];
     transaction.savedSettings ||= local.length > 0;
-    if (!transaction.savedSettings || local.length + sessionSettings.length === 0) return;
+
+    // In a hold, even the settings of the session must end with their call.
+    const mustSave = transaction.savedSettings || this.branch.held;
+    if (!mustSave || local.length + sessionSettings.length === 0) return;
 
     const isKnown = (name: string) => name !== UNKNOWN_SETTING;
     const hasBothScopes = localSettings.some((name) => sessionSettings.includes(name));
-    if (hasBothScopes || ![...local, ...sessionSettings].every(isKnown)) this.#withUnknownSetting = transaction;
+    const cannotRestore = hasBothScopes || ![...local, ...sessionSettings].every(isKnown);
+    if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
 
     await this.#postgres?.saveSettings(local.filter(isKnown), sessionSettings.filter(isKnown));
   }
@@ -257,7 +272,7 @@ export class Scheduler {
   #vacate(): void {
     if (this.#savepoints.length > 0) this.#releaseSavepoints(0);
     this.#current = undefined;
-    this.branch.request.progress++;
+    this.request.progress++;
     for (const wake of this.#sleepers) wake();
   }
 
@@ -307,12 +322,12 @@ export class Scheduler {
   }
 
   #failOverlap(problem: string): Error {
-    return this.branch.request.fail("rollback-only", overlapMessage(problem));
+    return this.request.fail("rollback-only", overlapMessage(problem));
   }
 
   /** The whole branch will be rolled back, and its connection may accept no statement. */
   get #doomed(): boolean {
-    return Boolean(this.branch.lost || this.branch.request.failure) || this.branch.state !== "running";
+    return Boolean(this.branch.lost || this.request.failure) || this.branch.state !== "running";
   }
 
   /** Ends a scope and keeps its work. It needs the request's turn. */
@@ -341,7 +356,7 @@ export class Scheduler {
     if (!matters || !(await this.hasWritten(transaction))) return;
 
     if (mustNotWrite) {
-      throw this.branch.request.fail("rollback-only", "a read-only local transaction has written; remove READ ONLY");
+      throw this.request.fail("rollback-only", "a read-only local transaction has written; remove READ ONLY");
     }
     if (transaction.stale) {
       throw this.#failOverlap(
@@ -368,7 +383,7 @@ export class Scheduler {
     if (index < 0) return;
 
     if (scope.seenByReader) {
-      branch.request.forbidSuccess(overlapMessage("one was rolled back after another could read its writes"));
+      this.request.forbidSuccess(overlapMessage("one was rolled back after another could read its writes"));
     }
     try {
       if (!this.#doomed) await branch.step(`ROLLBACK TO SAVEPOINT concordat_${index}`);

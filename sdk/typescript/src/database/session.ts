@@ -1,15 +1,18 @@
 import { current, isLocal } from "../context.js";
+import type { Values } from "../drivers/values.js";
 import { Mutex } from "../mutex.js";
+import type { Request } from "../request.js";
 import { codes, databaseError } from "../sql/codes.js";
 import type { Control, Mode } from "../sql/control.js";
 import { Statement } from "../sql/statement.js";
 import type { Branch } from "./branch.js";
 import { LocalTransaction, Scope } from "./local-transaction.js";
+import type { Job } from "./scheduler.js";
 
 /** A statement as a driver passes it on. */
 export interface Query<T> {
   text: string;
-  parameters?: unknown[];
+  values: Values<unknown>;
   /** Sends it on the branch's connection. */
   send(): Promise<T>;
   /** Returns the driver's result for a command such as BEGIN, which is not sent. */
@@ -30,16 +33,20 @@ export class Session {
   /** An application may send several statements without awaiting each. */
   readonly #order = new Mutex();
   readonly #postgres: boolean;
+  /** A held branch passes to later requests, which this connection must not reach. */
+  readonly #request: Request;
   #released = false;
 
   constructor(private readonly branch: Branch) {
+    this.#request = branch.request;
     this.#postgres = branch.source.dialect === "postgres";
     this.hasForeignState = [...branch.sessions].some((other) => other.changedState);
     branch.sessions.add(this);
   }
 
   async execute<T>(query: Query<T>): Promise<T> {
-    const { request, source } = this.branch;
+    const request = this.#request;
+    const { source } = this.branch;
     const caller = current();
     if (caller && caller !== request) {
       const message = "a statement used a connection of another request; take the connection inside this request";
@@ -52,9 +59,9 @@ export class Session {
       throw request.fail("rollback-only", message);
     }
 
-    const statement = new Statement(query.text, source.dialect, query.parameters);
+    const statement = new Statement(query.text, source.dialect, [query.values.copy].flat());
     const { control } = statement;
-    const inside = request.ownership.known;
+    const { known: inside, ancestors } = request.ownership;
 
     const result = this.#order.run(async () => {
       // The whole branch is rolled back anyway, and an error here would hide the cause.
@@ -66,7 +73,9 @@ export class Session {
         const message = "current transaction is aborted, commands ignored until end of transaction block";
         throw databaseError(message, { code: "25P02", severity: "ERROR" });
       }
-      return control ? query.reply(await this.#control(control, query.text)) : this.#run(statement, query, inside);
+      return control
+        ? query.reply(await this.#control(control, query.text))
+        : this.#run(statement, query, { inside, ancestors });
     });
 
     const resume = () => {
@@ -76,23 +85,34 @@ export class Session {
     return request.track(result.finally(resume));
   }
 
-  async #run<T>(statement: Statement, { send }: Query<T>, inside: readonly LocalTransaction[]): Promise<T> {
+  async #run<T>(
+    statement: Statement,
+    { send, values }: Query<T>,
+    sender: Pick<Job, "inside" | "ancestors">,
+  ): Promise<T> {
     const { branch } = this;
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement, scope);
 
     // Knex asks this before its first transaction, which must still be able to choose the isolation level.
     if (statement.text === "select version();" && branch.state === "new") {
-      return branch.request.inTurn(() => branch.interruptible(() => branch.send(send)));
+      return this.#request.inTurn(() => branch.interruptible(() => branch.send(send)));
     }
 
     const query = async () => {
+      if (values.changed) {
+        throw this.#request.fail(
+          "rollback-only",
+          "an object among the parameters of a statement was changed before the statement was sent; await the statement first, or give it a copy",
+        );
+      }
+
       const result = await send();
       if (statement.traits.has("session")) this.#noteChangedState();
       return result;
     };
     try {
-      return await branch.scheduler.run({ scope, statement, query, inside, admit: () => this.#admit() });
+      return await branch.scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit() });
     } catch (error) {
       if (this.#postgres && codes(error).state) scope.failed = true;
       throw error;
@@ -100,7 +120,7 @@ export class Session {
   }
 
   #checkAllowed({ text, traits, modifiesRows }: Statement, scope: Scope): void {
-    const { request } = this.branch;
+    const request = this.#request;
     if (traits.has("control")) throw this.#failControl(text);
     if (traits.has("session-lock")) throw request.failSessionLock();
     if (traits.has("notify")) {
@@ -116,7 +136,7 @@ export class Session {
   }
 
   #failControl(text: string): Error {
-    return this.branch.request.fail(
+    return this.#request.fail(
       "rollback-only",
       `"${text.slice(0, 60)}" was not sent, because it would begin or end a transaction inside the branch, or remove its guards; ` +
         "take a connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a statement of its own; reset settings and close cursors by name",
@@ -125,7 +145,7 @@ export class Session {
 
   #admit(): void {
     if (this.hasForeignState) {
-      throw this.branch.request.fail(
+      throw this.#request.fail(
         "rollback-only",
         "connections of one request overlap: they share a session, and another one has changed its state, such as the schema or the role; " +
           "use them one after the other, and reset the state before you release each, or use only one",
@@ -135,7 +155,7 @@ export class Session {
   }
 
   #noteOverlap(): void {
-    for (const other of this.branch.request.openScopes) {
+    for (const other of this.#request.openScopes) {
       if (other === this.scope) continue;
       other.transaction.overlapped = true;
       if (this.scope) this.scope.transaction.overlapped = true;
@@ -156,7 +176,7 @@ export class Session {
   /** Does what the database would do, and returns the command tag. */
   async #control({ command, savepoint, mode }: Control, text: string): Promise<string> {
     const { scope } = this;
-    this.branch.request.progress++;
+    this.#request.progress++;
 
     if (command === "BEGIN") {
       // Inside a transaction, PostgreSQL ignores BEGIN. MariaDB and MySQL commit first.
@@ -179,7 +199,7 @@ export class Session {
     const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
     if (!target) {
       const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
-      throw this.branch.request.fail("rollback-only", message);
+      throw this.#request.fail("rollback-only", message);
     }
 
     // PostgreSQL turns the COMMIT of a failed transaction into a rollback. A savepoint survives a rollback to it.
@@ -192,12 +212,13 @@ export class Session {
   #end(scope: Scope, how: "commit" | "rollBack"): Promise<void> {
     const { branch } = this;
     this.scope = scope.parent;
-    return branch.request.inTurn(() => branch.interruptible(() => branch.scheduler[how](scope)));
+    return this.#request.inTurn(() => branch.interruptible(() => branch.scheduler[how](scope)));
   }
 
   /** Rolls back a transaction that the application has left open. It needs the request's turn. */
   async abandonTransaction(): Promise<void> {
-    const { request, scheduler } = this.branch;
+    const request = this.#request;
+    const { scheduler } = this.branch;
     const transaction = this.scope?.transaction;
     this.scope = undefined;
     if (!transaction || request.failure) return;
@@ -219,15 +240,15 @@ export class Session {
 
     // The shared session cannot be closed yet. Its state stays foreign to later connections, and is kept from the pool.
     const leave = () => (discard && this.changedState) || branch.sessions.delete(this);
-    if (!this.scope && !branch.request.ended) leave();
+    if (!this.scope && !this.#request.ended) leave();
 
     const ended = this.#order.run(async () => {
-      if (branch.request.ended) return;
+      if (this.#request.ended) return;
 
       if (this.scope && discard) await this.#end(this.scope.transaction.root, "rollBack");
-      if (this.scope) await branch.request.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
+      if (this.scope) await this.#request.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
       leave();
     });
-    branch.request.track(ended).catch(() => {}); // the branch is then lost, which fails the request
+    this.#request.track(ended).catch(() => {}); // the branch is then lost, which fails the request
   }
 }

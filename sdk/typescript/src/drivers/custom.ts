@@ -7,10 +7,12 @@ import { type Driver, type JoinedPool, join, type PoolOptions } from "./pool.js"
 export interface CustomPool<Connection> {
   /** The module `pg` or `mysql2` that the ORM has loaded. The connections of `mysql2/promise` do not work. */
   driver: object;
+  /** The most connections that it opens, or Infinity. Holds may take three quarters of them. */
+  size: number;
   acquire(): Promise<Connection>;
   /** With discard, it must close the connection at once, also during a statement. */
   release(connection: Connection, discard: boolean): void;
-  /** Reports whether somebody waits because all connections are in use. */
+  /** Reports whether a request waits because all connections are in use. */
   exhausted(): boolean;
 }
 

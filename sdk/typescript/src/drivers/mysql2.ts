@@ -7,16 +7,8 @@ import { bind } from "../context.js";
 import { unsupportedVersion } from "../errors.js";
 import { globals, markWrapped } from "../globals.js";
 import { keepContext, refuseEscapes } from "./instrument.js";
-import {
-  type Callback,
-  callBack,
-  checkNotReplaced,
-  closeAfterCallbacks,
-  type Driver,
-  join,
-  type PoolOptions,
-} from "./pool.js";
-import { copyValues } from "./values.js";
+import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
+import { Values } from "./values.js";
 
 /** A query of mysql2, with its private parts. A pool passes one to its connection instead of the arguments. */
 interface Command extends EventEmitter {
@@ -84,9 +76,11 @@ export const mysql2Driver: Driver<mysql.Connection> = {
       (method: "query" | "execute") =>
       (...args: unknown[]) => {
         const command = commandOf(connection.constructor as unknown as ConnectionClass, args, connection.config);
-        const options = { ...command._queryOptions, values: copyValues(command._queryOptions.values) };
+        const values = new Values(command._queryOptions.values);
+        const options = { ...command._queryOptions, values: values.copy };
         const result = session.execute({
           text: command.sql,
+          values,
           send: () => send(connection, method, options),
           reply: (): Result => [{ ...OK }],
         });
@@ -154,6 +148,7 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
     mysql2Driver,
     {
       events: pool,
+      size: pool.config.connectionLimit,
       acquire: promisify(getConnection) as () => Promise<mysql.PoolConnection>,
       release: (connection, discard) => (discard ? connection.destroy() : connection.release()),
       exhausted: () => waiters.length > 0,
@@ -171,6 +166,6 @@ export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
       if (!joined.release(connection, pool.config.resetOnRelease)) releaseConnection(connection);
     },
   });
-  closeAfterCallbacks(pool, "end");
+  drainBefore(pool, "end", joined.drain);
   markWrapped(pool);
 }

@@ -3,17 +3,8 @@
 import type { Client, Pool, PoolClient, QueryResult } from "pg";
 import { globals, markWrapped } from "../globals.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
-import {
-  type Callback,
-  callBack,
-  checkNotReplaced,
-  closeAfterCallbacks,
-  type Driver,
-  join,
-  type PoolOptions,
-  tolerateRollback,
-} from "./pool.js";
-import { copyValues } from "./values.js";
+import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
+import { Values } from "./values.js";
 
 /** The first argument of `query`. A string has none of these. */
 type Config = { values?: unknown[]; callback?: Callback; submit?: unknown } | undefined;
@@ -39,7 +30,7 @@ export const pgDriver: Driver<Client> = {
   },
 
   methods(session, client) {
-    const methods = {
+    return {
       query(...args: unknown[]) {
         const [config] = args;
         if (isCursor(config)) {
@@ -48,7 +39,7 @@ export const pgDriver: Driver<Client> = {
 
         const text = textOf(config);
         const given = typeof args[1] === "function" ? undefined : (args[1] as unknown[] | undefined);
-        const values = copyValues(given ?? (config as Config)?.values);
+        const values = new Values(given ?? (config as Config)?.values);
 
         // It inherits the other options, some of which may be getters.
         const withoutCallback = Object.create(typeof config === "string" ? {} : (config as object), {
@@ -59,8 +50,8 @@ export const pgDriver: Driver<Client> = {
 
         const result = session.execute({
           text,
-          parameters: values ?? [],
-          send: () => client.query(withoutCallback, values),
+          values,
+          send: () => client.query(withoutCallback, values.copy),
           reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
         });
         return deliver(result, args);
@@ -75,8 +66,6 @@ export const pgDriver: Driver<Client> = {
       release: (discard?: unknown) => session.release(Boolean(discard)),
       end: (...args: unknown[]) => deliver(Promise.resolve(session.release(true)), args),
     };
-    tolerateRollback(methods, "query");
-    return methods;
   },
 };
 
@@ -101,6 +90,7 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
     pgDriver,
     {
       events: pool,
+      size: pool.options.max,
       acquire: connect,
       release: (client, discard) => client.release(discard),
       exhausted: () => pool.waitingCount > 0,
@@ -120,7 +110,6 @@ export function wrapPgPool(pool: Pool, options: PoolOptions): void {
       return undefined;
     },
   });
-  tolerateRollback(pool, "query");
-  closeAfterCallbacks(pool, "end");
+  drainBefore(pool, "end", joined.drain);
   markWrapped(pool);
 }

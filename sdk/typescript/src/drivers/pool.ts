@@ -1,11 +1,12 @@
 // What the wrappers of all pools share.
 
 import { EventEmitter } from "node:events";
-import { context, current, outside, waitForCallbacks } from "../context.js";
+import { context, outside, waitForCallbacks } from "../context.js";
 import type { Branch, Source } from "../database/branch.js";
 import { Session } from "../database/session.js";
 import { ConcordatError } from "../errors.js";
 import { globals } from "../globals.js";
+import { HoldSlots } from "../holds/slots.js";
 import { isParticipant } from "../names.js";
 
 export interface PoolOptions {
@@ -33,13 +34,18 @@ export interface JoinedPool<Connection> {
   acquire(): Promise<Connection> | undefined;
   /** Releases a stand-in, with discard as if it were closed. For any other connection it returns false. */
   release(connection: Connection, discard?: boolean): boolean;
+  /**
+   * Await this before the pool closes. It rolls back the holds that have one of its connections, and waits for the
+   * callbacks of `afterCommit`, which need the pool to learn their outcome. It returns undefined if there are none.
+   */
+  drain(): Promise<void> | undefined;
 }
 
 export type Callback = (error: unknown, ...results: unknown[]) => void;
 
 export function join<Connection extends EventEmitter>(
   driver: Driver<Connection>,
-  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted"> & { events?: EventEmitter },
+  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted"> & { size?: number; events?: EventEmitter },
   { participant, strict }: PoolOptions,
 ): JoinedPool<Connection> {
   if (participant !== undefined && !isParticipant(participant)) {
@@ -49,6 +55,7 @@ export function join<Connection extends EventEmitter>(
   const source: Source<Connection> = {
     ...driver,
     participant,
+    slots: new HoldSlots(pool),
     acquire: () => outside(() => pool.acquire()),
     release: (connection, discard) => outside(() => pool.release(connection, discard)),
     exhausted: () => pool.exhausted(),
@@ -65,7 +72,7 @@ export function join<Connection extends EventEmitter>(
     if (listeners?.sendStatements && checkedOut.has(branch)) {
       throw branch.request.fail(
         "rollback-only",
-        "a listener of the pool's event acquire or release sends statements, but a transaction takes its connection only once; " +
+        "a listener of the pool's event acquire or release sends statements, but all work of a transaction shares one session, which is taken only once; " +
           "send them yourself after you take a connection, or once when the pool opens it",
       );
     }
@@ -93,6 +100,12 @@ export function join<Connection extends EventEmitter>(
     release(connection, discard) {
       sessions.get(connection)?.release(discard);
       return sessions.has(connection);
+    },
+
+    drain() {
+      const holds = [...source.slots.holds];
+      if (holds.length + globals.pendingCallbacks.size === 0) return undefined;
+      return Promise.all(holds.map((hold) => hold.drop())).then(waitForCallbacks);
     },
   };
 }
@@ -122,32 +135,11 @@ export function checkNotReplaced(pool: object, method: string): void {
   );
 }
 
-/** Makes the method that closes a pool wait for the afterCommit callbacks, which need it to learn their outcome. */
-export function closeAfterCallbacks(pool: object, method: string): void {
+/** Makes the method that closes a pool wait for `drain` first. */
+export function drainBefore(pool: object, method: string, drain: () => Promise<void> | undefined): void {
   const close = Reflect.get(pool, method);
   Reflect.set(pool, method, function (this: unknown, ...args: unknown[]) {
-    if (globals.pendingCallbacks.size === 0) return close.apply(this, args);
-    return waitForCallbacks().then(() => close.apply(this, args));
-  });
-}
-
-/**
- * Keeps a query that nobody awaits from ending the process, as an unhandled rejection, when its run is rolled back.
- * The caller learns of that anyway, and whoever awaits the query still gets the error.
- */
-export function tolerateRollback(target: object, method: string): void {
-  const own = Object.hasOwn(target, method) ? Reflect.get(target, method) : undefined;
-
-  Reflect.set(target, method, function (this: unknown, ...args: unknown[]) {
-    const request = current();
-    const result = (own ?? Object.getPrototypeOf(target)[method]).apply(this, args);
-    if (!request || !(result instanceof Promise)) return result;
-
-    const observed: Promise<unknown> = result.catch((error) => {
-      if (request.failure || request.signal.aborted) observed.catch(() => {});
-      throw error;
-    });
-    return observed;
+    return drain()?.then(() => close.apply(this, args)) ?? close.apply(this, args);
   });
 }
 

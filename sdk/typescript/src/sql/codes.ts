@@ -1,5 +1,7 @@
 // The error codes of the databases, as pg and mysql2 report them.
 
+import type { ConflictKind } from "../errors.js";
+
 interface DriverError {
   severity?: string;
   code?: string;
@@ -13,17 +15,28 @@ export function codes(error: unknown): { state?: string; errno?: number } {
   return sqlState ? { state: sqlState, errno } : { state: severity && code };
 }
 
-export function isLockTimeout(error: unknown): boolean {
-  const { state, errno } = codes(error);
-  return state === "55P03" || errno === 1205 || errno === 3572;
+/** By the number of MariaDB and MySQL, or else by PostgreSQL's SQLSTATE. */
+const CONFLICTS: Record<string, ConflictKind> = {
+  "55P03": "lock-timeout",
+  "40P01": "deadlock",
+  "40001": "serialization",
+  1205: "lock-timeout",
+  3572: "lock-timeout",
+  1213: "deadlock",
+  1614: "deadlock",
+  1020: "serialization",
+  1613: "other",
+};
+
+export function conflictOf(error: unknown): ConflictKind | undefined {
+  const { state = "", errno } = codes(error);
+  return CONFLICTS[errno ?? state];
 }
 
-/** Reports a lock timeout, a deadlock or a serialization failure. */
-export function isConflict(error: unknown): boolean {
-  if (isLockTimeout(error)) return true;
-
-  const { state = "", errno } = codes(error);
-  return errno ? [1020, 1213, 1613, 1614].includes(errno) : ["40P01", "40001"].includes(state);
+/** Reports whether the connection has broken, or the database has ended its session. */
+export function isDisconnection(error: unknown): boolean {
+  const { state, errno = 0 } = codes(error);
+  return !state || /^(08|57P|25P03)/.test(state) || [1317, 1927, 4031].includes(errno);
 }
 
 /** Returns the error that the database would have sent, for a rule that the library enforces in its place. */

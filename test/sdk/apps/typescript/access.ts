@@ -1,7 +1,7 @@
 // The database accesses. Each is written as its own documentation shows it, apart from `wrap`.
 
 import { promisify } from "node:util";
-import { local, type PoolOptions, waitForCallbacks } from "concordat";
+import { type IsolationLevel, local, type PoolOptions } from "concordat";
 import { wrap as wrapMysql } from "concordat/mysql2";
 import { wrap as wrapPg } from "concordat/pg";
 import newKnex from "knex"; // every variant needs it, and loading it later would stall the other requests
@@ -20,6 +20,17 @@ export interface Config {
   participant: string;
 }
 
+interface Mode {
+  level?: IsolationLevel;
+  readOnly?: boolean;
+}
+
+/** For an ORM without an option for read-only transactions. */
+export async function declared(tx: Db, { readOnly }: Mode): Promise<Db> {
+  if (readOnly) await tx.exec("SET TRANSACTION READ ONLY");
+  return tx;
+}
+
 /** A pool, or a local transaction. */
 export interface Db {
   add(row: number, n: number): PromiseLike<unknown>;
@@ -28,7 +39,7 @@ export interface Db {
   exec(sql: string): PromiseLike<unknown>;
   query(sql: string): PromiseLike<unknown[]>;
   /** Commits unless work throws. */
-  begin(serializable: boolean, work: (tx: Db) => Promise<void>): PromiseLike<unknown>;
+  begin(mode: Mode, work: (tx: Db) => Promise<void>): PromiseLike<unknown>;
   /** The ORM's own hook, in a transaction. */
   afterCommit?(callback: () => Promise<void>): void;
 }
@@ -76,13 +87,14 @@ function byHand(postgres: boolean, send: Send, take: Take, depth = 0): Db {
       column(await send(`SELECT balance FROM accounts WHERE id = ${one}${lock ? " FOR UPDATE" : ""}`, [row]))[0],
     exec: (sql) => send(sql).then(affected),
     query: (sql) => send(sql).then(column),
-    async begin(serializable, work) {
+    async begin(mode, work) {
       const { send, release } = await take();
-      const level = serializable ? " ISOLATION LEVEL SERIALIZABLE" : "";
+      const level = mode.level ? ` ISOLATION LEVEL ${mode.level}` : "";
+      const begin = mode.readOnly ? "START TRANSACTION READ ONLY" : "BEGIN";
       let open = false;
       try {
         if (level && !postgres) await send(`SET TRANSACTION${level}`);
-        await send(depth ? `SAVEPOINT s${depth}` : `BEGIN${postgres ? level : ""}`);
+        await send(depth ? `SAVEPOINT s${depth}` : `${begin}${postgres ? level : ""}`);
         open = true;
         await work(byHand(postgres, send, async () => ({ send, release() {} }), depth + 1));
         await send(depth ? `RELEASE SAVEPOINT s${depth}` : "COMMIT");
@@ -171,7 +183,10 @@ const callbacks: Open = async (config, options) => {
 
 const drizzle: Open = async (config, options) => {
   const { eq, sql } = await import("drizzle-orm");
-  const level = (serializable: boolean) => (serializable ? ({ isolationLevel: "serializable" } as const) : undefined);
+  const configOf = ({ level, readOnly }: Mode) =>
+    level || readOnly
+      ? { isolationLevel: level, accessMode: readOnly ? ("read only" as const) : undefined }
+      : undefined;
   if (config.kind === "postgres") {
     const [{ drizzle }, { bigint, pgTable }] = [
       await import("drizzle-orm/node-postgres"),
@@ -193,7 +208,7 @@ const drizzle: Open = async (config, options) => {
       },
       exec: (text) => db.execute(sql.raw(text)).then(affected),
       query: (text) => db.execute(sql.raw(text)).then(column),
-      begin: (serializable, work) => db.transaction((tx) => work(on(tx)), level(serializable)),
+      begin: (mode, work) => db.transaction((tx) => work(on(tx)), configOf(mode)),
     });
     return { db: on(root), ...common(pool) };
   }
@@ -217,7 +232,7 @@ const drizzle: Open = async (config, options) => {
     },
     exec: async (text) => affected((await db.execute(sql.raw(text)))[0]),
     query: async (text) => column((await db.execute(sql.raw(text)))[0]),
-    begin: (serializable, work) => db.transaction((tx) => work(on(tx)), level(serializable)),
+    begin: (mode, work) => db.transaction((tx) => work(on(tx)), configOf(mode)),
   });
   return { db: on(root), ...common(pool) };
 };
@@ -241,8 +256,8 @@ const knex: Open = async (config, options) => {
       },
       exec: (sql) => raw(sql).then(affected),
       query: (sql) => raw(sql).then(column),
-      begin: (serializable, work) =>
-        db.transaction((tx) => work(on(tx)), serializable ? { isolationLevel: "serializable" } : {}),
+      begin: (mode, work) =>
+        db.transaction((tx) => work(on(tx)), { isolationLevel: mode.level, readOnly: mode.readOnly }),
     };
   };
   const { client } = root;
@@ -291,8 +306,10 @@ const typeorm: Open = async (config, options) => {
     },
     query: (sql) => db.query(sql).then(column),
     afterCommit: hook(db.queryRunner?.data),
-    begin: (serializable, work) =>
-      serializable ? db.transaction("SERIALIZABLE", (tx) => work(on(tx))) : db.transaction((tx) => work(on(tx))),
+    begin(mode, work) {
+      const run = async (tx: typeof db) => work(await declared(on(tx), mode));
+      return mode.level ? db.transaction(mode.level.toUpperCase() as "SERIALIZABLE", run) : db.transaction(run);
+    },
   });
   const driver = Object(dataSource.driver);
   const hold: Access["hold"] = (work) => {
@@ -325,9 +342,9 @@ const sequelize: Open = async (config, options) => {
     exec: async (sql) => (await root.query(sql, { type: "BULKUPDATE", transaction })) || 0,
     query: async (sql) => column((await root.query(sql, { transaction }))[0]),
     afterCommit: transaction?.afterCommit.bind(transaction),
-    begin(serializable, work) {
-      const isolationLevel = serializable ? Transaction.ISOLATION_LEVELS.SERIALIZABLE : undefined;
-      return root.transaction({ isolationLevel, transaction }, (tx) => work(on(tx)));
+    begin(mode, work) {
+      const isolationLevel = mode.level?.toUpperCase() as typeof Transaction.ISOLATION_LEVELS.SERIALIZABLE;
+      return root.transaction({ isolationLevel, transaction }, async (tx) => work(await declared(on(tx), mode)));
     },
   });
 
@@ -340,7 +357,7 @@ const sequelize: Open = async (config, options) => {
       (connection) => manager.releaseConnection(connection),
     ),
     inUse: () => Object(manager).pool.using,
-    close: () => waitForCallbacks().then(() => root.close()),
+    close: () => root.close(),
   };
 };
 

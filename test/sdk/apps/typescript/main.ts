@@ -3,21 +3,37 @@
 // A variant is ACCESS+WEB. ACCESS is a key of `accesses`. WEB is express, which calls with fetch, or fastify, which
 // calls with axios.
 
+import type { IncomingMessage } from "node:http";
 import { promisify } from "node:util";
-import type { RouteOptions } from "concordat";
+import { finishHolds, type RouteOptions } from "concordat";
 import { accesses } from "./access.js";
 import { configs, pools, runScript, type Step, started } from "./script.js";
 
 const [access, web] = (process.env.VARIANT ?? "").split("+");
 const port = Number(process.env.PORT);
-const options = { maxTimeout: 30_000 };
+const { SERVICE_NAME, MAX_HOLDS, OTEL_EXPORTER_OTLP_ENDPOINT } = process.env;
+const options = { maxTimeout: 30_000, serviceName: SERVICE_NAME, maxHolds: MAX_HOLDS ? Number(MAX_HOLDS) : undefined };
 const routes: Record<string, RouteOptions | undefined> = {
   "/default": undefined,
   "/run": { allowNoWork: true },
   "/refused": { incoming: "refuse" },
   "/required": { incoming: "require" },
   "/serializable": { isolation: "serializable" },
+  "/repeatable-read": { isolation: "repeatable read" },
+  "/read-committed": { isolation: "read committed" },
+  "/read-uncommitted": { isolation: "read uncommitted" },
+  "/guarded": { allowNoWork: true },
 };
+
+const isUnauthorized = ({ url, method, headers }: IncomingMessage) =>
+  url === "/guarded" && (method === "OPTIONS" || headers.authorization !== "Bearer secret");
+
+if (OTEL_EXPORTER_OTLP_ENDPOINT) {
+  const { BatchSpanProcessor, NodeTracerProvider } = await import("@opentelemetry/sdk-trace-node");
+  const { OTLPTraceExporter } = await import("@opentelemetry/exporter-trace-otlp-proto");
+  const processor = new BatchSpanProcessor(new OTLPTraceExporter(), { scheduledDelayMillis: 50 });
+  new NodeTracerProvider({ spanProcessors: [processor] }).register();
+}
 
 for (const [name, config] of Object.entries(configs)) {
   pools[name] = await accesses[access](config, {
@@ -30,6 +46,7 @@ const inUse = () => ({ in_use: Object.values(pools).reduce((sum, pool) => sum + 
 async function startExpress() {
   const [{ default: express }, { middleware }] = [await import("express"), await import("concordat/express")];
   const app = express().set("env", "test"); // does not log panics
+  app.use((req, res, next) => (isUnauthorized(req) ? res.sendStatus(401) : next()));
   app.use(middleware(options), express.json());
   app.get("/pools", (_req, res) => res.json(inUse()));
 
@@ -49,7 +66,9 @@ async function startExpress() {
 
 async function startFastify() {
   const [{ default: fastify }, { plugin }] = [await import("fastify"), await import("concordat/fastify")];
-  const app = fastify().register(plugin, options);
+  const app = fastify();
+  app.addHook("onRequest", (request, reply, done) => (isUnauthorized(request.raw) ? reply.code(401).send() : done()));
+  app.register(plugin, options);
   app.get("/pools", inUse);
 
   // Fastify's own parser refuses an empty body.
@@ -72,6 +91,7 @@ async function startFastify() {
 const closeServer = await (web === "express" ? startExpress() : startFastify());
 
 process.once("SIGTERM", async () => {
+  await finishHolds();
   await closeServer();
   await Promise.all(Object.values(pools).map((pool) => pool.close()));
   process.exit();

@@ -23,7 +23,10 @@ export interface Step extends concordat.Payload {
   deadline?: number;
   name?: string;
   max_retries?: number;
-  isolation?: concordat.IsolationLevel | "";
+  isolation?: string;
+  read_only?: boolean;
+  hold?: boolean;
+  headers?: Record<string, string>;
   schema?: string;
   separate?: boolean;
   framework?: boolean;
@@ -72,6 +75,9 @@ export const configs: Record<string, Config> = JSON.parse(process.env.POOLS ?? "
 export const pools: Record<string, Access> = {};
 /** The responses that a step has started. */
 export const started = new WeakSet<ServerResponse>();
+
+const levelOf = (step: Step) =>
+  (step.isolation?.replace("-", " ") || undefined) as concordat.IsolationLevel | undefined;
 
 function causes(error: unknown): Error[] {
   return error instanceof Error ? [error, ...causes(error.cause ?? Object(error).driverError)] : [];
@@ -135,7 +141,7 @@ async function database(step: Step, scope: Scope): Promise<unknown> {
       });
     case "begin":
       return new Promise((resolve, reject) => {
-        db.begin(step.isolation === "serializable", async (tx) => {
+        db.begin({ level: levelOf(step), readOnly: step.read_only }, async (tx) => {
           const outer = step.separate ? scope : scope.outer;
           await run(step.steps, { ...scope, outer, open: { ...scope.open, [step.db]: tx } });
           if (step.end === "nothing") await new Promise(() => resolve(null)); // an ORM ends it when this function returns
@@ -146,20 +152,20 @@ async function database(step: Step, scope: Scope): Promise<unknown> {
   throw new Error(`unknown op ${step.op}`);
 }
 
-const post = (body: unknown) => ({
+const post = (body: unknown, headers?: object) => ({
   method: "POST",
-  headers: { "content-type": "application/json" },
+  headers: { "content-type": "application/json", ...headers },
   body: JSON.stringify(body),
 });
 
 const http = wrap(axios.create({ proxy: false, responseType: "text" }));
 
-async function call({ url, steps }: Step, signal?: AbortSignal): Promise<{ status: number; data: string }> {
+async function call({ url, steps, headers }: Step, signal?: AbortSignal): Promise<{ status: number; data: string }> {
   if (process.env.VARIANT?.endsWith("+fastify")) {
-    return http.post(url, { steps }, { signal }).catch((error) => error.response ?? Promise.reject(error));
+    return http.post(url, { steps }, { signal, headers }).catch((error) => error.response ?? Promise.reject(error));
   }
 
-  const response = await concordat.fetch(url, { ...post({ steps }), signal });
+  const response = await concordat.fetch(url, { ...post({ steps }, headers), signal });
   return { status: response.status, data: await response.text() };
 }
 
@@ -234,7 +240,8 @@ async function cluster(step: Step, scope: Scope): Promise<unknown> {
     deadline: step.deadline || undefined,
     name: step.name,
     maxRetries: step.max_retries,
-    isolation: step.isolation || undefined,
+    isolation: levelOf(step),
+    hold: step.hold,
     signal: cancel.signal,
   };
   const finish = ({ id, pending, results }: concordat.Result) =>

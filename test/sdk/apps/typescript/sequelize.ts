@@ -9,7 +9,7 @@ interface PrivateParts {
   pool?: { waiting: number; using: number; maxSize: number };
 }
 
-/** Makes a Sequelize instance take part in transactions. Before you close it, await `waitForCallbacks()`. */
+/** Makes a Sequelize instance take part in transactions. */
 export function wrap(sequelize: Sequelize, options?: PoolOptions): Sequelize {
   if (sequelize.config.replication) throw new TypeError("this adapter does not route reads to replicas");
 
@@ -24,6 +24,7 @@ export function wrap(sequelize: Sequelize, options?: PoolOptions): Sequelize {
   const joined = joinPool<{ destroy?(): void }>(
     {
       driver: lib,
+      size: pool.maxSize,
       async acquire() {
         if (sequelize.hasHook("afterPoolAcquire" as never))
           throw new TypeError("a transaction would run afterPoolAcquire only once; use afterConnect");
@@ -45,6 +46,12 @@ export function wrap(sequelize: Sequelize, options?: PoolOptions): Sequelize {
   };
   manager.destroyConnection = async (connection) => {
     if (!joined.release(connection, true)) await destroy(connection);
+  };
+
+  const close = sequelize.close.bind(sequelize);
+  sequelize.close = async () => {
+    await joined.drain();
+    await close();
   };
   return sequelize;
 }

@@ -1,8 +1,15 @@
 import { PrismaPg } from "@prisma/adapter-pg";
 import { local } from "concordat";
 import { wrap } from "concordat/prisma";
-import { column, type Db, holdFrom, type Open, pgPool, taken } from "./access.js";
+import { column, type Db, declared, holdFrom, type Open, pgPool, taken } from "./access.js";
 import { PrismaClient } from "./prisma/client.js";
+
+const LEVELS = {
+  "read uncommitted": "ReadUncommitted",
+  "read committed": "ReadCommitted",
+  "repeatable read": "RepeatableRead",
+  serializable: "Serializable",
+} as const;
 
 export const open: Open = async (config, options) => {
   const pool = pgPool(config);
@@ -20,8 +27,11 @@ export const open: Open = async (config, options) => {
     read: (id, locks) => (locks ? lock(db, id) : find(db, id)),
     exec: (sql) => db.$executeRawUnsafe(sql),
     query: (sql) => db.$queryRawUnsafe(sql).then(column),
-    begin: (serializable, work) =>
-      db.$transaction((tx) => work(on(tx)), serializable ? { isolationLevel: "Serializable" } : undefined),
+    begin: (mode, work) =>
+      db.$transaction(
+        async (tx) => work(await declared(on(tx), mode)),
+        mode.level && { isolationLevel: LEVELS[mode.level] },
+      ),
   });
 
   // Prisma would send each of these in the context of the first, which is not in the run.

@@ -2,17 +2,17 @@ import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
 import { type IncomingRequest, local } from "./adapter.js";
 
 /** The most bytes of a body that wait in memory. */
-const MAX_HELD = 1 << 20;
+const MAX_BUFFERED = 1 << 20;
 
 /**
  * Keeps a response back until the request is prepared, because its headers must carry the receipts. node:http has no
  * asynchronous hook before the headers, so this replaces the methods of the one response, as compression middleware does.
  */
-export function holdResponse(request: IncomingRequest, res: ServerResponse): void {
+export function bufferResponse(request: IncomingRequest, res: ServerResponse): void {
   const { writeHead, write, end, flushHeaders } = res;
   const before = res.getHeaders();
-  let state: "holding" | "preparing" | "sent" | "replaced" = "holding";
-  let held: (() => void)[] = [];
+  let state: "buffering" | "preparing" | "sent" | "replaced" = "buffering";
+  let buffered: (() => void)[] = [];
   let size = 0;
   let status = 0;
 
@@ -27,7 +27,7 @@ export function holdResponse(request: IncomingRequest, res: ServerResponse): voi
   const pretend = (name: string) => Object.defineProperty(res, name, { value: true, configurable: true });
 
   const send = async () => {
-    if (state !== "holding") return;
+    if (state !== "buffering") return;
     state = "preparing";
     pretend("headersSent");
     const [code, headers] = [res.statusCode, res.getHeaders()];
@@ -48,14 +48,14 @@ export function holdResponse(request: IncomingRequest, res: ServerResponse): voi
       setHead(code, { ...headers, ...finished.headers });
     }
 
-    for (const replay of held.splice(0)) replay();
+    for (const replay of buffered.splice(0)) replay();
     if (!res.writableNeedDrain) res.emit("drain");
   };
   // Earlier middleware, such as a session store, may use a pool when the response ends. It is not part of the run.
   const flush = () => void local(send).catch((error) => res.destroy(error));
 
-  /** Returns a method that does what `holding` says until the request is prepared, and then calls the original. */
-  const patch = (original: (...args: never[]) => unknown, holding: (args: unknown[]) => unknown) => {
+  /** Returns a method that does what `buffering` says until the request is prepared, and then calls the original. */
+  const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {
     const pass = (args: unknown[]) => {
       if (state !== "replaced") return Reflect.apply(original, res, args);
       const callback = args.at(-1);
@@ -64,11 +64,11 @@ export function holdResponse(request: IncomingRequest, res: ServerResponse): voi
     };
     return (...args: unknown[]) => {
       if (state === "sent" || state === "replaced") return pass(args);
-      if (original === writeHead) return holding(args);
+      if (original === writeHead) return buffering(args);
       // An error handler starts the response anew.
-      if (state === "holding" && status !== res.statusCode) [held, size, status] = [[], 0, res.statusCode];
-      held.push(() => pass(args));
-      return holding(args);
+      if (state === "buffering" && status !== res.statusCode) [buffered, size, status] = [[], 0, res.statusCode];
+      buffered.push(() => pass(args));
+      return buffering(args);
     };
   };
 
@@ -92,8 +92,8 @@ export function holdResponse(request: IncomingRequest, res: ServerResponse): voi
         if (typeof args[0] !== "string") args[0] = Buffer.from(args[0] as Uint8Array); // the handler may now reuse it
         process.nextTick(args.pop() as () => void);
       }
-      if (size > MAX_HELD) flush();
-      return state === "holding";
+      if (size > MAX_BUFFERED) flush();
+      return state === "buffering";
     }),
     end: patch(end, () => {
       pretend("writableEnded");
@@ -104,9 +104,10 @@ export function holdResponse(request: IncomingRequest, res: ServerResponse): voi
   });
 
   const gone = () =>
-    (state === "holding" || state === "preparing") && request.cancel(new Error("the caller has closed the connection"));
+    (state === "buffering" || state === "preparing") &&
+    request.cancel(new Error("the caller has closed the connection"));
   res.once("close", gone);
   if (res.destroyed) gone();
   // A stream that has neither ended nor flushed by the timeout must not hang.
-  request.signal?.addEventListener("abort", () => held.length > 0 && flush());
+  request.signal?.addEventListener("abort", () => buffered.length > 0 && flush());
 }

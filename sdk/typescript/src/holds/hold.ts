@@ -1,0 +1,185 @@
+import { outside } from "../context.js";
+import type { Branch, Source } from "../database/branch.js";
+import { Mutex } from "../mutex.js";
+import { randomName } from "../names.js";
+import type { Request } from "../request.js";
+import { within } from "../time.js";
+import type { Holder } from "./holder.js";
+
+const MAX_STEPS = 256;
+
+/** One execution of a call. Its request knows the branches that it has used, its callbacks and the holds that it began. */
+interface Step {
+  request: Request;
+  ticket: string;
+}
+
+/**
+ * The branches that a service keeps open between the calls of one run.
+ *
+ * Each call is a Request of its own, which borrows the branches between `enter` and `leave`. The request with
+ * end=prepare takes them over for good, and prepares them like an ordinary request.
+ */
+export class Hold {
+  readonly branches = new Map<Source, Branch>();
+  /** All its tickets, also those of steps that were undone. */
+  readonly issued = new Set<string>();
+  /** Resolves when it has been rolled back or handed over. */
+  readonly finished: Promise<void>;
+
+  readonly #steps: Step[] = [];
+  readonly #turn = new Mutex();
+  readonly #deadline: number;
+  #current?: { request: Request; unlock(): void };
+  #finish = () => {};
+
+  constructor(
+    private readonly holder: Holder,
+    readonly run: string,
+    timeout: number,
+  ) {
+    this.#deadline = performance.now() + timeout;
+    holder.holds.add(this);
+
+    // A call in progress has the same deadline, and reports the timeout itself.
+    const timer = setTimeout(() => this.#turn.run(() => this.#rollBack()), timeout).unref();
+    this.finished = new Promise((resolve) => {
+      this.#finish = () => {
+        clearTimeout(timer);
+        holder.holds.delete(this);
+        resolve();
+      };
+    });
+  }
+
+  get remaining(): number {
+    return this.#deadline - performance.now();
+  }
+
+  get #isBroken(): boolean {
+    return [...this.branches.values()].some((branch) => branch.lost);
+  }
+
+  /**
+   * Waits for the request's turn, and returns to the state that its ticket names. The sender has not seen the responses
+   * of later steps, so those must leave nothing. The first call has no ticket.
+   */
+  async enter(request: Request, ticket?: string): Promise<void> {
+    this.#current = { request, unlock: await this.#turn.lock(request.signal) };
+    request.hold = this;
+    if (ticket === undefined) return;
+
+    const index = this.#steps.findIndex((step) => step.ticket === ticket);
+    if (index < 0) throw request.failConflict("lost-hold");
+
+    // In the request's turn, so that its timeout cannot end the hold in the middle of this.
+    await request.inTurn(async () => {
+      for (const step of this.#steps.splice(index + 1).reverse()) await this.#undo(step.request);
+    });
+    if (this.#isBroken) throw request.failConflict("lost-hold");
+    request.signal.throwIfAborted();
+  }
+
+  /** Gives a new branch a slot and a connection. It waits for the slot as long as for a connection. */
+  async add(branch: Branch): Promise<void> {
+    const { request, source } = branch;
+    const limit = this.holder.maxHolds ?? source.slots.defaultLimit;
+    if (limit === 0) {
+      throw request.fail(
+        "rollback-only",
+        "this service cannot hold, because its pool has only one connection; raise the pool's size (max or connectionLimit)",
+      );
+    }
+
+    await within(request.poolTimeout, request.signal, (signal) => source.slots.take(this, limit, signal)).catch(() => {
+      request.signal.throwIfAborted();
+      const cause = `other transactions hold ${limit} connections, which is the limit max holds; raise maxHolds or the pool's size`;
+      throw request.failConflict("lock-timeout", cause);
+    });
+
+    await branch.connect(true).catch((error) => {
+      source.slots.free(this);
+      throw error;
+    });
+    this.branches.set(source, branch);
+
+    // The driver reports when an agent has ended the session of a lost hold. Its other connections are then free too.
+    branch.onRelease = () => {
+      source.slots.free(this);
+      if (branch.lost) void this.#turn.run(async () => this.#isBroken && (await this.#rollBack()));
+    };
+  }
+
+  /** Makes the work of the current request a step, and returns its ticket. There is none if there is nothing to hold. */
+  keep(request: Request): string | undefined {
+    const isEmpty = this.#steps.length + this.branches.size + request.remoteHolds.length === 0;
+    if (isEmpty) return undefined;
+    if (this.#steps.length === MAX_STEPS) {
+      throw request.fail("rollback-only", `a transaction can call one service ${MAX_STEPS} times; use fewer calls`);
+    }
+
+    const ticket = `${this.holder.id}.${randomName(16)}`;
+    this.#steps.push({ request, ticket });
+    this.issued.add(ticket);
+    return ticket;
+  }
+
+  /** Ends the turn of the current request, and undoes its work unless that was kept. */
+  async leave(request: Request): Promise<void> {
+    const wasKept = this.#steps.at(-1)?.request === request;
+    if (!wasKept && !request.failure) await this.#undo(request);
+
+    if (this.#isBroken && !request.signal.aborted) request.failConflict("lost-hold");
+
+    const isOver = request.failure || this.#isBroken || this.#steps.length === 0;
+    if (isOver) await Promise.all([this.#rollBack(), request.dropRemoteHolds()]);
+    this.#unlock();
+  }
+
+  /** Ends the hold, and gives all its work to the current request, which will prepare it. */
+  handOver(request: Request): void {
+    for (const [source, branch] of this.branches) {
+      branch.passTo(request);
+      request.branches.set(source, branch);
+    }
+    for (const step of this.#steps.splice(0)) {
+      request.callbacks.push(...step.request.callbacks);
+      request.remoteHolds.push(...step.request.remoteHolds);
+    }
+
+    request.hold = undefined;
+    this.branches.clear();
+    this.#finish();
+    this.#unlock();
+  }
+
+  /** Interrupts the current call, and rolls everything back. */
+  drop(): Promise<void> {
+    const request = this.#current?.request;
+    request?.cancel(request.failConflict("lost-hold"));
+    return this.#turn.run(() => this.#rollBack());
+  }
+
+  #unlock(): void {
+    this.#current?.unlock();
+    this.#current = undefined;
+  }
+
+  /** Undoes the latest call. The branches and holds that it began end. */
+  async #undo(request: Request): Promise<void> {
+    const undone = [...request.branches.values()].map((branch) => {
+      if (branch.depth === 0) this.branches.delete(branch.source);
+      return branch.limit(0, () => (branch.depth === 0 ? branch.close() : branch.undoCall()));
+    });
+    await Promise.all([...undone, request.dropRemoteHolds()]);
+  }
+
+  async #rollBack(): Promise<void> {
+    const closed = [...this.branches.values()].map((branch) => outside(() => branch.limit(0, () => branch.close())));
+    const dropped = this.#steps.splice(0).map((step) => step.request.dropRemoteHolds());
+    this.branches.clear();
+
+    await Promise.all([...closed, ...dropped]);
+    this.#finish();
+  }
+}

@@ -1,0 +1,27 @@
+import { current } from "./context.js";
+import { messageOf } from "./errors.js";
+import { markWrapped } from "./globals.js";
+
+/**
+ * Keeps the failure of a run from ending the process.
+ *
+ * Code such as `void db.insert(audit)` is safe without a transaction, but in one it rejects whenever the run has a
+ * conflict or is cancelled. The promise is the ORM's, so the library cannot give it a handler. Instead, an unhandled
+ * rejection in such a request becomes a warning; Node reports it in the context of its promise.
+ *
+ * A listener cannot do this: it would turn off Node's default for all other rejections, and the application's own
+ * listener would still exit.
+ */
+export function tolerateRefusedWork(): void {
+  if (!markWrapped(process)) return;
+  const emit = process.emit as (...args: unknown[]) => boolean;
+
+  Reflect.set(process, "emit", function (this: unknown, event: unknown, ...args: unknown[]) {
+    const request = event === "unhandledRejection" ? current() : undefined;
+    if (!request?.hasRefusedWork) return emit.call(this, event, ...args);
+
+    const message = `work that was not awaited has failed in transaction ${request.id}: ${messageOf(args[0])}`;
+    process.emitWarning(message, "ConcordatWarning");
+    return true;
+  });
+}

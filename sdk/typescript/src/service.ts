@@ -1,0 +1,195 @@
+import type { HoldMode } from "./errors.js";
+import {
+  type CallSignature,
+  loadSigningKeys,
+  RECEIPTS_HEADER,
+  type RunParameters,
+  signResponse,
+  TRANSACTION_HEADER,
+  verifyRequest,
+} from "./headers.js";
+import { Hold } from "./holds/hold.js";
+import { Holder } from "./holds/holder.js";
+import { BUSY, holderOf } from "./holds/tickets.js";
+import {
+  type IncomingRequest,
+  JoinedRequest,
+  OrdinaryRequest,
+  type Reply,
+  ROUTE_REFUSES,
+  refusal,
+  reply,
+} from "./incoming.js";
+import { MAX_TIMEOUT } from "./names.js";
+import { mergeOptions, type RouteOptions, type ServiceOptions } from "./options.js";
+import { Request } from "./request.js";
+import { duration } from "./time.js";
+import { startSpan } from "./tracing.js";
+
+/** What the library needs to know of an incoming request. */
+export interface RequestHead {
+  /** In upper case. */
+  method: string;
+  /** Returns a header by its name in lower case. Join repeated headers with a comma. */
+  header(name: string): string | null | undefined;
+}
+
+/** A request with a valid transaction header. */
+interface Verified {
+  head: RequestHead;
+  parameters: RunParameters;
+  call: CallSignature;
+  /** This service's own ticket. */
+  ticket?: string;
+}
+
+/** Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster. */
+export class Service {
+  readonly #options: RouteOptions;
+  readonly #keys: readonly string[];
+  readonly #maxTimeout: number;
+  readonly #mayHold: boolean;
+  readonly #holder?: Holder;
+
+  /** @throws {TypeError | RangeError} for an invalid option or key */
+  constructor(options: ServiceOptions = {}) {
+    const { serviceName, maxHolds } = options;
+    if (maxHolds !== undefined && !(Number.isInteger(maxHolds) && maxHolds >= 0)) {
+      throw new RangeError(`maxHolds must be a whole number, 0 or more; got ${maxHolds}`);
+    }
+
+    this.#options = mergeOptions({}, options);
+    this.#keys = loadSigningKeys(options.signingKeys);
+    this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
+    this.#mayHold = maxHolds !== 0;
+    if (serviceName) this.#holder = new Holder(serviceName, maxHolds);
+  }
+
+  /**
+   * Begins a request. Call it for every request, also an OPTIONS request or one without a transaction, and await the
+   * result. That is a promise only in a holding run, whose calls are served one at a time.
+   */
+  receive(head: RequestHead, route: RouteOptions = {}): IncomingRequest | Promise<IncomingRequest> {
+    const options = mergeOptions(this.#options, route);
+    const verified = this.#verify(head);
+    if (!verified) return new OrdinaryRequest(options);
+    if ("refusal" in verified)
+      return answered(refusal(options.incoming === "refuse" ? ROUTE_REFUSES : verified.refusal));
+
+    // The route of an OPTIONS request is not the one that has begun the hold, so its options do not apply.
+    const withoutHandler = this.#answerItself(verified);
+    if (withoutHandler) return withoutHandler.then(answered);
+    if (options.incoming === "refuse") return answered(refusal(ROUTE_REFUSES));
+
+    return this.#modeOf(verified) === "holding" ? this.#admit(verified, options) : this.#join(verified, options);
+  }
+
+  /**
+   * Returns the reply to a request that ends a hold of this service or belongs to another replica, and undefined for all
+   * others. `receive` does that too; use this if it runs after CORS or authentication, which would answer first.
+   */
+  intercept(head: RequestHead): Promise<Reply> | undefined {
+    const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
+    const verified = hasTickets && this.#verify(head);
+    return verified && "call" in verified && verified.ticket ? this.#answerItself(verified) : undefined;
+  }
+
+  #verify(head: RequestHead): Verified | { refusal: string } | undefined {
+    const header = head.header(TRANSACTION_HEADER);
+    if (header === undefined || header === null) return undefined;
+
+    const verified = verifyRequest(this.#keys, header);
+    if ("refusal" in verified) return verified;
+
+    const { end, tickets } = verified.parameters;
+    if (end && head.method !== "OPTIONS") return { refusal: "it ends a hold, which needs the method OPTIONS" };
+    return { ...verified, head, ticket: this.#holder && tickets?.get(this.#holder.name) };
+  }
+
+  #modeOf({ parameters, ticket }: Verified): HoldMode {
+    if (!parameters.tickets) return "not asked";
+    if (!this.#mayHold) return "turned off";
+
+    // The hold is waiting for this request, so the request must not wait for the hold.
+    return ticket === BUSY ? "call-back" : "holding";
+  }
+
+  #answerItself(verified: Verified): Promise<Reply> | undefined {
+    const { call, ticket, parameters } = verified;
+    const holder = holderOf(ticket);
+
+    const isElsewhere = holder && holder !== this.#holder?.id && (this.#mayHold || parameters.end);
+    if (isElsewhere) {
+      const headers = signed(call, `elsewhere ${this.#holder?.id}`);
+      return Promise.resolve({
+        ...reply(421, "another replica has this hold; send the request again", headers),
+        holder,
+      });
+    }
+    return parameters.end && this.#end(verified);
+  }
+
+  /** Ends a hold. The signature is the authorization, and no code of the application runs. */
+  async #end(verified: Verified): Promise<Reply> {
+    const hold = this.#find(verified);
+    if (verified.parameters.end === "prepare") return this.#join(verified, {}, hold).prepareHold(hold, verified.ticket);
+
+    await hold?.drop();
+    return reply(200, "dropped", signed(verified.call, "none"));
+  }
+
+  /** Begins or continues a hold. */
+  async #admit(verified: Verified, options: RouteOptions): Promise<IncomingRequest> {
+    const holder = this.#holder;
+    const { call, ticket } = verified;
+    if (holder?.stopping && !ticket) {
+      return answered(reply(429, "this replica is stopping; send the request again", signed(call, "busy")));
+    }
+
+    const found = this.#find(verified);
+    const incoming = this.#join(verified, options, found);
+    const { request } = incoming;
+    try {
+      if (!holder) {
+        throw request.fail(
+          "rollback-only",
+          "this service cannot hold, because it has no name; give its first Concordat middleware the option serviceName, " +
+            "or maxHolds: 0 if no transaction calls it twice",
+        );
+      }
+
+      // A new branch would silently lack the work of the earlier calls.
+      if (ticket && !found) throw request.failConflict("lost-hold");
+
+      await (found ?? new Hold(holder, request.name, request.remaining)).enter(request, ticket);
+      return incoming;
+    } catch (error) {
+      return answered(await incoming.reject(error));
+    }
+  }
+
+  #find({ parameters: { id, run }, ticket }: Verified): Hold | undefined {
+    return this.#holder?.find(`${id}:${run}`, ticket);
+  }
+
+  #join(verified: Verified, options: RouteOptions, hold?: Hold): JoinedRequest {
+    const { head, parameters, call } = verified;
+    const holdMode = this.#modeOf(verified);
+    const holder = holdMode === "holding" ? this.#holder : undefined;
+
+    const request = new Request({
+      ...parameters,
+      timeout: Math.max(Math.min(parameters.timeout, hold?.remaining ?? this.#maxTimeout), 1),
+      tickets: holder && new Map(parameters.tickets).set(holder.name, BUSY),
+      holdMode,
+      role: "service",
+      signingKey: this.#keys[0],
+      isolation: options.isolation,
+    });
+    const span = startSpan("concordat.request", (name) => head.header(name));
+    return new JoinedRequest(request, call, head.method, options, span, holder);
+  }
+}
+
+const answered = (reply: Reply) => new OrdinaryRequest({}, reply);
+const signed = (call: CallSignature, value: string) => ({ [RECEIPTS_HEADER]: signResponse(call, value) });
