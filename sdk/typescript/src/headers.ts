@@ -125,8 +125,8 @@ function parseRequest(value: string): RunParameters | undefined {
 
   const named = (key: string) => pairs.filter((pair) => pair.split("=")[0] === key);
   const single = (key: string, form: RegExp) => {
-    const [pair = "", repeated] = named(key);
-    return repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
+    const [pair, repeated] = named(key);
+    return !pair || repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
   };
   const timeout = Number(single("timeout", /^\d+$/));
   const lockTimeout = Number(single("lock-timeout", /^\d+$/));

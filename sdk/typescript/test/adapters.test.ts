@@ -4,7 +4,7 @@ import assert from "node:assert/strict";
 import { PassThrough } from "node:stream";
 import { test } from "node:test";
 import * as concordat from "concordat";
-import { makeCall, Service } from "concordat/adapter";
+import { Service } from "concordat/adapter";
 import { wrap as wrapAxios } from "concordat/axios";
 import { middleware } from "concordat/express";
 import { plugin } from "concordat/fastify";
@@ -160,16 +160,34 @@ for (const adapter of ["http", "fetch"]) {
     const call = await serve(t, async (_req, res) =>
       res.json((await http.post("/", { a: 1 }, { params: { b: 2 } })).status),
     );
-    assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, adapter === "http" ? "200" : "303"]);
+    assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "200"]);
     assert.deepEqual(seen.splice(0).slice(0, 2), ["POST /?b=2 7", "POST /?b=2 7"]);
     assert.deepEqual(await call({}), [200, null, "200"]);
   });
 }
 
-test("an adapter that forgets the receipts fails the run", async (t) => {
+test("axios lets the application's beforeRedirect change or refuse a redirect", async (t) => {
+  const { default: axios } = await import("axios");
+  const http = wrapAxios(axios.create({ proxy: false }));
+  const url = await listenAsService(t, (req, res) =>
+    req.url === "/" ? res.redirect("/next") : res.end(req.headers.note),
+  );
+
   const call = await serve(t, async (_req, res) => {
-    await makeCall(async (outgoing) => outgoing.sign("POST /"))?.catch(() => {});
-    res.end();
+    await assert.rejects(http.get(url, { beforeRedirect: () => assert.fail("refused") }), /refused/);
+    const { data } = await http.get(url, {
+      beforeRedirect: (next) => Object.assign(next.headers, { Note: next.path }),
+    });
+    res.end(data);
   });
-  assert.deepEqual((await call()).slice(0, 2), [500, "failed missing-receipt"]);
+  assert.deepEqual(await call(), [200, "none", "/next"]);
+});
+
+test("an Express without the private parts is refused at the start", (t) => {
+  const layer = Object.getPrototypeOf(express().use(() => {}).router.stack[0]);
+  const { handleError } = layer;
+  t.after(() => Object.assign(layer, { handleError }));
+
+  layer.handleError = undefined;
+  assert.throws(() => middleware(), /this version of Express/);
 });

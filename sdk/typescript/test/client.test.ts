@@ -3,7 +3,7 @@ import { AsyncLocalStorage } from "node:async_hooks";
 import { test } from "node:test";
 import * as concordat from "concordat";
 import { enableTestMode } from "concordat/testing";
-import { database, listen } from "./support.js";
+import { coordinator, database, listen } from "./support.js";
 
 test("only an explicit call turns test mode on, and it needs no routines", async (t) => {
   assert.throws(() => new concordat.Client({ nodes: [] }), /enableTestMode/);
@@ -59,4 +59,12 @@ test("a lock timeout shortens the waits only of the same function", async (t) =>
 
   const waitsLong = [...log.join().matchAll(/begin_branch\('.*?', \d+, (\d+)/g)].map(([, ms]) => Number(ms) >= 1000);
   assert.deepEqual(waitsLong, [true, false, false, true]);
+});
+
+test("the report of an anonymous function has its place, but neither its source nor its error", async (t) => {
+  const { client, requests } = await coordinator(t);
+  await assert.rejects(client.transaction(() => Promise.reject(new Error("secret"))));
+
+  assert.match(String(requests[0]?.report?.name), /^client\.test\.js:\d+$/);
+  assert.doesNotMatch(JSON.stringify(requests), /secret/);
 });

@@ -16,7 +16,7 @@ test("responses are signed and verified as in all libraries", () => {
     const verified = verifyRequest(keys, request, requests[0].now);
     assert.ok("call" in verified, name);
 
-    const [value] = header.split(";");
+    const [value] = header.split(";sig=");
     assert.equal(verifyResponse(verified.call, header), valid ? value : undefined, name);
     assert.equal(signResponse(verified.call, value) === header, valid, name);
   }

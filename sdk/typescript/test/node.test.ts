@@ -1,9 +1,11 @@
 // The traps of Node, with a stand-in for PostgreSQL. test/sdk checks the rules against real databases.
 
 import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
 import { EventEmitter, once } from "node:events";
 import { PassThrough, Readable } from "node:stream";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import * as concordat from "concordat";
 import { middleware } from "concordat/express";
@@ -11,10 +13,12 @@ import { plugin } from "concordat/fastify";
 import { wrap as wrapMysql } from "concordat/mysql2";
 import { wrap } from "concordat/pg";
 import { wrap as wrapPrisma } from "concordat/prisma";
+import { wrap as wrapTypeorm } from "concordat/typeorm";
 import express from "express";
 import fastify from "fastify";
 import mysql from "mysql2";
 import pg from "pg";
+import { DataSource } from "typeorm";
 import { database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
 
 test("the events of a request's body keep its context", async (t) => {
@@ -52,7 +56,7 @@ test("a branch that has written names itself after the last one, unless a prepar
   assert.match(String(await receipts("DELETE")), /^1 shop=id:Run45678:q:\d{1,5}:[0-9a-f]{12}$/);
   assert.equal(await receipts("GET"), `1 ${RECEIPT}`);
   outdated = true;
-  assert.deepEqual([await receipts("DELETE"), log.at(-1)], ["failed conflict", "ROLLBACK"]);
+  assert.deepEqual([await receipts("DELETE"), log.includes("ROLLBACK")], ["failed conflict serialization", true]);
   outdated = false;
   assert.equal(await receipts("DELETE"), `1 ${RECEIPT}`);
 });
@@ -62,7 +66,7 @@ test("a statement that nobody awaits is waited for, and its rollback does not en
   const cases = [
     [200, false, `1 ${RECEIPT}`],
     [404, false, "none"],
-    [200, true, "failed conflict"],
+    [200, true, "failed conflict deadlock"],
   ] as const;
 
   for (const [status, deadlocks, receipts] of cases) {
@@ -71,12 +75,19 @@ test("a statement that nobody awaits is waited for, and its rollback does not en
         throw Object.assign(new Error(), { severity: "ERROR", code: "40P01" });
     });
     const call = await serve(t, (_req, res) => {
-      void pool.query("INSERT audit"); // the test runner reports an unhandled rejection
+      // An ORM returns a promise of its own. The test runner would report its unhandled rejection.
+      void pool.query("INSERT audit").catch(() => Promise.reject(new Error("the ORM's error")));
       res.sendStatus(status);
     });
     assert.equal((await call())[1], receipts);
     assert.ok(log.includes("INSERT audit"));
   }
+});
+
+test("an unhandled rejection in a run that has not failed still ends the process", async () => {
+  const program = `require("concordat/testing").enableTestMode();
+    new (require("concordat").Client)().transaction(() => void Promise.reject(new Error("a bug")));`;
+  await assert.rejects(promisify(execFile)(process.execPath, ["-e", program]), { code: 1, stderr: /Error: a bug/ });
 });
 
 test("a local rollback drops its own callbacks, but never silently those of another task", async (t) => {
@@ -114,6 +125,20 @@ test("a write that would wait for its own task fails without a long wait", async
     await pool.query("SELECT 1");
     await assert.rejects(pool.query("UPDATE u"), /overlap/);
     res.status(400).json(timers.mock.calls.some((timer) => [100, 1000].includes(Number(timer.arguments[1]))));
+  });
+  assert.deepEqual(await call(), [400, "failed rollback-only", "false"]);
+});
+
+test("after a timer, such a write does not wait as long as one of another task", async (t) => {
+  const { pool } = database();
+  const call = await serve(t, async (_req, res) => {
+    const client = await pool.connect();
+    for (const text of ["BEGIN", "UPDATE t"]) await client.query(text);
+    await sleep(1);
+
+    const timers = t.mock.method(globalThis, "setTimeout");
+    await assert.rejects(pool.query("UPDATE u"), /overlap/);
+    res.status(400).json(timers.mock.calls.some((timer) => timer.arguments[1] === 1000));
   });
   assert.deepEqual(await call(), [400, "failed rollback-only", "false"]);
 });
@@ -221,6 +246,7 @@ test("a statement that is interrupted in MariaDB or MySQL is killed from another
       },
     });
   const pool = Object.create({
+    config: {},
     _connectionQueue: [],
     emit() {},
     getConnection: (done: (...args: unknown[]) => void) => done(null, connection()),
@@ -295,14 +321,49 @@ test("parameters may be reused as soon as the statement is given", async (t) => 
   const call = await serve(t, async (_req, res) => {
     const client = await pool.connect();
     for (const row = { n: 1 }; row.n <= 2; row.n++) void client.query("INSERT t", [row]);
+
+    const buffer = Buffer.alloc(1);
+    for (const letter of "ab") void client.query("INSERT t", [buffer.fill(letter)]);
     res.end();
   });
 
   await call();
   assert.deepEqual(
     query.mock.calls.flatMap((sent) => sent.arguments[1] ?? []),
-    [{ n: 1 }, { n: 2 }],
+    [{ n: 1 }, { n: 2 }, Buffer.from("a"), Buffer.from("b")],
   );
+});
+
+test("a parameter that cannot be copied fails the run only if it changes too early", async (t) => {
+  class Money {
+    #cents = 0;
+    add = () => this.#cents++;
+    toPostgres = () => this.#cents;
+  }
+  const { pool } = database();
+  const call = await serve(t, async (req, res) => {
+    const money = new Money();
+    const sent = (await pool.connect()).query("INSERT t", [money]);
+    if (req.method === "POST") await sent;
+    money.add();
+    res.end();
+  });
+
+  assert.equal((await call({ method: "POST", headers: signed() }))[0], 200);
+  assert.match(String(await call()), /^500,failed rollback-only,.*changed before/);
+});
+
+test("a run neither reads nor fills the query cache of TypeORM", async (t) => {
+  const use = t.mock.fn(async () => undefined);
+  const provider = () => ({ getFromCache: use, storeInCache: use }) as never;
+  const dataSource = wrapTypeorm(new DataSource({ type: "postgres", cache: { provider } }));
+  const runner = { query: async () => ({ records: [] }) } as never;
+  const call = await serve(t, async (_req, res) => {
+    res.json(await dataSource.createQueryBuilder(runner).from("t", "t").cache(true).getRawMany());
+  });
+
+  assert.deepEqual([await call(), use.mock.callCount()], [[200, "none", "[]"], 0]);
+  assert.deepEqual([await call({}), use.mock.callCount()], [[200, null, "[]"], 2]);
 });
 
 test("a cursor is refused with advice", async (t) => {
@@ -355,19 +416,28 @@ test("Fastify sends streams of any size, and one reply of an async handler", asy
   }
 });
 
-test("fetch keeps the receipts of a redirect, and no credentials for another origin", async (t) => {
-  const { pool } = database();
-  const target = await listenAsService(t, (req, res) => res.end(`${req.method} ${req.headers.authorization}`));
-  const service = await listenAsService(t, (_req, res) => pool.query("UPDATE t", () => res.redirect(303, target)));
-  const call = await serve(t, async (_req, res) => {
-    const response = await concordat.fetch(service, {
-      method: "POST",
-      body: "x",
-      headers: { authorization: "secret" },
+test("the receipts of a redirect count only if the call succeeds, and another origin gets no header", async (t) => {
+  const stranger = await listen(t, () => assert.fail("the redirect was followed"));
+  const cases = {
+    "/200": `200,1 ${RECEIPT}`,
+    "/404": "200,none",
+    "/0": "200,none",
+    [stranger]: "500,failed rollback-only",
+  };
+
+  for (const [location, expected] of Object.entries(cases)) {
+    const { pool } = database();
+    const service = await listenAsService(t, (req, res) => {
+      if (req.method === "POST") pool.query("UPDATE t", () => res.redirect(303, location));
+      else if (req.url === "/0") res.destroy();
+      else res.sendStatus(Number(req.url.slice(1)));
     });
-    res.end(await response.text());
-  });
-  assert.deepEqual(await call(), [200, `1 ${RECEIPT}`, "GET undefined"]);
+    const call = await serve(t, async (_req, res) => {
+      await concordat.fetch(service, { method: "POST", body: "x" }).catch(() => {});
+      res.end();
+    });
+    assert.equal((await call()).slice(0, 2).join(), expected, location);
+  }
 });
 
 test("a transaction that is cancelled at any statement reports success only if it has committed", async (t) => {

@@ -38,7 +38,7 @@ test("a copy with another version is refused at the start", (t) => {
 
 test("a bundler needs no driver that the application does not import", async (t) => {
   const directory = install(t);
-  const entryPoints = ["index", "adapter", "express", "fastify", "knex", "typeorm"].map((name) =>
+  const entryPoints = ["index", "adapter", "express", "fastify", "knex", "koa", "typeorm"].map((name) =>
     join(directory, `${name}.js`),
   );
   const { errors, warnings } = await build({

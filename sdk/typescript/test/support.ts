@@ -4,12 +4,15 @@ import { AsyncResource } from "node:async_hooks";
 import { EventEmitter, once } from "node:events";
 import { createServer, type RequestListener } from "node:http";
 import type { AddressInfo } from "node:net";
+import { json } from "node:stream/consumers";
 import type { TestContext } from "node:test";
+import * as concordat from "concordat";
 import { middleware } from "concordat/express";
 import { wrap } from "concordat/pg";
 import express from "express";
 import pg from "pg";
-import { signRequest } from "../dist/headers.js";
+import { type RunParameters, signRequest } from "../dist/headers.js";
+import type { Report } from "../dist/report.js";
 
 const KEY = "a-key-for-the-unit-tests-0123456789";
 process.env.CONCORDAT_SIGNING_KEYS = KEY;
@@ -17,9 +20,9 @@ process.env.CONCORDAT_SIGNING_KEYS = KEY;
 export const RECEIPT = "shop=id:Run45678:q";
 
 /** Returns the headers of a call in a transaction. */
-export function signed({ id = "id", lockTimeout = 60_000 } = {}) {
-  const run = { id, run: "Run45678", timeout: 60_000, lockTimeout, expires: Date.now() + 60_000 };
-  return { "concordat-transaction": signRequest(KEY, run).header };
+export function signed(changes: Partial<RunParameters> = {}) {
+  const run = { id: "id", run: "Run45678", timeout: 60_000, lockTimeout: 60_000, expires: Date.now() + 60_000 };
+  return { "concordat-transaction": signRequest(KEY, { ...run, ...changes }).header };
 }
 
 /** Returns a wrapped pool with one connection, the statements that it got, and its options. */
@@ -27,7 +30,7 @@ export function database(onStatement = () => {}) {
   const log: string[] = [];
   class Client extends EventEmitter {
     _queryable = true;
-    end() {}
+    end = (done?: () => void) => done?.();
     // Like a socket, it answers in the context in which it was opened.
     answer = AsyncResource.bind((callback: () => void) => setImmediate(callback));
     connect = this.answer;
@@ -49,6 +52,16 @@ export async function listen(t: TestContext, listener: RequestListener): Promise
   t.after(() => server.close().closeAllConnections());
   await once(server, "listening");
   return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+}
+
+/** Returns a client of a cluster that commits everything, and the bodies of its requests. */
+export async function coordinator(t: TestContext) {
+  const requests: { receipts?: string[]; report?: Report }[] = [];
+  const node = await listen(t, async (req, res) => {
+    if (req.method === "POST") requests.push(Object(await json(req)));
+    res.end('{"ready": true, "outcome": "COMMIT"}');
+  });
+  return { requests, client: new concordat.Client({ nodes: [node] }) };
 }
 
 export function listenAsService(t: TestContext, handler: express.RequestHandler): Promise<string> {

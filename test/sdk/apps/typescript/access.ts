@@ -185,7 +185,7 @@ const drizzle: Open = async (config, options) => {
   const { eq, sql } = await import("drizzle-orm");
   const configOf = ({ level, readOnly }: Mode) =>
     level || readOnly
-      ? { isolationLevel: level, accessMode: readOnly ? ("read only" as const) : undefined }
+      ? { isolationLevel: level as IsolationLevel, accessMode: readOnly ? ("read only" as const) : undefined }
       : undefined;
   if (config.kind === "postgres") {
     const [{ drizzle }, { bigint, pgTable }] = [

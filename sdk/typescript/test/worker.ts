@@ -1,0 +1,21 @@
+// A worker of node:cluster with two services that have the same name. It sends their ports to its primary.
+
+import { once } from "node:events";
+import type { AddressInfo } from "node:net";
+import { middleware } from "concordat/express";
+import express from "express";
+import { database } from "./support.js";
+
+async function start(): Promise<number> {
+  const { pool } = database();
+  const server = express()
+    .use(express.text(), middleware({ serviceName: "orders", maxHolds: 1 }))
+    .post("/", (req, res) => pool.query("UPDATE t", () => res.send(`${process.pid} ${req.ip} ${req.body}`)))
+    .listen(0, "127.0.0.1");
+
+  server.keepAliveTimeout = 0;
+  await once(server, "listening");
+  return (server.address() as AddressInfo).port;
+}
+
+void start().then(async (first) => process.send?.([first, await start()]));
