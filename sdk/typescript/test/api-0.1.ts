@@ -24,7 +24,17 @@ type Accepts<Now, _Then extends Now & Record<Exclude<keyof _Then, keyof Now>, ne
 type Options<Now, Then> = Partial<Then> extends Now ? (keyof Then extends keyof Now ? true : false) : false;
 
 type Level = "read uncommitted" | "read committed" | "repeatable read" | "serializable";
-type Kind = "conflict" | "second-call" | "missing-receipt" | "rollback-only" | "timeout" | "aborted" | "already-committed" | "unknown-outcome" | "no-transaction" | "cluster";
+type Kind =
+  | "conflict"
+  | "second-call"
+  | "missing-receipt"
+  | "rollback-only"
+  | "timeout"
+  | "aborted"
+  | "already-committed"
+  | "unknown-outcome"
+  | "no-transaction"
+  | "cluster";
 type Route = { incoming: "accept" | "require" | "refuse"; isolation: Level; allowNoWork: boolean };
 type Call = { deadline: number; signal: AbortSignal };
 type Submit = Call & { id: string; timeout: number };
@@ -34,50 +44,100 @@ type Header = (name: string) => string | null | undefined;
 type Target = { method: string; url: URL; headers: Headers };
 type Wrap<Pool> = (pool: Pool, options?: concordat.PoolOptions) => Pool;
 
-export type AllOptions = Fits<[
-  Options<concordat.ClientOptions, { nodes: string[]; credentials: string; token: string; ca: string; signingKeys: string[] }>,
-  Options<concordat.CallOptions, Call>,
-  Options<concordat.SubmitOptions, Submit>,
-  Options<concordat.TransactionOptions, Submit & { maxRetries: number; name: string; hold: boolean; isolation: Level }>,
-  Options<concordat.RouteOptions | adapter.RouteOptions, Route>,
-  Options<concordat.ServiceOptions | adapter.ServiceOptions, Route & { signingKeys: string[]; maxTimeout: number; serviceName: string; maxHolds: number }>,
-  Options<concordat.PoolOptions, { participant: string; strict: boolean }>,
-  Options<testing.TestModeOptions, { forceRetry: boolean }>,
-  Options<import("fastify").FastifyContextConfig, { concordat: Route }>,
-], true[]>;
+export type AllOptions = Fits<
+  [
+    Options<
+      concordat.ClientOptions,
+      { nodes: string[]; credentials: string; token: string; ca: string; signingKeys: string[] }
+    >,
+    Options<concordat.CallOptions, Call>,
+    Options<concordat.SubmitOptions, Submit>,
+    Options<
+      concordat.TransactionOptions,
+      Submit & { maxRetries: number; name: string; hold: boolean; isolation: Level }
+    >,
+    Options<concordat.RouteOptions | adapter.RouteOptions, Route>,
+    Options<
+      concordat.ServiceOptions | adapter.ServiceOptions,
+      Route & { signingKeys: string[]; maxTimeout: number; serviceName: string; maxHolds: number }
+    >,
+    Options<concordat.PoolOptions, { participant: string; strict: boolean }>,
+    Options<testing.TestModeOptions, { forceRetry: boolean }>,
+    Options<import("fastify").FastifyContextConfig, { concordat: Route }>,
+  ],
+  true[]
+>;
 
 export type Inputs = [
   Fits<Level, concordat.IsolationLevel>,
   Fits<Kind, concordat.ErrorKind>,
   Accepts<concordat.Payload, { participant: string; payload: unknown }>,
   Accepts<adapter.RequestHead, { method: string; header: Header }>,
-  Accepts<adapter.CallResponse<Date>, { value: Date; status: number; header: Header; text: () => string | Promise<string>; discard: () => void }>,
-  Accepts<adapter.OutgoingCall<Date>, Target & {
-    signal?: AbortSignal; propagatesTrace?: boolean;
-    send: (request: adapter.CallRequest) => Promise<adapter.CallResponse<Date>>;
-    follow?: (next: Target, response: Date, count: number) => boolean;
-  }>,
-  Accepts<adapter.CustomPool<Date>, { driver: object; size: number; acquire: () => Promise<Date>; release: (connection: Date, discard: boolean) => void; exhausted: () => boolean }>,
+  Accepts<
+    adapter.CallResponse<Date>,
+    { value: Date; status: number; header: Header; text: () => string | Promise<string>; discard: () => void }
+  >,
+  Accepts<
+    adapter.OutgoingCall<Date>,
+    Target & {
+      signal?: AbortSignal;
+      propagatesTrace?: boolean;
+      send: (request: adapter.CallRequest) => Promise<adapter.CallResponse<Date>>;
+      follow?: (next: Target, response: Date, count: number) => boolean;
+    }
+  >,
+  Accepts<
+    adapter.CustomPool<Date>,
+    {
+      driver: object;
+      size: number;
+      acquire: () => Promise<Date>;
+      release: (connection: Date, discard: boolean) => void;
+      exhausted: () => boolean;
+    }
+  >,
 ];
 
 export type Outputs = [
   Fits<concordat.Run, { id: string; signal: AbortSignal }>,
   Fits<concordat.Result, Result>,
-  Fits<Required<concordat.Outcome>, Result & { outcome: string; reason: { code?: string; participant?: string; message?: string } }>,
+  Fits<
+    Required<concordat.Outcome>,
+    Result & { outcome: string; reason: { code?: string; participant?: string; message?: string } }
+  >,
   Fits<Required<concordat.ConcordatError>, Error & { kind: string; id: string; reason: string; participant: string }>,
   Fits<testing.TestMode, { payloads: concordat.Payload[]; disable: () => void }>,
   Fits<express.Middleware, import("express").RequestHandler>,
   Fits<Required<adapter.Reply>, { status: number; headers: Headers; body: string; holder: string }>,
-  Fits<adapter.CallRequest, Target & { withBody: boolean; signal: AbortSignal; closeConnection: boolean; endsHold: boolean }>,
-  Fits<adapter.JoinedPool<Date>, { acquire: () => Promise<Date> | undefined; release: (connection: Date, discard?: boolean) => boolean; drain: () => Promise<void> | undefined }>,
-  Fits<Required<adapter.IncomingRequest>, {
-    reply: adapter.Reply; joined: boolean; holder: string; signal: AbortSignal;
-    run: <T>(work: () => T) => T;
-    configure: (route: adapter.ServiceOptions) => void;
-    fail: () => void;
-    cancel: (reason: unknown) => void;
-    finish: (status: number, options?: { streaming?: boolean }) => Promise<{ headers: Headers; replacement?: adapter.Reply }>;
-  }>,
+  Fits<
+    adapter.CallRequest,
+    Target & { withBody: boolean; signal: AbortSignal; closeConnection: boolean; endsHold: boolean }
+  >,
+  Fits<
+    adapter.JoinedPool<Date>,
+    {
+      acquire: () => Promise<Date> | undefined;
+      release: (connection: Date, discard?: boolean) => boolean;
+      drain: () => Promise<void> | undefined;
+    }
+  >,
+  Fits<
+    Required<adapter.IncomingRequest>,
+    {
+      reply: adapter.Reply;
+      joined: boolean;
+      holder: string;
+      signal: AbortSignal;
+      run: <T>(work: () => T) => T;
+      configure: (route: adapter.ServiceOptions) => void;
+      fail: () => void;
+      cancel: (reason: unknown) => void;
+      finish: (
+        status: number,
+        options?: { streaming?: boolean },
+      ) => Promise<{ headers: Headers; replacement?: adapter.Reply }>;
+    }
+  >,
 ];
 
 interface Shared {
@@ -87,8 +147,13 @@ interface Shared {
 }
 
 concordat satisfies Shared & {
-  Client: new (options?: concordat.ClientOptions) => {
-    transaction: <T>(work: (run: concordat.Run) => T | PromiseLike<T>, options?: concordat.TransactionOptions) => Promise<Result & { value: T }>;
+  Client: new (
+    options?: concordat.ClientOptions,
+  ) => {
+    transaction: <T>(
+      work: (run: concordat.Run) => T | PromiseLike<T>,
+      options?: concordat.TransactionOptions,
+    ) => Promise<Result & { value: T }>;
     submit: (branches: concordat.Payload[], options?: concordat.SubmitOptions) => Promise<Result>;
     get: (id: string, options?: concordat.CallOptions) => Promise<concordat.Outcome>;
   };
@@ -102,8 +167,13 @@ concordat satisfies Shared & {
 };
 
 adapter satisfies Shared & {
-  Service: new (options?: adapter.ServiceOptions) => {
-    receive: (head: adapter.RequestHead, route?: adapter.RouteOptions) => adapter.IncomingRequest | Promise<adapter.IncomingRequest>;
+  Service: new (
+    options?: adapter.ServiceOptions,
+  ) => {
+    receive: (
+      head: adapter.RequestHead,
+      route?: adapter.RouteOptions,
+    ) => adapter.IncomingRequest | Promise<adapter.IncomingRequest>;
     intercept: (head: adapter.RequestHead) => Promise<adapter.Reply> | undefined;
   };
   TRANSACTION_HEADER: "concordat-transaction";
@@ -115,7 +185,13 @@ adapter satisfies Shared & {
 http satisfies {
   incomingOf: (req: IncomingMessage) => adapter.IncomingRequest | undefined;
   intercept: (service: adapter.Service, req: IncomingMessage, res: ServerResponse) => Promise<void> | undefined;
-  serve: (service: adapter.Service, req: IncomingMessage, res: ServerResponse, handler: () => unknown, route?: adapter.RouteOptions) => Promise<void>;
+  serve: (
+    service: adapter.Service,
+    req: IncomingMessage,
+    res: ServerResponse,
+    handler: () => unknown,
+    route?: adapter.RouteOptions,
+  ) => Promise<void>;
 };
 
 express.middleware satisfies (options?: concordat.ServiceOptions) => express.Middleware;

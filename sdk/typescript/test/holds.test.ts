@@ -41,7 +41,7 @@ const frameworks: Record<string, (t: TestContext, work: () => Promise<string>) =
     app.addHook("onRequest", (req, reply, done) => (req.method === "OPTIONS" ? reply.code(401).send() : done()));
     app.register(async (api) => void api.register(plugin, OPTIONS).post("/", work), { prefix: "/api" });
     t.after(() => app.close());
-    return app.listen({ host: "127.0.0.1" });
+    return app.listen({ host: "127.0.0.1", port: 0 });
   },
 
   Koa(t, work) {
