@@ -39,7 +39,7 @@ export interface Protocol {
   /** Prepares the branch and returns true. If it only read and is not watched, it ends it and returns false. */
   prepare(watched: boolean): Promise<boolean>;
   rollBack(): Promise<void>;
-  /** Makes the session fit for the pool's next user, after the prepare or the rollback. */
+  /** Makes the session fit for the pool's next user, after the prepare or the rollback. If it throws, that is closed. */
   cleanUp?(): Promise<void>;
   /** Commits or rolls back after the prepare. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
@@ -295,7 +295,7 @@ export class Branch {
 
   /** Turns the error of one of the library's own statements into one for the application, and records a failure. */
   #explain(cause: unknown, step: "use" | "prepare"): Error {
-    const { request, source } = this;
+    const { request } = this;
     const { state = "", errno } = codes(cause);
 
     const noSlotToPrepare = state === "53200" && step === "prepare";

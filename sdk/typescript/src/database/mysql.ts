@@ -130,7 +130,7 @@ export class MysqlProtocol implements Protocol {
   }
 
   protectedReads(level: string): Promise<string> {
-    return this.branch.sql(`CALL concordat_protected_reads(${level})`);
+    return this.branch.sql(this.#call(`protected_reads(${level})`));
   }
 
   async participant(): Promise<string> {

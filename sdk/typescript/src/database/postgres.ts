@@ -24,6 +24,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   /** The settings that stored functions may change for the session. */
   #hiddenSessionSettings: string[] = [];
   #savedSettings = false;
+  /** The values of the hidden session settings before a held branch, if there are any. */
+  #sessionBefore?: string;
 
   constructor(private readonly branch: Branch) {}
 
@@ -31,15 +33,22 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     return `'${this.branch.request.name}:${this.branch.qualifier}'`;
   }
 
+  get #selectHiddenSettings(): string {
+    const values = this.#hiddenSessionSettings.map((name) => `coalesce(current_setting('${name}', true), '')`);
+    return `SELECT ARRAY[${values.join(", ")}]::text`;
+  }
+
   async begin(isolation?: IsolationLevel): Promise<void> {
     await this.#loadFunctionTraits();
+    const watchesSession = this.branch.held && this.#hiddenSessionSettings.length > 0;
+    if (watchesSession) this.#sessionBefore = await this.branch.step(this.#selectHiddenSettings);
+
     this.branch.defer(
       isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN",
       `CALL concordat.begin_branch(${this.branch.beginArguments})`,
     );
 
-    if (this.branch.held && this.#hiddenSessionSettings.length > 0)
-      await this.saveSettings([], this.#hiddenSessionSettings);
+    if (watchesSession) await this.saveSettings([], this.#hiddenSessionSettings);
   }
 
   /** Learns what stored functions do that the text of a calling statement does not show. */
@@ -115,6 +124,11 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   async cleanUp(): Promise<void> {
     // A trigger may have taken a session lock, which no statement's text has shown.
     if (this.#lockingFunctions.length > 0) await this.branch.sql("SELECT pg_advisory_unlock_all()");
+
+    // end_call hides a tenant only until the branch ends. It would then reach the pool's next user.
+    if (this.#sessionBefore && this.#sessionBefore !== (await this.branch.sql(this.#selectHiddenSettings))) {
+      throw new Error("a stored function has changed the session of a held branch");
+    }
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
