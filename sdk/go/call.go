@@ -20,12 +20,12 @@ type Call struct {
 	Header http.Header
 	// Send sends the request once, without following redirects. It is called again if no handler has run, because the
 	// service was busy or another replica holds the transaction's work. Give the application the last response.
-	Send func(context.Context, Attempt) Reply
-	// Repeatable says that Send can send the body again even without [Attempt.KeepBody].
+	Send func(context.Context, Try) Reply
+	// Repeatable says that Send can send the body again even without [Try.KeepBody].
 	Repeatable bool
 	// EndHold sends an OPTIONS request without a body to the same URL. It may be called from any goroutine until the
 	// transaction ends. If it is nil, the call fails in a transaction [WithHold].
-	EndHold func(context.Context, Attempt) Reply
+	EndHold func(context.Context, Try) Reply
 
 	// Redirects has the values of [ReceiptsHeader] of the redirects that have led to this call. If the call fails, their
 	// work does not commit either.
@@ -35,17 +35,17 @@ type Call struct {
 	CrossOrigin bool
 }
 
-// An Attempt says how to send a [Call] once.
-type Attempt struct {
+// A Try says how to send a [Call] once.
+type Try struct {
 	// Header replaces all headers of the request. If it is nil, send the request unchanged.
 	Header http.Header
-	// KeepBody asks to keep the body in memory, because further attempts may follow.
+	// KeepBody asks to keep the body in memory, because further tries may follow.
 	KeepBody bool
 	// NewConnection asks to stop reusing connections if the client can, so that a load balancer chooses again.
 	NewConnection bool
 }
 
-// A Reply describes the response to an [Attempt].
+// A Reply describes the response to a [Try].
 type Reply struct {
 	// Status is the HTTP status, or 0 if there is no response. An RPC must preserve the statuses of an [Answer], and may
 	// use 500 for all other errors.
@@ -67,19 +67,23 @@ func (c Call) Do(ctx context.Context) error {
 		})
 	}
 
-	var attempt Attempt
-	if request.IsLocal(ctx) {
-		attempt.Header = request.WithoutRun(c.Header)
+	if err := request.CheckLostContext(ctx); err != nil {
+		return err
 	}
-	c.Send(ctx, attempt)
+
+	var try Try
+	if request.IsLocal(ctx) {
+		try.Header = request.WithoutRun(c.Header)
+	}
+	c.Send(ctx, try)
 	return nil
 }
 
-func sendFunc(send func(context.Context, Attempt) Reply) request.SendFunc {
+func sendFunc(send func(context.Context, Try) Reply) request.SendFunc {
 	if send == nil {
 		return nil
 	}
-	return func(ctx context.Context, attempt request.Attempt) request.Reply {
-		return request.Reply(send(ctx, Attempt(attempt)))
+	return func(ctx context.Context, try request.Try) request.Reply {
+		return request.Reply(send(ctx, Try(try)))
 	}
 }

@@ -67,7 +67,7 @@ type Client struct {
 	status     *status       // nil if the nodes must be asked
 	failed     string        // the node of the last failed try
 	search     *search       // in progress
-	unanswered int           // Submits that are being repeated (L8)
+	unanswered int           // Submits that are being repeated
 	answered   chan struct{} // closed when that falls to 0
 }
 
@@ -197,8 +197,10 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 	if ctx.Err() != nil {
 		return &tryError{cause: dialError{ctx.Err()}}
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	method, content := http.MethodGet, io.Reader(nil)
 	if body != nil {
 		method, content = http.MethodPost, bytes.NewReader(body)
@@ -207,6 +209,7 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 	if err != nil {
 		return &tryError{cause: dialError{err}}
 	}
+
 	deadline, _ := ctx.Deadline()
 	req.Header["Request-Timeout"] = []string{strconv.FormatInt(max(time.Until(deadline).Milliseconds()*9/10, 1), 10) + "ms"}
 	if body != nil {
@@ -225,6 +228,7 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 		return &tryError{Message: url, cause: err}
 	}
 	defer resp.Body.Close()
+
 	var text bytes.Buffer
 	text.Grow(int(min(max(resp.ContentLength, 0), maxResponse)) + bytes.MinRead)
 	if _, err = text.ReadFrom(io.LimitReader(resp.Body, maxResponse)); err == nil && resp.StatusCode == http.StatusOK {
@@ -236,6 +240,7 @@ func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster st
 	if resp.StatusCode == http.StatusOK {
 		return nil
 	}
+
 	e := &tryError{status: resp.StatusCode}
 	if json.Unmarshal(text.Bytes(), e) != nil || e.Message == "" {
 		e.Message = fmt.Sprintf("%s: %s: %.200s", url, resp.Status, bytes.TrimSpace(text.Bytes()))
@@ -256,6 +261,7 @@ func (c *Client) node(ctx context.Context) (*status, *tryError) {
 	}
 	s := c.search
 	c.mu.Unlock()
+
 	select {
 	case <-s.done:
 		return s.status, s.err
@@ -282,6 +288,7 @@ func (c *Client) ask(s *search, failed string) {
 			answers <- answer{st, err}
 		}()
 	}
+
 	var enough <-chan time.Time // a node that hangs must not delay every run
 	for waiting := len(c.nodes); waiting > 0; waiting-- {
 		select {
@@ -300,6 +307,7 @@ func (c *Client) ask(s *search, failed string) {
 			}
 		}
 	}
+
 	if s.status != nil {
 		s.err = nil
 	}
@@ -323,13 +331,15 @@ func pause(ctx context.Context, tries int) bool {
 	return request.Sleep(ctx, min(10*time.Millisecond<<min(tries, 6), 500*time.Millisecond))
 }
 
-// ready waits until a run may start (L8), and returns the Status for it.
+// ready waits until the cluster has a leader that answers, and returns the Status for a run. A run that started earlier
+// would prepare branches that nothing can decide, and they would keep their locks.
 func (c *Client) ready(ctx context.Context) (*status, *Error) {
 	var last *tryError
 	for tries := 0; ; tries++ {
 		if c.closed.Err() != nil {
 			return nil, &Error{Message: "the client is closed"}
 		}
+
 		c.mu.Lock()
 		blocked, answered := c.unanswered > 0, c.answered
 		c.mu.Unlock()
@@ -341,6 +351,7 @@ func (c *Client) ready(ctx context.Context) (*status, *Error) {
 				return nil, (&Error{Reason: "NO_LEADER", Message: "no run was started, because the cluster has not answered an earlier Submit"}).because(ctx.Err())
 			}
 		}
+
 		st, err := c.node(ctx)
 		if err == nil {
 			return st, nil
@@ -388,6 +399,7 @@ func (c *Client) do(ctx context.Context, st *status, call *call, out *response) 
 			return &tryError{cause: err}
 		}
 	}
+
 	var last *tryError
 	for tries := 0; ; tries++ {
 		now, err := c.node(ctx)
@@ -400,6 +412,8 @@ func (c *Client) do(ctx context.Context, st *status, call *call, out *response) 
 				call.sent = true
 				return nil
 			}
+
+			// A try that was sent and not rejected may still take effect, whatever later tries say.
 			call.sent = call.sent || err.sent()
 			call.unanswered = call.unanswered || err.sent() && !err.rejected()
 			if !err.resend() {
@@ -409,6 +423,7 @@ func (c *Client) do(ctx context.Context, st *status, call *call, out *response) 
 				c.forget(now, now.node)
 			}
 		}
+
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}

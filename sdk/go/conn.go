@@ -225,7 +225,7 @@ func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (resu
 }
 
 func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (driver.Rows, error) {
-	if c.pool.Strict && strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
+	if strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
 		ctx = request.Local(ctx) // GORM asks this when it opens, with a context that the application cannot mark
 	}
 	r, err := c.route(ctx)

@@ -29,6 +29,9 @@ func SetRollbackOnly(ctx context.Context) error {
 // Independent declares that the handler neither reads nor changes what other calls of the run have written to its
 // databases, as with one call for each item of an order. Each call is then a branch of its own, instead of
 // [ErrSecondCall]. It returns an error after the request's first statement, and does nothing outside a run.
+//
+// Independent calls do not see each other's writes, wait for each other's locks, and can lose updates. [WithHold] has none
+// of these risks.
 func Independent(ctx context.Context) error {
 	if r := request.From(ctx); r != nil {
 		return r.Independent()

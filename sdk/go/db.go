@@ -20,6 +20,9 @@ type DBOption func(*request.Pool)
 // outside the transaction. It accepts the context of a run, that of any request behind [Middleware], and a [Local] one,
 // as for migrations and background jobs. Ping, Prepare and SELECT VERSION() always work.
 //
+// Any wrapped pool notices a lost context on the goroutine that runs the handler or the transaction's function. A strict
+// pool notices it on all goroutines.
+//
 // While a handler is in [Client.Transaction], the pool also refuses the handler's own context.
 func Strict() DBOption { return func(p *request.Pool) { p.Strict = true } }
 
@@ -51,8 +54,10 @@ func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 }
 
 // Raw is like [sql.Conn.Raw] for a connection of a wrapped pool: it calls f with the connection of the real driver, as
-// pgx's CopyFrom needs. In a run, that is the branch's connection. The library cannot see what f does and counts it as
-// one statement that writes, so f must not end a transaction, change settings or use a wrapped pool.
+// pgx's CopyFrom needs. In a run, that is the branch's connection. f must not end a transaction or use a wrapped pool.
+//
+// The library cannot see whether f sets a tenant or a role. So the run fails if other work could inherit one: statements
+// on another connection before c is closed, a later call [WithHold], or anything after a transaction that is open on c.
 func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 	return c.Raw(func(driverConn any) error {
 		wrapped, ok := driverConn.(*conn)
@@ -68,7 +73,7 @@ func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
 			wrapped.usedOutside = true
 			return wrapped.outside(ctx, func(target) error { return wrapped.held.Raw(f) })
 		}
-		return r.Do(ctx, wrapped.source(r), request.Opaque, func(s *request.Statement) error { return s.Conn.(*session).Raw(f) })
+		return r.Do(ctx, wrapped.source(r), request.Raw, func(s *request.Statement) error { return s.Conn.(*session).Raw(f) })
 	})
 }
 

@@ -165,8 +165,14 @@ func TestMismatchedContexts(t *testing.T) {
 	w := newWorld(t)
 	inTx := func(begin func(context.Context) context.Context) error {
 		_, err := w.Transaction(background, func(ctx context.Context) error {
-			tx, err := w.db.BeginTx(begin(ctx), nil)
-			must(t, err)
+			begun := make(chan *sql.Tx)
+			go func() { // on the function's own goroutine, a lost context would be refused at once
+				tx, err := w.db.BeginTx(begin(ctx), nil)
+				is(t, err, nil)
+				begun <- tx
+			}()
+
+			tx := <-begun
 			_, _ = tx.ExecContext(ctx, "UPDATE a")
 			return tx.Commit()
 		})

@@ -15,19 +15,20 @@
 //
 // # A service
 //
-// A service wraps its pool with [WrapDB], and its router with [Middleware]. It shares a key with its callers, in
+// A service wraps its pool with [WrapDB], and its router with [Service.Middleware]. It shares a key with its callers, in
 // CONCORDAT_SIGNING_KEYS, and joins only transactions that are signed with it. It needs no port, certificate or
-// registration, and never talks to the cluster. [NewService] has options for all routes or for some.
+// registration, and never talks to the cluster.
 //
 //	db = concordat.WrapDB(db, concordat.Strict())
-//	http.ListenAndServe(":8080", concordat.Middleware(mux))
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock"})
+//	http.ListenAndServe(":8080", service.Middleware(mux))
 //
 // The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
-// GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit alone, so a [Strict] pool
-// refuses it. With another pool, the mistake is noticed only afterwards, and only if all statements of a request make it.
+// GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit outside the transaction, so it
+// fails with [ErrNoTransaction]. Only a [Strict] pool also notices that in goroutines that the handler has started.
 //
-// If the handler answers with a status below 400, its work is prepared and waits for the caller. Otherwise it is
-// rolled back. A request that is not part of a transaction works as before.
+// If the handler answers with a status below 400, its work is prepared: stored, and ready for the caller's commit.
+// Otherwise it is rolled back. A request that is not part of a transaction works as before.
 //
 // # A caller
 //
@@ -53,21 +54,39 @@
 //
 // If the work is known in advance, [Client.Submit] sends it to the participants as payloads, in one request.
 //
-// # What to know
+// # Calling one service twice
 //
-// The function may run several times. One execution is a run. No database sees a deadlock across two databases, so a run
-// waits only about a second for a lock, and is then rolled back and retried. Send mail and messages in [AfterCommit], or
-// see [WithMaxRetries].
+// By default, each call is prepared when it returns. A second call could not read the writes of the first, so it fails
+// with [ErrSecondCall]. With [WithHold], the service holds its database transaction open between the calls:
 //
-// A run has one branch in each database. A second call that writes to or reads from a database in which the run has
-// written could not see that work, and fails with [ErrSecondCall]. Merge such calls, or declare them [Independent].
+//	_, err := client.Transaction(ctx, func(ctx context.Context) error {
+//		id, err := orders.Create(ctx)
+//		if err != nil {
+//			return err
+//		}
+//		return orders.AddLine(ctx, id, "tea") // sees the new order
+//	}, concordat.WithHold())
 //
-// A failed call leaves nothing, and the run may go on without it. So check the status, and return an error if the
-// transaction needs that work.
+// Also use it to read in one call and write in the next, because only then can the database prevent a lost update.
+// The service needs a [ServiceConfig.Name]. It needs no sticky sessions: a call is sent again until it reaches the right
+// replica. The caller ends the hold with an OPTIONS request, so put the middleware outside the router, CORS and
+// authentication, and let your API gateway pass that method.
 //
-// A run has 10 s; see [WithTimeout]. Locks are held until it ends, so keep slow work outside.
+// # Retries, deadlocks and errors
 //
-// After [ErrUnknownOutcome] the transaction may have committed. Ask [Client.Get], or use [WithID] and call again.
+// Two transactions can deadlock across two databases, and neither database sees that. So the function waits only about a
+// second for a lock, and is then rolled back and retried. One execution of the function is called a run. A retry would
+// repeat side effects, so send mail and messages in [AfterCommit], or turn retries off with [WithMaxRetries].
+//
+// A call that answers with a status of 400 or more is rolled back alone, and the transaction may go on without it. So
+// check the status, and return an error if the transaction needs that work.
+//
+// A run has 10 s; see [WithTimeout]. It keeps its locks until it ends, so do slow work outside.
+//
+// After [ErrUnknownOutcome] the transaction may have committed. Ask [Client.Get], or pass an idempotency key to [WithID]
+// and call again.
+//
+// To see why a transaction has rolled back, look for its name in the console or in 'concordat tx list'; see [WithName].
 //
 // # Local transactions
 //
@@ -82,38 +101,55 @@
 //   - a session lock, or NOTIFY.
 //
 // A request takes one connection from each pool, with the context of its first statement. So a connector or driver hook
-// that chooses a database or tenant from the context is asked once. If a value that it has read changes within the
-// request, the run fails.
+// that chooses a database or tenant from the context is asked once, also for all calls of a hold. If a later statement
+// has another tenant in its context, the run fails. To use several tenants, set each with SET LOCAL instead.
+//
+// # Unit tests
+//
+// [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry it runs each function
+// twice, so the test notices a side effect that a retry would repeat:
+//
+//	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
+//	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {
+//		t.Errorf("got %v and %d mails", err, len(mailer.Sent))
+//	}
+//
+// # Tracing
+//
+// With the module concordatotel, one OpenTelemetry trace runs from the caller through its services to the cluster:
+//
+//	tracer := concordatotel.Tracer(otel.GetTracerProvider())
+//	client, err := concordat.NewClient(concordat.Config{Tracer: tracer})
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Tracer: tracer})
+//
+// # Graceful shutdown
+//
+// A service keeps holds and after-commit callbacks in memory. Stop it in this order:
+//
+//	service.Drain(ctx)              // lets the transactions finish that will call again
+//	server.Shutdown(ctx)
+//	concordat.WaitForCallbacks(ctx) // needs the database
+//	db.Close()
 //
 // # Frameworks
 //
-// The library needs Go 1.23. It is tested with net/http, gin 1.12, Echo 4.16, connect-go 1.21, GORM 1.31, sqlc, pgx 5.12,
-// lib/pq 1.12 and go-sql-driver/mysql 1.10. The modules concordatpgx and concordatgrpc, in the directories of these names,
-// add pgx pools and gRPC. An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
+// The library needs Go 1.23. It is tested with these:
 //
-// With Echo, an error that the handler returns rolls its work back:
+//	framework            version  what to add
+//	net/http             Go 1.26  Service.Middleware, Transport
+//	gin                  1.12     Service.Middleware, GinErrors
+//	Echo                 4.16     Service.Middleware, EchoErrors
+//	connect-go           1.21     Service.Middleware, Transport; unary calls
+//	grpc-go              1.85     the module concordatgrpc; unary calls
+//	GORM                 1.31     WrapDB
+//	sqlc                          WrapDB, or the module concordatpgx
+//	pgx                  5.12     WrapDB, or the module concordatpgx for pgxpool
+//	lib/pq               1.12     WrapDB
+//	go-sql-driver/mysql  1.10     WrapDB
+//	OpenTelemetry        1.45     the module concordatotel
 //
-//	e.Use(echo.WrapMiddleware(concordat.Middleware))
+// Those modules are in the subdirectories of this one; add them to go.mod in the same way. [GinErrors] and [EchoErrors]
+// have examples. With gin, pass c.Request.Context() to statements, not c.
 //
-// The unary calls of connect-go take part in all three of its protocols:
-//
-//	path, handler := shopconnect.NewOrdersHandler(orders)
-//	mux.Handle(path, concordat.Middleware(handler))
-//	client := shopconnect.NewOrdersClient(&http.Client{Transport: concordat.Transport(nil)}, url)
-//
-// With gin, put the middleware around the engine, and pass c.Request.Context() to statements, not c.
-//
-// If a handler writes a successful status and fails afterwards, gin and Echo keep that status. The work then commits, as
-// it does without a transaction. To roll it back, call [SetRollbackOnly] where the framework reports the failure:
-//
-//	router.Use(gin.CustomRecovery(func(c *gin.Context, _ any) {
-//		if c.Writer.Written() {
-//			concordat.SetRollbackOnly(c.Request.Context())
-//		}
-//		c.AbortWithStatus(http.StatusInternalServerError)
-//	}))
-//
-// # Tests
-//
-// [NewTestClient] runs transactions without a cluster, and can force a retry.
+// An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
 package concordat

@@ -310,3 +310,55 @@ func TestCallbacksOfAService(t *testing.T) {
 	equal(t, "callbacks after the wait", len(called), 2)
 	equal(t, "order", <-called*10+<-called, 12)
 }
+
+func TestRedirectAfterAWrite(t *testing.T) {
+	w := newWorld(t)
+	mux := http.NewServeMux()
+	mux.HandleFunc("/ok", func(_ http.ResponseWriter, req *http.Request) { w.add("host " + req.Host) })
+	mux.HandleFunc("/write", func(rw http.ResponseWriter, req *http.Request) {
+		is(t, w.write(req.Context()), nil)
+		http.Redirect(rw, req, req.FormValue("then"), http.StatusSeeOther)
+	})
+	url := serve(t, newService(t, ServiceConfig{}).Middleware(mux))
+
+	_, err := w.Transaction(background, fetchAll(url+"/write?then=/missing"))
+	must(t, err)
+	_, err = w.Transaction(background, fetchAll(url+"/write?then=/missing"), WithHold())
+	mentions(t, err, "failed after a redirect")
+	_, err = w.Transaction(background, fetchAll(url+"/write?then="+strings.Replace(url, "127.0.0.1", "localhost", 1)+"/ok"))
+	mentions(t, err, "another origin")
+
+	// A service that passes the failure on must not return the ticket of that write as if it had only read.
+	gateway, err := NewService(ServiceConfig{Name: "gateway"})
+	must(t, err)
+	_, err = w.Transaction(background, fetchAll(serve(t, gateway.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		_, _, _ = fetch(req.Context(), url+"/write?then=/missing")
+		http.NotFound(rw, req)
+	})))), WithHold())
+	must(t, err)
+	equal(t, "after the failed calls", w.matching("^submit|^host"), "")
+
+	_, err = w.Transaction(background, fetchAll(url+"/write?then=/ok"))
+	must(t, err)
+	equal(t, "after the successful call", w.matching("^submit|^host"), "host | submit")
+}
+
+func TestLostContextOnTheGoroutineOfARun(t *testing.T) {
+	w := newWorld(t)
+	url := serve(t, Middleware(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		w.add("called")
+		is(t, w.write(background), ErrNoTransaction)
+	})))
+
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		_, err := w.Transaction(Local(ctx), fetchAll(url))
+		must(t, err)
+
+		is(t, w.write(background), ErrNoTransaction)
+		_, _, err = fetch(background, url)
+		is(t, err, ErrNoTransaction)
+		return AfterCommit(ctx, func() { must(t, w.write(background)) })
+	})
+	must(t, err)
+	equal(t, "work", w.matching("called|UPDATE"), "called | UPDATE")
+}

@@ -38,9 +38,9 @@ func newAnswer(status int, receipts string, err error) *Answer {
 	return &Answer{status, receipts, err}
 }
 
-// Join begins to serve a request. It is for adapters of frameworks that cannot use [Service.Middleware]. Call it before
-// routing and authentication, also for OPTIONS. method and path select the [Route]; the path is escaped as in the request
-// line, and an RPC counts as a POST.
+// Join begins to serve a request. It is for adapters of frameworks that cannot use [Service.Middleware]. Call it on the
+// handler's goroutine, before routing and authentication, also for OPTIONS.
+// method and path select the [Route]; the path is escaped as in the request line, and an RPC counts as a POST.
 //
 // If it returns an answer, send that, and do not run the handler. For status 421 and 429, read the request's body first.
 //
@@ -85,6 +85,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	err = s.holder.Admit(r)
 	if err == nil && run.End == "" {
 		_ = r.Apply(route.options()) // fails only if the request has ended already, which its statements and Finish report
+		in.releaseGoroutine = r.ClaimGoroutine()
 		return r.Context(), in, nil
 	}
 	defer in.Close()
@@ -135,8 +136,9 @@ type IncomingRequest struct {
 	method  string
 	failure *request.Failure // that the handler had before Finish
 
-	endSpan   func(attributes map[string]any, failed bool) // nil once it is called
-	succeeded bool
+	releaseGoroutine func()                                       // may be nil
+	endSpan          func(attributes map[string]any, failed bool) // nil once it is called
+	succeeded        bool
 }
 
 // Finish ends the request's work. If status, an HTTP status, is below 400, the work is prepared or held for the commit.
@@ -165,6 +167,10 @@ func (in *IncomingRequest) Withdraw(status int) Answer {
 func (in *IncomingRequest) Close() {
 	in.request.Close()
 
+	if in.releaseGoroutine != nil {
+		in.releaseGoroutine()
+		in.releaseGoroutine = nil
+	}
 	if in.endSpan != nil {
 		in.endSpan(map[string]any{"concordat.id": in.request.ID}, !in.succeeded)
 		in.endSpan = nil

@@ -15,7 +15,8 @@ import (
 // maxBuffered is how much of a response the middleware buffers.
 const maxBuffered = 1 << 20
 
-// Middleware is [Service.Middleware] with the default configuration. It panics if CONCORDAT_SIGNING_KEYS has an invalid key.
+// Middleware is [Service.Middleware] with the default configuration, which has no name and so cannot serve
+// transactions [WithHold]. It panics if CONCORDAT_SIGNING_KEYS has an invalid key.
 func Middleware(next http.Handler) http.Handler {
 	service, err := NewService(ServiceConfig{})
 	if err != nil {
@@ -32,6 +33,7 @@ func Middleware(next http.Handler) http.Handler {
 // grpc-status other than 0, it prepares the handler's work and adds the receipts. Otherwise, and after a panic, a
 // cancellation or the timeout, it rolls back. If the work cannot commit, it replaces a successful response by status 409
 // or 500. A handler that reports a failure in any other way must call [SetRollbackOnly].
+// gin and Echo also need [GinErrors] or [EchoErrors].
 //
 // A transaction [WithHold] ends with an OPTIONS request to the URL of its first call, which the middleware answers itself.
 // So it must come before whatever answers or rejects OPTIONS: the router, CORS and authentication.
@@ -47,9 +49,9 @@ func (s *Service) Middleware(next http.Handler) http.Handler {
 		case incoming == nil:
 			serveWith(ctx, next, w, req)
 		default:
-			buffered := &bufferedResponse{ResponseWriter: w, request: incoming, client: req.Context(), before: w.Header().Clone()}
+			buffered := &bufferedResponse{ResponseWriter: w, request: incoming, ctx: ctx, client: req.Context(), before: w.Header().Clone()}
 			defer buffered.close()
-			serveWith(ctx, next, buffered, req)
+			serveWith(context.WithValue(ctx, handlerOutcomeKey{}, &buffered.outcome), next, buffered, req)
 			buffered.handlerReturned()
 		}
 	})
@@ -105,8 +107,12 @@ const (
 type bufferedResponse struct {
 	http.ResponseWriter
 	request *IncomingRequest
-	client  context.Context
+	ctx     context.Context // of the handler
+	client  context.Context // ends when the client is gone
 	state   responseState
+
+	outcome   handlerOutcome
+	unwatched bool // the framework could hide a failure of the handler
 
 	before http.Header // as the handler found it
 	header http.Header // when the handler set the status
@@ -130,6 +136,9 @@ func (b *bufferedResponse) WriteHeader(status int) {
 		b.send(b.request.Withdraw(status))
 	default:
 		b.status, b.header = status, b.Header().Clone()
+		// A router redirects with these before any of its middlewares runs.
+		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
+		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.couldMissFailure()
 	}
 }
 
@@ -173,15 +182,33 @@ func (b *bufferedResponse) handlerReturned() {
 func (b *bufferedResponse) finish() {
 	if b.state == buffering {
 		b.WriteHeader(http.StatusOK)
-		b.send(b.request.Finish(effectiveStatus(b.status, b.Header())))
+		b.send(b.answer(effectiveStatus(b.status, b.Header())))
 	}
+}
+
+// answer ends the request. Its work may commit only if both the status and the framework say that it has succeeded.
+func (b *bufferedResponse) answer(status int) Answer {
+	switch {
+	case b.outcome.failed.Load():
+		if answer := b.request.Finish(http.StatusInternalServerError); status >= http.StatusBadRequest {
+			return answer
+		}
+		return b.request.Withdraw(status)
+
+	case b.unwatched:
+		_ = SetRollbackOnly(b.ctx) // fails only if the request has ended, and so cannot commit anyway
+		answer := b.request.Finish(http.StatusInternalServerError)
+		answer.Err = errHiddenFailures
+		return answer
+	}
+	return b.request.Finish(status)
 }
 
 // finishImplicitly ends a request whose handler has written nothing. In net/http that means status 200. But in Echo the
 // handler may have returned an error, which is rendered after the middleware. So this prepares, but writes no status:
 // a later one still reaches the caller, and WriteHeader then withdraws the receipts.
 func (b *bufferedResponse) finishImplicitly() {
-	answer := b.request.Finish(http.StatusOK)
+	answer := b.answer(http.StatusOK)
 	if answer.Err != nil && !insideEcho(b.ResponseWriter) {
 		b.status = http.StatusInternalServerError
 		b.send(answer)

@@ -47,8 +47,8 @@ type Result struct {
 // An Option configures one transaction.
 type Option func(*transaction)
 
-// WithID chooses the transaction's id, so that it commits at most once however often it is called, for as long as the
-// cluster remembers the id (an hour by default). An id has 1 to 48 of [A-Za-z0-9._-], and starts with the prefix of the
+// WithID chooses the transaction's id, as an idempotency key: it commits at most once however often it is called, while
+// the cluster remembers the id (an hour by default). An id has 1 to 48 of [A-Za-z0-9._-], and starts with the prefix of the
 // client's grant. An abort that the cluster has logged uses up the id; an error of the function does not.
 func WithID(id string) Option { return func(t *transaction) { t.id, t.chosen = id, true } }
 
@@ -208,12 +208,14 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	if err := r.Err(); err != nil {
 		return err
 	}
+
 	err = errors.New("it panicked")
 	defer func() {
 		if err != nil {
 			_ = r.SetRollbackOnly("the function of a nested Transaction failed", err)
 		}
 	}()
+
 	if t.chosen && t.id != r.ID {
 		return &Error{ID: r.ID, Message: "a nested Transaction joins the run, so it cannot have the id " + t.id + "; remove WithID, or use a context of concordat.Local"}
 	}
@@ -300,6 +302,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		notReady.ID = t.id
 		return Result{ID: t.id}, false, notReady
 	}
+
 	if !t.chosen {
 		t.id = st.IDPrefix + header.Random(20)
 	} else if !t.submitted {
@@ -381,6 +384,9 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 			rollback()
 		}
 	}()
+
+	release := r.ClaimGoroutine()
+	defer release()
 
 	own := f(r.Context())
 	if own == nil {

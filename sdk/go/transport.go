@@ -71,22 +71,22 @@ type httpCall struct {
 	usedBody bool
 	getBody  func() (io.ReadCloser, error) // may be nil
 
-	// The result of the last attempt.
+	// The result of the last try.
 	resp *http.Response
 	err  error
 }
 
-func (c *httpCall) send(ctx context.Context, attempt Attempt) Reply {
+func (c *httpCall) send(ctx context.Context, try Try) Reply {
 	if c.resp != nil {
 		readAndClose(c.resp)
 		c.resp = nil
 	}
 
 	req := c.req
-	if attempt.Header != nil {
+	if try.Header != nil {
 		req = req.WithContext(ctx)
-		req.Header, req.Close = attempt.Header, req.Close || attempt.NewConnection
-		if req.Body, c.err = c.body(ctx, attempt.KeepBody); c.err != nil {
+		req.Header, req.Close = try.Header, req.Close || try.NewConnection
+		if req.Body, c.err = c.body(ctx, try.KeepBody); c.err != nil {
 			return reply(req, nil, c.err)
 		}
 	}
@@ -95,7 +95,7 @@ func (c *httpCall) send(ctx context.Context, attempt Attempt) Reply {
 	return reply(req, c.resp, c.err)
 }
 
-// body returns the body for the next attempt.
+// body returns the body for the next try.
 func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 	original, first := c.req.Body, !c.usedBody
 	c.usedBody = true
@@ -123,15 +123,15 @@ func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
 }
 
 // holdEnder returns a function that sends OPTIONS to the URL of a request.
-func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, Attempt) Reply {
+func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, Try) Reply {
 	if first.URL == nil { // next rejects the request
 		return nil
 	}
 	target, host := *first.URL, first.Host // the application may reuse its request
 
-	return func(ctx context.Context, attempt Attempt) Reply {
+	return func(ctx context.Context, try Try) Reply {
 		req := &http.Request{
-			Method: http.MethodOptions, URL: &target, Host: host, Header: attempt.Header, Close: attempt.NewConnection,
+			Method: http.MethodOptions, URL: &target, Host: host, Header: try.Header, Close: try.NewConnection,
 			Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
 		}
 		resp, err := next.RoundTrip(req.WithContext(ctx))

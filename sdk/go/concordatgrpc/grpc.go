@@ -186,9 +186,9 @@ func withHeader(ctx context.Context, header http.Header) context.Context {
 
 func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
 	c := concordat.Call{Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
-	c.Send = func(ctx context.Context, attempt concordat.Attempt) concordat.Reply {
+	c.Send = func(ctx context.Context, try concordat.Try) concordat.Reply {
 		var trailer metadata.MD
-		err = invoke(withHeader(ctx, attempt.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)
+		err = invoke(withHeader(ctx, try.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)
 		return reply(method, trailer, err)
 	}
 
@@ -199,10 +199,10 @@ func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientCo
 }
 
 // holdEnder returns a function that ends a hold, on the connection and with the credentials of the call that began it.
-func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, firstOptions []grpc.CallOption) func(context.Context, concordat.Attempt) concordat.Reply {
+func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, firstOptions []grpc.CallOption) func(context.Context, concordat.Try) concordat.Reply {
 	const method = "/" + holdsService + "/" + endMethod
 
-	return func(ctx context.Context, attempt concordat.Attempt) concordat.Reply {
+	return func(ctx context.Context, try concordat.Try) concordat.Reply {
 		if conn.GetState() == connectivity.Shutdown { // a retry would do the same again
 			return reply(method, nil, status.Error(codes.InvalidArgument, "the ClientConn is closed; keep it open until the transaction has ended"))
 		}
@@ -216,8 +216,8 @@ func holdEnder(firstMethod string, conn *grpc.ClientConn, invoke grpc.UnaryInvok
 			}
 		}
 
-		attempt.Header.Set(methodKey, firstMethod)
-		err := invoke(withHeader(ctx, attempt.Header), method, &emptypb.Empty{}, &emptypb.Empty{}, conn, options...)
+		try.Header.Set(methodKey, firstMethod)
+		err := invoke(withHeader(ctx, try.Header), method, &emptypb.Empty{}, &emptypb.Empty{}, conn, options...)
 		if status.Code(err) == codes.Unimplemented {
 			err = status.Error(codes.Unimplemented, "over gRPC, this method takes the place of OPTIONS; call concordatgrpc.Register in the server, and let gateways pass it")
 		}
@@ -235,8 +235,8 @@ func openStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientCon
 	}
 
 	// This fails for a run that has ended, and removes a header that a proxy has copied into local work.
-	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, attempt concordat.Attempt) concordat.Reply {
-		stream, err = open(withHeader(ctx, attempt.Header), desc, conn, method, options...)
+	c := concordat.Call{Header: outgoingHeader(ctx), Send: func(ctx context.Context, try concordat.Try) concordat.Reply {
+		stream, err = open(withHeader(ctx, try.Header), desc, conn, method, options...)
 		return concordat.Reply{}
 	}}
 	if failure := c.Do(ctx); failure != nil {

@@ -147,3 +147,20 @@ func TestStreamsTakeNoPart(t *testing.T) {
 		}
 	}
 }
+
+func TestServerWithoutRegisterIsNamedInTheError(t *testing.T) {
+	service := start(t, nil, func(ctx context.Context) error {
+		_, signed, _ := keys.Verify(metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
+		return grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, signed.SignResponse("none;hold=orders@Holder7890123456.Step567890123456")))
+	})
+	run := header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, Expires: time.Now().Add(time.Minute), Hold: true}
+	r := request.Start(context.Background(), request.Config{Run: run, Keys: keys})
+	defer r.Close()
+
+	if _, err := service.Check(r.Context(), nil); err != nil {
+		t.Fatal(err)
+	}
+	if err := r.Prepare(); !errors.Is(err, concordat.ErrRollbackOnly) || !strings.Contains(err.Error(), "concordatgrpc.Register") {
+		t.Errorf("got %v", err)
+	}
+}

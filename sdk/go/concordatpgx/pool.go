@@ -312,7 +312,7 @@ func (d *db) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 	if r == nil {
 		return d.outside.CopyFrom(ctx, table, columns, source)
 	}
-	err = d.do(ctx, r, request.Opaque, func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = d.do(ctx, r, request.Copy, func(s *request.Statement, conn *pgx.Conn) (err error) {
 		n, err = conn.CopyFrom(s.Ctx, table, columns, source)
 		return err
 	})

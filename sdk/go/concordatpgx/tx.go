@@ -110,12 +110,12 @@ func (t *tx) LargeObjects() pgx.LargeObjects {
 }
 
 // Conn returns nil once the transaction or the request has ended. The library cannot see what runs on the connection,
-// so the transaction counts as a writer from now on.
+// such as SET LOCAL, so this must be the last transaction of the request that commits.
 func (t *tx) Conn() (conn *pgx.Conn) {
 	if t.tx != nil {
 		return t.tx.Conn()
 	}
 
-	_ = t.do(context.Background(), t.request, request.Opaque, func(_ *request.Statement, c *pgx.Conn) error { conn = c; return nil })
+	_ = t.do(context.Background(), t.request, request.Raw, func(_ *request.Statement, c *pgx.Conn) error { conn = c; return nil })
 	return conn
 }

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"net/http"
 	"testing"
 	"time"
 
@@ -35,6 +36,21 @@ func testRaw(t *testing.T, d *sdk.Database, run runner) {
 	err := run(t, func(ctx context.Context) { copyItem(ctx, "undone"); must(t, concordat.SetRollbackOnly(ctx)) })
 	is(t, "the last run", err, concordat.ErrRollbackOnly)
 	same(t, "items", names(t, d), "outside committed")
+
+	inner, err := pgxpool.New(t.Context(), d.DSN)
+	must(t, err)
+	defer inner.Close()
+	pool := concordatpgx.Wrap(inner)
+
+	err = run(t, func(ctx context.Context) {
+		must(t, pgx.BeginFunc(ctx, pool, func(tx pgx.Tx) error {
+			_, err := tx.Conn().Exec(ctx, "SET LOCAL app.tenant = 'unseen'")
+			return err
+		}))
+		_, _ = pool.Exec(ctx, "INSERT INTO item (name) VALUES (current_setting('app.tenant'))")
+	})
+	is(t, "after SET LOCAL on the driver's connection", err, concordat.ErrRollbackOnly)
+	same(t, "items", names(t, d), "")
 }
 
 // Row-level security often takes the tenant from the context with which a connection is acquired.
@@ -74,6 +90,17 @@ func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
 		must(t, run(t, func(ctx context.Context) { add(as(ctx, "a")); add(as(ctx, "a")) }))
 		is(t, name, run(t, func(ctx context.Context) { add(as(ctx, "a")); add(as(ctx, "b")) }), concordat.ErrRollbackOnly)
 		same(t, name, names(t, d), "a a")
+
+		// The hook runs only for the first call of a hold. This service even reuses the object that names the tenant.
+		var reused tenant
+		url := serve(t, newService(t).Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+			reused.name = req.URL.Path[1:]
+			add(context.WithValue(req.Context(), tenant{}, &reused))
+		})))
+		for second, want := range map[string]error{"/a": nil, "/b": concordat.ErrRollbackOnly, "/": concordat.ErrRollbackOnly} {
+			is(t, name+second, run(t, func(ctx context.Context) { post(ctx, url+"/a"); post(ctx, url+second) }, concordat.WithHold()), want)
+		}
+		same(t, name+", held", names(t, d), "a a")
 	}
 
 	must(t, run(t, func(ctx context.Context) {
@@ -121,9 +148,6 @@ func testReadOnly(t *testing.T, d *sdk.Database, driver string, run runner) {
 	}))
 	same(t, "items", names(t, d), "a")
 
-	if d.Server.Engine == sdk.MySQL {
-		t.Skip("MySQL's write counters cannot tell a write from a temporary table")
-	}
 	_ = run(t, func(ctx context.Context) {
 		same(t, "refused", fmt.Sprint(readOnly(ctx, "CALL add_item()") != nil), "true")
 	})

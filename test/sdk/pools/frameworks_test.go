@@ -11,6 +11,7 @@ import (
 	"testing"
 
 	"connectrpc.com/connect"
+	"github.com/gin-gonic/gin"
 	"github.com/labstack/echo/v4"
 	"github.com/labstack/echo/v4/middleware"
 	"google.golang.org/protobuf/types/known/wrapperspb"
@@ -25,6 +26,13 @@ func serve(t *testing.T, handler http.Handler) string {
 	server := httptest.NewServer(handler)
 	t.Cleanup(server.Close)
 	return server.URL
+}
+
+// newService returns a service that may hold the only connection of a pool.
+func newService(t *testing.T) *concordat.Service {
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "items", MaxHolds: new(1)})
+	must(t, err)
+	return service
 }
 
 // post returns the status, or 0 after an error.
@@ -53,7 +61,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 
 	e := echo.New()
 	e.Logger.SetOutput(io.Discard)
-	e.Use(middleware.Recover(), echo.WrapMiddleware(concordat.Middleware))
+	e.Use(middleware.Recover(), echo.WrapMiddleware(newService(t).Middleware), middleware.CORS(), concordat.EchoErrors)
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
 		if errors.Is(err, hidden) {
 			_ = c.String(http.StatusOK, "sorry")
@@ -69,6 +77,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 		"half":       func(echo.Context) error { return declined },
 		"hidden":     func(echo.Context) error { return hidden },
 		"panic":      func(echo.Context) error { panic("on purpose") },
+		"late-error": func(c echo.Context) error { _ = c.NoContent(http.StatusOK); return declined },
 		"late-panic": func(c echo.Context) error { _ = c.NoContent(http.StatusOK); panic("on purpose") },
 	} {
 		e.POST("/"+name, func(c echo.Context) error {
@@ -89,6 +98,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 		{"declined half panic created", "[402 402 500 201]", "created", nil},
 		{"hidden", "[0]", "", concordat.ErrRollbackOnly},
 		{"no-work", "[0]", "", concordat.ErrRollbackOnly},
+		{"late-error", "[0]", "", concordat.ErrRollbackOnly},
 		{"late-panic", "[0]", "", concordat.ErrMissingReceipt},
 	} {
 		var statuses []int
@@ -100,6 +110,57 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 		is(t, c.calls, err, c.err)
 		same(t, c.calls, fmt.Sprint(statuses, names(t, d)), c.statuses+c.stored)
 	}
+
+	must(t, run(t, func(ctx context.Context) {
+		for name := range strings.FieldsSeq("half created declined half panic silent half") {
+			post(ctx, url+"/"+name)
+		}
+	}, concordat.WithHold()))
+	same(t, "held", names(t, d), "created silent")
+
+	bare := echo.New()
+	bare.Use(echo.WrapMiddleware(concordat.Middleware))
+	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "EchoErrors")
+}
+
+func mentions(t *testing.T, err error, want string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("got the error %v, want one with %q", err, want)
+	}
+}
+
+// gin keeps a status that the handler has written before it fails.
+func testGin(t *testing.T, d *sdk.Database, run runner) {
+	_, db := open(t, "pgx", d.DSN)
+	gin.SetMode(gin.ReleaseMode)
+	recovery := gin.RecoveryWithWriter(nil)
+
+	call := func(path string, middlewares ...gin.HandlerFunc) error {
+		router := gin.New()
+		router.Use(middlewares...)
+		router.POST("/:end", func(c *gin.Context) {
+			_, err := db.ExecContext(c.Request.Context(), insertItem, c.Param("end"))
+			is(t, "insert", err, nil)
+			c.String(http.StatusOK, "done")
+
+			switch c.Param("end") {
+			case "panic":
+				panic("on purpose")
+			case "error":
+				_ = c.Error(errors.New("on purpose"))
+			}
+		})
+		return run(t, func(ctx context.Context) { post(ctx, serve(t, concordat.Middleware(router))+path) })
+	}
+
+	must(t, call("/redirected/", recovery, concordat.GinErrors))
+	mentions(t, call("/panic", recovery, concordat.GinErrors), "the handler has failed")
+	mentions(t, call("/error", recovery, concordat.GinErrors), "the handler has failed")
+	mentions(t, call("/panic", recovery), "GinErrors")
+	mentions(t, call("/panic", concordat.GinErrors, recovery), "after the recovery")
+	same(t, "items", names(t, d), "redirected")
 }
 
 // This is also the example for connect-go, which needs only the middleware and the transport.
@@ -118,17 +179,21 @@ func testConnect(t *testing.T, d *sdk.Database, run runner) {
 		}
 		return connect.NewResponse(req.Msg), nil
 	}
-	url := serve(t, concordat.Middleware(connect.NewUnaryHandler(procedure, add)))
+	url := serve(t, newService(t).Middleware(connect.NewUnaryHandler(procedure, add)))
 
 	for protocol, option := range map[string]connect.ClientOption{"Connect": connect.WithProtoJSON(), "gRPC": connect.WithGRPC(), "gRPC-Web": connect.WithGRPCWeb()} {
 		client := connect.NewClient[message, message](services, url+procedure, option)
-		must(t, run(t, func(ctx context.Context) {
+		calls := func(ctx context.Context) {
 			_, err := client.CallUnary(ctx, connect.NewRequest(wrapperspb.String("bad")))
 			same(t, protocol, fmt.Sprint(err), "failed_precondition: declined")
 
 			_, err = client.CallUnary(ctx, connect.NewRequest(wrapperspb.String("good")))
 			must(t, err)
-		}))
+		}
+
+		must(t, run(t, calls))
 		same(t, protocol, names(t, d), "good")
+		must(t, run(t, func(ctx context.Context) { calls(ctx); calls(ctx) }, concordat.WithHold()))
+		same(t, protocol+", held", names(t, d), "good good")
 	}
 }

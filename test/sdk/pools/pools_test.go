@@ -46,7 +46,7 @@ func is(t *testing.T, what string, err, want error) {
 }
 
 // A runner runs a function in a transaction.
-type runner func(*testing.T, func(context.Context)) error
+type runner func(*testing.T, func(context.Context), ...concordat.Option) error
 
 // databases returns one in PostgreSQL, and one in MariaDB or MySQL.
 func databases(t testing.TB) (postgres, innoDB *sdk.Database) {
@@ -221,8 +221,9 @@ func same(t *testing.T, what, got, want string) {
 
 func TestPools(t *testing.T) {
 	client, postgres, innoDB := start(t)
-	run := func(t *testing.T, f func(ctx context.Context)) error {
-		_, err := client.Transaction(cluster.Within(t, cluster.Patience), func(ctx context.Context) error { f(ctx); return nil }, concordat.WithTimeout(time.Minute))
+	run := func(t *testing.T, f func(ctx context.Context), options ...concordat.Option) error {
+		options = append(options, concordat.WithTimeout(time.Minute))
+		_, err := client.Transaction(cluster.Within(t, cluster.Patience), func(ctx context.Context) error { f(ctx); return nil }, options...)
 		return err
 	}
 	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
@@ -254,7 +255,7 @@ func TestPools(t *testing.T) {
 		})
 	}
 	for name, test := range map[string]func(*testing.T, *sdk.Database, runner){
-		"pgxpool": testPgx, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "connect-go": testConnect,
+		"pgxpool": testPgx, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
 	} {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
 	}

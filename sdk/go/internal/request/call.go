@@ -26,7 +26,7 @@ func (r *Request) Call(ctx context.Context, c Call) error {
 		return err
 	}
 	if r.config.Test {
-		c.Send(ctx, Attempt{Header: WithoutRun(c.Header)})
+		c.Send(ctx, Try{Header: WithoutRun(c.Header)})
 		return nil
 	}
 	if f := r.checkCall(c); f != nil {

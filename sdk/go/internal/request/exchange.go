@@ -11,30 +11,30 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
 
-// A miss is an attempt that has reached a replica other than the holder.
+// A miss is a try that has reached a replica other than the holder.
 const (
 	maxMisses      = 256
 	unpausedMisses = 32
-	// stickyAttempts is how many attempts in a row must fail in the same way before the connection gets the blame.
-	stickyAttempts = 4
+	// stickyTries is how many tries in a row must fail in the same way before the connection gets the blame.
+	stickyTries = 4
 )
 
-// Attempt is one request of a call. Package concordat documents its fields.
-type Attempt struct {
+// Try is one request of a call. Package concordat documents its fields.
+type Try struct {
 	Header        http.Header
 	KeepBody      bool
 	NewConnection bool
 }
 
-// Reply is the response to an Attempt. Package concordat documents its fields.
+// Reply is the response to a Try. Package concordat documents its fields.
 type Reply struct {
 	Status   int
 	Receipts []string
 	Describe func() string
 }
 
-// A SendFunc is an adapter's way to send one attempt.
-type SendFunc func(context.Context, Attempt) Reply
+// A SendFunc is an adapter's way to send one try.
+type SendFunc func(context.Context, Try) Reply
 
 // An exchange sends a request until it reaches a process that serves it.
 type exchange struct {
@@ -56,13 +56,13 @@ func (e exchange) run(ctx context.Context) (Reply, header.Response, error) {
 	giveUpAt := e.from.Remaining() / 2 // the rest of the time is for a retry
 
 	for {
-		reply, response := e.attempt(ctx, newConnection)
+		reply, response := e.try(ctx, newConnection)
 
 		var pause time.Duration
 		switch {
 		case reply.Status == http.StatusMisdirectedRequest && strings.HasPrefix(response.Value, "elsewhere ") && e.from.holding:
 			if misses++; misses == maxMisses {
-				return reply, response, lostHold(fmt.Sprintf("%d attempts have not reached the replica that holds this transaction's work. Its process has ended, "+
+				return reply, response, lostHold(fmt.Sprintf("%d tries have not reached the replica that holds this transaction's work. Its process has ended, "+
 					"or the load balancer must hash the header %s, or two services have the same name", misses, header.RunName), nil)
 			}
 			if response.Value != lastMiss {
@@ -86,15 +86,15 @@ func (e exchange) run(ctx context.Context) (Reply, header.Response, error) {
 		}
 
 		// A balancer that works on connections sends everything on this one to the same replica.
-		newConnection = newConnection || max(missesInARow, refusals) >= stickyAttempts
+		newConnection = newConnection || max(missesInARow, refusals) >= stickyTries
 		if !Sleep(ctx, pause) {
 			return reply, response, ctx.Err()
 		}
 	}
 }
 
-// attempt signs a new header each time, so that the response to one attempt cannot pass for that of another.
-func (e exchange) attempt(ctx context.Context, newConnection bool) (Reply, header.Response) {
+// try signs a new header each time, so that the response to one try cannot pass for that of another.
+func (e exchange) try(ctx context.Context, newConnection bool) (Reply, header.Response) {
 	r := e.from
 	run := r.config.Run
 	run.Timeout, run.Hold, run.Tickets, run.End = r.Remaining(), r.holding, e.tickets, e.end
@@ -109,7 +109,7 @@ func (e exchange) attempt(ctx context.Context, newConnection bool) (Reply, heade
 		r.config.InjectTrace(ctx, headers)
 	}
 
-	reply := e.send(ctx, Attempt{Header: headers, KeepBody: r.holding, NewConnection: newConnection})
+	reply := e.send(ctx, Try{Header: headers, KeepBody: r.holding, NewConnection: newConnection})
 	return reply, header.ParseResponse(signed.VerifyResponse(reply.Receipts))
 }
 

@@ -34,7 +34,8 @@ func (b *Branch) beginCall(r *Request) error {
 	if b.session.unrestorable {
 		return r.Fail(RollbackOnly("an earlier call has changed the state of the database session in a way that the library cannot restore, "+
 			"and this call would inherit it. In PostgreSQL, use SET or set_config with a literal name and scope. "+
-			"In MariaDB and MySQL, set session variables when the pool connects, or pass the values as arguments", nil))
+			"In MariaDB and MySQL, set session variables when the pool connects, or pass the values as arguments. "+
+			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the last call", nil))
 	}
 
 	r.branches = append(r.branches, b)

@@ -25,6 +25,9 @@ func (p *mysqlProtocol) call(procedure string) string {
 	return "CALL `concordat_" + strings.ReplaceAll(p.database, "`", "``") + "`.concordat_" + procedure
 }
 
+// showStatementCounters returns how many statements that write the session has run, also inside stored routines.
+const showStatementCounters = "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace|load)'"
+
 func (p *mysqlProtocol) begin(ctx context.Context) error {
 	b := p.b
 	if b.pool.database.Load() == nil {
@@ -59,7 +62,7 @@ func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	if p.b.mayHaveWritten || p.b.watched {
 		return true, nil
 	}
-	return p.writtenSince(ctx, p.b.counters)
+	return p.hasWritten(ctx, nil)
 }
 
 func (p *mysqlProtocol) prepare(ctx context.Context) error {
@@ -117,35 +120,42 @@ func (p *mysqlProtocol) outcome(ctx context.Context, conn Conn) (string, error) 
 	return first(conn.Query(ctx, p.call("branch_outcome('"+p.b.receipt.Branch()+"')")))
 }
 
-func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Tx) error {
-	forBranch := p.b.counters == nil && !p.b.mayHaveWritten
-	forTx := tx != nil && tx.counters == nil && !tx.wrote
-	if !forBranch && !forTx {
-		return nil
+// counterQuery returns the query that shows whether tx, or with nil the request, has written. MySQL's write counters
+// include the temporary tables of a query. That only costs a needless prepare, but must not fail a read-only transaction.
+func (p *mysqlProtocol) counterQuery(tx *Tx) string {
+	if tx != nil && tx.readOnly && !p.mariaDB {
+		return showStatementCounters
+	}
+	return showCounters
+}
+
+func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Tx) (err error) {
+	b := p.b
+	forBranch := b.counters == nil && !b.mayHaveWritten
+	if forBranch {
+		if b.counters, err = b.conn.Query(ctx, showCounters); err != nil {
+			return err
+		}
 	}
 
-	counters, err := p.b.conn.Query(ctx, showCounters)
-	if forBranch {
-		p.b.counters = counters
-	}
-	if forTx {
-		tx.counters = counters
+	switch forTx := tx != nil && tx.counters == nil && !tx.wrote; {
+	case forTx && forBranch && p.counterQuery(tx) == showCounters:
+		tx.counters = b.counters
+	case forTx:
+		tx.counters, err = b.conn.Query(ctx, p.counterQuery(tx))
 	}
 	return err
 }
 
 func (p *mysqlProtocol) hasWritten(ctx context.Context, tx *Tx) (bool, error) {
-	if tx == nil {
-		return p.writtenSince(ctx, p.b.counters)
+	earlier := p.b.counters
+	if tx != nil {
+		earlier = tx.counters
 	}
-	return p.writtenSince(ctx, tx.counters)
-}
-
-// writtenSince compares the counters with earlier ones, which are nil if no statement has run.
-func (p *mysqlProtocol) writtenSince(ctx context.Context, earlier []string) (bool, error) {
-	if earlier == nil {
+	if earlier == nil { // no statement has run
 		return false, nil
 	}
-	counters, err := p.b.conn.Query(ctx, showCounters)
+
+	counters, err := p.b.conn.Query(ctx, p.counterQuery(tx))
 	return !slices.Equal(counters, earlier), err
 }

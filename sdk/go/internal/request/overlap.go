@@ -8,9 +8,7 @@ package request
 //   - If that would never happen, a read runs beside the current one, and a write fails the run.
 
 import (
-	"bytes"
 	"context"
-	"runtime"
 	"slices"
 	"time"
 )
@@ -21,14 +19,6 @@ const (
 	// besideSavepoint is the start of a read beside a writer.
 	besideSavepoint = "concordat_read"
 )
-
-// goroutineID tells whether waiting for a transaction is surely pointless. Go has no other way to see that, because
-// goroutines share contexts. A wrong answer causes a delay or an error, but no rule about writes depends on it.
-func goroutineID() string {
-	var buffer [40]byte // for "goroutine 123 [running]:"
-	id, _, _ := bytes.Cut(buffer[:runtime.Stack(buffer[:], false)], []byte(" ["))
-	return string(id)
-}
 
 // hasWritten reports whether the transaction has anything to roll back. Only the database can say no.
 func (tx *Tx) hasWritten() (bool, error) {

@@ -78,8 +78,11 @@ func (p *Pool) takePlace(ctx context.Context, limit int) (free func(), err error
 
 // Request returns the request of ctx. It returns nil for work outside a run, and an error if the pool refuses that.
 func (p *Pool) Request(ctx context.Context) (*Request, error) {
-	if r := From(ctx); r != nil || !p.Strict || IsLocal(ctx) {
+	if r := From(ctx); r != nil || IsLocal(ctx) {
 		return r, nil
+	}
+	if !p.Strict {
+		return nil, CheckLostContext(ctx)
 	}
 
 	switch handler, ok := ctx.Value(key{}).(*ordinary); {

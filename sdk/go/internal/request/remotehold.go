@@ -68,7 +68,7 @@ func (r *Request) noteNewHold(callCtx context.Context, c Call, returned header.T
 	h := &remoteHold{begunBy: r, ticket: returned[0], header: c.Header.Clone()}
 	maps.DeleteFunc(h.header, func(name string, _ []string) bool { return callOnly.MatchString(name) })
 	// The client may take credentials or a route from the context of the call.
-	h.send = func(ctx context.Context, attempt Attempt) Reply { return c.EndHold(withValues{ctx, callCtx}, attempt) }
+	h.send = func(ctx context.Context, try Try) Reply { return c.EndHold(withValues{ctx, callCtx}, try) }
 
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -59,7 +59,8 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
 		return RollbackOnly("an earlier local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
-			"use a literal or a positional parameter for the name and scope of set_config, also in stored functions, and give each setting one scope", nil)
+			"use a literal or a positional parameter for the name and scope of set_config, also in stored functions, and give each setting one scope. "+
+			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the request's last transaction", nil)
 	}
 
 	if traits.Session {

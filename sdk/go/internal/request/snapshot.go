@@ -60,7 +60,7 @@ func (p *mysqlProtocol) renewSnapshot(tx *Tx) (renewed bool, err error) {
 	if slices.ContainsFunc(b.open, reliesOnBranch) {
 		return false, nil
 	}
-	if wrote, err := p.writtenSince(ctx, b.counters); err != nil || wrote {
+	if wrote, err := p.hasWritten(ctx, nil); err != nil || wrote {
 		return false, err
 	}
 

@@ -17,8 +17,12 @@ type Source struct {
 	Tx     *Tx     // nil outside its transactions
 }
 
-// Opaque stands for work that goes to the driver without a text, such as COPY. It counts as a write.
-var Opaque = []sqltext.SQL{{Text: "COPY"}}
+// These stand for work that goes to the driver without a text. Both count as a write.
+var (
+	Copy = []sqltext.SQL{{Text: "COPY"}}
+	// Raw is whatever the application does on the driver's own connection, so it may also change any setting.
+	Raw = []sqltext.SQL{{Text: "RAW"}}
+)
 
 // Statement is a statement or batch of the application that is in progress.
 type Statement struct {
@@ -130,6 +134,10 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 	s.Branch, s.Conn, s.traits = b, b.conn, sqltext.Analyze(b.postgres, batch...)
 	if s.callsAny(b.functions.unknownScope) {
 		s.traits.Session, s.traits.UnknownSetting = true, true
+	}
+	if len(batch) == 1 && batch[0].Text == Raw[0].Text {
+		s.traits.Session, s.traits.UnknownSessionSetting = true, true
+		s.traits.UnknownSetting = b.postgres && !s.tx.implicit // SET LOCAL needs a transaction
 	}
 
 	if err := s.checkText(batch); err != nil {

@@ -145,10 +145,10 @@ func (tx *Tx) commit() error {
 }
 
 // needsReadOnlyCheck reports whether the write counters must show that a stored routine has respected ReadOnly.
-// PostgreSQL enforces that itself. MySQL's counters cannot show it, because they include the temporary tables of a query.
+// PostgreSQL enforces that itself.
 func (tx *Tx) needsReadOnlyCheck() bool {
-	p, ok := tx.Branch.protocol.(*mysqlProtocol)
-	return tx.readOnly && ok && p.mariaDB
+	_, ok := tx.Branch.protocol.(*mysqlProtocol)
+	return tx.readOnly && ok
 }
 
 func (tx *Tx) checkReadOnly() error {

@@ -152,7 +152,7 @@ func router(web string) http.Handler {
 		return service.Middleware(guard(ginRouter()))
 	case "echo":
 		e := echo.New()
-		e.Use(echo.WrapMiddleware(service.Middleware))
+		e.Use(echo.WrapMiddleware(service.Middleware), concordat.EchoErrors)
 		e.Any("/*", echo.WrapHandler(guard(mux)))
 		return e
 	case "gzip-outside":
@@ -166,12 +166,7 @@ func router(web string) http.Handler {
 func ginRouter() http.Handler {
 	gin.SetMode(gin.ReleaseMode)
 	engine := gin.New()
-	engine.Use(gin.CustomRecoveryWithWriter(nil, func(c *gin.Context, _ any) { // as the package documentation advises
-		if c.Writer.Written() {
-			_ = concordat.SetRollbackOnly(c.Request.Context())
-		}
-		c.AbortWithStatus(http.StatusInternalServerError)
-	}))
+	engine.Use(gin.RecoveryWithWriter(nil), concordat.GinErrors)
 
 	engine.GET("/pools", gin.WrapF(servePools))
 	engine.POST("/gateway", gin.WrapH(gateway))

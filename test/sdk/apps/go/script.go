@@ -210,7 +210,9 @@ func (sc scope) control(ctx context.Context, s step) error {
 	case "background":
 		go sc.run(context.WithoutCancel(ctx), s.Steps)
 	case "lost":
-		return sc.run(sc.lost, s.Steps)
+		var group errgroup.Group
+		group.Go(func() error { return sc.run(sc.lost, s.Steps) })
+		return group.Wait()
 	case "limit":
 		ctx, cancel := context.WithTimeout(ctx, milliseconds(s.N))
 		defer cancel()

@@ -39,6 +39,7 @@ func main() {
 	}
 
 	router := gin.Default()
+	router.Use(concordat.GinErrors)
 	// This opens an account, and pays a welcome gift into it.
 	router.POST("/accounts/:id", func(c *gin.Context) {
 		ctx := c.Request.Context()

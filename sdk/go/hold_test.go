@@ -1,0 +1,110 @@
+package concordat
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"io"
+	"net/http"
+	"strings"
+	"sync/atomic"
+	"testing"
+)
+
+func newService(t *testing.T, config ServiceConfig) *Service {
+	config.Name = "orders"
+	service, err := NewService(config)
+	must(t, err)
+	return service
+}
+
+// fetchAll is a transaction's function that ignores failed calls.
+func fetchAll(urls ...string) func(context.Context) error {
+	return func(ctx context.Context) error {
+		for _, url := range urls {
+			_, _, _ = fetch(ctx, url)
+		}
+		return nil
+	}
+}
+
+func mentions(t *testing.T, err error, want string) {
+	t.Helper()
+	if !strings.Contains(fmt.Sprint(err), want) {
+		t.Errorf("got the error %v, want one with %q", err, want)
+	}
+}
+
+func TestEndOfAHoldAndPatternsWithMethods(t *testing.T) {
+	w := newWorld(t)
+	service := newService(t, ServiceConfig{Default: Route{Incoming: Refuse}, Routes: map[string]Route{"GET /orders": {Incoming: Accept}}})
+	mux := http.NewServeMux()
+	mux.Handle("GET /orders", service.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { is(t, w.write(req.Context()), nil) })))
+
+	url := serve(t, service.Middleware(mux)) + "/orders"
+	_, err := w.Transaction(background, fetchAll(url, url), WithHold())
+	must(t, err)
+	equal(t, "steps", short(w.matching("UPDATE|"+steps)), "UPDATE UPDATE prepare submit")
+
+	// Here the router answers OPTIONS before the middleware sees it.
+	_, err = w.Transaction(background, fetchAll(serve(t, mux)+"/orders"), WithHold())
+	mentions(t, err, "routers must pass OPTIONS")
+
+	ended, cancel := context.WithCancel(background)
+	cancel()
+	_ = service.Drain(ended)
+	equal(t, "connections in use after Drain", w.database.pool.Stats().InUse, 0)
+}
+
+func TestStreamedBodyReachesTheHolder(t *testing.T) {
+	w := newWorld(t)
+	handler := http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		body, _ := io.ReadAll(req.Body)
+		w.add(string(body))
+		is(t, w.write(req.Context()), nil)
+	})
+	replicas := []http.Handler{newService(t, ServiceConfig{}).Middleware(handler), newService(t, ServiceConfig{}).Middleware(handler)}
+	var requests atomic.Int32
+	url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { replicas[requests.Add(1)%2].ServeHTTP(rw, req) }))
+
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		for _, body := range []string{"body 1", "body 2"} {
+			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, io.MultiReader(strings.NewReader(body))) // it has no GetBody
+			resp, err := services.Do(req)
+			must(t, err)
+			resp.Body.Close()
+		}
+		return nil
+	}, WithHold())
+	must(t, err)
+	equal(t, "bodies", w.matching("body ."), "body 1 | body 2")
+	equal(t, "requests", requests.Load(), 5)
+}
+
+func TestTransactionOfAnEarlierCallCannotReachTheHold(t *testing.T) {
+	w := newWorld(t)
+	var kept atomic.Pointer[sql.Tx]
+	url := serve(t, newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		is(t, w.write(req.Context()), nil)
+		if tx := kept.Load(); tx != nil {
+			_, err := tx.Exec("DELETE")
+			is(t, err, ErrNoTransaction)
+			is(t, tx.Rollback(), nil)
+			return
+		}
+
+		tx, err := w.db.BeginTx(context.WithoutCancel(req.Context()), nil)
+		is(t, err, nil)
+		kept.Store(tx)
+	})))
+
+	_, err := w.Transaction(background, fetchAll(url, url), WithHold())
+	must(t, err)
+	equal(t, "statements", w.matching("UPDATE|DELETE|ROLLBACK"), "UPDATE | UPDATE")
+}
+
+func TestAdapterThatCannotEndAHold(t *testing.T) {
+	call := Call{Send: func(context.Context, Try) Reply { t.Error("sent"); return Reply{} }}
+	_, err := newWorld(t).Transaction(background, call.Do, WithHold())
+	mentions(t, err, "cannot hold")
+}
