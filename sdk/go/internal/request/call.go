@@ -179,9 +179,9 @@ func (r *Request) failRedirects(headers []string) {
 			continue
 		}
 
-		e.hasBranches = false
+		e.hasBranches = len(e.result.tickets) > 0
 		r.sum.Receipts = slices.DeleteFunc(slices.Clone(r.sum.Receipts), func(receipt string) bool { return slices.Contains(e.result.receipts, receipt) })
-		if len(e.result.tickets) > 0 && r.veto == nil { // other calls may have built on these tickets already
+		if e.hasBranches && r.veto == nil { // other calls may have built on these tickets already
 			r.veto = RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
 				"return the error, or do not follow the redirect", nil)
 		}
