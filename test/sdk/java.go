@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -32,7 +33,7 @@ func init() {
 			}},
 		},
 		Skip:  Skip{"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back"},
-		Cases: javaCases,
+		Cases: slices.Concat(javaCases, javaHoldCases),
 	}
 }
 
@@ -139,7 +140,7 @@ var javaCases = []Case{
 	}},
 
 	{Name: "Spring/every HTTP client takes part, and keeps the receipts of a redirect", Run: func(c *C) {
-		for _, via := range []string{"restclient", "resttemplate", "feign", "webclient"} {
+		for _, via := range springClients {
 			x := c.Row("b")
 			c.Script(c.Call(x.Add(1)).With("via", via)).OK()
 			c.Transaction(c.Call(x.Add(2)).With("via", via), Fail(500)).Fails("other", "failed on purpose")
@@ -245,6 +246,17 @@ var javaCases = []Case{
 			return Begin("a", x.Add(1), springEvent("AFTER_COMMIT", callback), springEvent("AFTER_ROLLBACK", c.Never("a rollback is reported")))
 		})
 		x.Is(101)
+	}},
+	{Name: "Spring/a commit hook gets the tenant that the application's task decorator passes on", BothRoles: true, Run: func(c *C) {
+		done := c.Event("the hook has found its tenant")
+		hook := springEvent("AFTER_COMMIT", Op("expect_tenant").With("name", "b"), c.Then(done.Set))
+		work := Begin("a", c.Row("a").Read(), hook)
+		if c.InService {
+			c.Request(asTenant("b", work)).OK()
+		} else {
+			c.Script(asTenant("b", Transaction(work), Op("expect_tenant").With("name", "b"))).OK()
+		}
+		done.Wait()
 	}},
 	{Name: "Spring/an event listener learns of a rollback after the local commit", BothRoles: true, Run: func(c *C) {
 		told := c.Event("the rollback is reported")

@@ -11,15 +11,31 @@ import javax.sql.DataSource;
 
 /** The steps that depend on the database access. */
 interface Access {
+    /** The options of a local transaction. The isolation is a constant of JDBC, or -1 for the default. */
+    record Options(int isolation, boolean readOnly) {
+        static final Options DEFAULT = new Options(-1, false);
+
+        static Options of(JsonNode step) {
+            int isolation = switch (step.path("isolation").asText("")) {
+                case "read-uncommitted" -> Connection.TRANSACTION_READ_UNCOMMITTED;
+                case "read-committed" -> Connection.TRANSACTION_READ_COMMITTED;
+                case "repeatable-read" -> Connection.TRANSACTION_REPEATABLE_READ;
+                case "serializable" -> Connection.TRANSACTION_SERIALIZABLE;
+                default -> DEFAULT.isolation;
+            };
+            return new Options(isolation, step.path("read_only").asBoolean(false));
+        }
+    }
+
     DataSource pool(String db);
 
     /** Runs the callback with the connection of the open local transaction, or with one of the pool. */
     <T> T withConnection(String db, Sql<T> callback) throws Exception;
 
-    void begin(String db, boolean serializable, String end, Action<Exception> steps) throws Exception;
+    void begin(String db, Options options, String end, Action<Exception> steps) throws Exception;
 
-    default void beginSeparate(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
-        new Jdbc(this::pool).beginSeparate(db, serializable, end, steps);
+    default void beginSeparate(String db, Options options, String end, Action<Exception> steps) throws Exception {
+        new Jdbc(this::pool).beginSeparate(db, options, end, steps);
     }
 
     default void outer(String db, Action<Exception> steps) throws Exception {

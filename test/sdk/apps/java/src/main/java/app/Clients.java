@@ -16,6 +16,7 @@ import org.springframework.util.ReflectionUtils;
 import org.springframework.util.StreamUtils;
 import org.springframework.web.bind.annotation.PostMapping;
 import org.springframework.web.bind.annotation.RequestBody;
+import org.springframework.web.bind.annotation.RequestHeader;
 import org.springframework.web.client.NoOpResponseErrorHandler;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
@@ -27,7 +28,7 @@ final class Clients {
     @FeignClient(name = "scripts", url = "http://replaced.invalid")
     interface Scripts {
         @PostMapping(consumes = "text/plain", headers = OutgoingCall.TRANSACTION + "=copied")
-        String post(URI url, @RequestBody String body);
+        String post(URI url, @RequestHeader Map<String, String> headers, @RequestBody String body);
     }
 
     private final ApplicationContext context;
@@ -50,8 +51,9 @@ final class Clients {
 
     private Variant.Http restClient() {
         RestClient http = context.getBean(RestClient.Builder.class).build();
-        return (url, body) -> http.post()
+        return (url, headers, body) -> http.post()
                 .uri(url)
+                .headers(all -> headers.forEach(all::set))
                 .header(OutgoingCall.TRANSACTION, "copied")
                 .body(body)
                 .exchange((request, response) -> read(response));
@@ -63,7 +65,14 @@ final class Clients {
         RestTemplate http = (RestTemplate)
                 ReflectionUtils.invokeMethod(ReflectionUtils.findMethod(builder.getClass(), "build"), builder);
         http.setErrorHandler(new NoOpResponseErrorHandler());
-        return (url, body) -> http.execute(url, HttpMethod.POST, http.httpEntityCallback(body), Clients::read);
+        return (url, headers, body) -> http.execute(
+                url,
+                HttpMethod.POST,
+                request -> {
+                    headers.forEach(request.getHeaders()::set);
+                    http.httpEntityCallback(body).doWithRequest(request);
+                },
+                Clients::read);
     }
 
     private static Variant.Response read(ClientHttpResponse response) throws IOException {
@@ -73,9 +82,9 @@ final class Clients {
 
     private Variant.Http feign() {
         Scripts http = context.getBean(Scripts.class);
-        return (url, body) -> {
+        return (url, headers, body) -> {
             try {
-                return new Variant.Response(200, http.post(URI.create(url), body));
+                return new Variant.Response(200, http.post(URI.create(url), headers, body));
             } catch (FeignException e) {
                 if (e.status() < 0) {
                     throw e;
@@ -90,9 +99,10 @@ final class Clients {
         WebClient http = context.getBean(WebClient.Builder.class)
                 .codecs(codecs -> codecs.defaultCodecs().maxInMemorySize(-1))
                 .build();
-        return (url, body) -> Mono.delay(Duration.ZERO)
+        return (url, headers, body) -> Mono.delay(Duration.ZERO)
                 .flatMap(tick -> http.post()
                         .uri(url)
+                        .headers(all -> headers.forEach(all::set))
                         .header(OutgoingCall.TRANSACTION, "copied")
                         .bodyValue(body)
                         .exchangeToMono(response -> response.toEntity(String.class)))

@@ -36,21 +36,24 @@ record Jdbc(Function<String, DataSource> pools) implements Access {
     }
 
     @Override
-    public void begin(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
+    public void begin(String db, Options options, String end, Action<Exception> steps) throws Exception {
         if (held(db).isEmpty()) {
-            beginSeparate(db, serializable, end, steps);
+            beginSeparate(db, options, end, steps);
         } else {
             nest(held(db).peek(), end, steps);
         }
     }
 
     @Override
-    public void beginSeparate(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
+    public void beginSeparate(String db, Options options, String end, Action<Exception> steps) throws Exception {
         Connection connection = pool(db).getConnection();
         held(db).push(connection);
         try (Connection closed = end.equals("nothing") ? null : connection) {
-            if (serializable) {
-                connection.setTransactionIsolation(Connection.TRANSACTION_SERIALIZABLE);
+            if (options.isolation() > 0) {
+                connection.setTransactionIsolation(options.isolation());
+            }
+            if (options.readOnly()) {
+                connection.setReadOnly(true);
             }
             connection.setAutoCommit(false);
             steps.run();

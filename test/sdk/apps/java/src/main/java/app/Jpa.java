@@ -50,8 +50,10 @@ final class Jpa extends Templates {
     }
 
     @Override
-    public void beginSeparate(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
-        Assert.isTrue(!serializable && !end.equals("nothing"), "a separate entity manager only commits or rolls back");
+    public void beginSeparate(String db, Options options, String end, Action<Exception> steps) throws Exception {
+        Assert.isTrue(
+                options.equals(Options.DEFAULT) && !end.equals("nothing"),
+                "a separate entity manager only commits or rolls back");
         try (EntityManager em = entities.get(db).getEntityManagerFactory().createEntityManager()) {
             separate(db).push(em);
             try {
@@ -121,13 +123,13 @@ final class Jpa extends Templates {
 
     /** JPA has no nested transactions, so an application sets a savepoint on the connection. */
     @Override
-    public void begin(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
+    public void begin(String db, Options options, String end, Action<Exception> steps) throws Exception {
         if (!separate(db).isEmpty()) {
             Jdbc.nest(withConnection(db, connection -> connection), end, steps);
         } else if (TransactionSynchronizationManager.hasResource(pool(db))) {
             Jdbc.nest(DataSourceUtils.getConnection(pool(db)), end, steps);
         } else {
-            super.begin(db, serializable, end, steps);
+            super.begin(db, options, end, steps);
         }
     }
 

@@ -7,6 +7,7 @@ import com.zaxxer.hikari.HikariDataSource;
 import java.io.IOException;
 import java.util.Collection;
 import java.util.List;
+import java.util.Optional;
 
 /** The test application of test/sdk/README.md. */
 public final class Main {
@@ -19,10 +20,15 @@ public final class Main {
 
     public static void main(String[] args) throws Exception {
         if (VARIANT.startsWith("jdbc+")) {
+            variable(Telemetry.ENDPOINT).ifPresent(Telemetry::installGlobally);
             Plain.start();
         } else {
             Spring.start();
         }
+    }
+
+    static Optional<String> variable(String name) {
+        return Optional.ofNullable(System.getenv(name)).filter(value -> !value.isEmpty());
     }
 
     static String participant(String name) {
@@ -51,6 +57,13 @@ public final class Main {
         if (p.path("pooler").asBoolean(false)) {
             pool.addDataSourceProperty("prepareThreshold", "0");
         }
+        return pool;
+    }
+
+    /** On a loaded machine, loading the driver takes longer than a branch waits for a connection, and causes a retry. */
+    static HikariDataSource startedPool(String name) {
+        HikariDataSource pool = pool(name);
+        Script.unchecked(() -> pool.getConnection().close());
         return pool;
     }
 

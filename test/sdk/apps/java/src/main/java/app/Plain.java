@@ -1,13 +1,15 @@
 package app;
 
+import com.alibaba.druid.filter.FilterAdapter;
+import com.alibaba.druid.pool.DruidDataSource;
 import com.zaxxer.hikari.HikariDataSource;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatDataSource;
-import io.github.concordattx.Isolation;
 import io.github.concordattx.Route;
-import io.github.concordattx.SigningKeys;
+import io.github.concordattx.Service;
 import io.github.concordattx.http.ConcordatHttpClient;
 import io.github.concordattx.servlet.ConcordatFilter;
+import jakarta.servlet.Filter;
 import jakarta.servlet.ServletContext;
 import jakarta.servlet.http.HttpServlet;
 import jakarta.servlet.http.HttpServletRequest;
@@ -27,6 +29,9 @@ import org.apache.catalina.startup.Tomcat;
 /** The core alone: JDBC, a servlet and java.net.http. */
 @SuppressWarnings("serial")
 final class Plain extends HttpServlet {
+    private static final String THREADS = Main.variable("THREADS").orElse("400");
+
+    private final Service service = configure();
     private final List<HikariDataSource> pools = new ArrayList<>();
     private final Map<String, DataSource> sources = new HashMap<>();
     private final HttpClient http = new ConcordatHttpClient(Script.HTTP);
@@ -34,7 +39,7 @@ final class Plain extends HttpServlet {
 
     private Plain() {
         for (String name : Main.NAMES) {
-            HikariDataSource pool = Main.pool(name);
+            HikariDataSource pool = Main.startedPool(name);
             pools.add(pool);
             sources.put(
                     name,
@@ -42,6 +47,10 @@ final class Plain extends HttpServlet {
                             .withParticipant(Main.participant(name))
                             .withStrict(name.equals("strict")));
         }
+
+        DruidDataSource hooked = Main.druid("a");
+        hooked.setProxyFilters(List.of(new FilterAdapter() {}));
+        sources.put("hooked", new ConcordatDataSource(hooked).withParticipant(Main.participant("a")));
         sources.put("druid", new ConcordatDataSource(Main.druid("a")).withParticipant(Main.participant("a")));
     }
 
@@ -55,15 +64,40 @@ final class Plain extends HttpServlet {
         tomcat.setBaseDir(".");
         tomcat.setPort(Integer.parseInt(System.getenv("PORT")));
         tomcat.getConnector().setProperty("address", "127.0.0.1");
-        tomcat.getConnector().setProperty("maxThreads", "400");
+        tomcat.getConnector().setProperty("maxThreads", THREADS);
+        tomcat.getConnector().setProperty("minSpareThreads", "1");
         tomcat.addContext("", null).addServletContainerInitializer((classes, context) -> plain.register(context), null);
         tomcat.start();
-        Runtime.getRuntime().addShutdownHook(new Thread(() -> Script.unchecked(tomcat::stop)));
+        Runtime.getRuntime().addShutdownHook(new Thread(() -> {
+            plain.service.drain(Duration.ofSeconds(10));
+            Script.unchecked(tomcat::stop);
+        }));
         tomcat.getServer().await();
     }
 
+    private static Service configure() {
+        Service.Builder builder = Service.builder().threads(Integer.parseInt(THREADS));
+        Main.variable("SERVICE_NAME").ifPresent(builder::name);
+        Main.variable("MAX_HOLDS").map(Integer::valueOf).ifPresent(builder::maxHolds);
+        return builder.build();
+    }
+
+    static boolean isAuthorized(HttpServletRequest request) {
+        return !request.getMethod().equals("OPTIONS") && "Bearer secret".equals(request.getHeader("Authorization"));
+    }
+
     private void register(ServletContext context) {
-        context.addFilter("concordat", new ConcordatFilter(SigningKeys.fromEnvironment(), Plain::route))
+        Filter security = (request, response, chain) -> {
+            if (isAuthorized((HttpServletRequest) request)) {
+                chain.doFilter(request, response);
+            } else {
+                ((HttpServletResponse) response).setStatus(401);
+            }
+        };
+        context.addFilter("concordat-holds", ConcordatFilter.beforeSecurity(service))
+                .addMappingForUrlPatterns(null, false, "/*");
+        context.addFilter("security", security).addMappingForUrlPatterns(null, false, "/guarded");
+        context.addFilter("concordat", new ConcordatFilter(service, Plain::route))
                 .addMappingForUrlPatterns(null, false, "/*");
         context.addServlet("scripts", this).addMapping("/*");
     }
@@ -71,10 +105,11 @@ final class Plain extends HttpServlet {
     private static Route route(HttpServletRequest request) {
         Route route = Route.DEFAULT.withMaxTimeout(Duration.ofSeconds(30));
         return switch (request.getRequestURI()) {
-            case "/run" -> route.withAllowNoWork(true);
+            case "/run", "/guarded" -> route.withAllowNoWork(true);
             case "/required" -> route.withIncoming(Route.Incoming.REQUIRE);
             case "/refused" -> route.withIncoming(Route.Incoming.REFUSE);
-            case "/serializable" -> route.withIsolation(Isolation.SERIALIZABLE);
+            case "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted" ->
+                route.withIsolation(Script.isolation(request.getRequestURI().substring(1)));
             default -> route;
         };
     }
@@ -88,8 +123,8 @@ final class Plain extends HttpServlet {
         }
     }
 
-    private Variant.Response post(String url, String body) throws Exception {
-        HttpResponse<String> response = Script.post(http, url, body);
+    private Variant.Response post(String url, Map<String, String> headers, String body) throws Exception {
+        HttpResponse<String> response = Script.post(http, url, headers, body);
         return new Variant.Response(response.statusCode(), response.body());
     }
 }

@@ -10,9 +10,12 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.Result;
 import io.github.concordattx.SigningKeys;
 import io.github.concordattx.Transaction;
+import io.github.concordattx.http.ConcordatHttpClient;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
+import java.io.ByteArrayInputStream;
 import java.io.IOException;
+import java.io.InputStream;
 import java.net.URI;
 import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
@@ -27,6 +30,7 @@ import java.sql.ResultSet;
 import java.sql.Statement;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Locale;
@@ -151,12 +155,20 @@ final class Script {
         }
     }
 
-    static HttpResponse<String> post(HttpClient client, String url, String body) throws Exception {
-        return client.send(
-                HttpRequest.newBuilder(URI.create(url))
-                        .POST(BodyPublishers.ofString(body))
-                        .build(),
-                BodyHandlers.ofString());
+    static HttpResponse<String> post(HttpClient client, String url, Map<String, String> headers, String body)
+            throws Exception {
+        InputStream readableOnce = new ByteArrayInputStream(body.getBytes(StandardCharsets.UTF_8));
+        HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(url))
+                .POST(
+                        Concordat.isActive() && client instanceof ConcordatHttpClient
+                                ? BodyPublishers.ofInputStream(() -> readableOnce)
+                                : BodyPublishers.ofString(body));
+        headers.forEach(request::header);
+        return client.send(request.build(), BodyHandlers.ofString());
+    }
+
+    static Isolation isolation(String name) {
+        return Isolation.valueOf(name.replace('-', '_').toUpperCase(Locale.ROOT));
     }
 
     private void steps(JsonNode parent) throws Exception {
@@ -180,6 +192,7 @@ final class Script {
             case "connection" -> jdbc.connection(db, s.path("schema").asText(""), steps);
             case "outer" -> access(db).outer(db, steps);
             case "socket_timeout" -> Jdbc.held(db).peek().setNetworkTimeout(Runnable::run, 200);
+            case "client_info" -> Jdbc.held(db).peek().setClientInfo("ApplicationName", "ann");
             case "bind" -> bind(db, s);
             case "set_rollback_only" -> Concordat.setRollbackOnly("on purpose");
             case "active" -> give(Concordat.isActive());
@@ -199,7 +212,7 @@ final class Script {
             case "sleep" -> Thread.sleep(n);
             case "ask" ->
                 steps(Main.JSON.readTree(
-                        post(HTTP, s.get("url").asText(), report()).body()));
+                        post(HTTP, s.get("url").asText(), Map.of(), report()).body()));
             case "call" -> call(s);
             case "write" -> {
                 response.getOutputStream().write(" ".repeat((int) n).getBytes(StandardCharsets.UTF_8));
@@ -242,12 +255,12 @@ final class Script {
     }
 
     private void begin(String db, JsonNode s) throws Exception {
-        boolean serializable = !s.path("isolation").asText("").isEmpty();
+        Access.Options options = Access.Options.of(s);
         String end = s.path("end").asText("commit");
         if (s.path("separate").asBoolean(false)) {
-            access(db).beginSeparate(db, serializable, end, () -> steps(s));
+            access(db).beginSeparate(db, options, end, () -> steps(s));
         } else {
-            access(db).begin(db, serializable, end, () -> steps(s));
+            access(db).begin(db, options, end, () -> steps(s));
         }
     }
 
@@ -291,8 +304,10 @@ final class Script {
     }
 
     private void call(JsonNode s) throws Exception {
+        Map<String, String> headers = new HashMap<>();
+        s.path("headers").forEachEntry((name, value) -> headers.put(name, value.asText()));
         Variant.Response answer =
-                variant.http().apply(s.path("via").asText("")).post(s.get("url").asText(), s.toString());
+                variant.http().apply(s.path("via").asText("")).post(s.get("url").asText(), headers, s.toString());
         String body = Objects.toString(answer.body(), "").strip();
         if (body.startsWith("{")) {
             Main.JSON.readTree(body).path("results").forEach(result -> give(result.isNull() ? null : result.asText()));
@@ -363,7 +378,7 @@ final class Script {
     }
 
     private Transaction options(JsonNode s) {
-        var transaction = client(s).transaction();
+        var transaction = client(s).transaction().hold(s.path("hold").asBoolean(false));
         if (s.has("id")) {
             transaction = transaction.id(s.get("id").asText());
         }
@@ -374,7 +389,7 @@ final class Script {
             transaction = transaction.maxRetries(s.get("max_retries").asInt());
         }
         if (!s.path("isolation").asText("").isEmpty()) {
-            transaction = transaction.isolation(Isolation.SERIALIZABLE);
+            transaction = transaction.isolation(isolation(s.get("isolation").asText()));
         }
         if (s.has("timeout")) {
             transaction = transaction.timeout(Duration.ofMillis(s.get("timeout").asLong()));

@@ -5,6 +5,7 @@ import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.spring.ConcordatTransaction;
 import jakarta.persistence.EntityManagerFactory;
+import jakarta.servlet.Filter;
 import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
@@ -33,6 +34,7 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.Profile;
 import org.springframework.context.support.GenericApplicationContext;
+import org.springframework.core.Ordered;
 import org.springframework.http.HttpStatus;
 import org.springframework.jdbc.support.JdbcTransactionManager;
 import org.springframework.orm.jpa.JpaTransactionManager;
@@ -42,6 +44,8 @@ import org.springframework.orm.jpa.support.OpenEntityManagerInViewInterceptor;
 import org.springframework.orm.jpa.vendor.HibernateJpaVendorAdapter;
 import org.springframework.scheduling.annotation.Async;
 import org.springframework.scheduling.annotation.EnableAsync;
+import org.springframework.security.config.annotation.web.builders.HttpSecurity;
+import org.springframework.security.web.SecurityFilterChain;
 import org.springframework.transaction.annotation.Propagation;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.event.TransactionPhase;
@@ -63,7 +67,7 @@ import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 @EnableAsync
 @EnableCaching
 @EnableFeignClients(clients = Clients.Scripts.class)
-@Import({Spring.Routes.class, Spring.Annotated.class})
+@Import({Spring.Routes.class, Spring.Annotated.class, Telemetry.class, Tenants.class})
 class Spring {
     static final boolean JPA = Main.VARIANT.contains("jpa+");
     /** Open-in-view keeps a connection for the whole request, so a script that takes another needs room in the pool. */
@@ -82,7 +86,7 @@ class Spring {
         }
         application.addInitializers((GenericApplicationContext context) -> {
             // Spring Boot configures everything for pool a.
-            context.registerBean("a", HikariDataSource.class, () -> Main.pool("a"));
+            context.registerBean("a", HikariDataSource.class, () -> Main.startedPool("a"));
             context.registerAlias("transactionManager", "aTransactions");
             context.registerAlias("entityManagerFactory", "aEntities");
             register(context, "b");
@@ -94,7 +98,7 @@ class Spring {
     /** Registers the beans that an application declares for each further database. */
     private static void register(GenericApplicationContext context, String name) {
         BeanDefinitionCustomizer further = bean -> ((AbstractBeanDefinition) bean).setDefaultCandidate(false);
-        context.registerBean(name, HikariDataSource.class, () -> Main.pool(name), further);
+        context.registerBean(name, HikariDataSource.class, () -> Main.startedPool(name), further);
         Supplier<DataSource> source = () -> context.getBean(name, DataSource.class);
         if (!JPA || name.equals("strict")) {
             context.registerBean(
@@ -150,6 +154,32 @@ class Spring {
     }
 
     @Bean
+    SecurityFilterChain security(HttpSecurity http) throws Exception {
+        return http.securityMatcher("/guarded")
+                .csrf(csrf -> csrf.ignoringRequestMatchers(Plain::isAuthorized))
+                .authorizeHttpRequests(rules -> rules.requestMatchers(Plain::isAuthorized)
+                        .permitAll()
+                        .anyRequest()
+                        .denyAll())
+                .build();
+    }
+
+    /** Stands for a CORS filter that claims the first place, and takes every OPTIONS request for a preflight. */
+    @Bean
+    FilterRegistrationBean<Filter> cors() {
+        FilterRegistrationBean<Filter> registration = new FilterRegistrationBean<>((request, response, chain) -> {
+            if (((HttpServletRequest) request).getMethod().equals("OPTIONS")) {
+                ((HttpServletResponse) response).setStatus(403);
+            } else {
+                chain.doFilter(request, response);
+            }
+        });
+        registration.addUrlPatterns("/guarded");
+        registration.setOrder(Ordered.HIGHEST_PRECEDENCE);
+        return registration;
+    }
+
+    @Bean
     CacheManager caches() {
         return new ConcurrentMapCacheManager();
     }
@@ -166,6 +196,11 @@ class Spring {
 
         @Transactional(transactionManager = "aTransactions", propagation = Propagation.REQUIRES_NEW)
         public void requiresNew(Action<Exception> steps) throws Exception {
+            steps.run();
+        }
+
+        @ConcordatTransaction(timeout = "30s", hold = true)
+        public void holding(Action<Exception> steps) throws Exception {
             steps.run();
         }
 
@@ -234,7 +269,17 @@ class Spring {
             return Main.inUse(context.getBeansOfType(HikariDataSource.class).values());
         }
 
-        @RequestMapping({"/run", "/default", "/required", "/refused", "/serializable"})
+        @RequestMapping({
+            "/run",
+            "/default",
+            "/required",
+            "/refused",
+            "/guarded",
+            "/serializable",
+            "/repeatable-read",
+            "/read-committed",
+            "/read-uncommitted"
+        })
         void run(HttpServletRequest request, HttpServletResponse response) throws IOException {
             Script.serve(variant, request, response);
         }

@@ -4,6 +4,7 @@ import com.fasterxml.jackson.databind.JsonNode;
 import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import java.util.HashMap;
+import java.util.List;
 import java.util.Map;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
@@ -20,6 +21,7 @@ import org.springframework.transaction.support.DefaultTransactionDefinition;
 import org.springframework.transaction.support.TransactionSynchronization;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.transaction.support.TransactionTemplate;
+import org.springframework.util.Assert;
 
 /** JdbcTemplate and TransactionTemplate. */
 class Templates implements Access {
@@ -29,6 +31,8 @@ class Templates implements Access {
     Templates(ApplicationContext context) {
         this.context = context;
         Main.NAMES.forEach(name -> jdbc.put(name, new JdbcTemplate(context.getBean(name, DataSource.class))));
+        List.of("routed", "tenanted")
+                .forEach(name -> jdbc.put(name, new JdbcTemplate(context.getBean(name, DataSource.class))));
     }
 
     @Override
@@ -61,10 +65,10 @@ class Templates implements Access {
     }
 
     @Override
-    public void begin(String db, boolean serializable, String end, Action<Exception> steps) throws Exception {
+    public void begin(String db, Options options, String end, Action<Exception> steps) throws Exception {
         TransactionTemplate template = template(db, TransactionDefinition.PROPAGATION_NESTED);
-        template.setIsolationLevel(
-                serializable ? TransactionDefinition.ISOLATION_SERIALIZABLE : TransactionDefinition.ISOLATION_DEFAULT);
+        template.setIsolationLevel(options.isolation());
+        template.setReadOnly(options.readOnly());
         if (end.equals("nothing")) { // The transaction stays bound to its thread, so that must not be used again.
             FutureTask<Void> task = new FutureTask<>(Concordat.propagate(() -> {
                 template.getTransactionManager().getTransaction(template);
@@ -109,6 +113,10 @@ class Templates implements Access {
                 template("a", TransactionDefinition.PROPAGATION_REQUIRES_NEW)
                         .executeWithoutResult(status -> Script.unchecked(steps));
             case "async" -> Script.await(annotated.async(steps));
+            case "annotated_hold" -> annotated.holding(steps);
+            case "expect_tenant" ->
+                Assert.state(step.get("name").asText().equals(Tenants.CURRENT.get()), "wrong tenant");
+            case "tenant" -> Tenants.as(step.get("name").asText(), steps);
             case "annotated_retry" -> annotated.retried(steps);
             case "annotated_rollback" ->
                 annotated.transaction(() -> {

@@ -4,6 +4,10 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
 import java.util.concurrent.locks.ReentrantLock;
 
@@ -11,9 +15,12 @@ import java.util.concurrent.locks.ReentrantLock;
  * The one database transaction of a request in one database, from taking a connection to returning it. The
  * application's connections share it as {@link Session}s. The lock lets one thread at a time use the connection, and
  * also guards the sessions and their local transactions.
+ *
+ * <p>In a {@link Hold}, each call has an instance of its own, which takes over the connection from the one before.
  */
 final class Branch {
     private static final long POOL_WAIT = 1000;
+    private static final int PING_SECONDS = 5;
 
     final Request request;
     final ConcordatDataSource source;
@@ -24,6 +31,9 @@ final class Branch {
     /** Null while the branch has no connection. */
     Database database;
 
+    /** Null unless the branch belongs to a hold. */
+    HeldCalls calls;
+
     /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
     private Session lender;
 
@@ -33,6 +43,17 @@ final class Branch {
     private int savepoints;
     /** The application has set a lock timeout itself, and so expects its errors. */
     private boolean ownLockTimeout;
+
+    private boolean lookedLikeWrite;
+    /** The first failure of the run that happened in this database, or null. */
+    private Failure ownFailure;
+    /** The statements that the application has not closed. */
+    final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
+
+    /** An earlier call of the hold has begun the database transaction. */
+    private volatile boolean continued;
+    /** The call has ended, and the connection waits for the next one. */
+    private boolean parked;
 
     private volatile boolean begun;
     /** The database transaction has ended without a rollback of the application's work. */
@@ -52,13 +73,13 @@ final class Branch {
         return begun;
     }
 
-    boolean isPrepared() {
-        return receipt != null;
+    boolean beganInThisRequest() {
+        return begun && !continued;
     }
 
     /** Returns whether the work of the branch can still commit, and can still change. */
     boolean isUsable() {
-        return database != null && !finished && request.failure == null;
+        return database != null && !finished && !parked && request.failure == null;
     }
 
     <T, E extends Throwable> T locked(Work<T, E> work) throws E {
@@ -91,18 +112,35 @@ final class Branch {
     }
 
     /** Runs statements of the library. If one fails, the branch is in an unknown state, and the run cannot commit. */
-    <T> T own(Work<T, SQLException> statements) {
+    <T> T own(Work<T, SQLException> sql) {
         try {
-            return statements.call();
+            return sql.call();
         } catch (SQLException e) {
             request.checkTimeout();
-            throw request.fail(request.failure != null ? request.failure : database.classifyOwn(e));
+            request.throwFailure();
+            throw fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : database.classifyOwn(e));
         }
     }
 
-    void ownRun(Action<SQLException> statements) {
+    private ConcordatException fail(Failure failure) {
+        if (ownFailure == null) {
+            ownFailure = failure;
+        }
+        return request.fail(failure);
+    }
+
+    /** A connection that breaks between calls takes their work with it. A retry can do that work again. */
+    private boolean hasLostHold(SQLException error) {
+        try {
+            return continued && (String.valueOf(error.getSQLState()).startsWith("08") || isLost(database.connection));
+        } catch (SQLException closed) {
+            return true;
+        }
+    }
+
+    void ownRun(Action<SQLException> sql) {
         own(() -> {
-            statements.run();
+            sql.run();
             return null;
         });
     }
@@ -116,10 +154,14 @@ final class Branch {
             ownLockTimeout |= text.has(SqlText.Trait.OWN_WAIT) && text.changesSettings();
             return result;
         } catch (SQLException e) {
-            Failure failure = database.classify(e);
+            if (calls != null) {
+                calls.statementFailed();
+            }
+
+            Failure failure = hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : database.classify(e);
             boolean expectsTimeout = ownLockTimeout || text.has(SqlText.Trait.OWN_WAIT);
             if (failure != null && !(expectsTimeout && failure.kind() == Failure.Kind.LOCK_TIMEOUT)) {
-                throw request.fail(failure);
+                throw fail(failure);
             }
             if (request.failure != null) { // such as the timeout, which has cancelled the statement
                 throw request.failure.toException(request.id, e);
@@ -133,7 +175,17 @@ final class Branch {
     /** Opens a session. If the branch has no connection yet, it borrows that of the handle, or one of the pool. */
     Session open(ConnectionHandle handle) throws SQLException {
         return use(() -> {
-            Connection lent = database == null ? handle.lend() : null;
+            if (request.hold != null && handle.hasSettings) {
+                throw request.refuse(
+                        Holds.cannotHold("it uses a connection whose session was changed before the request joined the"
+                                + " transaction. Take the connection after Concordat's filter"));
+            }
+            if (calls != null) {
+                calls.checkSession(request, source);
+            }
+
+            // A held branch outlives the request, so it could not give a borrowed connection back.
+            Connection lent = database == null && request.hold == null ? handle.lend() : null;
             if (database == null) {
                 connect(handle, lent);
             }
@@ -162,6 +214,7 @@ final class Branch {
             database = Database.of(connection, source, request, handle.inOwnTransaction);
         } finally {
             if (database == null && !(lent != null && handle.take(lent))) {
+                freePlace();
                 connection.close();
             }
         }
@@ -169,11 +222,51 @@ final class Branch {
 
     private Connection acquire() throws SQLException {
         long wait = Math.min(request.poolWait(), request.timeLeft() + 1);
+        if (request.hold != null) {
+            takePlace(wait);
+        }
+
+        Connection connection = null;
         try {
-            return Timers.within(wait, source::acquire);
+            connection = Timers.within(wait, source::acquire);
+            return connection;
         } catch (TimeoutException e) {
             request.check();
             throw request.fail(Failure.lockTimeout("the pool had no free connection for " + wait + " ms", e));
+        } finally {
+            if (connection == null) {
+                freePlace();
+            }
+        }
+    }
+
+    private void takePlace(long wait) throws SQLException {
+        Semaphore places = request.hold.owner.placesIn(source.pool, request);
+        try {
+            if (!places.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
+                request.check();
+                throw request.fail(
+                        Failure.lockTimeout("the pool was at its limit of max holds for " + wait + " ms", null));
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw new SQLException("interrupted while waiting for a connection", e);
+        }
+        calls = new HeldCalls(request.hold, places);
+    }
+
+    private void freePlace() {
+        if (calls != null) {
+            calls.freePlace();
+            calls = null;
+        }
+    }
+
+    /** Precedes each statement of the application, before its local transaction takes its turn. */
+    void beforeStatement(SqlText text) {
+        lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+        if (calls != null) {
+            ownRun(() -> calls.beforeStatement(database, text));
         }
     }
 
@@ -181,8 +274,8 @@ final class Branch {
     void begin(Isolation ofLocalTransaction, boolean singleStatement) {
         Isolation wanted = request.isolation.orStricter(ofLocalTransaction);
         if (!begun) {
-            // Later local transactions that ask for no level expect that of the connection.
-            boolean mayBeWeaker = request.isolation == Isolation.DEFAULT
+            // Later local transactions and calls that ask for no level expect that of the connection.
+            boolean mayBeWeaker = (request.isolation == Isolation.DEFAULT || calls != null)
                     && wanted != Isolation.DEFAULT
                     && wanted != Isolation.SERIALIZABLE;
             if (mayBeWeaker) {
@@ -197,8 +290,12 @@ final class Branch {
         boolean expectsDefault = wanted == Isolation.DEFAULT && !singleStatement && connectionIsolation != null;
         Isolation needed = expectsDefault ? connectionIsolation : wanted;
         if (needed != Isolation.DEFAULT && needed.level > actualIsolation().level) {
-            throw request.refuse("the isolation level " + needed.sql() + " comes too late, because a request has one"
-                    + " transaction in each database. Set the option isolation of the route or of the transaction");
+            String reason = continued
+                    ? "an earlier call has begun this service's transaction. Set the option isolation for the whole service"
+                            + " (in Spring, concordat.service.isolation)"
+                    : "a request has one transaction in each database. Set the option isolation of the route or of"
+                            + " the transaction";
+            throw request.refuse("the isolation level " + needed.sql() + " comes too late, because " + reason);
         }
     }
 
@@ -210,7 +307,8 @@ final class Branch {
         if (!(database instanceof Mysql mysql) || actualIsolation() != Isolation.REPEATABLE_READ) {
             return true;
         }
-        if (othersNeedIt || own(mysql::hasWritten)) {
+        // The caller may act on what an earlier call has read, so that snapshot must stay.
+        if (othersNeedIt || continued || own(mysql::hasWritten)) {
             return false;
         }
 
@@ -257,19 +355,107 @@ final class Branch {
         }
     }
 
+    /** Returns whether this call of a hold has written. It stops a statement that a failed handler has left running. */
+    boolean callHasWritten() {
+        cancelStatement();
+        return locked(() -> isUsable() && own(calls::callHasWritten));
+    }
+
+    /** Undoes all but the first steps of the hold. */
+    void rewind(int steps) {
+        cancelStatement();
+        lockedRun(() -> {
+            turns.abandon();
+            closeStatements();
+            if (database != null && !own(() -> calls.rewind(database, steps))) {
+                disconnect();
+                request.remove(this);
+            }
+        });
+    }
+
+    /** Ends a call of the hold, and restores the session for the next. Returns false if there is nothing to keep open. */
+    boolean park() {
+        return locked(() -> {
+            request.throwFailure();
+            if (!begun) {
+                disconnect();
+                return false;
+            }
+
+            parked = true;
+            calls.changedSession |= settings.wereTouched();
+            closeStatements();
+            if (calls.hasStatement()) {
+                ownRun(database::endCall);
+            }
+            return true;
+        });
+    }
+
+    /** A pool closes these when it gets its connection back. A result that is still streaming would block the next call. */
+    private void closeStatements() {
+        for (Statement statement : statements) {
+            ownRun(statement::close);
+        }
+        statements.clear();
+    }
+
+    /** Moves the connection to the hold's next request. What the last handler has kept can no longer reach it. */
+    Branch handOver(Request next) {
+        return locked(() -> {
+            if (database == null) {
+                throw next.fail(Hold.lost());
+            }
+
+            Branch successor = new Branch(next, source);
+            successor.database = database;
+            successor.calls = calls;
+            successor.initialAutoCommit = initialAutoCommit;
+            successor.isolation = isolation;
+            successor.connectionIsolation = connectionIsolation;
+            successor.begun = true;
+            successor.continued = true;
+            successor.turns.continueAfter(turns);
+
+            database.request = next;
+            calls.nextCall();
+            database = null;
+            calls = null;
+            return successor;
+        });
+    }
+
+    boolean isAlive() {
+        return locked(() -> {
+            try {
+                return database != null && database.connection.isValid(PING_SECONDS);
+            } catch (SQLException e) {
+                return false;
+            }
+        });
+    }
+
+    /** Ends the request's local transactions, before the branch is prepared or held. See {@link Request#prepare}. */
+    void endWork(boolean watched, boolean early) {
+        lockedRun(() -> {
+            if (isUsable()) {
+                turns.endOpenTransactions(early);
+                settings.verify(lender); // It gets the connection back.
+                if (watched && !begun) {
+                    begin(Isolation.DEFAULT, true);
+                }
+            }
+        });
+    }
+
     /** Prepares the branch, and returns its receipt or null. If that fails, the request has a failure. */
     Receipt prepare(boolean watched, boolean early) {
         return locked(() -> {
             try {
-                if (isUsable()) {
-                    turns.endOpenTransactions(early);
-                    settings.verify(lender); // It gets the connection back.
-                    if (watched && !begun) {
-                        begin(Isolation.DEFAULT, true);
-                    }
-                    if (begun) {
-                        ownRun(() -> finish(watched));
-                    }
+                endWork(watched, early);
+                if (begun && isUsable()) {
+                    ownRun(() -> finish(watched));
                 }
             } catch (ConcordatException e) {
                 Request.LOG.log(Level.DEBUG, "the prepare failed", e);
@@ -371,6 +557,7 @@ final class Branch {
                 database.rollback();
                 freeSessionLocks();
             }
+            inspectEndedBranch();
             if (connection.getAutoCommit() != initialAutoCommit) {
                 connection.setAutoCommit(initialAutoCommit);
             }
@@ -378,6 +565,10 @@ final class Branch {
         } catch (SQLException e) {
             Request.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
             kill = database.killStatement();
+            if (mayHaveProtectedRead()) {
+                request.failUnlessFailed(
+                        "cannot tell whether the request's reads were protected: " + e.getMessage(), e);
+            }
         } finally {
             database = null;
             if (!reusable) {
@@ -386,8 +577,33 @@ final class Branch {
             if (!(reusable && heir != null && heir.handle.take(connection))) {
                 returnToPool(connection);
             }
+            freePlace();
         }
         runOnPool(kill);
+    }
+
+    /** Asks what only this connection can tell, before it returns to the pool. */
+    private void inspectEndedBranch() throws SQLException {
+        if (mayHaveProtectedRead()) {
+            request.effects.addProtectedReads(database.protectedReads(isolation));
+        }
+        if (calls != null && finished) {
+            calls.changedSession |= database.functionsChangedSession();
+        }
+        if (ownFailure != null && ownFailure.participant().isEmpty()) {
+            request.locate(ownFailure, database.participant());
+        }
+    }
+
+    /**
+     * The caller may write in a later call because of what this one has read, even if that was a 404. It must learn that
+     * the isolation level no longer protects the read (L3).
+     */
+    private boolean mayHaveProtectedRead() {
+        boolean onlyRead = begun && receipt == null && (finished || !lookedLikeWrite);
+        boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
+        boolean runGoesOn = request.role == Request.Role.SERVICE && request.failure == null;
+        return onlyRead && levelMayProtect && runGoesOn && !request.independent && calls == null;
     }
 
     /**
@@ -401,11 +617,14 @@ final class Branch {
 
     /** Returns false if a tenant or role could leak, because its reset was refused, undone, or has not come yet. */
     private boolean hasIntendedSettings(Session heir) {
+        // The end of a call restores settings only until the prepare, and a call that is undone may have had the reset.
+        boolean changed = settings.wereTouched() || (calls != null && calls.changedSession);
         if (finished) {
-            return settings.belongOnlyTo(heir);
+            return calls != null ? !changed : settings.belongOnlyTo(heir);
         }
+
         boolean rolledBackToPoolState = database.isPostgres() && lender == null;
-        return rolledBackToPoolState || !settings.wereTouched();
+        return rolledBackToPoolState || !changed;
     }
 
     /** The pool has not seen the errors of the library's statements, which bypass it. */

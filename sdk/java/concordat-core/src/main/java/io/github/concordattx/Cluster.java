@@ -36,6 +36,7 @@ final class Cluster {
     private static final String RELEASE = ":release";
     private static final long RELEASE_WAIT = 1000;
     private static final long RELEASE_TIMEOUT = 10_000;
+    private static final long REPORT_TIMEOUT = 1000;
     private static final long STATUS_TIMEOUT = 1000;
     private static final long STATUS_LIFE = 10_000;
     private static final long TRY_TIMEOUT = 5000;
@@ -129,6 +130,9 @@ final class Cluster {
         }
     }
 
+    /** A request to the leader. The body is null for a GET. It keeps its trace, because another thread may send it. */
+    private record Message(String path, Json body, Map<String, String> traceHeaders) {}
+
     private record Connector(Credentials credentials, HttpClient http) {}
 
     /** The last reply to a request, and what its failed tries may have done. */
@@ -142,6 +146,7 @@ final class Cluster {
     private final Path credentialsPath;
     private final Path caPath;
     private final String token;
+    private final Tracing tracing;
     private final ReentrantLock search = new ReentrantLock();
     private final AtomicInteger unansweredSubmits = new AtomicInteger();
     private volatile Connector connector;
@@ -151,14 +156,18 @@ final class Cluster {
 
     private volatile Reply searchError;
 
-    Cluster(List<URI> nodes, Path credentialsPath, Path caPath, String token) {
+    Cluster(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
         this.nodes = nodes;
         this.credentialsPath = credentialsPath;
         this.caPath = caPath;
         this.token = token;
+        this.tracing = tracing;
     }
 
-    /** Returns a recent status. Before a run it also waits while a Submit is unanswered (L8). */
+    /**
+     * Returns a recent status. Before a run it also waits while a Submit is unanswered: without a leader, each new run
+     * would leave prepared branches that nothing can decide (L8).
+     */
     Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
             throw new IllegalStateException(
@@ -277,14 +286,18 @@ final class Cluster {
         return token == null ? request : request.header("Authorization", "Bearer " + token);
     }
 
+    private Message message(String path, Map<String, Object> body) {
+        return new Message(path, body == null ? null : new Json(body), tracing.headers());
+    }
+
     Reply get(String id, long deadline) {
-        return call(status(id, deadline, false), "/v1/transactions/" + id, null, deadline, false).last;
+        return call(status(id, deadline, false), message(SUBMIT + "/" + id, null), deadline, false).last;
     }
 
     /** Asks whether an id is free, and throws a ClusterError if there is no answer. */
     Reply check(String id, long deadline) {
         Reply reply = call(
-                        status(id, deadline, false), SUBMIT + "/" + id + ":check", new Json(Map.of()), deadline, false)
+                        status(id, deadline, false), message(SUBMIT + "/" + id + ":check", Map.of()), deadline, false)
                 .last;
         if (reply.status != 200) {
             throw reply.toException(id);
@@ -292,9 +305,9 @@ final class Cluster {
         return reply;
     }
 
-    /** If it holds runs, no run starts while it is unanswered (L8). A slow vote on a payload must not have that effect. */
-    Tries submit(Status start, Map<String, Object> body, long deadline, boolean holdsRuns) {
-        return call(start, SUBMIT, new Json(body), deadline, holdsRuns);
+    /** If it blocks runs, no run starts while it is unanswered (L8). A slow vote on a payload must not have that effect. */
+    Tries submit(Status start, Map<String, Object> body, long deadline, boolean blocksRuns) {
+        return call(start, message(SUBMIT, body), deadline, blocksRuns);
     }
 
     /**
@@ -302,48 +315,69 @@ final class Cluster {
      * the waiting ends after 1 s, so that a slow try or a later one still frees the locks.
      */
     @SuppressWarnings("FutureReturnValueIgnored")
-    Outcome release(Status start, String id, String run, List<String> receipts) {
+    Outcome release(Status start, String id, Map<String, Object> body) {
+        Message message = message(SUBMIT + "/" + id + RELEASE, body);
+        long deadline = Timers.now() + RELEASE_TIMEOUT;
+
         CompletableFuture<Outcome> outcome = new CompletableFuture<>();
-        Timers.after(0, () -> outcome.complete(sendRelease(start, id, run, receipts)));
+        Timers.after(
+                0,
+                () -> outcome.complete(
+                        call(start, message, deadline, false).last.outcome()));
         Timers.after(RELEASE_WAIT, () -> outcome.complete(Outcome.UNDECIDED));
         return outcome.join();
     }
 
-    private Outcome sendRelease(Status start, String id, String run, List<String> receipts) {
-        Json body = new Json(Map.of("run", run, "since", start.index, "receipts", receipts));
-        return call(start, SUBMIT + "/" + id + RELEASE, body, Timers.now() + RELEASE_TIMEOUT, false)
-                .last
-                .outcome();
+    /** Sends a report once, and ignores the answer: no outcome depends on it. */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    void report(Status start, String id, Map<String, Object> report, boolean wait) {
+        Message message = message(SUBMIT + "/" + id + ":report", Map.of("report", report));
+        Status target = Objects.requireNonNullElse(status, start);
+        Runnable send = () -> tryOnce(target.node, target.cluster, message, REPORT_TIMEOUT);
+        if (wait) {
+            send.run();
+        } else {
+            Timers.after(0, send);
+        }
     }
 
     /** Tries until there is an answer, the deadline passes, or the thread is interrupted. */
-    private Tries call(Status start, String path, Json body, long deadline, boolean holdsRuns) {
+    private Tries call(Status start, Message message, long deadline, boolean blocksRuns) {
         Tries tries = new Tries();
         Status target = Objects.requireNonNullElse(status, start);
         int node = target.node;
         String cluster = target.cluster;
+
         try {
             for (long pause = 10; ; pause = Math.min(2 * pause, 500)) {
-                long left = path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
-                long timeout = Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left));
-                Reply reply =
-                        send(node, request(node, path, timeout).header("Concordat-Cluster", cluster), body, timeout);
-                boolean undecided = path.equals(SUBMIT) && reply.status == 200 && reply.outcome() == Outcome.UNDECIDED;
+                long left = message.path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
+                Reply reply = tryOnce(node, cluster, message, Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left)));
                 tries.last = reply;
                 tries.sent |= reply.sent;
+
+                boolean undecided =
+                        message.path.equals(SUBMIT) && reply.status == 200 && reply.outcome() == Outcome.UNDECIDED;
                 if (reply.status == 200 && !undecided) {
                     return tries;
                 }
-                if (reply.sent && !reply.rejected() && !tries.unanswered) {
+
+                // A later rejection says nothing about this try, which may still commit. So this is never reset.
+                boolean mayHaveEffect = reply.sent && !reply.rejected();
+                if (mayHaveEffect && !tries.unanswered) {
                     tries.unanswered = true;
-                    unansweredSubmits.addAndGet(holdsRuns ? 1 : 0);
+                    unansweredSubmits.addAndGet(blocksRuns ? 1 : 0);
                 }
-                if (!reply.rejected() || reply.action() != NextAction.FAIL) {
+
+                boolean leaderMayHaveChanged = !reply.rejected() || reply.action() != NextAction.FAIL;
+                if (leaderMayHaveChanged) {
                     status = null;
                 }
-                if (!(undecided || reply.action() == NextAction.RESEND) || Timers.now() + pause >= deadline) {
+
+                boolean worthResending = undecided || reply.action() == NextAction.RESEND;
+                if (!worthResending || Timers.now() + pause >= deadline) {
                     return tries;
                 }
+
                 Timers.sleep(pause);
                 target = find(null, deadline);
                 node = target != null && target.node != node ? target.node : (node + 1) % nodes.size();
@@ -354,8 +388,14 @@ final class Cluster {
         } catch (CancellationException e) {
             return tries;
         } finally {
-            unansweredSubmits.addAndGet(holdsRuns && tries.unanswered ? -1 : 0);
+            unansweredSubmits.addAndGet(blocksRuns && tries.unanswered ? -1 : 0);
         }
+    }
+
+    private Reply tryOnce(int node, String cluster, Message message, long timeout) {
+        HttpRequest.Builder request = request(node, message.path, timeout).header("Concordat-Cluster", cluster);
+        message.traceHeaders.forEach(request::header);
+        return send(node, request, message.body, timeout);
     }
 
     private Reply send(int node, HttpRequest.Builder request, Json body, long timeout) {

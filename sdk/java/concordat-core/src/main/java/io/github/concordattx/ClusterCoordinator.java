@@ -12,15 +12,38 @@ final class ClusterCoordinator implements Coordinator {
 
     private final Cluster cluster;
     private final SigningKeys keys;
+    private final Tracing tracing;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
 
-    ClusterCoordinator(Cluster cluster, SigningKeys keys) {
+    ClusterCoordinator(Cluster cluster, SigningKeys keys, Tracing tracing) {
         this.cluster = cluster;
         this.keys = keys;
+        this.tracing = tracing;
     }
 
     @Override
     public <T, E extends Throwable> Result<T> call(Transaction.Options options, Work<T, E> function) throws E {
+        Report report = new Report(options.name());
+        Trace trace = Trace.start(tracing, "concordat.transaction", null);
+
+        boolean committed = false;
+        try {
+            Result<T> result = trace.span().call(() -> {
+                try {
+                    return runWithRetries(options, function, report, trace);
+                } finally {
+                    report.sendIfNews(cluster);
+                }
+            });
+            committed = true;
+            return result;
+        } finally {
+            report.endTrace(trace, committed);
+        }
+    }
+
+    private <T, E extends Throwable> Result<T> runWithRetries(
+            Transaction.Options options, Work<T, E> function, Report report, Trace trace) throws E {
         long start = Timers.now();
         long deadline = start + options.deadline();
         Optional<String> obstacle = FrameworkHooks.obstacleToRetry();
@@ -38,15 +61,23 @@ final class ClusterCoordinator implements Coordinator {
             LockTimeouts.Choice lockTimeout =
                     lockTimeouts.choose(options.name(), mayRetry, timeout, Timers.now() - start);
             Terms terms = Terms.ofNewRun(id, timeout, lockTimeout.millis());
-            Request request = new Request(Request.Role.CALLER, terms, keys, options.isolation());
+            Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
+            Request request = new Request(Request.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
+
+            report.runBegins(id, status);
             try {
-                return new Run(cluster, status, request, options.id() != null, deadline).execute(function);
+                return new Run(cluster, status, request, report, options.id() != null, deadline).execute(function);
             } catch (Run.Failed failed) {
+                report.runFailed(request, failed.exception);
+
                 // If the deadline has cut this run short, the one before tells more.
                 boolean cutShort = request.timedOut && timeout < options.timeout() && last != null;
                 last = cutShort ? last : failed.exception;
-                if (!failed.retryable
-                        || (last instanceof ConcordatException.SecondCall && ++repeatedCalls > MAX_REPEATED_CALLS)) {
+
+                // A second call that happens in every run comes from the application, and not from a proxy.
+                boolean keepsCallingTwice =
+                        last instanceof ConcordatException.SecondCall && ++repeatedCalls > MAX_REPEATED_CALLS;
+                if (!failed.retryable || keepsCallingTwice) {
                     throw last;
                 }
             }

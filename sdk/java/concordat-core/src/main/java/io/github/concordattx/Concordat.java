@@ -3,6 +3,7 @@ package io.github.concordattx;
 import java.net.URI;
 import java.nio.file.Path;
 import java.util.List;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.concurrent.Callable;
 import java.util.function.Consumer;
@@ -64,8 +65,17 @@ public final class Concordat {
     }
 
     /**
-     * Returns whether this thread's request may have written, in a database or through a call. What it reads may then
-     * be uncommitted, and must stay out of shared caches. This may send a query. Outside a run it returns false.
+     * Returns whether this thread may read uncommitted data: its own writes, or those of an earlier call that a service
+     * holds. It must then neither use nor fill a shared cache. This may send a query. Outside a run it returns false.
+     */
+    public static boolean seesUncommittedData() {
+        Request request = Context.currentRequest();
+        return request != null && (request.tickets.followsHeldCalls() || hasWritten());
+    }
+
+    /**
+     * Returns whether this thread's request may have written, in a database or through a call. This may send a query.
+     * Outside a run it returns false.
      */
     public static boolean hasWritten() {
         Request request = Context.currentRequest();
@@ -138,7 +148,8 @@ public final class Concordat {
 
     /**
      * Declares that this handler's calls are independent, so that a run may call it more than once. Each call is then a
-     * branch of its own, and does not see the work of the others. Call it before the first statement. Outside a run it
+     * branch of its own: it does not see the writes of the others, waits for their locks, and can lose updates.
+     * {@link Transaction#hold} has none of these risks. Call it before the first statement. Outside a run it
      * does nothing.
      */
     public static void independentCalls() {
@@ -185,6 +196,7 @@ public final class Concordat {
         private Path credentials;
         private Path ca;
         private String token;
+        private Tracing tracing = Tracing.detect();
         private SigningKeys signingKeys = SigningKeys.parse(null);
 
         private Builder() {}
@@ -230,12 +242,19 @@ public final class Concordat {
             return this;
         }
 
+        /** Sets where spans go. The default is {@link Tracing#detect}. */
+        public Builder tracing(Tracing value) {
+            tracing = Objects.requireNonNull(value, "tracing");
+            return this;
+        }
+
         public Concordat build() {
             if (token != null
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
                 throw new IllegalArgumentException("a token must not be sent over http://; use https://, or no token");
             }
-            return new Concordat(new ClusterCoordinator(new Cluster(nodes, credentials, ca, token), signingKeys));
+            return new Concordat(
+                    new ClusterCoordinator(new Cluster(nodes, credentials, ca, token, tracing), signingKeys, tracing));
         }
     }
 }

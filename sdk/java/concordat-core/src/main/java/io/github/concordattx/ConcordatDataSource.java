@@ -19,12 +19,16 @@ public final class ConcordatDataSource implements DataSource {
     final DataSource pool;
     final String participant;
     private final boolean strict;
+    private final boolean declaredPlain;
     private final boolean plainPool;
 
     /** The mode in which the pool hands out connections. */
     volatile boolean autoCommit = true;
     /** The last receipt that PostgreSQL has returned, or null. The library can derive further ones from it. */
     volatile Receipt lastReceipt;
+
+    /** The name that PostgreSQL has given for reports, or null before the first failure. */
+    volatile String onlyParticipant;
 
     volatile Postgres.FunctionTraits functionTraits;
 
@@ -37,6 +41,7 @@ public final class ConcordatDataSource implements DataSource {
         this.pool = pool;
         this.participant = participant;
         this.strict = strict;
+        declaredPlain = plainPool;
         this.plainPool = plainPool || KnownPools.contains(pool);
     }
 
@@ -45,7 +50,7 @@ public final class ConcordatDataSource implements DataSource {
         if (name != null && !Receipt.isParticipant(name)) {
             throw new IllegalArgumentException("participant must be 1 to 64 of [a-z0-9-], not \"" + name + "\"");
         }
-        return new ConcordatDataSource(pool, name, strict, plainPool);
+        return new ConcordatDataSource(pool, name, strict, declaredPlain);
     }
 
     /**
@@ -53,7 +58,7 @@ public final class ConcordatDataSource implements DataSource {
      * nor in a request without a transaction, nor in {@link Concordat#local}.
      */
     public ConcordatDataSource withStrict(boolean on) {
-        return new ConcordatDataSource(pool, participant, on, plainPool);
+        return new ConcordatDataSource(pool, participant, on, declaredPlain);
     }
 
     /** Returns a wrapper that trusts all connections of the pool to have the same database, user and settings. */
@@ -71,6 +76,10 @@ public final class ConcordatDataSource implements DataSource {
                 throw e;
             }
         }
+    }
+
+    boolean mayChangeSessionAtCheckout() {
+        return !declaredPlain && KnownPools.hasCheckoutHooks(pool);
     }
 
     void checkUseInRun(Request request) {

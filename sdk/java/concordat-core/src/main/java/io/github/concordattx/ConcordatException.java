@@ -29,14 +29,14 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return advice == null ? super.getMessage() : super.getMessage() + ". " + advice;
     }
 
-    /** A lock timeout, deadlock or serialization failure. A caller gets this when no retry is left. */
+    /** A lock timeout, deadlock, serialization failure or lost hold. A caller gets this when no retry is left. */
     public static final class Conflict extends ConcordatException {
         Conflict(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
-    /** Two requests of one run used the same database. The second could not have seen the work of the first. */
+    /** Two requests of one run used the same database. The usual remedy is {@link Transaction#hold}. */
     public static final class SecondCall extends ConcordatException {
         SecondCall(String id, String message, Throwable cause) {
             super(id, message, cause);

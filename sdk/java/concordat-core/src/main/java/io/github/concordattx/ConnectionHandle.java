@@ -193,7 +193,7 @@ final class ConnectionHandle implements InvocationHandler {
         }
 
         if (current != null) {
-            statements.add(statement);
+            current.opened(statement);
         }
         String sql = args != null && args[0] instanceof String text ? text : "";
         return Proxies.create(method.getReturnType(), new StatementHandle(this, current, own, statement, sql));
@@ -264,7 +264,7 @@ final class ConnectionHandle implements InvocationHandler {
             case "setSavepoint" -> current.setSavepoint();
             // The application may write through the driver's own interface, so the branch must begin first.
             case "unwrap" -> current.execute(SqlText.of(SqlText.Trait.WRITE), null, driver);
-            default -> current.use(driver);
+            default -> method.getName().startsWith("set") ? current.configure(driver) : current.use(driver);
         };
     }
 

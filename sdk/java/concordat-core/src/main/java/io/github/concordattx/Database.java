@@ -23,7 +23,10 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
     final Connection connection;
 
     final ConcordatDataSource source;
-    final Request request;
+    /** In a hold, this is the latest call. */
+    Request request;
+    /** The number of open savepoints with which the calls of a hold have begun. */
+    int callDepth;
     /** Set once the name is known, which may be before the prepare. */
     Receipt receipt;
 
@@ -80,6 +83,31 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
         return null;
     }
 
+    /** After the branch has ended, returns the database's participants if this level has protected its reads. */
+    List<String> protectedReads(Isolation level) throws SQLException {
+        return List.of();
+    }
+
+    /** After the branch has ended, returns the name of its participant, or "" if that is unknown. */
+    String participant() {
+        return receipt != null ? receipt.participant() : Objects.requireNonNullElse(source.participant, "");
+    }
+
+    // The calls of a hold
+
+    /** Returns whether {@link #endCall} can undo what a statement does to the session. */
+    final boolean canRestore(SqlText text) {
+        return !text.sessionSettings.contains(SqlText.UNKNOWN) && !text.localSettings.contains(SqlText.UNKNOWN);
+    }
+
+    /** Gives the session the settings with which the branch began. The next call may be for another tenant. */
+    void endCall() throws SQLException {}
+
+    /** After a held branch has ended, returns whether a stored function has left a setting in the session. */
+    boolean functionsChangedSession() throws SQLException {
+        return false;
+    }
+
     // Statements of the application
 
     /** Adds to a text what the stored functions that it calls do. */
@@ -131,7 +159,9 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
                 String code = isMysql() ? Integer.toString(e.getErrorCode()) : String.valueOf(e.getSQLState());
                 Failure failure = switch (code) {
                     case "55P03", "1205", "3572" -> Failure.lockTimeout(e.getMessage(), error);
-                    case "40P01", "40001", "1020", "1213", "1613", "1614" -> Failure.conflict(e.getMessage(), error);
+                    case "40P01", "1213", "1614" -> Failure.conflict(Failure.Kind.DEADLOCK, e.getMessage(), error);
+                    case "40001", "1020" -> Failure.conflict(Failure.Kind.SERIALIZATION_FAILURE, e.getMessage(), error);
+                    case "1613" -> Failure.conflict(Failure.Kind.OTHER_CONFLICT, e.getMessage(), error);
                     // The database has refused a COMMIT, or a statement that implies one.
                     case "YC003", "1399" ->
                         Failure.rollbackOnly(
@@ -159,9 +189,11 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
                 || (e.getErrorCode() == 1305 && message.contains("PROCEDURE"));
 
         if (state.equals("53200")) { // All of max_prepared_transactions are in use.
-            return Failure.conflict(message, e);
+            return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
         } else if (state.equals("YC001") && secondCall.find()) {
-            return Failure.secondCall(secondCall.group(1), e);
+            return Failure.secondCall(
+                    secondCall.group(1),
+                    "it could not see the work of the first. " + request.tickets.holding.adviceForSecondCall());
         } else if (routineIsMissing) {
             message = NOT_SET_UP + ": " + message;
         } else if (state.equals("0A000")) {

@@ -32,6 +32,7 @@ final class Effects {
 
     private final List<Effect> history = new ArrayList<>();
     private final Set<Receipt> receipts = new LinkedHashSet<>();
+    private final Set<String> protectedReads = new LinkedHashSet<>();
     private final Map<String, String> payloads = new LinkedHashMap<>();
     private final List<Callback> callbacks = new ArrayList<>();
 
@@ -42,9 +43,23 @@ final class Effects {
         return effect;
     }
 
-    synchronized void addReceipts(Effect call, List<Receipt> returned) {
-        call.commitsSomething = !returned.isEmpty();
+    /** A call may have written without receipts, in a hold. */
+    synchronized void addCall(Effect call, List<Receipt> returned, boolean wrote) {
+        call.commitsSomething = wrote;
+        addReceipts(returned);
+    }
+
+    synchronized void addReceipts(List<Receipt> returned) {
         receipts.addAll(returned);
+    }
+
+    synchronized void addProtectedReads(List<String> participants) {
+        protectedReads.addAll(participants);
+    }
+
+    /** Returns where a transaction has read and ended, at an isolation level that promises to prevent lost updates. */
+    synchronized List<String> protectedReads() {
+        return List.copyOf(protectedReads);
     }
 
     synchronized void addPayload(String participant, String json) {
@@ -76,11 +91,11 @@ final class Effects {
     }
 
     synchronized boolean commitSomething() {
-        return !receipts.isEmpty() || !payloads.isEmpty();
+        return history.stream().anyMatch(effect -> effect.commitsSomething);
     }
 
-    boolean awaitOutcome() {
-        return !callbacks().isEmpty();
+    synchronized boolean awaitOutcome() {
+        return callbacks.stream().anyMatch(Callback::isWanted);
     }
 
     synchronized List<Receipt> receipts() {
@@ -91,7 +106,17 @@ final class Effects {
         return new LinkedHashMap<>(payloads);
     }
 
-    synchronized List<Consumer<Outcome>> callbacks() {
-        return callbacks.stream().filter(Callback::isWanted).map(Callback::code).toList();
+    /** Removes the callbacks, so that each runs at most once. */
+    synchronized List<Consumer<Outcome>> takeCallbacks() {
+        List<Consumer<Outcome>> wanted = callbacks.stream()
+                .filter(Callback::isWanted)
+                .map(Callback::code)
+                .toList();
+        callbacks.clear();
+        return wanted;
+    }
+
+    void takeCallbacksOf(Effects earlier) {
+        earlier.takeCallbacks().forEach(code -> addCallback(code, false));
     }
 }

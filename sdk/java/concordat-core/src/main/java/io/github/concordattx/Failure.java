@@ -1,74 +1,122 @@
 package io.github.concordattx;
 
+import java.util.Arrays;
+import java.util.List;
 import java.util.function.Supplier;
 
-/** Why a run cannot commit. The participant is empty except for a second call, and the cause may be null. */
+/**
+ * Why a run cannot commit.
+ *
+ * @param participant where it happened, or "" if that is unknown or no database
+ * @param cause may be null
+ */
 record Failure(Kind kind, String participant, String message, Throwable cause) {
     private static final int MAX_REASON = 2000;
 
-    /** Of several failures, a request keeps the one whose kind comes last. */
+    /** The names are those of a {@link Report}. Of several failures, a request keeps the first of the highest rank. */
     enum Kind {
-        CONFLICT("conflict"),
-        LOCK_TIMEOUT("conflict lock-timeout"),
-        SECOND_CALL("second-call"),
-        MISSING_RECEIPT("missing-receipt"),
-        ROLLBACK_ONLY("rollback-only");
+        OTHER_CONFLICT("conflict", 0),
+        DEADLOCK("conflict deadlock", 0),
+        SERIALIZATION_FAILURE("conflict serialization", 0),
+        LOST_HOLD("conflict lost-hold", 0),
+        LOCK_TIMEOUT("conflict lock-timeout", 1),
+        SECOND_CALL("second-call", 2),
+        MISSING_RECEIPT("missing-receipt", 3),
+        ROLLBACK_ONLY("rollback-only", 4);
 
-        private final String word;
+        private final String words;
+        final int rank;
 
-        Kind(String word) {
-            this.word = word;
+        Kind(String words, int rank) {
+            this.words = words;
+            this.rank = rank;
+        }
+
+        /** Parses the value of a receipts header that reports a failure. */
+        static Kind parse(String value) {
+            if (value.matches("failed second-call " + Receipt.PARTICIPANT)) {
+                return SECOND_CALL;
+            }
+            return Arrays.stream(values())
+                    .filter(kind -> kind != SECOND_CALL && value.equals("failed " + kind.words))
+                    .findAny()
+                    .orElse(value.startsWith("failed conflict ") ? OTHER_CONFLICT : ROLLBACK_ONLY);
+        }
+
+        /** Returns whether a retry may cure it. */
+        boolean isConflict() {
+            return rank <= LOCK_TIMEOUT.rank;
         }
     }
 
-    static Failure conflict(String message, Throwable cause) {
-        return new Failure(Kind.CONFLICT, "", "lost a lock conflict: " + message, cause);
+    static Failure conflict(Kind kind, String message, Throwable cause) {
+        String what = switch (kind) {
+            case DEADLOCK -> "deadlock";
+            case SERIALIZATION_FAILURE -> "serialization failure";
+            case LOST_HOLD -> "a service has lost the transaction that it held open";
+            case LOCK_TIMEOUT -> "lock timeout, perhaps from a deadlock across databases";
+            default -> "conflict";
+        };
+        return new Failure(kind, "", what + ": " + message, cause);
     }
 
     static Failure lockTimeout(String message, Throwable cause) {
-        return new Failure(Kind.LOCK_TIMEOUT, "", "lost a lock conflict by timeout: " + message, cause);
+        return conflict(Kind.LOCK_TIMEOUT, message, cause);
+    }
+
+    static Failure lostHold(String message, Throwable cause) {
+        return conflict(Kind.LOST_HOLD, message, cause);
     }
 
     static Failure rollbackOnly(String message, Throwable cause) {
         return new Failure(Kind.ROLLBACK_ONLY, "", message, cause);
     }
 
-    static Failure secondCall(String participant, Throwable cause) {
-        String message = "second call to participant " + participant + ": it could not see the work of the first."
-                + " Merge the calls, or let the handler call Concordat.independentCalls()";
-        return new Failure(Kind.SECOND_CALL, participant, message, cause);
-    }
-
-    /** Parses a receipts header that reports a failure or refusal. The response is described by source. */
-    static Failure parse(String header, String source, Supplier<String> body) {
-        String[] words = header.split(" ", -1);
-        String message = source + " with \"" + header + "\"";
-        if (header.equals("failed conflict")) {
-            return conflict(message, null);
-        }
-        if (header.equals("failed conflict lock-timeout")) {
-            return lockTimeout(message, null);
-        }
-        if (words.length == 3 && words[1].equals(Kind.SECOND_CALL.word) && Receipt.isParticipant(words[2])) {
-            return secondCall(words[2], null);
-        }
-        Kind kind = header.equals("failed missing-receipt") ? Kind.MISSING_RECEIPT : Kind.ROLLBACK_ONLY;
-        String reason = body.get().strip();
+    static Failure secondCall(String participant, String explanation) {
         return new Failure(
-                kind,
-                "",
-                reason.isEmpty()
-                        ? message
-                        : message + ": " + reason.substring(0, Math.min(reason.length(), MAX_REASON)),
-                null);
+                Kind.SECOND_CALL, participant, "second call to participant " + participant + ": " + explanation, null);
     }
 
-    String header() {
-        return ("failed " + kind.word + " " + participant).strip();
+    /** Returns the failure or refusal that a response reports. The response is described by source. */
+    static Failure reported(ReceiptsHeader header, String source, Supplier<String> body, Holding holding) {
+        Kind kind = Kind.parse(header.value());
+        String message = source + " with \"" + header.value() + "\"";
+        if (kind.isConflict()) { // The application gets this response, so its body must stay unread.
+            return conflict(kind, message, null).at(header.participant());
+        }
+
+        String reason = body.get().strip();
+        if (!reason.isEmpty()) {
+            message += ": " + reason.substring(0, Math.min(reason.length(), MAX_REASON));
+        }
+        if (kind != Kind.SECOND_CALL) {
+            return new Failure(kind, header.participant(), message, null);
+        }
+
+        // The service knows best what has happened, unless this request has withheld the tickets from it.
+        boolean withheldTickets = holding == Holding.TURNED_OFF || holding == Holding.CALL_BACK;
+        boolean hasAdvice = message.contains(Holding.RISK);
+        if (!hasAdvice && holding == Holding.ON) {
+            message += ". That service's log has the cause: it has max holds 0, it has received a call-back, or it"
+                    + " uses the same database as another part of this transaction";
+        } else if (!hasAdvice || withheldTickets) {
+            message = holding.adviceForSecondCall() + ". " + message;
+        }
+        return secondCall(header.value().split(" ", -1)[2], message);
+    }
+
+    Failure at(String where) {
+        return new Failure(kind, where, message, cause);
+    }
+
+    ReceiptsHeader header(List<String> reads) {
+        return kind == Kind.SECOND_CALL
+                ? new ReceiptsHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
+                : new ReceiptsHeader("failed " + kind.words, reads, participant, List.of(), false);
     }
 
     boolean isConflict() {
-        return kind == Kind.CONFLICT || kind == Kind.LOCK_TIMEOUT;
+        return kind.isConflict();
     }
 
     int status() {
@@ -79,10 +127,10 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
     ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
         return switch (kind) {
-            case CONFLICT, LOCK_TIMEOUT -> new ConcordatException.Conflict(id, message, because);
             case SECOND_CALL -> new ConcordatException.SecondCall(id, message, because);
             case MISSING_RECEIPT -> new ConcordatException.MissingReceipt(id, message, because);
             case ROLLBACK_ONLY -> new ConcordatException.RollbackOnly(id, message, because);
+            default -> new ConcordatException.Conflict(id, message, because);
         };
     }
 }

@@ -5,20 +5,19 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
-import java.util.Set;
-import java.util.stream.Collectors;
+import java.util.function.Supplier;
+import java.util.stream.Stream;
 
 /**
- * A request that takes part in its caller's transaction. The adapter of a server calls {@link #join}, runs the handler
- * through {@link #run}, and calls {@link #finish} before it sends the first byte of the response, also after an
- * exception. {@link io.github.concordattx.servlet.ConcordatFilter} is such an adapter.
+ * A request that takes part in its caller's transaction. The adapter of a server gets it from {@link Service#join},
+ * runs the handler through {@link #run}, and calls {@link #finish} before it sends the first byte of the response, also
+ * after an exception. {@link io.github.concordattx.servlet.ConcordatFilter} is such an adapter.
  */
 public final class IncomingRequest {
-    private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
-
     final Request request;
     private final SignedHeader header;
     private final boolean expectsWork;
+    private final Holds holds;
     private volatile Throwable handlerError;
 
     /**
@@ -26,71 +25,24 @@ public final class IncomingRequest {
      *
      * @param receipts the value of the header {@link OutgoingCall#RECEIPTS}, or null for no header
      * @param status the HTTP status
-     * @param error null to send the handler's response; otherwise the plain text that replaces it
+     * @param text null to send the handler's response; otherwise the plain text that replaces it
      */
-    public record Reply(String receipts, int status, String error) {}
+    public record Reply(String receipts, int status, String text) {}
 
-    /** The handler must not run. */
-    @SuppressWarnings("serial")
-    public static final class Refused extends Exception {
-        private final transient Reply reply;
-
-        private Refused(Reply reply) {
-            super(reply.error(), null, false, false);
-            this.reply = reply;
-        }
-
-        /** Returns the response, which tells the sender what to do. */
-        public Reply reply() {
-            return reply;
-        }
-    }
-
-    private IncomingRequest(SignedHeader header, SigningKeys keys, Route route, String method) {
+    IncomingRequest(Request request, SignedHeader header, boolean expectsWork, Holds holds) {
+        this.request = request;
         this.header = header;
-        request = new Request(
-                Request.Role.SERVICE, header.terms().limit(route.maxTimeout().toMillis()), keys, route.isolation());
-        expectsWork = !route.allowNoWork()
-                && (route.incoming() == Route.Incoming.REQUIRE || WRITING_METHODS.contains(method));
-    }
-
-    /**
-     * Verifies a request's transaction, and joins it.
-     *
-     * @param method the HTTP method, in upper case
-     * @param headers all values of the header {@link OutgoingCall#TRANSACTION}
-     * @return null if the request has no transaction. Run its handler through {@link Concordat#local}
-     */
-    public static IncomingRequest join(SigningKeys keys, Route route, String method, List<String> headers)
-            throws Refused {
-        if (headers.isEmpty()) {
-            if (route.incoming() == Route.Incoming.REQUIRE) {
-                String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
-                        + " client that sends the header " + OutgoingCall.TRANSACTION;
-                throw new Refused(new Reply(null, 400, advice));
-            }
-            return null;
-        }
-
-        if (route.incoming() == Route.Incoming.REFUSE) {
-            throw refuse("this route refuses all transactions. Call it outside the transaction, or as local work");
-        }
-        try {
-            SignedHeader header = SignedHeader.verify(String.join(",", headers), keys, System.currentTimeMillis());
-            return new IncomingRequest(header, keys, route, method);
-        } catch (IllegalArgumentException e) {
-            throw refuse(e.getMessage());
-        }
-    }
-
-    private static Refused refuse(String reason) {
-        return new Refused(new Reply(OutgoingCall.REFUSED, 403, "the transaction is refused: " + reason));
+        this.expectsWork = expectsWork;
+        this.holds = holds;
     }
 
     /** Runs the handler, or a part of it, in the transaction. An exception counts as {@link #handlerFailed}. */
     public <E extends Throwable> void run(Action<E> handler) throws E {
         try {
-            Context.run(Context.of(request), handler);
+            request.trace.span().call(() -> {
+                Context.run(Context.of(request), handler);
+                return null;
+            });
         } catch (Throwable e) {
             handlerFailed(e);
             throw e;
@@ -103,66 +55,61 @@ public final class IncomingRequest {
     }
 
     /**
-     * Prepares the request's work if its status is below 400, and otherwise rolls it back. Later statements and calls
-     * of the handler fail. Call it exactly once.
+     * Prepares or holds the request's work if its status is below 400, and otherwise rolls it back. Later statements and
+     * calls of the handler fail. Call it exactly once.
      *
      * @param status the status of the handler's response, or 0 if it has thrown an exception and has no response
      */
     public Reply finish(int status) {
         boolean succeeded = status > 0 && status < 400;
-        List<Receipt> receipts = Timers.uninterrupted(() -> {
-            try {
-                return succeeded ? prepare(status) : List.<Receipt>of();
-            } finally {
-                request.close();
+        return conclude(status, () -> {
+            if (succeeded) {
+                request.finishWork();
+                checkSuccess(status);
+            } else {
+                request.end();
             }
+            request.throwFailure();
+
+            if (request.hold != null) {
+                return hold(succeeded);
+            }
+            return succeeded ? response(prepare(), List.of(), false) : rollBack();
         });
-
-        Failure failure = request.failure;
-        if (failure != null || !succeeded) {
-            request.complete(Outcome.ABORT);
-        }
-        if (failure == null) {
-            String list = receipts.stream().map(Receipt::toString).collect(Collectors.joining(" "));
-            return new Reply(
-                    header.signResponse(receipts.isEmpty() ? "none" : receipts.size() + " " + list), status, null);
-        }
-
-        // The handler's own error page may hide the advice, so it goes to the log too.
-        ConcordatException error = failure.toException(request.id, handlerError);
-        Request.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);
-        String signed = header.signResponse(failure.header());
-        return status >= 400
-                ? new Reply(signed, status, null)
-                : new Reply(signed, failure.status(), error.getMessage());
     }
 
-    private List<Receipt> prepare(int status) {
-        request.finishWork();
-        checkSuccess(status);
+    /** Serves the request that exchanges a hold for receipts (H5). */
+    Reply prepareHold() {
+        Reply reply = conclude(200, () -> {
+            request.hold.passToPrepare(request);
+            request.finishWork();
+            return response(prepare(), withChangedTickets(new Ticket(holds.name, Ticket.DONE)), false);
+        });
 
-        // A service learns the outcome from one of its branches. One that is prepared anyway costs nothing more.
-        boolean needsOutcome = request.effects.awaitOutcome();
-        Branch watched = needsOutcome
-                ? request.branches().stream()
-                        .max(Comparator.comparing(Branch::hasBegun))
-                        .orElse(null)
-                : null;
-        boolean handlerIsRunning =
-                Context.current() != null && request.equals(Context.current().request());
-        List<Receipt> receipts = new ArrayList<>(request.prepare(watched, handlerIsRunning));
-        receipts.addAll(request.effects.receipts());
+        request.hold.drop(); // It has no work any more, but still its thread.
+        return new Reply(reply.receipts, reply.status, Objects.requireNonNullElse(reply.text, "prepared"));
+    }
 
-        if (needsOutcome && (watched == null || !watched.isPrepared())) {
-            request.failUnlessFailed(
-                    "a service learns the outcome from its database, and this request used none. Move the"
-                            + " afterCommit callback or the cache update to the caller, or run it at once with Concordat.local",
-                    null);
+    /** Ends the request in the given way. If the run has a failure then, the reply reports that instead. */
+    private Reply conclude(int status, Supplier<ReceiptsHeader> ending) {
+        try {
+            return Timers.uninterrupted(() -> request.trace.span().call(() -> {
+                try {
+                    ReceiptsHeader response = ending.get();
+                    request.throwFailure();
+                    return new Reply(header.signResponse(response.toString()), status, null);
+                } catch (RuntimeException e) {
+                    request.failUnlessFailed("the request could not be finished: " + e, e);
+                    return reportFailure(status);
+                }
+            }));
+        } finally {
+            if (!request.tickets.areUsed()) {
+                holds.leaveWithoutHold();
+            }
+            request.trace.end(
+                    request.failure == null ? null : request.failure.kind().name(), request.failure != null);
         }
-        if (needsOutcome && request.failure == null) {
-            OutcomeWatcher.watch(request, watched);
-        }
-        return receipts;
     }
 
     /** Fails the run if a successful status would mislead the caller. */
@@ -174,7 +121,7 @@ public final class IncomingRequest {
                             + ". Let the exception handler answer with 400 or more",
                     handlerError);
         }
-        if (expectsWork && !request.hasWorked() && !OutgoingCall.isRedirectWithoutWork(status)) {
+        if (expectsWork && !request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
             request.failUnlessFailed(
                     "the request succeeded without a wrapped data source or a call, so its work"
                             + " may have committed already, outside the transaction. Wrap the pool, and use"
@@ -184,11 +131,100 @@ public final class IncomingRequest {
         }
     }
 
+    /** Returns the receipts of the request's branches and of its calls. */
+    private List<Receipt> prepare() {
+        Branch watched = branchToWatch();
+        List<Receipt> receipts = new ArrayList<>(request.prepare(watched, handlerIsRunning()));
+        receipts.addAll(request.effects.receipts());
+        request.close();
+        request.throwFailure();
+
+        if (watched != null) {
+            OutcomeWatcher.watch(request, watched);
+        }
+        return receipts;
+    }
+
+    /** Keeps the branches open for the caller's next call. */
+    private ReceiptsHeader hold(boolean succeeded) {
+        boolean readOnly = !request.effects.commitSomething()
+                && !request.effects.awaitOutcome()
+                && request.branches().stream().noneMatch(Branch::callHasWritten);
+
+        // A failed request that has only read is held too: the caller may decide on a write because of a 404.
+        if (!succeeded && !readOnly) {
+            request.hold.undo(request);
+            return response(List.of(), List.of(), false);
+        }
+
+        Branch watched = branchToWatch();
+        for (Branch branch : request.branches()) {
+            branch.endWork(branch.equals(watched), succeeded && handlerIsRunning());
+        }
+        request.checkReceipts(List.of());
+        request.end();
+
+        Ticket own = request.hold.keep(request);
+        if (own != null) {
+            request.checkTicketCount(request.tickets.latest().size());
+        }
+        return response(request.effects.receipts(), withChangedTickets(own), readOnly);
+    }
+
     /**
-     * Waits until the after-commit callbacks of all finished requests have run or were dropped. Call it in a graceful
-     * stop, after the last request and before the pools close. It returns early if the thread is interrupted.
+     * Returns the branch from which the service learns the outcome, or null if no callback needs that. One that is
+     * prepared anyway costs nothing more.
      */
-    public static void awaitCallbacks() {
-        OutcomeWatcher.awaitAll();
+    private Branch branchToWatch() {
+        if (!request.effects.awaitOutcome()) {
+            return null;
+        }
+        return request.branches().stream()
+                .filter(Branch::isUsable)
+                .max(Comparator.comparing(Branch::hasBegun))
+                .orElseThrow(
+                        () -> request.refuse(
+                                "a service learns the outcome from its database, and this request used none. Move the"
+                                        + " afterCommit callback or the cache update to the caller, or run it at once with Concordat.local"));
+    }
+
+    /** The response may begin early, because the handler flushes it. */
+    private boolean handlerIsRunning() {
+        return Context.current() != null && request.equals(Context.current().request());
+    }
+
+    private ReceiptsHeader rollBack() {
+        request.close();
+        if (request.hold != null) {
+            request.hold.drop();
+        }
+        request.dropHolds();
+        request.complete(Outcome.ABORT);
+        return response(List.of(), List.of(), false);
+    }
+
+    private Reply reportFailure(int status) {
+        rollBack();
+
+        // The handler's own error page may hide the advice, so it goes to the log too.
+        Failure failure = request.failure;
+        ConcordatException error = failure.toException(request.id, handlerError);
+        Request.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);
+
+        String signed = header.signResponse(
+                failure.header(request.effects.protectedReads()).toString());
+        return status >= 400
+                ? new Reply(signed, status, null)
+                : new Reply(signed, failure.status(), error.getMessage());
+    }
+
+    private List<Ticket> withChangedTickets(Ticket own) {
+        return Stream.concat(Stream.ofNullable(own), request.tickets.changed().stream())
+                .toList();
+    }
+
+    private ReceiptsHeader response(List<Receipt> receipts, List<Ticket> tickets, boolean readOnly) {
+        return new ReceiptsHeader(
+                ReceiptsHeader.valueOf(receipts), request.effects.protectedReads(), "", tickets, readOnly);
     }
 }

@@ -2,6 +2,7 @@ package io.github.concordattx;
 
 import java.sql.Connection;
 import java.util.Arrays;
+import java.util.Locale;
 
 /** The isolation level of the database transactions that a route or a transaction function begins. */
 public enum Isolation {
@@ -29,6 +30,11 @@ public enum Isolation {
 
     Isolation orStricter(Isolation other) {
         return other.level > level ? other : this;
+    }
+
+    /** Returns the argument for the agent's routines, where NULL stands for the level of the session. */
+    String literal() {
+        return this == DEFAULT ? "NULL" : "'" + sql().toLowerCase(Locale.ROOT) + "'";
     }
 
     String sql() {

@@ -1,6 +1,11 @@
 package io.github.concordattx;
 
+import java.lang.reflect.Method;
+import java.util.Arrays;
+import java.util.Collection;
 import java.util.List;
+import java.util.Map;
+import java.util.stream.Collectors;
 import javax.sql.DataSource;
 
 /**
@@ -28,7 +33,67 @@ final class KnownPools {
             "org.springframework.jdbc.datasource.AbstractDriverBasedDataSource",
             "org.springframework.jdbc.datasource.embedded.");
 
+    /** JDBC has no method for the size of a pool. These are the public getters of the pools above. */
+    private static final List<String> SIZE_GETTERS = List.of(
+            "getMaximumPoolSize",
+            "getMaxActive",
+            "getMaxTotal",
+            "getMaxPoolSize",
+            "getPoolMaxSize",
+            "getConfiguration.connectionPoolConfiguration.maxSize");
+
+    /** The same for code that a pool runs whenever it hands out a connection. HikariCP and DBCP run none. */
+    private static final List<String> HOOK_GETTERS = List.of(
+            "getJdbcInterceptors",
+            "getProxyFilters",
+            "getConnectionCustomizerClassName",
+            "getPoolInterceptors",
+            "getConnectionInitializationCallback",
+            "getConnHooks");
+
+    private static final ClassValue<Map<String, Method>> GETTERS = new ClassValue<>() {
+        @Override
+        protected Map<String, Method> computeValue(Class<?> type) {
+            return Arrays.stream(type.getMethods())
+                    .filter(method -> method.getParameterCount() == 0)
+                    .collect(Collectors.toMap(Method::getName, method -> method, (first, bridge) -> first));
+        }
+    };
+
     private KnownPools() {}
+
+    /** Returns the most connections that a pool opens, or 0 if that is unlimited or unknown. */
+    static int size(DataSource pool) {
+        return SIZE_GETTERS.stream()
+                .mapToInt(getters -> get(pool, getters) instanceof Integer size ? size : 0)
+                .reduce(0, Math::max);
+    }
+
+    /** Returns whether the pool may run the application's code at each checkout, which could set a tenant. */
+    static boolean hasCheckoutHooks(DataSource pool) {
+        return HOOK_GETTERS.stream().anyMatch(getter -> isApplicationHook(get(pool, getter)));
+    }
+
+    private static boolean isApplicationHook(Object hook) {
+        if (hook instanceof Collection<?> hooks) {
+            return hooks.stream().anyMatch(KnownPools::isApplicationHook);
+        }
+        return hook != null && !hook.equals("") && !hook.getClass().getName().startsWith("com.alibaba.druid.");
+    }
+
+    /** Calls a chain of getters, and returns null if the pool lacks one. */
+    private static Object get(Object pool, String getters) {
+        Object value = pool;
+        for (String name : getters.split("\\.", -1)) {
+            Method getter = value == null ? null : GETTERS.get(value.getClass()).get(name);
+            try {
+                value = getter != null && getter.trySetAccessible() ? getter.invoke(value) : null;
+            } catch (ReflectiveOperationException e) {
+                return null;
+            }
+        }
+        return value;
+    }
 
     static boolean contains(DataSource source) {
         try {

@@ -13,6 +13,9 @@ final class Mysql extends Database {
     /** What qualifies the name of a routine. */
     private String routines = "";
 
+    /** The session's default database before a call of a hold has switched it, or null. */
+    private String catalogToRestore;
+
     private boolean lookedLikeWrite;
     /** Null until the first statement that looks like a read. */
     private List<String> initialCounters;
@@ -103,6 +106,23 @@ final class Mysql extends Database {
     }
 
     @Override
+    List<String> protectedReads(Isolation level) throws SQLException {
+        return ReceiptsHeader.parseParticipants(
+                run(call("protected_reads", level.literal())).get(0));
+    }
+
+    @Override
+    void endCall() throws SQLException {
+        counters = null; // A rollback may have changed them.
+        if (catalogToRestore != null) {
+            // A driver skips setCatalog if it has missed the application's USE, and must still learn of this one.
+            run("USE `" + catalogToRestore.replace("`", "``") + "`");
+            connection.setCatalog(catalogToRestore);
+            catalogToRestore = null;
+        }
+    }
+
+    @Override
     String outcomeQuery() {
         return call("branch_outcome", "'" + receipt.branch() + "'");
     }
@@ -115,6 +135,10 @@ final class Mysql extends Database {
 
     @Override
     void beforeStatement(SqlText text) throws SQLException {
+        if (request.hold != null && catalogToRestore == null && text.sessionSettings.contains(SqlText.CATALOG)) {
+            catalogToRestore = run("SELECT DATABASE()").get(0);
+        }
+
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
         if (!lookedLikeWrite && initialCounters == null) {
             initialCounters = counters();

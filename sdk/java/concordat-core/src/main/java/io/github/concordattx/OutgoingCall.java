@@ -1,15 +1,23 @@
 package io.github.concordattx;
 
+import java.io.IOException;
 import java.net.URI;
-import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Arrays;
+import java.util.Collection;
+import java.util.LinkedHashMap;
 import java.util.List;
-import java.util.function.Supplier;
+import java.util.Map;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
- * One call to a service. The adapter of an HTTP client sends {@link #header}, passes each response to {@link
- * #receive}, and closes the call, also if it fails.
+ * One call to a service. The adapter of an HTTP client begins it on the application's thread, and gives it a {@link
+ * Transport}. The library signs the request, follows redirects, finds held transactions and collects the receipts.
+ *
+ * <pre>{@code
+ * try (OutgoingCall call = OutgoingCall.begin()) {
+ *     return call == null ? sendAsUsual(request) : call.send(uri, method, headers, transport);
+ * }
+ * }</pre>
  */
 public final class OutgoingCall implements AutoCloseable {
     /** The name of the request header. */
@@ -17,24 +25,29 @@ public final class OutgoingCall implements AutoCloseable {
     /** The name of the response header. */
     public static final String RECEIPTS = "Concordat-Receipts";
 
-    static final String REFUSED = "refused";
+    private static final int MAX_REDIRECTS = 5;
 
     private final Request request;
-    private final SignedHeader header;
     private final Effects.Effect effect;
-    private boolean closed;
+    private final Map<String, String> traceHeaders;
+    private final AtomicBoolean closed = new AtomicBoolean();
+
+    // What the responses have returned so far. It counts only when the whole call has ended.
     private final List<Receipt> receipts = new ArrayList<>();
-    private boolean succeeded;
+    private final Map<String, Ticket> tickets = new LinkedHashMap<>();
+    private final List<RemoteHold> begun = new ArrayList<>();
+    private boolean wrote;
 
     private OutgoingCall(Request request) {
         this.request = request;
-        header = request.beginCall();
+        traceHeaders = request.trace.headers();
+        request.beginCall();
         effect = request.effects.begin();
     }
 
     /**
-     * Begins a call, or returns null if it takes no part: outside a run, and in {@link TestMode}. Then remove
-     * a header that the application has copied from its own request: nobody would commit the work of that call.
+     * Begins a call, or returns null if it takes no part: outside a run, and in {@link TestMode}. Then remove a
+     * header that the application has copied from its own request, because no caller would commit that call's work.
      *
      * @throws ConcordatException if the run cannot commit any more, or the request has ended
      */
@@ -43,118 +56,158 @@ public final class OutgoingCall implements AutoCloseable {
         return request == null || request.role == Request.Role.TEST ? null : new OutgoingCall(request);
     }
 
-    /** Returns the value of the request header. */
-    public String header() {
-        return header.value();
-    }
-
-    /** Returns the time that the run has left. */
-    public Duration timeLeft() {
-        return Duration.ofMillis(request.timeLeft());
+    /**
+     * Returns a value of the request header, for an adapter that cannot be sure that the request will pass {@link
+     * #send}. If it does not, the header keeps the service from committing alone, and the open call fails the run.
+     */
+    public String fallbackHeader() {
+        return request.sign(null, null).value();
     }
 
     /**
-     * Takes the receipts of a response or a redirect.
+     * Sends the call, and returns the response for the application. Call it once, on any thread that may block.
      *
-     * @param values all values of the response header
-     * @param body returns the start of the body, or the empty string. It is called only to explain an exception
-     * @throws ConcordatException if the application must not get the response
+     * @param method the HTTP method, in upper case
+     * @param headers the application's headers
+     * @throws ConcordatException if the response forbids the commit
+     * @throws IOException if there was no response. The call leaves nothing, and the run may continue
      */
-    public synchronized void receive(URI uri, int status, List<String> values, Supplier<String> body) {
-        // The query and the user may be secret.
-        String source = uri.getScheme() + "://" + uri.getHost() + (uri.getPort() < 0 ? "" : ":" + uri.getPort())
-                + uri.getRawPath() + " answered " + status;
-        succeeded = false;
-
-        // A refusal has no signature, because the service may lack the key. A forged one can only cause a rollback.
-        if (isRefusal(status, values)) {
-            throw request.fail(Failure.parse(REFUSED, source, body));
+    public <R> R send(URI uri, String method, Map<String, ? extends Collection<String>> headers, Transport<R> transport)
+            throws IOException {
+        Map<String, List<String>> all = Target.copy(headers);
+        boolean isInstrumented = all.containsKey("traceparent");
+        if (!isInstrumented) {
+            traceHeaders.forEach((name, value) -> all.putIfAbsent(name, List.of(value)));
         }
 
-        // Anything else counts only if it was signed for this call: a foreign server could invent receipts or
-        // conflicts.
-        List<String> verified = verified(values);
-        List<Failure> failures = failures(verified, source, body);
-        for (Failure failure : failures) {
+        return request.tickets.inTurn(request, () -> {
+            boolean succeeded = false;
+            try {
+                Transport.Response<R> response = followRedirects(new Target(uri, method, all, true), transport);
+                succeeded = response.status() < 400;
+                return response.value();
+            } finally {
+                end(succeeded);
+            }
+        });
+    }
+
+    private <R> Transport.Response<R> followRedirects(Target first, Transport<R> transport) throws IOException {
+        Target target = first;
+        for (int redirects = 0; redirects <= MAX_REDIRECTS; redirects++) {
+            Exchange.Answer<R> answer = exchange(target, transport);
+            Transport.Response<R> response = answer.response();
+            if (!transport.wantsRedirects() || !Target.isRedirect(response.status(), response.headers())) {
+                return response;
+            }
+
+            answer.discard();
+            target = target.redirect(response);
+        }
+        throw new IOException(first + " has redirected more than " + MAX_REDIRECTS + " times");
+    }
+
+    private <R> Exchange.Answer<R> exchange(Target target, Transport<R> transport) throws IOException {
+        request.check();
+        if (closed.get()) {
+            throw new IOException("the call has been cancelled");
+        }
+
+        // After a redirect, an older ticket would undo the work of the request that was redirected.
+        Map<String, Ticket> known = request.tickets.latest();
+        known.putAll(tickets);
+
+        Exchange.Answer<R> answer;
+        try {
+            answer = new Exchange<>(request, target, transport, request.timeLeft()).send(known.values(), null);
+        } catch (Exchange.NotAccepted e) {
+            request.checkTimeout();
+            throw request.fail(e.failure);
+        }
+
+        // A service lists its own ticket first. If that is new, this call has begun the hold, and must end it.
+        List<Ticket> returned = answer.header().tickets();
+        if (request.tickets.areUsed()
+                && !returned.isEmpty()
+                && !known.containsKey(returned.get(0).service())) {
+            begun.add(new RemoteHold(returned.get(0), target, transport));
+        }
+
+        try {
+            receive(answer, known);
+            return answer;
+        } catch (ConcordatException e) {
+            answer.discard();
+            throw e;
+        }
+    }
+
+    private void receive(Exchange.Answer<?> answer, Map<String, Ticket> known) {
+        ReceiptsHeader header = answer.header();
+        int status = answer.response().status();
+        request.effects.addProtectedReads(header.reads());
+
+        Failure failure = answer.failure(request);
+        if (failure != null) {
             ConcordatException e = request.fail(failure);
             if (!failure.isConflict()) {
                 throw e;
             }
-        }
-        if (!failures.isEmpty() || status >= 400) {
             return;
         }
 
-        boolean didNothing = verified.isEmpty() && isRedirectWithoutWork(status);
-        boolean oneHeader = values.size() == 1 && verified.size() == 1;
-        if (!didNothing && !(oneHeader && keep(verified.get(0)))) {
-            String message = source + " without valid receipts, so its work may have committed alone. Add Concordat"
-                    + " to that service, or wrap the call in Concordat.local if it should take no part";
-            throw request.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
+        // Tickets that this request would never exchange for receipts stand for work that would be lost.
+        boolean ticketsAreUsable =
+                header.tickets().stream().allMatch(ticket -> request.tickets.areUsed() && ticket.namesStep());
+        if (!ticketsAreUsable || header.equals(ReceiptsHeader.MALFORMED)) {
+            throw missingReceipt(answer);
         }
-        succeeded = true;
+
+        boolean didNothing = header.equals(ReceiptsHeader.MISSING) && Target.isRedirectWithoutWork(status);
+        if (status < 400 && !didNothing) {
+            receipts.addAll(header.receipts(request.terms).orElseThrow(() -> missingReceipt(answer)));
+        }
+        header.tickets().forEach(ticket -> tickets.put(ticket.service(), ticket));
+        wrote |= !receipts.isEmpty() || (!header.tickets().isEmpty() && !header.readOnly());
+
+        known.putAll(tickets);
+        request.checkTicketCount(known.size());
+        request.checkProtectedReads(receipts);
+    }
+
+    private ConcordatException missingReceipt(Exchange.Answer<?> answer) {
+        String message =
+                answer.source() + " without valid receipts, so its work may have committed alone. Add Concordat"
+                        + " to that service, or wrap the call in Concordat.local if it should take no part";
+        return request.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
     }
 
     /**
-     * Returns whether {@link #receive} will throw an exception that the body explains. An adapter that must not block
-     * can then read the body first.
+     * The application takes a failed call as not done, so none of its writes may commit, even one before a redirect. Its
+     * reads stay held: in "GET gives 404, so POST", the POST depends on them.
      */
-    public boolean needsBody(int status, List<String> values) {
-        return isRefusal(status, values)
-                || failures(verified(values), "", () -> "").stream().anyMatch(failure -> !failure.isConflict());
-    }
-
-    /** Reports that the adapter follows a redirect. Unless a later response succeeds, the call then leaves nothing. */
-    public synchronized void follow() {
-        succeeded = false;
-    }
-
-    private static boolean isRefusal(int status, List<String> values) {
-        return status == 403 && values.equals(List.of(REFUSED));
-    }
-
-    private List<String> verified(List<String> values) {
-        return values.stream()
-                .flatMap(value -> header.verifyResponse(value).stream())
-                .toList();
-    }
-
-    private static List<Failure> failures(List<String> verified, String source, Supplier<String> body) {
-        return verified.stream()
-                .filter(value -> value.equals("failed") || value.startsWith("failed "))
-                .map(value -> Failure.parse(value, source, body))
-                .toList();
-    }
-
-    /** These redirects ask to repeat the request elsewhere, while 302 and 303 usually follow the work. */
-    static boolean isRedirectWithoutWork(int status) {
-        return status == 301 || status == 307 || status == 308;
-    }
-
-    private boolean keep(String value) {
-        String[] words = value.split(" ", -1);
-        List<Receipt> valid = Arrays.stream(words)
-                .skip(1)
-                .map(Receipt::parse)
-                .filter(r -> r != null && r.id().equals(request.id) && r.run().equals(request.terms.run()))
-                .toList();
-        int count = words.length - 1;
-        if (count < 1
-                || count > Request.MAX_RECEIPTS
-                || valid.size() != count
-                || !words[0].equals(Integer.toString(count))) {
-            return value.equals("none");
+    private void end(boolean succeeded) {
+        boolean counts;
+        synchronized (request) {
+            counts = !closed.get() && !request.ended && (succeeded || !wrote);
+            if (counts) {
+                request.effects.addCall(effect, receipts, wrote);
+                request.tickets.update(tickets.values());
+                request.tickets.addBegun(begun);
+            }
+            close();
         }
-        receipts.addAll(valid);
-        return true;
+
+        if (!counts) {
+            RemoteHold.dropAll(request, begun);
+        }
     }
 
-    /** Ends the call. Its receipts count if its last response was a success. Further calls do nothing. */
+    /** Ends the call. If {@link #send} has not returned yet, the call leaves nothing. It never blocks. */
     @Override
-    public synchronized void close() {
-        if (!closed) {
-            closed = true;
-            request.endCall(effect, succeeded ? receipts : List.of());
+    public void close() {
+        if (!closed.getAndSet(true)) {
+            request.endCall();
         }
     }
 }

@@ -1,5 +1,6 @@
 package io.github.concordattx;
 
+import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.ArrayList;
@@ -7,6 +8,7 @@ import java.util.Arrays;
 import java.util.Collections;
 import java.util.LinkedHashSet;
 import java.util.List;
+import java.util.Objects;
 import java.util.Set;
 import java.util.stream.Collectors;
 
@@ -18,6 +20,7 @@ final class Postgres extends Database {
             Set<String> mustPrepare,
             Set<String> unknownScope,
             Set<String> localSettings,
+            Set<String> sessionSettings,
             long time) {
         private static final long LIFE = 10_000;
 
@@ -27,6 +30,7 @@ final class Postgres extends Database {
                     names(words, "must-prepare:"),
                     names(words, "unknown-scope:"),
                     names(words, "local-setting:"),
+                    names(words, "session-setting:"),
                     Timers.now());
         }
 
@@ -48,6 +52,10 @@ final class Postgres extends Database {
     private boolean restoreIsDue;
     /** A savepoint was set or rolled back since the settings that functions change were saved. */
     private boolean saveIsDue;
+    /** The running call of a hold has saved settings. */
+    private boolean callSavedSettings;
+    /** In a hold, the first values of the settings that functions may change for the session; otherwise null. */
+    private String initialSessionSettings;
 
     Postgres(Connection connection, ConcordatDataSource source, Request request) {
         super(connection, source, request);
@@ -75,6 +83,12 @@ final class Postgres extends Database {
         if (functions == null || Timers.now() - functions.time >= FunctionTraits.LIFE) {
             functions = FunctionTraits.parse(query("SELECT concordat.function_traits()"));
             source.functionTraits = functions;
+        }
+
+        // No text shows when a function or trigger changes these, so every call of a hold restores them.
+        if (request.hold != null && !functions.sessionSettings.isEmpty()) {
+            pending.add("CALL concordat.save_settings('', '" + join(functions.sessionSettings) + "')");
+            initialSessionSettings = readSessionSettings();
         }
     }
 
@@ -137,6 +151,52 @@ final class Postgres extends Database {
     }
 
     @Override
+    List<String> protectedReads(Isolation level) throws SQLException {
+        return ReceiptsHeader.parseParticipants(
+                run("SELECT concordat.protected_reads(" + level.literal() + ")").get(0));
+    }
+
+    @Override
+    String participant() {
+        String known = super.participant();
+        if (!known.isEmpty()) {
+            return known;
+        }
+
+        try {
+            if (source.onlyParticipant == null) {
+                source.onlyParticipant =
+                        run("SELECT min(name) FROM concordat.participant").get(0);
+            }
+        } catch (SQLException e) {
+            Request.LOG.log(Level.DEBUG, "the report of this failure will name no participant", e);
+        }
+        return Objects.requireNonNullElse(source.onlyParticipant, "");
+    }
+
+    @Override
+    boolean functionsChangedSession() throws SQLException {
+        return initialSessionSettings != null && !initialSessionSettings.equals(readSessionSettings());
+    }
+
+    private String readSessionSettings() throws SQLException {
+        return query(functions.sessionSettings.stream()
+                .map(name -> "concat(current_setting('" + name + "', true))")
+                .collect(Collectors.joining(", ", "SELECT ARRAY[", "]::text")));
+    }
+
+    @Override
+    void endCall() throws SQLException {
+        if (callSavedSettings || !functions.sessionSettings.isEmpty()) {
+            pending.add("CALL concordat.end_call()");
+            flush();
+        }
+        callSavedSettings = false;
+        savedSettings = false;
+        restoreIsDue = false;
+    }
+
+    @Override
     String outcomeQuery() {
         return "SELECT concordat.branch_outcome('" + receipt.branch() + "')";
     }
@@ -160,9 +220,11 @@ final class Postgres extends Database {
         if (saveIsDue) {
             local.addAll(functions.localSettings);
         }
-        if (!local.isEmpty() || (savedSettings && !text.sessionSettings.isEmpty())) {
+        boolean tracksSession = savedSettings || request.hold != null;
+        if (!local.isEmpty() || (tracksSession && !text.sessionSettings.isEmpty())) {
             pending.add("CALL concordat.save_settings('" + join(local) + "', '" + join(text.sessionSettings) + "')");
             savedSettings = true;
+            callSavedSettings = true;
         }
         saveIsDue = !text.sessionSettings.isEmpty(); // The new value is the one to return to.
         flush();
@@ -203,7 +265,9 @@ final class Postgres extends Database {
 
     @Override
     Work<Boolean, SQLException> watchWrites() {
-        return () -> query("SELECT concordat.savepoint_has_written()::text").equals("true");
+        int depth = callDepth + 1;
+        return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::text")
+                .equals("true");
     }
 
     @Override

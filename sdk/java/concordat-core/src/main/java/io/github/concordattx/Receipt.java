@@ -8,7 +8,7 @@ import java.util.regex.Pattern;
 record Receipt(String participant, String id, String run, String qualifier) {
     static final String ID = "(?!\\.+(?::|$))[A-Za-z0-9._-]{1,48}";
     static final String RUN = "[A-Za-z0-9]{8,15}";
-    private static final String PARTICIPANT = "[a-z0-9-]{1,64}";
+    static final String PARTICIPANT = "[a-z0-9-]{1,64}";
     private static final Pattern FORM =
             Pattern.compile("(" + PARTICIPANT + ")=(" + ID + "):(" + RUN + "):([A-Za-z0-9._:-]{1,64})");
 

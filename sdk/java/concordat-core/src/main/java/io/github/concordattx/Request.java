@@ -5,8 +5,10 @@ import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.concurrent.Future;
 import java.util.function.Consumer;
+import java.util.stream.Stream;
 import javax.sql.DataSource;
 
 /**
@@ -30,20 +32,26 @@ final class Request {
     final Terms terms;
     final String id;
     final Effects effects = new Effects();
+    final Tickets tickets;
+    final Trace trace;
 
     private final Thread creator = Thread.currentThread();
     private final SigningKeys keys;
     private final long deadline;
     private final Future<?> timer;
     private final Map<DataSource, Branch> branches = new LinkedHashMap<>();
+    private boolean usedDatabase;
     private int callsInProgress;
     private int statementsInProgress;
     private long lastCallEnded = Timers.now();
     /** Why the request must not succeed, or null. Unlike a failure, it lets the application fail in its own way. */
     private String obstacleToSuccess;
 
-    /** Null while the run may commit. Only {@link #fail} sets it. */
+    /** Null while the run may commit. */
     volatile Failure failure;
+
+    /** The hold of this service that the request is a call of, or null. */
+    volatile Hold hold;
 
     volatile Isolation isolation;
     volatile boolean called;
@@ -52,11 +60,13 @@ final class Request {
     volatile boolean timedOut;
     volatile boolean ended;
 
-    Request(Role role, Terms terms, SigningKeys keys, Isolation isolation) {
+    Request(Role role, Terms terms, SigningKeys keys, Isolation isolation, Tickets tickets, Trace trace) {
         this.role = role;
         this.terms = terms;
         this.keys = keys;
         this.isolation = isolation;
+        this.tickets = tickets;
+        this.trace = trace;
         id = terms.id();
         deadline = Timers.now() + terms.timeout();
         timer = Timers.after(terms.timeout() + 1, this::expire);
@@ -78,8 +88,12 @@ final class Request {
         branches().forEach(Branch::rollback);
     }
 
-    synchronized void checkTimeout() {
-        if (failure == null && Timers.now() >= deadline) {
+    void checkTimeout() {
+        checkTimeoutOf(deadline);
+    }
+
+    synchronized void checkTimeoutOf(long end) {
+        if (failure == null && Timers.now() >= end) {
             timedOut = true;
             String advice = role == Role.SERVICE
                     ? "raise the caller's timeout, and the route's maxTimeout if that is lower"
@@ -90,10 +104,23 @@ final class Request {
 
     /** Records a failure, and returns its exception. */
     synchronized ConcordatException fail(Failure next) {
-        if (failure == null || next.kind().compareTo(failure.kind()) > 0) {
+        if (failure == null || next.kind().rank > failure.kind().rank) {
             failure = next;
         }
         return next.toException(id, null);
+    }
+
+    /** Adds to a failure where it happened, which a branch may learn only after its rollback. */
+    synchronized void locate(Failure which, String participant) {
+        if (which.equals(failure)) {
+            failure = which.at(participant);
+        }
+    }
+
+    void throwFailure() {
+        if (failure != null) {
+            throw failure.toException(id, null);
+        }
     }
 
     /** Makes the run rollback-only, so that catching the returned exception cannot lead to a partial commit. */
@@ -122,9 +149,7 @@ final class Request {
         if (!ended) {
             checkTimeout();
         }
-        if (failure != null) {
-            throw failure.toException(id, null);
-        }
+        throwFailure();
         checkOpen();
     }
 
@@ -139,7 +164,19 @@ final class Request {
 
     synchronized Branch branch(ConcordatDataSource source) {
         check();
+        usedDatabase = true;
         return branches.computeIfAbsent(source.pool, pool -> new Branch(this, source));
+    }
+
+    /** Adds a branch that an earlier call of the hold has begun. */
+    synchronized Branch adopt(Branch branch) {
+        branches.put(branch.source.pool, branch);
+        return branch;
+    }
+
+    /** Removes a held branch that was undone completely, so that the request can begin another. */
+    synchronized void remove(Branch branch) {
+        branches.remove(branch.source.pool);
     }
 
     synchronized List<Branch> branches() {
@@ -147,7 +184,7 @@ final class Request {
     }
 
     synchronized boolean hasWorked() {
-        return called || !branches.isEmpty();
+        return called || usedDatabase;
     }
 
     /** Returns how long a new branch may wait for a connection. Only a run that holds something can be in a deadlock. */
@@ -166,7 +203,7 @@ final class Request {
         notifyAll();
     }
 
-    synchronized SignedHeader beginCall() {
+    synchronized void beginCall() {
         check();
         if (keys.keys.isEmpty()) {
             throw refuse("a call in a transaction must be signed; set " + SigningKeys.VARIABLE + " as in the services");
@@ -174,15 +211,15 @@ final class Request {
 
         callsInProgress++;
         called = true;
-        return SignedHeader.sign(terms.limit(timeLeft()), keys.keys.get(0));
     }
 
-    synchronized void endCall(Effects.Effect call, List<Receipt> receipts) {
+    SignedHeader sign(List<Ticket> sent, SignedHeader.End end) {
+        return SignedHeader.sign(terms.limit(timeLeft()), sent, end, keys.keys.get(0));
+    }
+
+    synchronized void endCall() {
         callsInProgress--;
         lastCallEnded = Timers.now();
-        if (!ended) {
-            effects.addReceipts(call, receipts);
-        }
     }
 
     /** Returns the last time at which a call was in progress. */
@@ -204,7 +241,7 @@ final class Request {
     }
 
     synchronized void declareIndependent() {
-        if (!independent && branches.values().stream().anyMatch(Branch::hasBegun)) {
+        if (!independent && branches.values().stream().anyMatch(Branch::beganInThisRequest)) {
             throw new IllegalStateException("call Concordat.independentCalls() before the first statement");
         }
         independent = true;
@@ -234,8 +271,14 @@ final class Request {
                     "the request ended while one of its calls was in progress; wait for all calls. In Spring,"
                             + " a call also stays open if it fails before it is sent, or if its client has a request factory"
                             + " of your own. Turn off redirects in that client's factory, and add"
-                            + " ConcordatInterceptor.forFactoryWithoutRedirects() as its first interceptor. A body that cannot"
+                            + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body that cannot"
                             + " be serialized always fails the run",
+                    null);
+        }
+        if (effects.wouldCommitRolledBackWork()) {
+            failUnlessFailed(
+                    "a local transaction was rolled back, but a call or payload inside it would still commit."
+                            + " Let the whole request fail, or make the call outside that local transaction",
                     null);
         }
         if (obstacleToSuccess != null) {
@@ -244,19 +287,16 @@ final class Request {
     }
 
     /**
-     * Prepares the branches, after {@link #finishWork}. If the request has a failure then, the result is incomplete.
+     * Prepares the holds that the request has begun and its own branches, after {@link #finishWork}. If the request has
+     * a failure then, the result is incomplete.
      *
      * @param watched the branch that must be prepared even if it only read, or null
      * @param early whether the application is still at work
      * @return the receipts of its own branches
      */
     List<Receipt> prepare(Branch watched, boolean early) {
-        if (effects.wouldCommitRolledBackWork()) {
-            failUnlessFailed(
-                    "a local transaction was rolled back, but a call or payload inside it would still commit."
-                            + " Let the whole request fail, or make the call outside that local transaction",
-                    null);
-        }
+
+        prepareHolds();
 
         List<Receipt> own = new ArrayList<>();
         for (Branch branch : branches()) {
@@ -267,10 +307,73 @@ final class Request {
         }
         timer.cancel(false);
 
-        if (own.size() + effects.receipts().size() > MAX_RECEIPTS) {
-            failUnlessFailed("the run has more than " + MAX_RECEIPTS + " branches; merge some calls", null);
+        try {
+            checkReceipts(own);
+        } catch (ConcordatException recorded) {
+            LOG.log(Level.DEBUG, "the run cannot commit", recorded);
         }
         return own;
+    }
+
+    private void prepareHolds() {
+        for (RemoteHold begun : tickets.begun()) {
+            if (failure == null) {
+                begun.prepare(this);
+            }
+        }
+
+        // Services end the holds that they began. Only the caller can see that none was left out.
+        if (role == Role.CALLER) {
+            tickets.latest().keySet().forEach(this::requireDone);
+        }
+    }
+
+    void requireDone(String service) {
+        if (!tickets.isDone(service)) {
+            failUnlessFailed(
+                    "the service " + service + " has not prepared the transaction that it holds, so the commit would"
+                            + " lose its work. Check that all services have different names",
+                    null);
+        }
+    }
+
+    /** Rolls back the holds that the request has begun in other services. */
+    void dropHolds() {
+        RemoteHold.dropAll(this, tickets.takeOpenHolds());
+    }
+
+    void checkTicketCount(int count) {
+        if (count > Ticket.MAX_IN_RUN) {
+            throw refuse("at most " + Ticket.MAX_IN_RUN + " services can hold one transaction");
+        }
+    }
+
+    /** Throws unless the receipts of the request's calls and its own may commit together. */
+    void checkReceipts(List<Receipt> own) {
+        throwFailure();
+        if (own.size() + effects.receipts().size() > MAX_RECEIPTS) {
+            throw refuse("the run has more than " + MAX_RECEIPTS + " branches; merge some calls");
+        }
+        checkProtectedReads(own);
+    }
+
+    /**
+     * One call reads a balance of 10, and the next writes 11. Without a hold these are two database transactions, so even
+     * SERIALIZABLE would lose a concurrent update (L3).
+     */
+    void checkProtectedReads(List<Receipt> further) {
+        List<String> reads = effects.protectedReads();
+        Optional<String> readAndWritten = Stream.concat(effects.receipts().stream(), further.stream())
+                .map(Receipt::participant)
+                .filter(reads::contains)
+                .findFirst();
+        if (readAndWritten.isPresent()) {
+            throw fail(Failure.secondCall(
+                    readAndWritten.get(),
+                    "one call has read there and another has written, in separate database transactions, so the"
+                            + " isolation level cannot prevent a lost update. "
+                            + tickets.holding.adviceForSecondCall()));
+        }
     }
 
     /** Refuses further work. */
@@ -298,7 +401,7 @@ final class Request {
 
     /** Runs the callbacks, as local work. */
     void complete(Outcome outcome) {
-        for (Consumer<Outcome> callback : effects.callbacks()) {
+        for (Consumer<Outcome> callback : effects.takeCallbacks()) {
             try {
                 Context.run(Context.LOCAL, () -> callback.accept(outcome));
             } catch (Exception e) { // Kotlin throws checked exceptions from anywhere.

@@ -2,6 +2,7 @@ package io.github.concordattx;
 
 import java.time.Duration;
 import java.util.Objects;
+import java.util.Set;
 
 /**
  * How a route of a service treats the transactions of its callers. Start from {@link #DEFAULT}.
@@ -17,6 +18,8 @@ public record Route(Incoming incoming, Isolation isolation, boolean allowNoWork,
     public static final Route DEFAULT =
             new Route(Incoming.ACCEPT, Isolation.DEFAULT, false, Duration.ofMillis(Terms.MAX_TIMEOUT));
 
+    private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
+
     /** Whether a route joins its caller's transaction. */
     public enum Incoming {
         /** Joins a verified transaction, and also serves requests without one. */
@@ -31,6 +34,10 @@ public record Route(Incoming incoming, Isolation isolation, boolean allowNoWork,
         Objects.requireNonNull(incoming, "incoming");
         Objects.requireNonNull(isolation, "isolation");
         Transaction.checkTimeout("maxTimeout", maxTimeout);
+    }
+
+    boolean expectsWork(String method) {
+        return !allowNoWork && (incoming == Incoming.REQUIRE || WRITING_METHODS.contains(method));
     }
 
     public Route withIncoming(Incoming value) {

@@ -24,16 +24,18 @@ final class Run {
     private final Cluster cluster;
     private final Cluster.Status status;
     private final Request request;
+    private final Report report;
     private final boolean chosenId;
     private final long deadline;
     private List<Receipt> own = List.of();
     private Outcome outcome = Outcome.ABORT;
 
     /** The deadline is that of the transaction. */
-    Run(Cluster cluster, Cluster.Status status, Request request, boolean chosenId, long deadline) {
+    Run(Cluster cluster, Cluster.Status status, Request request, Report report, boolean chosenId, long deadline) {
         this.cluster = cluster;
         this.status = status;
         this.request = request;
+        this.report = report;
         this.chosenId = chosenId;
         this.deadline = deadline;
     }
@@ -58,9 +60,12 @@ final class Run {
         } catch (Throwable e) {
             request.checkTimeout();
             giveUp();
+
+            // The application may have wrapped a conflict in an exception of its own, and still wants the retry.
             if (request.failure != null && e instanceof Exception) {
                 throw failed(e);
             }
+            report.functionFailed(e);
             throw e;
         }
 
@@ -75,8 +80,9 @@ final class Run {
 
     private Failed failed(Throwable thrown) {
         Failure failure = request.failure;
-        // Without a receipt of that participant, a proxy has probably repeated the call (L3).
+        // Without a receipt or a read of that participant, a proxy has probably repeated the call (L3).
         boolean repeatedCall = failure.kind() == Failure.Kind.SECOND_CALL
+                && !request.effects.protectedReads().contains(failure.participant())
                 && request.effects.receipts().stream()
                         .noneMatch(r -> r.participant().equals(failure.participant()));
         return new Failed(failure.toException(request.id, thrown), repeatedCall || failure.isConflict());
@@ -86,7 +92,11 @@ final class Run {
     private void giveUp() {
         request.end();
         settle(false);
-        if (request.called || request.triedToPrepare) {
+        request.dropHolds();
+
+        // A lost response may have left a branch that this caller does not know. The Release frees its locks.
+        boolean mayHaveLeftBranches = request.called || request.triedToPrepare;
+        if (mayHaveLeftBranches) {
             release();
         }
     }
@@ -99,11 +109,18 @@ final class Run {
 
     private Outcome release() {
         List<String> receipts = texts(all());
-        return cluster.release(
-                status,
-                request.id,
-                request.terms.run(),
-                receipts.subList(0, Math.min(receipts.size(), Request.MAX_RECEIPTS)));
+        Map<String, Object> body = describeRun(receipts.subList(0, Math.min(receipts.size(), Request.MAX_RECEIPTS)));
+        return cluster.release(status, request.id, body);
+    }
+
+    private Map<String, Object> describeRun(List<String> receipts) {
+        Map<String, Object> fields =
+                new HashMap<>(Map.of("run", request.terms.run(), "since", status.index(), "receipts", receipts));
+        if (request.tickets.areUsed()) {
+            // The agents then end the holds that no request can reach, such as one whose first response was lost (H8).
+            fields.put("held", true);
+        }
+        return fields;
     }
 
     /** With a chosen id, only the run tells this Submit from that of another call with the same payloads. */
@@ -115,7 +132,7 @@ final class Run {
         return Stream.concat(request.effects.receipts().stream(), own.stream()).toList();
     }
 
-    /** Follows the table "The end of a run". Returns the pending participants. */
+    /** Asks the cluster to commit, and settles the caller's branches as it decides. Returns the pending participants. */
     private List<String> commit() throws Failed {
         boolean hasReceipts = !all().isEmpty();
         if (!hasReceipts && request.called) {
@@ -126,9 +143,12 @@ final class Run {
             return List.of();
         }
 
+        // From here on the run may commit at any moment, so only the cluster can tell this caller to roll back.
         outcome = Outcome.UNDECIDED;
         Cluster.Tries tries = submit(request.effects.receipts(), own, deadline);
         Cluster.Reply reply = tries.last;
+
+        // A branch was lost or settled by hand. The decision stands, but the data may not match it.
         if (reply.heuristic()) {
             if (reply.outcome() != Outcome.UNDECIDED) {
                 settle(reply.outcome() == Outcome.COMMIT);
@@ -142,14 +162,21 @@ final class Run {
         ConcordatException error = reply.toException(request.id);
         if (reply.outcome() == Outcome.ABORT) {
             settle(false);
-            throw new Failed(error, !chosenId && reply.text("/reason/code").equals("CONFLICT"));
+
+            // An ABORT is final for its id, so only a transaction that gets a new id can be retried.
+            boolean retryable = !chosenId && reply.text("/reason/code").equals("CONFLICT");
+            throw new Failed(error, retryable);
         }
         if (!tries.sent) {
             giveUp();
             throw new Failed(error, false);
         }
 
-        // A proxy may have repeated the Submit, so only the cluster can say that the run will never commit.
+        return resolveError(tries, error);
+    }
+
+    /** A proxy may have repeated the Submit, so an error does not prove that the run will never commit. A Release does. */
+    private List<String> resolveError(Cluster.Tries tries, ConcordatException error) throws Failed {
         Outcome released = namesRun() ? release() : Outcome.UNDECIDED;
         if (released == Outcome.COMMIT) {
             settle(true);
@@ -159,8 +186,9 @@ final class Run {
         } else if (tries.unanswered) {
             throw new Failed(new ConcordatException.UnknownOutcome(request.id, error), false);
         }
+
         outcome = Outcome.ABORT;
-        throw new Failed(error, reply.action() == Cluster.NextAction.RETRY);
+        throw new Failed(error, tries.last.action() == Cluster.NextAction.RETRY);
     }
 
     private Failed unknown(Cluster.Reply reply) {
@@ -168,7 +196,7 @@ final class Run {
         return new Failed(reply.toException(request.id), false);
     }
 
-    /** Waits until the agents have committed every branch of a committed run (L7). */
+    /** Waits until the agents have committed every branch of a committed run, so that the next read sees it (L7). */
     private List<String> awaitAll() throws Failed {
         Cluster.Reply reply = submit(all(), List.of(), Math.min(deadline, Timers.now() + 5000)).last;
         if (reply.heuristic()) {
@@ -184,9 +212,10 @@ final class Run {
     private Cluster.Tries submit(List<Receipt> receipts, List<Receipt> ownReceipts, long until) {
         Map<String, Object> body = submission(request.id, chosenId, status, request.effects.payloads());
         if (namesRun()) {
-            body.putAll(Map.of(
-                    "run", request.terms.run(), "receipts", texts(receipts), "own_receipts", texts(ownReceipts)));
+            body.putAll(describeRun(texts(receipts)));
+            body.put("own_receipts", texts(ownReceipts));
         }
+        body.put("report", report.toJson());
         return cluster.submit(status, body, until, request.effects.payloads().isEmpty());
     }
 

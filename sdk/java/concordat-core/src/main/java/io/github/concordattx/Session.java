@@ -75,10 +75,31 @@ final class Session {
         return branch.use(method);
     }
 
+    /** Sets a property of the driver, which only the pool knows how to reset. */
+    <T> T configure(Work<T, SQLException> setter) throws SQLException {
+        return use(() -> {
+            if (branch.calls != null) {
+                branch.calls.cannotRestoreSession();
+            }
+            return setter.call();
+        });
+    }
+
+    void opened(Statement statement) {
+        handle.statements.add(statement);
+        branch.statements.add(statement);
+    }
+
+    void closed(Statement statement) {
+        handle.statements.remove(statement);
+        branch.statements.remove(statement);
+    }
+
     /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
     <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             admit(text);
+            branch.beforeStatement(text);
             if (handle.autoCommit()) {
                 return executeAlone(text, statement, method);
             }

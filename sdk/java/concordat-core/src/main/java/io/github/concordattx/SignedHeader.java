@@ -1,12 +1,32 @@
 package io.github.concordattx;
 
+import java.util.Arrays;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Locale;
+import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
 import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
-/** The transaction header of one call. It also signs and verifies the response, which is thus bound to this call. */
-record SignedHeader(Terms terms, String content, String signature, SigningKeys.Key key) {
+/**
+ * The transaction header of one call. It also signs and verifies the response, which is thus bound to this call.
+ *
+ * @param tickets null unless the sender asks the service to hold
+ * @param end null unless the request ends a hold
+ */
+record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, String signature, SigningKeys.Key key) {
+    enum End {
+        PREPARE,
+        DROP
+    }
+
+    static final int MAX_LIST = 64;
+
+    private static final Set<String> KNOWN_PARAMETERS =
+            Set.of("timeout", "lock-timeout", "expires", "call", "hold", "end", "read", "participant", "read-only");
+    private static final Pattern END = Pattern.compile("prepare|drop");
     private static final long CLOCK_SKEW = 30_000;
     private static final String SEPARATOR = ";sig=";
     private static final String REQUEST_PREFIX = "concordat-request\n";
@@ -14,10 +34,12 @@ record SignedHeader(Terms terms, String content, String signature, SigningKeys.K
     private static final Pattern NUMBER = Pattern.compile("[0-9]{1,15}");
     private static final Pattern CALL = Pattern.compile("[A-Za-z0-9]{16}");
 
-    static SignedHeader sign(Terms terms, SigningKeys.Key key) {
-        String content = terms.id() + ":" + terms.run() + ";timeout=" + terms.timeout() + ";lock-timeout="
-                + terms.lockTimeout() + ";expires=" + terms.expires() + ";call=" + Transaction.random(16);
-        return new SignedHeader(terms, content, key.sign(REQUEST_PREFIX + content), key);
+    static SignedHeader sign(Terms terms, List<Ticket> tickets, End end, SigningKeys.Key key) {
+        String content = terms.name() + ";timeout=" + terms.timeout() + ";lock-timeout=" + terms.lockTimeout()
+                + ";expires=" + terms.expires() + ";call=" + Transaction.random(16)
+                + (tickets == null ? "" : ";hold=" + Ticket.join(tickets))
+                + (end == null ? "" : ";end=" + end.name().toLowerCase(Locale.ROOT));
+        return new SignedHeader(terms, tickets, end, content, key.sign(REQUEST_PREFIX + content), key);
     }
 
     /** Throws IllegalArgumentException, with advice for the sender, unless the header is valid at this time. */
@@ -28,16 +50,38 @@ record SignedHeader(Terms terms, String content, String signature, SigningKeys.K
         String[] parts = value.split(SEPARATOR, 2);
         for (SigningKeys.Key key : keys.keys) {
             if (parts.length == 2 && key.verifies(REQUEST_PREFIX + parts[0], parts[1])) {
-                return new SignedHeader(parse(parts[0], now), parts[0], parts[1], key);
+                return parse(parts[0], parts[1], key, now);
             }
         }
         throw new IllegalArgumentException("its header has no valid signature. The first key in the sender's "
                 + SigningKeys.VARIABLE + " must be one of this service's keys");
     }
 
-    private static Terms parse(String content, long now) {
-        List<String> parts = List.of(content.split(";", -1));
-        Matcher name = NAME.matcher(parts.get(0));
+    private static SignedHeader parse(String content, String signature, SigningKeys.Key key, long now) {
+        Map<String, String> parts = parameters(content);
+        List<Ticket> tickets = parts.containsKey("hold") ? Ticket.parseAll(parts.get("hold")) : null;
+        End end = parts.containsKey("end")
+                ? End.valueOf(parameter(parts, "end", END).toUpperCase(Locale.ROOT))
+                : null;
+        require(end == null || tickets != null, "its header has end without hold");
+        return new SignedHeader(terms(content.split(";", 2)[0], parts, now), tickets, end, content, signature, key);
+    }
+
+    /** Returns the known parameters of either header. Throws IllegalArgumentException if one is repeated. */
+    static Map<String, String> parameters(String content) {
+        Map<String, String> parameters = new HashMap<>();
+        Arrays.stream(content.split(";", -1))
+                .skip(1)
+                .map(part -> part.split("=", 2))
+                .filter(pair -> KNOWN_PARAMETERS.contains(pair[0]))
+                .forEach(pair -> require(
+                        parameters.put(pair[0], pair.length == 2 ? pair[1] : "") == null,
+                        "its header repeats " + pair[0]));
+        return parameters;
+    }
+
+    private static Terms terms(String run, Map<String, String> parts, long now) {
+        Matcher name = NAME.matcher(run);
         require(name.matches(), "its header must start with ID:RUN");
         parameter(parts, "call", CALL);
 
@@ -52,20 +96,16 @@ record SignedHeader(Terms terms, String content, String signature, SigningKeys.K
                 .limit(validUntil - now);
     }
 
-    private static long millis(List<String> parts, String name) {
+    private static long millis(Map<String, String> parts, String name) {
         long millis = Long.parseLong(parameter(parts, name, NUMBER));
         require(millis >= 1 && millis <= Terms.MAX_TIMEOUT, "its " + name + " must be 1 to 60000 ms");
         return millis;
     }
 
-    private static String parameter(List<String> parts, String name, Pattern form) {
-        String prefix = name + "=";
-        List<String> values = parts.stream()
-                .filter(part -> part.startsWith(prefix))
-                .map(part -> part.substring(prefix.length()))
-                .toList();
-        require(values.size() == 1 && form.matcher(values.get(0)).matches(), "its header needs one valid " + name);
-        return values.get(0);
+    private static String parameter(Map<String, String> parts, String name, Pattern form) {
+        String value = parts.getOrDefault(name, "");
+        require(form.matcher(value).matches(), "its header needs one valid " + name);
+        return value;
     }
 
     private static void require(boolean condition, String otherwise) {

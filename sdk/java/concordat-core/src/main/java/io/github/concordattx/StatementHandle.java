@@ -88,7 +88,7 @@ final class StatementHandle implements InvocationHandler {
                 return fetch(driver);
             }
             case "close" -> {
-                handle.statements.remove(statement);
+                origin.closed(statement);
                 return close(driver);
             }
             case "addBatch" -> {

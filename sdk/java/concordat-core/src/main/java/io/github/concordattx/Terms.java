@@ -14,6 +14,11 @@ record Terms(String id, String run, long timeout, long lockTimeout, long expires
         return new Terms(id, Transaction.random(15), timeout, lockTimeout, System.currentTimeMillis() + timeout);
     }
 
+    /** Returns ID:RUN. */
+    String name() {
+        return id + ":" + run;
+    }
+
     Terms limit(long maxTimeout) {
         return new Terms(id, run, Math.min(timeout, maxTimeout), lockTimeout, expires);
     }

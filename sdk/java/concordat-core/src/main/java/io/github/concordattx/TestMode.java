@@ -64,7 +64,13 @@ public final class TestMode {
         private <T, E extends Throwable> Result<T> run(Transaction.Options options, Work<T, E> function, boolean commit)
                 throws E {
             Terms terms = Terms.ofNewRun(id(options), options.timeout(), options.timeout());
-            Request request = new Request(Request.Role.TEST, terms, SigningKeys.parse(null), options.isolation());
+            Request request = new Request(
+                    Request.Role.TEST,
+                    terms,
+                    SigningKeys.parse(null),
+                    options.isolation(),
+                    new Tickets(Holding.NOT_ASKED),
+                    Trace.NONE);
             Outcome outcome = Outcome.ABORT;
             try {
                 T value = prepare(request, function);

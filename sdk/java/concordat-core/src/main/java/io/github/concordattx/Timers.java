@@ -1,5 +1,6 @@
 package io.github.concordattx;
 
+import java.io.InterruptedIOException;
 import java.util.concurrent.CancellationException;
 import java.util.concurrent.ExecutorService;
 import java.util.concurrent.Executors;
@@ -45,6 +46,12 @@ final class Timers {
             Thread.currentThread().interrupt();
             throw new CancellationException("the thread was interrupted");
         }
+    }
+
+    /** Turns an InterruptedException that was caught into the failure of a call. */
+    static InterruptedIOException interruptedCall() {
+        Thread.currentThread().interrupt();
+        return new InterruptedIOException("the call was interrupted");
     }
 
     /** Runs cleanup that an earlier interrupt must not prevent. */

@@ -23,8 +23,10 @@ public final class Transaction {
     private static final String LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789";
 
     /** The id and the name are null unless the application has chosen them. Times are milliseconds. */
-    record Options(String id, String name, long timeout, long deadline, int maxRetries, Isolation isolation) {
-        static final Options DEFAULT = new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT);
+    record Options(
+            String id, String name, long timeout, long deadline, int maxRetries, Isolation isolation, boolean hold) {
+        static final Options DEFAULT =
+                new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false);
     }
 
     private final Coordinator coordinator;
@@ -36,7 +38,7 @@ public final class Transaction {
     }
 
     /**
-     * Chooses the id, so that the transaction commits at most once, however often it is called.
+     * Chooses the id as an idempotency key: the transaction commits at most once, however often it is called.
      *
      * @param id 1 to 48 of {@code [A-Za-z0-9._-]}, not only dots. It must start with the client's id prefix, if its
      *     grant has one
@@ -50,7 +52,8 @@ public final class Transaction {
                         options.timeout,
                         options.deadline,
                         options.maxRetries,
-                        options.isolation));
+                        options.isolation,
+                        options.hold));
     }
 
     /** Limits one run: 1 ms to 60 s, and 10 s by default. A run that exceeds it is rolled back and not retried. */
@@ -63,7 +66,8 @@ public final class Transaction {
                         checkTimeout("timeout", limit),
                         options.deadline,
                         options.maxRetries,
-                        options.isolation));
+                        options.isolation,
+                        options.hold));
     }
 
     /** Limits all runs together, and the wait for the cluster. The default is 30 s. */
@@ -79,7 +83,8 @@ public final class Transaction {
                         options.timeout,
                         limit.toMillis(),
                         options.maxRetries,
-                        options.isolation));
+                        options.isolation,
+                        options.hold));
     }
 
     /** Limits the retries after a conflict; 0 means one run. By default, only the deadline limits them. */
@@ -89,20 +94,32 @@ public final class Transaction {
         }
         return new Transaction(
                 coordinator,
-                new Options(options.id, options.name, options.timeout, options.deadline, limit, options.isolation));
+                new Options(
+                        options.id,
+                        options.name,
+                        options.timeout,
+                        options.deadline,
+                        limit,
+                        options.isolation,
+                        options.hold));
     }
 
     /**
-     * Names this kind of transaction. The client learns for each name whether it deadlocks, and then shortens its waits
-     * for locks. The default is the function's class, which differs for each lambda in the source. So set a name if one
-     * lambda runs different kinds of work.
+     * Names this kind of transaction, for the console and for traces. The client also learns for each name whether it
+     * deadlocks, and then shortens its waits for locks. The default is the place of the function in the source.
      */
     public Transaction name(String name) {
         Objects.requireNonNull(name, "name");
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id, name, options.timeout, options.deadline, options.maxRetries, options.isolation));
+                        options.id,
+                        name,
+                        options.timeout,
+                        options.deadline,
+                        options.maxRetries,
+                        options.isolation,
+                        options.hold));
     }
 
     /** Sets the isolation level in the caller's own databases. A service sets that of its {@link Route}. */
@@ -110,11 +127,36 @@ public final class Transaction {
         Objects.requireNonNull(level, "level");
         return new Transaction(
                 coordinator,
-                new Options(options.id, options.name, options.timeout, options.deadline, options.maxRetries, level));
+                new Options(
+                        options.id,
+                        options.name,
+                        options.timeout,
+                        options.deadline,
+                        options.maxRetries,
+                        level,
+                        options.hold));
+    }
+
+    /**
+     * Lets the function call a service more than once. Each service then keeps its database transaction open between the
+     * calls, so that they read their own writes, with the isolation of one local transaction. That costs one more request
+     * and a connection in each service until the commit, and parallel calls run one after the other.
+     */
+    public Transaction hold(boolean on) {
+        return new Transaction(
+                coordinator,
+                new Options(
+                        options.id,
+                        options.name,
+                        options.timeout,
+                        options.deadline,
+                        options.maxRetries,
+                        options.isolation,
+                        on));
     }
 
     private Transaction namedAfter(Object function) {
-        return options.name != null ? this : name(function.getClass().getName());
+        return options.name != null ? this : name(FunctionNames.of(function));
     }
 
     static String checkId(String id) {
@@ -168,6 +210,12 @@ public final class Transaction {
                             + " cannot join this transaction, because it could then"
                             + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.local");
         }
+        if (options.hold && !request.tickets.areUsed() && request.role != Request.Role.TEST) {
+            throw request.refuse(
+                    "a function with the option hold cannot join a transaction that does not hold here. Set the"
+                            + " option on the outermost transaction; every service on the way must allow holds");
+        }
+
         request.requireIsolation(options.isolation);
         try {
             return new Result<>(function.call(), request.id, List.of());

@@ -39,6 +39,18 @@ final class Turns {
         this.turnEnded = turnEnded;
     }
 
+    /** The calls of a hold share a snapshot, as the local transactions of one request do. */
+    void continueAfter(Turns earlierCall) {
+        hasSnapshot = earlierCall.hasSnapshot;
+    }
+
+    /** Forgets the open transactions of a call that is rolled back as a whole. */
+    void abandon() {
+        open.clear();
+        current = null;
+        turnEnded.signalAll();
+    }
+
     LocalTransaction begin(LocalTransaction.Kind kind) {
         LocalTransaction transaction = new LocalTransaction(branch, kind);
         open.add(transaction);

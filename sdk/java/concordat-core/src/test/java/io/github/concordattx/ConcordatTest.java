@@ -56,8 +56,11 @@ class ConcordatTest {
     @Test
     void anErrorDoesNotRevealTheQueryOrTheUser() {
         try (OutgoingCall call = Context.call(run, OutgoingCall::begin)) {
-            assertThatThrownBy(() -> call.receive(
-                            URI.create("https://me:secret@shop/orders?key=secret"), 200, List.of(), () -> ""))
+            assertThatThrownBy(() -> call.send(
+                            URI.create("https://me:secret@shop/orders?key=secret"),
+                            "GET",
+                            Map.of(),
+                            message -> new Transport.Response<>("", 200, name -> List.of(), () -> "", () -> {})))
                     .isInstanceOf(ConcordatException.MissingReceipt.class)
                     .hasMessageContaining("https://shop/orders answered 200")
                     .hasMessageNotContaining("secret");
@@ -99,7 +102,10 @@ class ConcordatTest {
             transaction.run(() -> names.add(captured));
         }
         transaction.run(() -> {});
-        assertThat(names.get(0)).isEqualTo(names.get(1)).isNotEqualTo(names.get(2));
+        assertThat(names.get(0))
+                .isEqualTo(names.get(1))
+                .isNotEqualTo(names.get(2))
+                .matches(".*ConcordatTest.aTransactionIsNamed\\w+:[0-9]+");
     }
 
     @Test

@@ -27,6 +27,7 @@ final class FakePostgres {
         self.set(fake(Connection.class, (method, args) -> switch (method) {
             case "getMetaData" -> fake(DatabaseMetaData.class, (m, a) -> "PostgreSQL");
             case "isWrapperFor", "isClosed" -> false;
+            case "isValid" -> true;
             case "unwrap" -> self.get();
             case "getAutoCommit" -> autoCommit.get();
             case "setAutoCommit" -> autoCommit.getAndSet((Boolean) args[0]);
@@ -46,18 +47,19 @@ final class FakePostgres {
                         .replace("concordat_", "s"));
                 yield sql.contains("SELECT concordat.");
             }
-            case "getResultSet" -> receipt();
+            case "getResultSet" ->
+                result(trips.get(trips.size() - 1).equals("protected_reads") ? "" : "shop=id:Run45678:q");
             case "getUpdateCount" -> -1;
             default -> false;
         });
     }
 
-    private static ResultSet receipt() {
+    private static ResultSet result(String value) {
         AtomicBoolean more = new AtomicBoolean(true);
         return fake(ResultSet.class, (method, args) -> switch (method) {
             case "next" -> more.getAndSet(false);
             case "getMetaData" -> fake(ResultSetMetaData.class, (m, a) -> 1);
-            default -> "shop=id:Run45678:q"; // As an answer to other queries, it means "no".
+            default -> value; // As an answer to other queries, a receipt means "no".
         });
     }
 

@@ -12,15 +12,19 @@ final class Fixtures {
     private Fixtures() {}
 
     static IncomingRequest incoming() {
-        String header = SignedHeader.sign(
-                        new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000),
-                        KEYS.keys.get(0))
-                .value();
         try {
-            return IncomingRequest.join(KEYS, Route.DEFAULT, "GET", List.of(header));
-        } catch (IncomingRequest.Refused e) {
+            return Service.builder().signingKeys(KEYS).build().join(Route.DEFAULT, "GET", headers(null));
+        } catch (Service.Answered e) {
             throw new AssertionError(e);
         }
+    }
+
+    /** Returns the headers of a call, which asks to hold unless the tickets are null. */
+    static Transport.Headers headers(List<Ticket> tickets) {
+        Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000);
+        String header =
+                SignedHeader.sign(terms, tickets, null, KEYS.keys.get(0)).value();
+        return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();
     }
 
     static Json shared(String file) throws IOException {

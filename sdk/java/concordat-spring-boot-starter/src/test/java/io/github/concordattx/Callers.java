@@ -4,10 +4,12 @@ package io.github.concordattx;
 public final class Callers {
     public static final SigningKeys KEYS = SigningKeys.parse("k".repeat(32));
 
+    public static final Service SERVICE = Service.builder().signingKeys(KEYS).build();
+
     private Callers() {}
 
     public static String header() {
-        return SignedHeader.sign(Terms.ofNewRun("id", 60_000, 60_000), KEYS.keys.get(0))
+        return SignedHeader.sign(Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.get(0))
                 .value();
     }
 }

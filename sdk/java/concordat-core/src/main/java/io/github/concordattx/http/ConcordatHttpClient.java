@@ -3,6 +3,7 @@ package io.github.concordattx.http;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
+import java.io.InterruptedIOException;
 import java.net.Authenticator;
 import java.net.CookieHandler;
 import java.net.ProxySelector;
@@ -24,9 +25,14 @@ import javax.net.ssl.SSLParameters;
  * Wraps an {@link HttpClient}, so that its calls take part in the run of the thread that starts them. Such a call ends
  * with the run's timeout, and throws a {@link ConcordatException} if its response forbids the commit. Closing the
  * wrapper does not close the client.
+ *
+ * <p>In a run the library follows redirects itself, because each may carry receipts. If the client would follow them,
+ * calls go through a copy of it that does not.
  */
 public final class ConcordatHttpClient extends HttpClient {
     private final HttpClient client;
+    private final SpareClients<HttpClient> spares = new SpareClients<>(this::copy);
+    private HttpClient twin;
 
     public ConcordatHttpClient(HttpClient client) {
         this.client = Objects.requireNonNull(client, "client");
@@ -35,9 +41,12 @@ public final class ConcordatHttpClient extends HttpClient {
     @Override
     public <T> HttpResponse<T> send(HttpRequest request, BodyHandler<T> body) throws IOException, InterruptedException {
         try (OutgoingCall call = OutgoingCall.begin()) {
-            return call == null
-                    ? client.send(local(request), body)
-                    : receive(call, client.send(join(call, request), body));
+            return call == null ? client.send(local(request), body) : sendInRun(call, request, body);
+        } catch (InterruptedIOException e) {
+            if (Thread.interrupted()) {
+                throw new InterruptedException(e.getMessage());
+            }
+            throw e;
         }
     }
 
@@ -46,24 +55,38 @@ public final class ConcordatHttpClient extends HttpClient {
         return sendAsync(request, body, null);
     }
 
+    /** In a run, the server's pushes are rejected. */
     @Override
+    @SuppressWarnings("FutureReturnValueIgnored")
     public <T> CompletableFuture<HttpResponse<T>> sendAsync(
             HttpRequest request, BodyHandler<T> body, PushPromiseHandler<T> pushes) {
         OutgoingCall call = OutgoingCall.begin();
         if (call == null) {
             return client.sendAsync(local(request), body, pushes);
         }
-        CompletableFuture<HttpResponse<T>> sent;
-        try {
-            sent = client.sendAsync(join(call, request), body, pushes);
-        } catch (RuntimeException e) {
-            call.close();
-            throw e;
-        }
-        // The application gets a copy: if it cancelled the stage that closes the call, that stage would never run.
-        return sent.thenApply(response -> receive(call, response))
-                .whenComplete((response, e) -> call.close())
-                .copy();
+
+        // The call may wait for its turn and take several requests, so it needs a thread.
+        CompletableFuture<HttpResponse<T>> result = new CompletableFuture<>();
+        Thread sender = new Thread(
+                () -> {
+                    try (call) {
+                        result.complete(sendInRun(call, request, body));
+                    } catch (Throwable e) {
+                        result.completeExceptionally(e);
+                    }
+                },
+                "concordat-call");
+        sender.setDaemon(true);
+        sender.start();
+
+        // After cancel or orTimeout, the application takes the call as not done.
+        result.whenComplete((response, e) -> {
+            if (e != null && !Thread.currentThread().equals(sender)) {
+                call.close();
+                sender.interrupt();
+            }
+        });
+        return result;
     }
 
     private static HttpRequest local(HttpRequest request) {
@@ -73,34 +96,47 @@ public final class ConcordatHttpClient extends HttpClient {
                         .build();
     }
 
-    private static HttpRequest join(OutgoingCall call, HttpRequest request) {
-        Duration left = call.timeLeft();
-        return HttpRequest.newBuilder(request, (name, value) -> true)
-                .setHeader(OutgoingCall.TRANSACTION, call.header())
-                .timeout(
-                        request.timeout().filter(own -> own.compareTo(left) < 0).orElse(left))
-                .build();
+    private <T> HttpResponse<T> sendInRun(OutgoingCall call, HttpRequest request, BodyHandler<T> body)
+            throws IOException {
+        return call.send(
+                request.uri(),
+                request.method(),
+                request.headers().map(),
+                new HttpClientTransport<>(this, request, body));
     }
 
-    private static <T> HttpResponse<T> receive(OutgoingCall call, HttpResponse<T> response) {
-        try {
-            response.previousResponse().ifPresent(redirect -> receive(call, redirect));
-            call.receive(
-                    response.uri(),
-                    response.statusCode(),
-                    response.headers().allValues(OutgoingCall.RECEIPTS),
-                    () -> response.body() instanceof String text ? text : "");
-            return response;
-        } catch (ConcordatException e) {
-            if (response.body() instanceof AutoCloseable body) {
-                try {
-                    body.close();
-                } catch (Exception suppressed) {
-                    e.addSuppressed(suppressed);
-                }
-            }
-            throw e;
+    synchronized HttpClient withoutRedirects(boolean newConnection) {
+        // A copy of another library's wrapper would lack what that wrapper adds, such as credentials.
+        boolean canCopy = client.getClass().getModule().equals(HttpClient.class.getModule());
+        if (newConnection && canCopy) {
+            return spares.next();
         }
+        if (client.followRedirects() == Redirect.NEVER) {
+            return client;
+        }
+        if (!canCopy) {
+            throw new IllegalStateException(client.getClass().getName()
+                    + " would follow redirects unseen, and lose the work before them. Build it"
+                    + " with Redirect.NEVER, or put ConcordatHttpClient directly around the JDK's client");
+        }
+
+        if (twin == null) {
+            twin = copy();
+        }
+        return twin;
+    }
+
+    private HttpClient copy() {
+        HttpClient.Builder builder = HttpClient.newBuilder()
+                .sslContext(sslContext())
+                .sslParameters(sslParameters())
+                .version(version());
+        cookieHandler().ifPresent(builder::cookieHandler);
+        connectTimeout().ifPresent(builder::connectTimeout);
+        proxy().ifPresent(builder::proxy);
+        authenticator().ifPresent(builder::authenticator);
+        executor().ifPresent(builder::executor);
+        return builder.build();
     }
 
     @Override

@@ -4,7 +4,8 @@ import io.github.concordattx.Concordat;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Route;
-import io.github.concordattx.SigningKeys;
+import io.github.concordattx.Service;
+import io.github.concordattx.Transport;
 import jakarta.servlet.AsyncContext;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.Filter;
@@ -16,6 +17,7 @@ import jakarta.servlet.http.HttpServletRequest;
 import jakarta.servlet.http.HttpServletRequestWrapper;
 import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
+import java.io.OutputStream;
 import java.util.Collections;
 import java.util.Enumeration;
 import java.util.List;
@@ -24,24 +26,57 @@ import java.util.function.Function;
 
 /**
  * Makes an application a service: a request with a verified transaction header takes part in that transaction. The
- * filter holds the response, and prepares the request's work before the first byte is sent. A request without the
- * header runs as {@link Concordat#local local} work. Install the filter after authentication.
+ * filter buffers the response, and prepares the request's work before the first byte is sent. A request without the
+ * header runs as {@link Concordat#local local} work. Install the filter after authentication, and {@link
+ * #beforeSecurity} before it.
  */
 public final class ConcordatFilter implements Filter {
-    private static final String RESPONSE = HeldResponse.class.getName();
+    private static final String RESPONSE = BufferedResponse.class.getName();
 
-    private final SigningKeys keys;
+    private final Service service;
     private final Function<HttpServletRequest, Route> routes;
 
-    /** Uses {@code CONCORDAT_SIGNING_KEYS}, and {@link Route#DEFAULT} for every request. */
-    public ConcordatFilter() {
-        this(SigningKeys.fromEnvironment(), request -> Route.DEFAULT);
+    /** Uses {@link Route#DEFAULT} for every request. */
+    public ConcordatFilter(Service service) {
+        this(service, request -> Route.DEFAULT);
     }
 
     /** Creates a filter that asks a function for the options of each request. */
-    public ConcordatFilter(SigningKeys keys, Function<HttpServletRequest, Route> routes) {
-        this.keys = Objects.requireNonNull(keys, "keys");
+    public ConcordatFilter(Service service, Function<HttpServletRequest, Route> routes) {
+        this.service = Objects.requireNonNull(service, "service");
         this.routes = Objects.requireNonNull(routes, "routes");
+    }
+
+    /**
+     * Returns a filter to install before security, CORS and CSRF filters. It answers only the signed OPTIONS request that
+     * ends a held transaction, which they might reject. It runs no handler, and passes every other request on.
+     */
+    public static Filter beforeSecurity(Service service) {
+        return (req, res, chain) -> {
+            if (req.getDispatcherType() == DispatcherType.REQUEST && req instanceof HttpServletRequest request) {
+                try {
+                    service.endHold(request.getMethod(), headers(request));
+                } catch (Service.Answered answered) {
+                    answer(request, (HttpServletResponse) res, answered.reply());
+                    return;
+                }
+            }
+            chain.doFilter(req, res);
+        };
+    }
+
+    private static Transport.Headers headers(HttpServletRequest request) {
+        return name -> request.getHeader(name) == null ? List.of() : Collections.list(request.getHeaders(name));
+    }
+
+    private static void answer(HttpServletRequest request, HttpServletResponse response, IncomingRequest.Reply reply)
+            throws IOException {
+        // The container would reset the connection over a long unread body, and the sender would not try again.
+        boolean asksToResend = reply.status() == 421 || reply.status() == 429;
+        if (asksToResend) {
+            request.getInputStream().transferTo(OutputStream.nullOutputStream());
+        }
+        BufferedResponse.sendReply(response, reply);
     }
 
     /**
@@ -49,8 +84,8 @@ public final class ConcordatFilter implements Filter {
      * framework gives it. Without a transaction it does nothing.
      */
     public static void handlerFailed(ServletRequest request, Throwable error) {
-        if (request.getAttribute(RESPONSE) instanceof HeldResponse held) {
-            held.incoming.handlerFailed(error);
+        if (request.getAttribute(RESPONSE) instanceof BufferedResponse buffered) {
+            buffered.incoming.handlerFailed(error);
         }
     }
 
@@ -59,8 +94,8 @@ public final class ConcordatFilter implements Filter {
      * the framework can still use the database while it cleans up. Without a transaction it does nothing.
      */
     public static void handlerReturned(ServletRequest request) {
-        if (request.getAttribute(RESPONSE) instanceof HeldResponse held) {
-            held.ignoreFlushes();
+        if (request.getAttribute(RESPONSE) instanceof BufferedResponse buffered) {
+            buffered.ignoreFlushes();
         }
     }
 
@@ -74,15 +109,14 @@ public final class ConcordatFilter implements Filter {
         }
 
         try {
-            List<String> headers = Collections.list(request.getHeaders(OutgoingCall.TRANSACTION));
-            IncomingRequest incoming = IncomingRequest.join(keys, routes.apply(request), request.getMethod(), headers);
+            IncomingRequest incoming = service.join(routes.apply(request), request.getMethod(), headers(request));
             if (incoming == null) {
                 Concordat.local(() -> chain.doFilter(request, response));
             } else {
-                serve(request, new HeldResponse(response, incoming), chain);
+                serve(request, new BufferedResponse(response, incoming), chain);
             }
-        } catch (IncomingRequest.Refused refused) {
-            HeldResponse.sendReply(response, refused.reply());
+        } catch (Service.Answered answered) {
+            answer(request, response, answered.reply());
         } catch (IOException | ServletException | RuntimeException e) {
             throw e;
         } catch (Exception e) { // A lambda with two checked exceptions declares their common superclass.
@@ -90,22 +124,23 @@ public final class ConcordatFilter implements Filter {
         }
     }
 
-    private static void serve(HttpServletRequest request, HeldResponse held, FilterChain chain) throws Exception {
-        request.setAttribute(RESPONSE, held);
+    private static void serve(HttpServletRequest request, BufferedResponse buffered, FilterChain chain)
+            throws Exception {
+        request.setAttribute(RESPONSE, buffered);
         try {
-            held.incoming.run(() -> chain.doFilter(new JoinedRequest(request), held));
+            buffered.incoming.run(() -> chain.doFilter(new JoinedRequest(request), buffered));
         } catch (Throwable e) {
-            if (!held.fail()) {
+            if (!buffered.fail()) {
                 throw e;
             }
         }
-        held.release(held.getStatus());
+        buffered.release(buffered.getStatus());
     }
 
-    /** Waits for after-commit callbacks, so close the pools after the container has stopped. */
+    /** Calls {@link Service#stop}, so close the pools after the container has stopped. */
     @Override
     public void destroy() {
-        IncomingRequest.awaitCallbacks();
+        service.stop();
     }
 
     /** The request as a handler in a transaction sees it. */

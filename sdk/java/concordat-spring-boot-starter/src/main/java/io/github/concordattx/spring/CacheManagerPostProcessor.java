@@ -7,6 +7,7 @@ import java.lang.reflect.Proxy;
 import java.util.Map;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.cache.Cache;
 import org.springframework.cache.CacheManager;
 import org.springframework.cglib.proxy.Enhancer;
@@ -20,13 +21,21 @@ import org.springframework.util.ConcurrentReferenceHashMap;
 final class CacheManagerPostProcessor implements BeanPostProcessor {
     private final Map<Cache, Cache> proxies = new ConcurrentReferenceHashMap<>();
     private final PendingEvictions pending = new PendingEvictions();
+    private final ConfigurableListableBeanFactory beans;
+
+    CacheManagerPostProcessor(ConfigurableListableBeanFactory beans) {
+        this.beans = beans;
+    }
 
     @Override
     public Object postProcessAfterInitialization(Object bean, String name) {
-        if (!(bean instanceof CacheManager)) {
-            return bean;
-        }
-        return BeanProxies.intercept(bean, "getCache", call -> {
+        return bean instanceof CacheManager manager
+                ? FinalBeans.wrap(beans, bean, name, CacheManager.class, () -> wrapCaches(manager))
+                : bean;
+    }
+
+    private CacheManager wrapCaches(CacheManager manager) {
+        return BeanProxies.intercept(manager, "getCache", call -> {
             Object result = call.proceed();
             // One manager may return the caches of another.
             return result instanceof Cache cache && !(cache instanceof BeanProxies.Intercepted)

@@ -3,6 +3,9 @@ package io.github.concordattx.spring;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.Outcome;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicReference;
+import java.util.function.Consumer;
+import org.springframework.core.task.TaskDecorator;
 import org.springframework.transaction.event.TransactionalEventListener;
 import org.springframework.transaction.support.ResourceHolderSynchronization;
 import org.springframework.transaction.support.TransactionSynchronization;
@@ -15,9 +18,11 @@ import org.springframework.util.ClassUtils;
  */
 final class CommitHooks implements TransactionSynchronization {
     private final List<String> cleanupClasses;
+    private final TaskDecorator decorator;
 
-    CommitHooks(List<String> cleanupClasses) {
+    CommitHooks(List<String> cleanupClasses, TaskDecorator decorator) {
         this.cleanupClasses = cleanupClasses;
+        this.decorator = decorator;
     }
 
     @Override
@@ -67,7 +72,7 @@ final class CommitHooks implements TransactionSynchronization {
         TransactionSynchronizationManager.clearSynchronization();
         TransactionSynchronizationManager.initSynchronization();
         for (TransactionSynchronization s : all) {
-            TransactionSynchronizationManager.registerSynchronization(mustWait(s) ? new Deferred(s) : s);
+            TransactionSynchronizationManager.registerSynchronization(mustWait(s) ? new Deferred(s, decorator) : s);
         }
     }
 
@@ -83,7 +88,8 @@ final class CommitHooks implements TransactionSynchronization {
                 || overrides(s, "afterCommit");
     }
 
-    private record Deferred(TransactionSynchronization target) implements TransactionSynchronization {
+    private record Deferred(TransactionSynchronization target, TaskDecorator decorator)
+            implements TransactionSynchronization {
         @Override
         public int getOrder() {
             return target.getOrder();
@@ -92,13 +98,27 @@ final class CommitHooks implements TransactionSynchronization {
         @Override
         public void afterCompletion(int status) {
             if (status == STATUS_COMMITTED) {
+                Consumer<Outcome> hook = withThreadState();
                 Concordat.afterCompletion(
-                        DataSourcePostProcessor.SPRING_JDBC
-                                ? Routers.withPresentChoices(this::complete)
-                                : this::complete);
+                        DataSourcePostProcessor.SPRING_JDBC ? Routers.withPresentChoices(hook) : hook);
             } else {
                 target.afterCompletion(status);
             }
+        }
+
+        /** In a service the hook runs on another thread. It gets the tenant or user as an {@code @Async} method would. */
+        private Consumer<Outcome> withThreadState() {
+            Thread origin = Thread.currentThread();
+            AtomicReference<Outcome> learned = new AtomicReference<>();
+            Runnable plain = () -> complete(learned.get());
+            Runnable decorated = Concordat.callLocal(() -> decorator.decorate(plain));
+
+            return outcome -> {
+                learned.set(outcome);
+
+                // A decorator clears its state at the end, and a caller's own thread still needs that.
+                (Thread.currentThread().equals(origin) ? plain : decorated).run();
+            };
         }
 
         private void complete(Outcome outcome) {

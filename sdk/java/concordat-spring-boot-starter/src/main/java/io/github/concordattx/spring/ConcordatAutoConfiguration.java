@@ -1,12 +1,15 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Tracing;
 import java.nio.file.Path;
 import org.springframework.aop.Advisor;
-import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.beans.factory.BeanFactory;
+import org.springframework.beans.factory.DisposableBean;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.boot.autoconfigure.AutoConfiguration;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnBooleanProperty;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -26,14 +29,28 @@ import org.springframework.util.StringUtils;
 public final class ConcordatAutoConfiguration {
     @Bean
     @ConditionalOnMissingBean
-    Concordat concordat(ConcordatProperties properties) {
+    Concordat concordat(ConcordatProperties properties, Tracing tracing) {
         return Concordat.builder()
                 .nodes(properties.httpNodes())
                 .credentials(path(properties.credentials()))
                 .token(properties.token())
                 .ca(path(properties.ca()))
                 .signingKeys(properties.keys())
+                .tracing(tracing)
                 .build();
+    }
+
+    @Bean
+    @ConditionalOnMissingBean
+    Tracing concordatTracing(BeanFactory beans) {
+        return SpringHook.isPresent("io.micrometer.tracing.Tracer")
+                ? MicrometerTracing.find(beans).orElseGet(Tracing::detect)
+                : Tracing.detect();
+    }
+
+    @Bean
+    DisposableBean concordatFinalBeansCleanup(ConfigurableListableBeanFactory beans) {
+        return () -> FinalBeans.forget(beans);
     }
 
     private static Path path(String text) {
@@ -48,13 +65,13 @@ public final class ConcordatAutoConfiguration {
 
     @Bean
     static DataSourcePostProcessor concordatDataSourcePostProcessor(
-            Environment environment, ListableBeanFactory beans) {
+            Environment environment, ConfigurableListableBeanFactory beans) {
         return new DataSourcePostProcessor(ConcordatProperties.bind(environment), beans);
     }
 
     @Bean
-    static CacheManagerPostProcessor concordatCacheManagerPostProcessor() {
-        return new CacheManagerPostProcessor();
+    static CacheManagerPostProcessor concordatCacheManagerPostProcessor(ConfigurableListableBeanFactory beans) {
+        return new CacheManagerPostProcessor(beans);
     }
 
     /** Keeps {@code @Async} methods and other tasks of Spring Boot's executors from committing alone. */
@@ -66,12 +83,18 @@ public final class ConcordatAutoConfiguration {
 
     /** Spring Boot 3 uses no decorator if there are two. So the application's own gets the guard instead. */
     @Bean
-    static BeanPostProcessor concordatTaskDecoratorPostProcessor() {
+    static BeanPostProcessor concordatTaskDecoratorPostProcessor(ConfigurableListableBeanFactory beans) {
         return new BeanPostProcessor() {
             @Override
             public Object postProcessAfterInitialization(Object bean, String name) {
                 return bean instanceof TaskDecorator && !name.equals("concordatTaskDecorator")
-                        ? BeanProxies.intercept(bean, "decorate", call -> Concordat.guard((Runnable) call.proceed()))
+                        ? FinalBeans.wrap(
+                                beans,
+                                bean,
+                                name,
+                                TaskDecorator.class,
+                                () -> BeanProxies.intercept(
+                                        bean, "decorate", call -> Concordat.guard((Runnable) call.proceed())))
                         : bean;
             }
         };

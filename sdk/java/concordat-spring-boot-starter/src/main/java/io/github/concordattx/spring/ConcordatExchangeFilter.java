@@ -4,18 +4,12 @@ import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.LocalScope;
 import io.github.concordattx.OutgoingCall;
-import java.io.IOException;
-import java.util.List;
+import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import java.util.Optional;
 import java.util.concurrent.Callable;
-import java.util.concurrent.atomic.AtomicReference;
-import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import org.reactivestreams.Publisher;
-import org.springframework.http.HttpHeaders;
-import org.springframework.http.HttpMethod;
 import org.springframework.http.client.reactive.ClientHttpConnector;
-import org.springframework.web.reactive.function.BodyInserters;
 import org.springframework.web.reactive.function.client.ClientRequest;
 import org.springframework.web.reactive.function.client.ClientResponse;
 import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
@@ -24,6 +18,8 @@ import org.springframework.web.reactive.function.client.WebClient;
 import reactor.core.publisher.Flux;
 import reactor.core.publisher.Hooks;
 import reactor.core.publisher.Mono;
+import reactor.core.scheduler.Scheduler;
+import reactor.core.scheduler.Schedulers;
 import reactor.util.context.Context;
 
 /**
@@ -36,22 +32,18 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             "this WebClient has a connector of your own, which may have followed a redirect and lost the work before it."
                     + " Turn off redirects there, and add the filter ConcordatExchangeFilter.forConnectorWithoutRedirects()";
 
+    /**
+     * A call may wait for its turn and take several requests, so it needs a thread. In Reactor's shared pool, it could be
+     * queued behind calls that wait for the locks of its own run.
+     */
+    private static final Scheduler SENDERS =
+            Schedulers.newBoundedElastic(Integer.MAX_VALUE, Integer.MAX_VALUE, "concordat-call", 60, true);
+
     /** Acts in the subscriber's run, on any thread. */
     private record Caller(Callable<OutgoingCall> begin, Runnable refuseConnector) {
         static final Caller THIS_THREAD =
                 new Caller(OutgoingCall::begin, () -> Concordat.setRollbackOnly(UNKNOWN_CONNECTOR));
     }
-
-    /** What the application expects its connector to do with a redirect. */
-    private enum RedirectPolicy {
-        UNKNOWN,
-        FOLLOW,
-        DONT_FOLLOW
-    }
-
-    /** One call. Spring Boot's connector sets the policy, or else a filter that the application has added. */
-    private record Exchange(
-            Caller caller, OutgoingCall call, Redirects redirects, AtomicReference<RedirectPolicy> policy) {}
 
     static {
         // A call after flatMap or a retry starts on a thread of the HTTP client, where it would commit alone. Only
@@ -101,21 +93,21 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         ((WebClient.Builder) builder).filter(new ConcordatExchangeFilter(RedirectPolicy.UNKNOWN));
     }
 
-    /** Combines a connector with its twin that follows no redirects, which is null if the connector follows none. */
-    static Object switchInRun(Object connector, Supplier<Object> twin) {
-        return (ClientHttpConnector) (method, uri, callback) -> Mono.deferContextual(context -> {
-            Optional<Exchange> exchange = context.getOrEmpty(Exchange.class);
-            exchange.ifPresent(
-                    inRun -> inRun.policy.set(twin == null ? RedirectPolicy.DONT_FOLLOW : RedirectPolicy.FOLLOW));
-            return ((ClientHttpConnector) (exchange.isPresent() && twin != null ? twin.get() : connector))
-                    .connect(method, uri, callback);
-        });
+    /** Returns a connector that lets the calls of a run choose among these. */
+    @SuppressWarnings("unchecked")
+    static Object switchInRun(Transports<?> built) {
+        Transports<ClientHttpConnector> connectors = (Transports<ClientHttpConnector>) built;
+        return (ClientHttpConnector) (method, uri, callback) ->
+                Mono.deferContextual(context -> context.<WebClientTransport>getOrEmpty(WebClientTransport.class)
+                        .map(transport -> transport.choose(connectors))
+                        .orElse(connectors.configured)
+                        .connect(method, uri, callback));
     }
 
     @Override
     public Mono<ClientResponse> filter(ClientRequest request, ExchangeFunction next) {
         // The filter may be installed twice: by Spring Boot and by the application.
-        if (request.attributes().get(Exchange.class.getName()) instanceof Exchange outer) {
+        if (request.attributes().get(WebClientTransport.ATTRIBUTE) instanceof WebClientTransport outer) {
             outer.policy.compareAndSet(RedirectPolicy.UNKNOWN, policy);
             return next.exchange(request);
         }
@@ -125,71 +117,32 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
             return Mono.using(
                     () -> Optional.ofNullable(caller.begin.call()),
                     call -> call.isPresent()
-                            ? exchange(caller, call.get(), request, next)
+                            ? send(caller, call.get(), request, new WebClientTransport(request, next, context, policy))
                             : next.exchange(ClientRequest.from(request)
-                                    .headers(ConcordatInterceptor::removeCopiedHeader)
+                                    .headers(SpringHeaders::removeCopiedTransaction)
                                     .build()),
                     call -> call.ifPresent(OutgoingCall::close));
         });
     }
 
-    private Mono<ClientResponse> exchange(
-            Caller caller, OutgoingCall call, ClientRequest request, ExchangeFunction next) {
-        Exchange exchange = new Exchange(
-                caller, call, new Redirects(request.url(), request.method().name()), new AtomicReference<>(policy));
-        return send(exchange, request, next).contextWrite(Context.of(Exchange.class, exchange));
-    }
-
-    private static Mono<ClientResponse> send(Exchange exchange, ClientRequest first, ExchangeFunction next) {
-        Redirects redirects = exchange.redirects;
-        ClientRequest.Builder request = ClientRequest.from(first)
-                .url(redirects.uri())
-                .method(HttpMethod.valueOf(redirects.method()))
-                .attribute(Exchange.class.getName(), exchange)
-                .headers(headers -> headers.set(OutgoingCall.TRANSACTION, exchange.call.header()));
-        if (!redirects.keepsBody()) {
-            request.body(BodyInserters.empty()).headers(headers -> headers.setContentLength(0));
-        }
-
-        return next.exchange(request.build())
-                .flatMap(response -> receive(exchange, response))
+    private static Mono<ClientResponse> send(
+            Caller caller, OutgoingCall call, ClientRequest request, WebClientTransport transport) {
+        return Mono.fromCallable(() -> call.send(
+                        request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
+                .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    int status = response.statusCode().value();
-                    String location = response.headers().asHttpHeaders().getFirst(HttpHeaders.LOCATION);
-                    if (exchange.policy.get() != RedirectPolicy.FOLLOW || !Redirects.isRedirect(status, location)) {
+                    // A response does not show whether a redirect came before it. A failed call leaves nothing either
+                    // way.
+                    boolean mayHaveLostWork =
+                            response.statusCode().value() < 400 && transport.policy.get() == RedirectPolicy.UNKNOWN;
+                    if (!mayHaveLostWork) {
                         return Mono.just(response);
                     }
-                    exchange.call.follow();
-                    return response.releaseBody().then(Mono.defer(() -> {
-                        try {
-                            redirects.follow(status, location);
-                            return send(exchange, first, next);
-                        } catch (IOException e) {
-                            return Mono.error(e);
-                        }
-                    }));
+
+                    caller.refuseConnector.run();
+                    return response.releaseBody()
+                            .onErrorComplete()
+                            .then(Mono.error(new IllegalStateException(UNKNOWN_CONNECTOR)));
                 });
-    }
-
-    /** The body may explain a failure, but this thread must not block for it. So it is read first where it may be needed. */
-    private static Mono<ClientResponse> receive(Exchange exchange, ClientResponse response) {
-        int status = response.statusCode().value();
-        List<String> receipts = response.headers().header(OutgoingCall.RECEIPTS);
-        Mono<String> body = exchange.call.needsBody(status, receipts)
-                ? response.bodyToMono(String.class).onErrorComplete()
-                : Mono.empty();
-        return body.defaultIfEmpty("")
-                .doOnNext(text -> exchange.call.receive(exchange.redirects.uri(), status, receipts, () -> text))
-                .doOnNext(text -> refuseUnknownConnector(exchange, status))
-                .onErrorResume(e -> response.releaseBody().onErrorComplete().then(Mono.error(e)))
-                .thenReturn(response);
-    }
-
-    /** A response does not show whether a redirect came before it. A failed call leaves nothing either way. */
-    private static void refuseUnknownConnector(Exchange exchange, int status) {
-        if (status < 400 && exchange.policy.get() == RedirectPolicy.UNKNOWN) {
-            exchange.caller.refuseConnector.run();
-            throw new IllegalStateException(UNKNOWN_CONNECTOR);
-        }
     }
 }

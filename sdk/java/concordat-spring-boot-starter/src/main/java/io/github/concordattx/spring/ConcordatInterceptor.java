@@ -3,21 +3,15 @@ package io.github.concordattx.spring;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
-import java.net.URI;
-import java.nio.charset.StandardCharsets;
-import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.function.Supplier;
-import org.springframework.http.HttpHeaders;
-import org.springframework.http.HttpMethod;
 import org.springframework.http.HttpRequest;
+import org.springframework.http.client.ClientHttpRequest;
 import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.InterceptingClientHttpRequestFactory;
-import org.springframework.http.client.support.HttpRequestWrapper;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 
@@ -26,9 +20,6 @@ import org.springframework.web.client.RestTemplate;
  * Spring Boot's builders needs it only if you replace its request factory.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
-    /** The attribute of a request that has its {@link OutgoingCall}. */
-    private static final String CALL = OutgoingCall.class.getName();
-
     private static final String FIRST_CALL = FirstCall.class.getName();
 
     /** The call that began with the creation of a request. A retry of the request finds it taken. */
@@ -38,8 +29,8 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
 
     /**
      * Returns the interceptor for a client with a request factory of your own. Turn off redirects in that factory first:
-     * the library cannot check it, and the run would commit without the work that came before a redirect. As with every
-     * interceptor, the client then buffers the bodies of its requests.
+     * the library cannot check it, and the run would commit without the work that came before a redirect. Add it as the last
+     * interceptor, because it may send a request again. As with every interceptor, the client then buffers its bodies.
      */
     public static ConcordatInterceptor forFactoryWithoutRedirects() {
         return new ConcordatInterceptor();
@@ -66,13 +57,13 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
         if (call != null) {
             request.getAttributes().put(FIRST_CALL, new FirstCall(call, new AtomicBoolean()));
-            request.getHeaders().set(OutgoingCall.TRANSACTION, call.header());
+            request.getHeaders().set(OutgoingCall.TRANSACTION, call.fallbackHeader());
         }
     }
 
     static boolean takesPart(HttpRequest request) {
         return request.getAttributes().containsKey(FIRST_CALL)
-                || request.getAttributes().containsKey(CALL);
+                || request.getAttributes().containsKey(RestTransport.ATTRIBUTE);
     }
 
     private static OutgoingCall takeCall(HttpRequest request) {
@@ -84,105 +75,51 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     @Override
     public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution execution)
             throws IOException {
-        boolean installedTwice = request.getAttributes().containsKey(CALL);
-        OutgoingCall call = installedTwice ? null : takeCall(request);
-        if (call == null) {
-            if (!installedTwice) {
-                removeCopiedHeader(request.getHeaders());
-            }
+        boolean installedTwice = request.getAttributes().containsKey(RestTransport.ATTRIBUTE);
+        if (installedTwice) {
             return execution.execute(request, body);
         }
 
-        try (call) {
-            request.getAttributes().put(CALL, call);
-            request.getHeaders().set(OutgoingCall.TRANSACTION, call.header());
-            return receive(call, request.getURI(), execution.execute(request, body));
-        } finally {
-            request.getAttributes().remove(CALL); // An outer interceptor may retry the request.
+        try (OutgoingCall call = takeCall(request)) {
+            if (call == null) {
+                SpringHeaders.removeCopiedTransaction(request.getHeaders());
+                return execution.execute(request, body);
+            }
+            return call.send(
+                    request.getURI(),
+                    request.getMethod().name(),
+                    SpringHeaders.toMap(request.getHeaders()),
+                    new RestTransport(request, body, execution));
         }
     }
 
-    /** An empty list sends nothing. HttpHeaders.remove has different signatures in Spring 6 and 7. */
-    static void removeCopiedHeader(HttpHeaders headers) {
-        if (headers.getFirst(OutgoingCall.TRANSACTION) != null) {
-            headers.put(OutgoingCall.TRANSACTION, new ArrayList<>());
-        }
-    }
-
-    private static ClientHttpResponse receive(OutgoingCall call, URI uri, ClientHttpResponse response)
-            throws IOException {
-        try {
-            List<String> receipts = response.getHeaders().getValuesAsList(OutgoingCall.RECEIPTS);
-            call.receive(uri, response.getStatusCode().value(), receipts, () -> start(response));
-            return response;
-        } catch (IOException | RuntimeException e) {
-            response.close();
-            throw e;
-        }
-    }
-
-    private static String start(ClientHttpResponse response) {
-        try {
-            return new String(response.getBody().readNBytes(2000), StandardCharsets.UTF_8);
-        } catch (IOException e) {
-            return "";
-        }
-    }
-
-    /**
-     * Returns a request factory that has this interceptor only in a run.
-     *
-     * @param twin the same factory without redirects, or null if the factory itself follows none
-     */
-    static Object switchInRun(Object factory, Supplier<Object> twin) {
-        ClientHttpRequestFactory plain = (ClientHttpRequestFactory) factory;
+    /** Returns a request factory that has this interceptor only in a run. */
+    @SuppressWarnings("unchecked")
+    static Object switchInRun(Transports<?> built) {
+        Transports<ClientHttpRequestFactory> factories = (Transports<ClientHttpRequestFactory>) built;
         ClientHttpRequestInterceptor join = (request, body, execution) -> takesPart(request)
-                ? new ConcordatInterceptor().intercept(request, body, execution)
+                ? new ConcordatInterceptor()
+                        .intercept(request, body, (signed, bytes) -> execute(factories, signed, bytes))
                 : execution.execute(request, body);
-        ClientHttpRequestFactory inRun = twin == null
-                ? new InterceptingClientHttpRequestFactory(plain, List.of(join))
-                : new InterceptingClientHttpRequestFactory(
-                        (uri, method) -> ((ClientHttpRequestFactory) twin.get()).createRequest(uri, method),
-                        List.of(join, ConcordatInterceptor::follow));
+        ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factories.configured, List.of(join));
 
         return (ClientHttpRequestFactory) (uri, method) -> Concordat.isActive()
                 ? inRun.createRequest(uri, method)
-                : new LocalHttpRequest(plain.createRequest(uri, method));
+                : new LocalHttpRequest(factories.configured.createRequest(uri, method));
     }
 
-    private static ClientHttpResponse follow(HttpRequest first, byte[] body, ClientHttpRequestExecution execution)
-            throws IOException {
-        Redirects redirects = new Redirects(first.getURI(), first.getMethod().name());
-        HttpRequest request = new HttpRequestWrapper(first) {
-            @Override
-            public URI getURI() {
-                return redirects.uri();
-            }
+    private static ClientHttpResponse execute(
+            Transports<ClientHttpRequestFactory> factories, HttpRequest request, byte[] body) throws IOException {
+        RestTransport transport = (RestTransport) request.getAttributes().get(RestTransport.ATTRIBUTE);
+        transport.wantsRedirects = factories.followsRedirects;
 
-            @Override
-            public HttpMethod getMethod() {
-                return HttpMethod.valueOf(redirects.method());
-            }
-        };
-
-        while (true) {
-            ClientHttpResponse response = execution.execute(request, redirects.keepsBody() ? body : new byte[0]);
-            int status = response.getStatusCode().value();
-            String location = response.getHeaders().getFirst(HttpHeaders.LOCATION);
-            if (!Redirects.isRedirect(status, location)) {
-                return response;
-            }
-
-            try (response) {
-                if (first.getAttributes().get(CALL) instanceof OutgoingCall call) {
-                    receive(call, redirects.uri(), response);
-                    call.follow();
-                }
-            }
-            redirects.follow(status, location);
-            if (!redirects.keepsBody()) {
-                request.getHeaders().setContentLength(0);
-            }
-        }
+        // This wrapper hands the body to the factory in the same way as after any other interceptor.
+        ClientHttpRequest copy = new InterceptingClientHttpRequestFactory(
+                        factories.forRun(transport.newConnection), List.of())
+                .createRequest(request.getURI(), request.getMethod());
+        SpringHeaders.putAll(SpringHeaders.toMap(request.getHeaders()), copy.getHeaders());
+        copy.getAttributes().putAll(request.getAttributes());
+        copy.getBody().write(body);
+        return copy.execute();
     }
 }

@@ -26,7 +26,7 @@ import org.springframework.util.Assert;
  *     with JTA. If not, it fails the transaction unless it is read-only.
  * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
  *     so may run at the end of the local transaction.
- * @param service Options of all routes.
+ * @param service Options of this service and all its routes.
  * @param routes Options of some routes. The first entry that matches a request applies.
  * @param dataSources Options of each data source, by the name of its bean.
  */
@@ -45,18 +45,27 @@ public record ConcordatProperties(
         @DefaultValue Map<String, Pool> dataSources) {
 
     /**
-     * The options of all routes.
+     * The options of this service and all its routes.
      *
      * @param incoming Whether to accept, require or refuse the transactions of callers.
      * @param isolation Isolation level in this service's databases.
      * @param allowNoWork Whether a POST, PUT, PATCH or DELETE may succeed without a database or a call.
      * @param maxTimeout Limit of the timeout that a caller asks for, at most 60 s.
+     * @param name Name under which it holds transactions open between calls. By default, spring.application.name.
+     * @param maxHolds Limit of the connections of each pool that are held between calls; 0 turns holding off. By default,
+     *     three quarters of the pool.
+     * @param threads Number of requests that the server can run at once. By default, that of the server's properties.
+     * @param drainTimeout How long a graceful stop waits for held transactions, before it stops the web server.
      */
     public record Service(
             @DefaultValue("accept") Route.Incoming incoming,
             @DefaultValue("default") Isolation isolation,
             boolean allowNoWork,
-            @DefaultValue("60s") Duration maxTimeout) {
+            @DefaultValue("60s") Duration maxTimeout,
+            String name,
+            Integer maxHolds,
+            Integer threads,
+            @DefaultValue("10s") Duration drainTimeout) {
 
         Route toRoute() {
             return new Route(incoming, isolation, allowNoWork, maxTimeout);

@@ -37,6 +37,9 @@ public @interface ConcordatTransaction {
      */
     int maxRetries() default 0;
 
+    /** Whether the method may call a service more than once. See {@link Transaction#hold}. */
+    boolean hold() default false;
+
     /** The isolation level in the caller's own databases. */
     Isolation isolation() default Isolation.DEFAULT;
 

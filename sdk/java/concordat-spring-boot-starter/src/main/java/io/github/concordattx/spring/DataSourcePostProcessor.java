@@ -11,9 +11,9 @@ import java.util.function.Supplier;
 import java.util.function.UnaryOperator;
 import javax.sql.DataSource;
 import org.springframework.aop.support.AopUtils;
-import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.beans.factory.SmartInitializingSingleton;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.core.PriorityOrdered;
 import org.springframework.jdbc.datasource.DelegatingDataSource;
 import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
@@ -26,12 +26,12 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
     static final boolean SPRING_JDBC = SpringHook.isPresent("org.springframework.jdbc.datasource.DelegatingDataSource");
 
     private final ConcordatProperties properties;
-    private final ListableBeanFactory beans;
+    private final ConfigurableListableBeanFactory beans;
     private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
     /** Migrations and schema checks run before this is set, also on a strict data source. */
     private volatile boolean started;
 
-    DataSourcePostProcessor(ConcordatProperties properties, ListableBeanFactory beans) {
+    DataSourcePostProcessor(ConcordatProperties properties, ConfigurableListableBeanFactory beans) {
         this.properties = properties;
         this.beans = beans;
 
@@ -58,7 +58,7 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
         if (!options.enabled()) {
             disabled.add(source);
         }
-        return wrap(source, options);
+        return FinalBeans.wrap(beans, bean, name, DataSource.class, () -> wrap(source, options));
     }
 
     @Override

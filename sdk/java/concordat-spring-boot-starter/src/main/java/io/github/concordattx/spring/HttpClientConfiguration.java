@@ -5,13 +5,13 @@ import java.lang.reflect.Method;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Objects;
-import java.util.function.BiFunction;
 import java.util.function.Consumer;
-import java.util.function.Supplier;
+import java.util.function.Function;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
 import org.springframework.beans.factory.support.BeanDefinitionRegistry;
 import org.springframework.beans.factory.support.RootBeanDefinition;
 import org.springframework.boot.SpringBootVersion;
@@ -26,7 +26,6 @@ import org.springframework.core.type.AnnotationMetadata;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
 import org.springframework.util.ReflectionUtils;
-import org.springframework.util.function.SingletonSupplier;
 
 /**
  * Adds the adapters to the HTTP clients that Spring Boot and Spring Cloud build. Spring Boot 4 has moved the types for
@@ -84,27 +83,36 @@ final class HttpClientConfiguration {
                 : null;
     }
 
-    /** Adapts each transport. One that follows redirects gets a twin that does not, for runs; see {@link Redirects}. */
+    /** Adapts each transport. One that follows redirects gets a twin that does not, for runs; see {@link Transports}. */
     @Bean
-    static BeanPostProcessor concordatTransports() {
+    static BeanPostProcessor concordatTransports(ConfigurableListableBeanFactory beans) {
         Class<?> factoryBuilder = bootType("http.client.ClientHttpRequestFactoryBuilder");
         Class<?> connectorBuilder = bootType("http.client.reactive.ClientHttpConnectorBuilder");
         return new BeanPostProcessor() {
             @Override
             public Object postProcessAfterInitialization(Object bean, String name) {
                 if (factoryBuilder != null && factoryBuilder.isInstance(bean)) {
-                    return withTwin(bean, factoryBuilder, ConcordatInterceptor::switchInRun);
+                    return FinalBeans.wrap(
+                            beans,
+                            bean,
+                            name,
+                            factoryBuilder,
+                            () -> withTwin(bean, factoryBuilder, ConcordatInterceptor::switchInRun));
                 }
                 if (connectorBuilder != null && connectorBuilder.isInstance(bean)) {
-                    return withTwin(bean, connectorBuilder, ConcordatExchangeFilter::switchInRun);
+                    return FinalBeans.wrap(
+                            beans,
+                            bean,
+                            name,
+                            connectorBuilder,
+                            () -> withTwin(bean, connectorBuilder, ConcordatExchangeFilter::switchInRun));
                 }
                 return bean;
             }
         };
     }
 
-    private static Object withTwin(
-            Object builder, Class<?> type, BiFunction<Object, Supplier<Object>, Object> combine) {
+    private static Object withTwin(Object builder, Class<?> type, Function<Transports<?>, Object> combine) {
         Method build = Arrays.stream(type.getMethods())
                 .filter(method -> method.getName().equals("build") && method.getParameterCount() == 1)
                 .findAny()
@@ -121,10 +129,10 @@ final class HttpClientConfiguration {
                     .findAny()
                     .orElse(defaults);
             Object twinSettings = ReflectionUtils.invokeMethod(withRedirects, settings, dontFollow);
-            Supplier<Object> twin = twinSettings.equals(settings)
-                    ? null
-                    : SingletonSupplier.of(() -> ReflectionUtils.invokeMethod(build, builder, twinSettings));
-            return combine.apply(call.proceed(), twin);
+            return combine.apply(new Transports<>(
+                    call.proceed(),
+                    !twinSettings.equals(settings),
+                    () -> ReflectionUtils.invokeMethod(build, builder, twinSettings)));
         });
     }
 

@@ -40,7 +40,7 @@ final class LocalHttpRequest extends HttpRequestWrapper implements ClientHttpReq
     public ClientHttpResponse execute() throws IOException {
         // An interceptor may have moved a call of a run to this thread. Without its header it would commit alone.
         if (!ConcordatInterceptor.takesPart(request)) {
-            ConcordatInterceptor.removeCopiedHeader(request.getHeaders());
+            SpringHeaders.removeCopiedTransaction(request.getHeaders());
         }
         return request.execute();
     }

@@ -6,6 +6,7 @@ import java.util.Collection;
 import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Map;
+import org.springframework.core.task.TaskDecorator;
 import org.springframework.transaction.TransactionExecution;
 import org.springframework.transaction.TransactionExecutionListener;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
@@ -22,9 +23,11 @@ final class LocalTransactions implements TransactionExecutionListener {
     private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
 
     private final List<String> cleanupClasses;
+    private final TaskDecorator decorator;
 
-    LocalTransactions(List<String> cleanupClasses) {
+    LocalTransactions(List<String> cleanupClasses, TaskDecorator decorator) {
         this.cleanupClasses = cleanupClasses;
+        this.decorator = decorator;
     }
 
     /** Spring tells no listener of the end if a synchronization throws a TransactionException before the commit. */
@@ -67,7 +70,7 @@ final class LocalTransactions implements TransactionExecutionListener {
 
         OPEN.get().put(transaction, new Open(this, LocalScope.begin(), brokers));
         if (!transaction.isNested() && TransactionSynchronizationManager.isSynchronizationActive()) {
-            TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses));
+            TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses, decorator));
             TransactionSynchronizationManager.registerSynchronization(brokers);
         }
     }

@@ -1,8 +1,9 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
-import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.Route;
+import io.github.concordattx.Service;
+import io.github.concordattx.Tracing;
 import io.github.concordattx.servlet.ConcordatFilter;
 import jakarta.servlet.DispatcherType;
 import jakarta.servlet.Filter;
@@ -12,6 +13,7 @@ import java.io.IOException;
 import java.util.List;
 import java.util.stream.Stream;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingFilterBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
 import org.springframework.boot.web.servlet.FilterRegistrationBean;
@@ -19,6 +21,8 @@ import org.springframework.context.SmartLifecycle;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.Ordered;
+import org.springframework.core.PriorityOrdered;
+import org.springframework.core.env.Environment;
 import org.springframework.http.server.PathContainer;
 import org.springframework.util.StringUtils;
 import org.springframework.web.servlet.HandlerExceptionResolver;
@@ -29,15 +33,55 @@ import org.springframework.web.util.pattern.PathPatternParser;
 @Configuration(proxyBeanMethods = false)
 @ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
 final class ServletConfiguration {
+    private static final int MAX_NAME = 64;
+
+    @Bean
+    @ConditionalOnMissingBean
+    Service concordatService(ConcordatProperties properties, Environment environment, Tracing tracing) {
+        ConcordatProperties.Service options = properties.service();
+        Service.Builder service = Service.builder()
+                .signingKeys(properties.keys())
+                .tracing(tracing)
+                .name(StringUtils.hasText(options.name()) ? options.name() : applicationName(environment))
+                .threads(
+                        options.threads() != null
+                                ? options.threads()
+                                : ServerThreads.count(
+                                        environment, Runtime.version().feature()));
+        if (options.maxHolds() != null) {
+            service.maxHolds(options.maxHolds());
+        }
+        return service.build();
+    }
+
+    /** Spring allows any name, and installing the starter must not keep an application from starting. */
+    static String applicationName(Environment environment) {
+        String name = environment.getProperty("spring.application.name", "").replaceAll("[^A-Za-z0-9._-]", "-");
+        return name.isEmpty() ? null : name.substring(0, Math.min(name.length(), MAX_NAME));
+    }
+
+    /** Applications often give their CORS filter the highest precedence, and only PriorityOrdered comes before that. */
+    private static final class First extends FilterRegistrationBean<Filter> implements PriorityOrdered {
+        First(Filter filter) {
+            super(filter);
+            setOrder(HIGHEST_PRECEDENCE);
+        }
+    }
+
+    @Bean
+    FilterRegistrationBean<Filter> concordatEndOfHoldFilter(Service service) {
+        return new First(ConcordatFilter.beforeSecurity(service));
+    }
+
     @Bean
     @ConditionalOnMissingFilterBean
-    FilterRegistrationBean<ConcordatFilter> concordatFilter(ConcordatProperties properties) {
+    FilterRegistrationBean<ConcordatFilter> concordatFilter(Service service, ConcordatProperties properties) {
         Route defaults = properties.service().toRoute();
         List<Rule> rules = properties.routes().stream()
                 .map(override -> Rule.of(override, defaults))
                 .toList();
         ConcordatFilter filter = new ConcordatFilter(
-                properties.keys(),
+                service,
                 request -> rules.stream()
                         .filter(rule -> rule.matches(request))
                         .findFirst()
@@ -94,18 +138,33 @@ final class ServletConfiguration {
         return registration;
     }
 
+    /** Held transactions can finish only while the web server still accepts requests. */
     @Bean
-    SmartLifecycle concordatCallbacks() {
-        return new Callbacks();
+    SmartLifecycle concordatDrain(Service service, ConcordatProperties properties) {
+        return new AtStop(
+                SmartLifecycle.DEFAULT_PHASE,
+                () -> service.drain(properties.service().drainTimeout()));
     }
 
-    /** A graceful stop waits for after-commit callbacks: after the web server, and before executors and pools. */
-    private static final class Callbacks implements SmartLifecycle {
+    /** After-commit callbacks are awaited after the web server has stopped, and before executors and pools do. */
+    @Bean
+    SmartLifecycle concordatStop(Service service) {
+        return new AtStop(SmartLifecycle.DEFAULT_PHASE - 4096, service::stop);
+    }
+
+    private static final class AtStop implements SmartLifecycle {
+        private final int phase;
+        private final Runnable action;
         private volatile boolean running;
+
+        AtStop(int phase, Runnable action) {
+            this.phase = phase;
+            this.action = action;
+        }
 
         @Override
         public int getPhase() {
-            return DEFAULT_PHASE - 4096;
+            return phase;
         }
 
         @Override
@@ -115,7 +174,7 @@ final class ServletConfiguration {
 
         @Override
         public void stop() {
-            IncomingRequest.awaitCallbacks();
+            action.run();
             running = false;
         }
 

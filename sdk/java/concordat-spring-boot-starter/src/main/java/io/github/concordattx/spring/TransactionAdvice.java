@@ -115,6 +115,7 @@ final class TransactionAdvice implements MethodInterceptor {
                     .timeout(DurationStyle.detectAndParse(resolve(options.timeout())))
                     .deadline(DurationStyle.detectAndParse(resolve(options.deadline())))
                     .maxRetries(options.maxRetries())
+                    .hold(options.hold())
                     .isolation(options.isolation());
             definition = new Definition(transaction, List.of(options.noRollbackFor()));
             definitions.put(key, definition);

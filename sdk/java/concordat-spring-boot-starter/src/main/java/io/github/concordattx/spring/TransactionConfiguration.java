@@ -3,6 +3,7 @@ package io.github.concordattx.spring;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.aop.Advisor;
+import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanPostProcessor;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
@@ -10,6 +11,8 @@ import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Role;
 import org.springframework.core.env.Environment;
+import org.springframework.core.task.TaskDecorator;
+import org.springframework.core.task.support.CompositeTaskDecorator;
 import org.springframework.transaction.ConfigurableTransactionManager;
 import org.springframework.transaction.PlatformTransactionManager;
 import org.springframework.transaction.TransactionExecutionListener;
@@ -23,7 +26,10 @@ import org.springframework.transaction.TransactionExecutionListener;
 final class TransactionConfiguration {
     /** Spring Boot would add a listener only to the manager that it creates itself. */
     @Bean
-    static BeanPostProcessor concordatTransactionManagerPostProcessor(Environment environment) {
+    static BeanPostProcessor concordatTransactionManagerPostProcessor(
+            Environment environment, ObjectProvider<TaskDecorator> decorators) {
+        TaskDecorator all =
+                task -> new CompositeTaskDecorator(decorators.orderedStream().toList()).decorate(task);
         List<String> cleanupClasses = ConcordatProperties.bind(environment).cleanupSynchronizations();
         return new BeanPostProcessor() {
             @Override
@@ -32,7 +38,7 @@ final class TransactionConfiguration {
                         && bean instanceof ConfigurableTransactionManager manager) {
                     List<TransactionExecutionListener> listeners =
                             new ArrayList<>(manager.getTransactionExecutionListeners());
-                    listeners.add(new LocalTransactions(cleanupClasses));
+                    listeners.add(new LocalTransactions(cleanupClasses, all));
                     manager.setTransactionExecutionListeners(listeners);
                 }
                 return bean;

@@ -9,7 +9,8 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 
 /**
  * A cache as a run sees it. Once the request has written, it neither reads the cache, which lacks its changes, nor
- * fills it, which would publish them before the commit. An update then becomes an eviction.
+ * fills it, which would publish them before the commit. An update then becomes an eviction. The same holds after an
+ * earlier call that a service holds open, whose writes the request may read.
  */
 final class TransactionalCache implements Cache {
     private final Cache target;
@@ -23,7 +24,7 @@ final class TransactionalCache implements Cache {
     }
 
     private static boolean mayRead() {
-        return !Concordat.hasWritten();
+        return !Concordat.seesUncommittedData();
     }
 
     /** In a local transaction, a value may have changes that the ORM has not written yet. */

@@ -48,7 +48,7 @@ class BrokerTransactionsTest {
     }
 
     private static TransactionTemplate observed(AbstractPlatformTransactionManager manager) {
-        manager.addListener(new LocalTransactions(List.of()));
+        manager.addListener(new LocalTransactions(List.of(), task -> task));
         return new TransactionTemplate(manager);
     }
 

@@ -4,21 +4,27 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.zaxxer.hikari.HikariDataSource;
+import io.github.concordattx.Callers;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.TestMode;
+import io.github.concordattx.Transaction;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.List;
 import java.util.concurrent.atomic.AtomicInteger;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.Test;
 import org.springframework.beans.factory.InitializingBean;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
+import org.springframework.context.annotation.Bean;
 import org.springframework.core.task.TaskDecorator;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
+import org.springframework.mock.env.MockEnvironment;
 import org.springframework.mock.web.MockHttpServletRequest;
 import org.springframework.mock.web.MockHttpServletResponse;
 
@@ -49,6 +55,69 @@ class ConcordatAutoConfigurationTest {
                     assertThat(isWrapped(context.getBean("reports", Pool.class)))
                             .isFalse();
                 });
+    }
+
+    static final class FinalPool extends Pool {}
+
+    static final class FinalCaches extends ConcurrentMapCacheManager {}
+
+    record FinalDecorator() implements TaskDecorator {
+        @Override
+        public Runnable decorate(Runnable task) {
+            return task;
+        }
+    }
+
+    @Test
+    void aBeanOfAFinalClassKeepsItsClassAndIsRefusedOnlyInATransaction() {
+        Transaction transaction = new TestMode().client().transaction();
+        for (Class<?> type : List.of(FinalPool.class, FinalCaches.class, FinalDecorator.class)) {
+            runner.withBean("mine", type).run(context -> {
+                assertThat(context.getBean("mine")).isInstanceOf(type);
+                assertThatThrownBy(() -> transaction.run(() -> {}))
+                        .hasMessageContainingAll("the bean mine", "@Bean method");
+            });
+        }
+
+        runner.withUserConfiguration(ByClass.class)
+                .run(context -> assertThat(context).hasSingleBean(FinalPool.class));
+        runner.withUserConfiguration(ByInterface.class)
+                .run(context -> transaction.run(() ->
+                        assertThat(isWrapped(context.getBean(DataSource.class))).isTrue()));
+    }
+
+    static class ByClass {
+        @Bean
+        FinalPool pool() {
+            return new FinalPool();
+        }
+    }
+
+    static class ByInterface {
+        @Bean
+        DataSource pool() {
+            return new FinalPool();
+        }
+    }
+
+    @Test
+    void anyApplicationNameBecomesAServiceName() {
+        MockEnvironment environment = new MockEnvironment();
+        assertThat(ServletConfiguration.applicationName(environment)).isNull();
+
+        environment.setProperty("spring.application.name", "Pet Clinic/" + "x".repeat(100));
+        assertThat(ServletConfiguration.applicationName(environment))
+                .startsWith("Pet-Clinic-x")
+                .hasSize(64);
+    }
+
+    @Test
+    void virtualThreadsHaveNoLimitWhereJavaHasThem() {
+        MockEnvironment environment = new MockEnvironment()
+                .withProperty("server.tomcat.threads.max", "4")
+                .withProperty("spring.threads.virtual.enabled", "true");
+        assertThat(ServerThreads.count(environment, 17)).isEqualTo(4);
+        assertThat(ServerThreads.count(environment, 21)).isEqualTo(Integer.MAX_VALUE);
     }
 
     record Migration(DataSource source) implements InitializingBean {
@@ -118,7 +187,7 @@ class ConcordatAutoConfigurationTest {
                 .run(context -> {
                     MockHttpServletResponse response = new MockHttpServletResponse();
                     new ServletConfiguration()
-                            .concordatFilter(context.getBean(ConcordatProperties.class))
+                            .concordatFilter(Callers.SERVICE, context.getBean(ConcordatProperties.class))
                             .getFilter()
                             .doFilter(new MockHttpServletRequest("HEAD", "//seats/"), response, (req, res) -> {});
                     assertThat(response.getStatus()).isEqualTo(400);

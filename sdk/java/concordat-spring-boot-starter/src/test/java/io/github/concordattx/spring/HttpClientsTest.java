@@ -9,6 +9,7 @@ import io.github.concordattx.Callers;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Route;
+import io.github.concordattx.Service;
 import io.github.concordattx.servlet.ConcordatFilter;
 import jakarta.servlet.http.HttpServletRequest;
 import java.io.ByteArrayInputStream;
@@ -94,8 +95,8 @@ class HttpClientsTest {
 
     private static IncomingRequest join(List<String> headers) {
         try {
-            return IncomingRequest.join(Callers.KEYS, Route.DEFAULT, "GET", headers);
-        } catch (IncomingRequest.Refused e) {
+            return Callers.SERVICE.join(Route.DEFAULT, "GET", name -> headers);
+        } catch (Service.Answered e) {
             throw new IllegalStateException(e);
         }
     }
@@ -104,7 +105,7 @@ class HttpClientsTest {
     private static String failureOf(Runnable handler) {
         IncomingRequest request = join(List.of(Callers.header()));
         request.run(handler::run);
-        return request.finish(200).error();
+        return request.finish(200).text();
     }
 
     private static InputStreamResource upload() {
@@ -180,7 +181,7 @@ class HttpClientsTest {
         request.addHeader("Tenant", "ann");
 
         List<String> names = new CopyOnWriteArrayList<>();
-        new ConcordatFilter(Callers.KEYS, any -> Route.DEFAULT)
+        new ConcordatFilter(Callers.SERVICE)
                 .doFilter(
                         request,
                         new MockHttpServletResponse(),

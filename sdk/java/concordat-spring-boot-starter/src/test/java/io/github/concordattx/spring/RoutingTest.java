@@ -133,7 +133,7 @@ class RoutingTest {
             router.targets.put("b", b);
             router.afterPropertiesSet();
             JdbcTransactionManager manager = new JdbcTransactionManager(router);
-            manager.addListener(new LocalTransactions(List.of()));
+            manager.addListener(new LocalTransactions(List.of(), task -> task));
             TransactionSynchronization hook = new TransactionSynchronization() {
                 @Override
                 public void afterCommit() {

@@ -232,7 +232,7 @@ class SpringTransactionsTest {
     @Test
     void aRollbackCountsEvenIfItsTransactionTookNoConnection() {
         JdbcTransactionManager lazy = new JdbcTransactionManager(new LazyConnectionDataSourceProxy(source));
-        lazy.addListener(new LocalTransactions(List.of()));
+        lazy.addListener(new LocalTransactions(List.of(), task -> task));
         assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(lazy).executeWithoutResult(status -> {
                     Concordat.addPayload("kv", "{}");
                     status.setRollbackOnly();
@@ -281,7 +281,7 @@ class SpringTransactionsTest {
                 .hasMessageContaining("cleanup-synchronizations");
 
         JdbcTransactionManager listed = new JdbcTransactionManager(source);
-        listed.addListener(new LocalTransactions(List.of(hook.getClass().getName())));
+        listed.addListener(new LocalTransactions(List.of(hook.getClass().getName()), task -> task));
         shop.run(() -> new TransactionTemplate(listed).executeWithoutResult(status -> register.run()));
         assertThat(heard)
                 .containsExactly(
@@ -312,7 +312,7 @@ class SpringTransactionsTest {
         factory.afterPropertiesSet();
         try (EntityManagerFactory entities = factory.getObject()) {
             JpaTransactionManager cached = new JpaTransactionManager(entities);
-            cached.addListener(new LocalTransactions(List.of()));
+            cached.addListener(new LocalTransactions(List.of(), task -> task));
             assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(cached).executeWithoutResult(status -> {})))
                     .hasMessageContaining("use_second_level_cache");
         }

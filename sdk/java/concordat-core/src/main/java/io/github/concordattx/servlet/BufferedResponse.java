@@ -15,8 +15,8 @@ import java.io.PrintWriter;
 import java.io.Writer;
 import java.nio.charset.StandardCharsets;
 
-/** Holds a response until its request is prepared or rolled back (L2). */
-final class HeldResponse extends HttpServletResponseWrapper {
+/** Buffers a response until its request is prepared or rolled back (L2). */
+final class BufferedResponse extends HttpServletResponseWrapper {
     private static final int LIMIT = 1 << 20;
 
     private final HttpServletResponse response;
@@ -25,14 +25,14 @@ final class HeldResponse extends HttpServletResponseWrapper {
     private final CharArrayWriter chars = new CharArrayWriter();
     private ServletOutputStream stream;
     private PrintWriter writer;
-    /** Null while the response is held. */
+    /** Null while the response is buffered. */
     private IncomingRequest.Reply reply;
     /** The response reports a failure instead, and what the handler writes is discarded. */
     private boolean replaced;
 
     private boolean ignoresFlushes;
 
-    HeldResponse(HttpServletResponse response, IncomingRequest incoming) {
+    BufferedResponse(HttpServletResponse response, IncomingRequest incoming) {
         super(response);
         this.response = response;
         this.incoming = incoming;
@@ -43,7 +43,7 @@ final class HeldResponse extends HttpServletResponseWrapper {
             response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
         }
 
-        byte[] body = ("concordat: " + reply.error() + "\n").getBytes(StandardCharsets.UTF_8);
+        byte[] body = ("concordat: " + reply.text() + "\n").getBytes(StandardCharsets.UTF_8);
         response.setStatus(reply.status());
         response.setContentType("text/plain;charset=UTF-8");
         response.setContentLength(body.length);
@@ -80,7 +80,7 @@ final class HeldResponse extends HttpServletResponseWrapper {
 
     private void finish(int status) throws IOException {
         reply = incoming.finish(status);
-        replaced = reply.error() != null;
+        replaced = reply.text() != null;
         if (replaced) {
             discard();
             response.reset();
@@ -108,9 +108,9 @@ final class HeldResponse extends HttpServletResponseWrapper {
         }
     }
 
-    private void write(int length, Action<IOException> hold, Action<IOException> output) throws IOException {
+    private void write(int length, Action<IOException> buffer, Action<IOException> output) throws IOException {
         if (reply == null && (long) bytes.size() + chars.size() + length <= LIMIT) {
-            hold.run();
+            buffer.run();
         } else {
             send(getStatus(), output);
         }
@@ -181,7 +181,7 @@ final class HeldResponse extends HttpServletResponseWrapper {
     @Override
     public ServletOutputStream getOutputStream() throws IOException {
         if (stream == null) {
-            stream = new HeldStream(response.getOutputStream());
+            stream = new BodyStream(response.getOutputStream());
         }
         return stream;
     }
@@ -189,15 +189,15 @@ final class HeldResponse extends HttpServletResponseWrapper {
     @Override
     public PrintWriter getWriter() throws IOException {
         if (writer == null) {
-            writer = new PrintWriter(replaced ? Writer.nullWriter() : new HeldWriter(response.getWriter()));
+            writer = new PrintWriter(replaced ? Writer.nullWriter() : new BodyWriter(response.getWriter()));
         }
         return writer;
     }
 
-    private final class HeldStream extends ServletOutputStream {
+    private final class BodyStream extends ServletOutputStream {
         private final ServletOutputStream out;
 
-        HeldStream(ServletOutputStream out) {
+        BodyStream(ServletOutputStream out) {
             this.out = out;
         }
 
@@ -208,7 +208,8 @@ final class HeldResponse extends HttpServletResponseWrapper {
 
         @Override
         public void write(byte[] b, int offset, int length) throws IOException {
-            HeldResponse.this.write(length, () -> bytes.write(b, offset, length), () -> out.write(b, offset, length));
+            BufferedResponse.this.write(
+                    length, () -> bytes.write(b, offset, length), () -> out.write(b, offset, length));
         }
 
         @Override
@@ -232,16 +233,17 @@ final class HeldResponse extends HttpServletResponseWrapper {
         }
     }
 
-    private final class HeldWriter extends Writer {
+    private final class BodyWriter extends Writer {
         private final Writer out;
 
-        HeldWriter(Writer out) {
+        BodyWriter(Writer out) {
             this.out = out;
         }
 
         @Override
         public void write(char[] c, int offset, int length) throws IOException {
-            HeldResponse.this.write(length, () -> chars.write(c, offset, length), () -> out.write(c, offset, length));
+            BufferedResponse.this.write(
+                    length, () -> chars.write(c, offset, length), () -> out.write(c, offset, length));
         }
 
         @Override

@@ -1,0 +1,204 @@
+package io.github.concordattx;
+
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Collection;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ThreadLocalRandom;
+
+/**
+ * Sends one request of a run until a service accepts it. A replica that does not have the hold answers "elsewhere" (H4),
+ * and one without a free thread "busy" (H7). Neither has run the handler, so sending it again is safe.
+ */
+final class Exchange<R> {
+    private static final String RUN = "Concordat-Run";
+    private static final int MAX_MISSES = 256;
+    private static final int MISSES_BEFORE_PAUSES = 32;
+    private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
+
+    /** The response of the replica that has accepted the request. The source describes it for messages. */
+    record Answer<R>(Transport.Response<R> response, ReceiptsHeader header, String source) {
+        /** Returns the failure of the run that the response reports, or null. */
+        Failure failure(Request request) {
+            boolean reportsOne = header.isFailure() || header.value().equals(ReceiptsHeader.REFUSED);
+            return reportsOne ? Failure.reported(header, source, this::body, request.tickets.holding) : null;
+        }
+
+        private String body() {
+            try {
+                return response.body().call();
+            } catch (IOException e) {
+                return "";
+            }
+        }
+
+        void discard() {
+            try {
+                response.discard().close();
+            } catch (IOException e) {
+                Request.LOG.log(Level.DEBUG, "cannot close a response", e);
+            }
+        }
+    }
+
+    /** No replica has accepted the request. */
+    @SuppressWarnings("serial")
+    static final class NotAccepted extends Exception {
+        final transient Failure failure;
+
+        private NotAccepted(Failure failure) {
+            super(failure.message(), null, false, false);
+            this.failure = failure;
+        }
+    }
+
+    private final Request request;
+    private final Target target;
+    private final Transport<R> transport;
+    private final long deadline;
+    private final long busyDeadline;
+
+    private int misses;
+    private String lastMiss = "";
+    private int missesInARow;
+    private int busyAnswers;
+    private boolean newConnections;
+
+    /** The timeout is in milliseconds. */
+    Exchange(Request request, Target target, Transport<R> transport, long timeout) {
+        this.request = request;
+        this.target = target;
+        this.transport = transport;
+        deadline = Timers.now() + timeout;
+        busyDeadline = Timers.now() + timeout / 2;
+    }
+
+    /**
+     * Returns the first answer that is neither a miss nor busy.
+     *
+     * @param tickets those to send if the run is holding
+     * @param end null for a call of the application
+     */
+    Answer<R> send(Collection<Ticket> tickets, SignedHeader.End end) throws IOException, NotAccepted {
+        while (true) {
+            SignedHeader header = request.sign(request.tickets.areUsed() ? List.copyOf(tickets) : null, end);
+            Transport.Response<R> response = transport.send(message(header));
+            int status = response.status();
+            Answer<R> answer =
+                    new Answer<>(response, verify(header, status, response.headers()), target + " answered " + status);
+
+            if (isMiss(status, answer.header)) {
+                answer.discard();
+                afterMiss(answer.header.value());
+            } else if (isBusy(status, answer.header)) {
+                answer.discard();
+                afterBusy();
+            } else {
+                return answer;
+            }
+        }
+    }
+
+    private Transport.Message message(SignedHeader header) {
+        Map<String, List<String>> headers = Target.copy(target.headers());
+        headers.put(OutgoingCall.TRANSACTION, List.of(header.value()));
+        if (request.tickets.areUsed()) {
+            headers.put(RUN, List.of(request.terms.name()));
+        }
+
+        Duration timeout = Duration.ofMillis(Math.max(1, deadline - Timers.now() + 1));
+        return new Transport.Message(
+                target.uri(),
+                target.method(),
+                headers,
+                target.hasBody(),
+                timeout,
+                newConnections,
+                (status, received) -> isInternal(header, status, received));
+    }
+
+    private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
+        ReceiptsHeader header = verify(sent, status, received);
+        boolean becomesException = header.value().equals(ReceiptsHeader.REFUSED)
+                || (header.isFailure() && !Failure.Kind.parse(header.value()).isConflict());
+        boolean isFollowed = transport.wantsRedirects() && Target.isRedirect(status, received);
+        return sent.end() != null || becomesException || isFollowed || isMiss(status, header) || isBusy(status, header);
+    }
+
+    private static ReceiptsHeader verify(SignedHeader sent, int status, Transport.Headers received) {
+        List<String> values = received.values(OutgoingCall.RECEIPTS);
+
+        // A refusal has no signature, because the service may lack the key. A forged one can only cause a rollback.
+        if (status == 403 && values.equals(List.of(ReceiptsHeader.REFUSED))) {
+            return ReceiptsHeader.of(ReceiptsHeader.REFUSED);
+        }
+
+        // Anything else counts only if it was signed for this request: a foreign server could invent receipts.
+        List<ReceiptsHeader> verified = values.stream()
+                .flatMap(value -> sent.verifyResponse(value).stream())
+                .map(ReceiptsHeader::parse)
+                .toList();
+        if (values.size() == 1 && verified.size() == 1) {
+            return verified.get(0);
+        }
+
+        // Of several lists of receipts, none can be trusted to be complete. A failure counts anyway.
+        return verified.stream()
+                .filter(ReceiptsHeader::isFailure)
+                .max(Comparator.comparingInt(header -> Failure.Kind.parse(header.value()).rank))
+                .orElse(ReceiptsHeader.MISSING);
+    }
+
+    private static boolean isMiss(int status, ReceiptsHeader header) {
+        return status == 421 && header.value().startsWith(ReceiptsHeader.ELSEWHERE);
+    }
+
+    private static boolean isBusy(int status, ReceiptsHeader header) {
+        return status == 429 && header.value().equals(ReceiptsHeader.BUSY);
+    }
+
+    private void afterMiss(String replica) throws IOException, NotAccepted {
+        misses++;
+        if (misses >= MAX_MISSES || Timers.now() >= deadline) {
+            throw new NotAccepted(Failure.lostHold(
+                    misses + " requests to " + target
+                            + " did not reach the replica that has it. That process has ended,"
+                            + " or the load balancer must hash the header " + RUN
+                            + ", or two services have the same name",
+                    null));
+        }
+
+        // A load balancer that works by connection sends a pooled connection to the same replica forever.
+        missesInARow = replica.equals(lastMiss) ? missesInARow + 1 : 1;
+        lastMiss = replica;
+        newConnections |= missesInARow >= TRIES_BEFORE_NEW_CONNECTIONS;
+
+        // Senders that take turns at a round-robin balancer could otherwise keep missing in lockstep.
+        pause(misses >= MISSES_BEFORE_PAUSES ? ThreadLocalRandom.current().nextLong(3) : 0);
+    }
+
+    private void afterBusy() throws IOException, NotAccepted {
+        if (Timers.now() >= busyDeadline) {
+            throw new NotAccepted(Failure.conflict(
+                    Failure.Kind.OTHER_CONFLICT,
+                    target + " stayed busy: it has no thread for another transaction, or is stopping",
+                    null));
+        }
+
+        long pause = Math.min(2L << Math.min(busyAnswers, 5), 50);
+        busyAnswers++;
+        newConnections |= busyAnswers >= TRIES_BEFORE_NEW_CONNECTIONS;
+        pause(Math.round(pause * ThreadLocalRandom.current().nextDouble(0.5, 1.5)));
+    }
+
+    private static void pause(long millis) throws IOException {
+        try {
+            Thread.sleep(millis);
+        } catch (InterruptedException e) {
+            throw Timers.interruptedCall();
+        }
+    }
+}

@@ -1,0 +1,131 @@
+package io.github.concordattx;
+
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.Semaphore;
+
+/**
+ * Separates the calls that share a held branch: each can be undone alone, and none sees the session state of another. It
+ * follows the connection from one call's {@link Branch} to the next, and needs that branch's lock.
+ */
+final class HeldCalls {
+    private final Hold hold;
+    private final Semaphore place;
+    private final int firstStep;
+    /** The later steps that have used the branch. Each has begun with a savepoint, which stays open. */
+    private final List<Integer> laterSteps = new ArrayList<>();
+
+    /** Whether an earlier call has changed the session in a way that cannot be restored. */
+    private boolean inheritsSession;
+    /** Whether any call has changed the session. The pool must not get such a connection back. */
+    boolean changedSession;
+
+    // The running call
+    private int step;
+    private boolean hasStatement;
+    private boolean wrote;
+    private boolean leavesSession;
+    private Work<Boolean, SQLException> writeProbe;
+
+    /** The caller has taken a place among the pool's held branches. */
+    HeldCalls(Hold hold, Semaphore place) {
+        this.hold = hold;
+        this.place = place;
+        firstStep = hold.stepCount();
+        step = firstStep;
+    }
+
+    void nextCall() {
+        step = hold.stepCount();
+        inheritsSession = leavesSession;
+        hasStatement = false;
+        wrote = false;
+        writeProbe = null;
+    }
+
+    boolean isFirstCall() {
+        return step == firstStep;
+    }
+
+    boolean hasStatement() {
+        return hasStatement;
+    }
+
+    /** Fails the run if this call would get the tenant or role of an earlier one. */
+    void checkSession(Request request, ConcordatDataSource source) {
+        if (inheritsSession) {
+            throw request.refuse(
+                    "an earlier call has changed the database session in a way that cannot be restored, such"
+                            + " as a MySQL variable or a setting with a computed name, and this call would inherit that."
+                            + " Pass such values as parameters of your statements");
+        }
+        if (!isFirstCall() && source.mayChangeSessionAtCheckout()) {
+            throw request.refuse(
+                    Holds.cannotHold("its pool has a hook that may prepare the session for each request, and that"
+                            + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
+                            + " DelegatingDataSource. If it treats all requests alike, call withPlainPool(true), or in Spring set"
+                            + " concordat.data-sources.BEAN.plain-pool=true"));
+        }
+    }
+
+    /** Precedes each statement of the application, and the savepoint of its local transaction. */
+    void beforeStatement(Database database, SqlText text) throws SQLException {
+        wrote |= text.has(SqlText.Trait.WRITE);
+        if (!database.canRestore(text)) {
+            cannotRestoreSession();
+        }
+        if (hasStatement) {
+            return;
+        }
+
+        hasStatement = true;
+        if (!isFirstCall()) {
+            // The probe asks about the next savepoint, so it comes first.
+            writeProbe = wrote ? null : database.watchWrites();
+            database.setSavepoint(savepoint(step));
+            laterSteps.add(step);
+            database.callDepth = laterSteps.size();
+        } else {
+            writeProbe = database::hasWritten;
+        }
+    }
+
+    /** A failed statement may have taken locks, and PostgreSQL may answer no question after it. */
+    void statementFailed() {
+        wrote = true;
+    }
+
+    void cannotRestoreSession() {
+        leavesSession = true;
+    }
+
+    boolean callHasWritten() throws SQLException {
+        return wrote || (writeProbe != null && writeProbe.call());
+    }
+
+    /** Undoes all but the first steps. Returns false if the branch began later, so that nothing of it is left. */
+    boolean rewind(Database database, int steps) throws SQLException {
+        if (firstStep >= steps) {
+            return false;
+        }
+
+        List<Integer> undone =
+                laterSteps.stream().filter(later -> later >= steps).toList();
+        if (!undone.isEmpty()) {
+            database.rollbackTo(savepoint(undone.get(0)));
+            database.releaseSavepoint(savepoint(undone.get(0)));
+            laterSteps.removeAll(undone);
+            database.callDepth = laterSteps.size();
+        }
+        return true;
+    }
+
+    private static String savepoint(int step) {
+        return "concordat_call_" + step;
+    }
+
+    void freePlace() {
+        place.release();
+    }
+}

@@ -1,0 +1,241 @@
+package io.github.concordattx;
+
+import java.util.ArrayList;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.Future;
+
+/**
+ * The open branches of one run in one service, between its calls. Each call is a {@link Request} of its own, which takes
+ * over the connections and gives them back. So a handler's context and JDBC objects end with its call.
+ *
+ * <p>A service cannot know whether its response has arrived. So each call that may count is a step with its own ticket,
+ * and the next request's ticket says up to which step the work counts (H3).
+ */
+final class Hold {
+    private static final int MAX_STEPS = 256;
+    private static final long CHECK_INTERVAL = 1000;
+
+    /** The request has the step's callbacks, and the holds that it began elsewhere. */
+    private record Step(Ticket ticket, Request request) {}
+
+    final Holds owner;
+    private final String run;
+    private final long deadline;
+
+    // Guarded by this. No method has the monitor while it uses a connection.
+    private final List<Step> steps = new ArrayList<>();
+    private final Set<Ticket> issued = new HashSet<>();
+    private List<Branch> branches = List.of();
+    private Request active;
+    private boolean checking;
+    private boolean ended;
+    private Future<?> nextCheck;
+
+    Hold(Holds owner, Terms terms) {
+        this.owner = owner;
+        run = terms.name();
+        deadline = Timers.now() + terms.timeout();
+    }
+
+    /** Returns the time until the timeout of its first call, at least 1 ms. */
+    long timeLeft() {
+        return Math.max(1, deadline - Timers.now());
+    }
+
+    synchronized boolean hasIssued(Terms terms, Ticket ticket) {
+        return run.equals(terms.name()) && issued.contains(ticket);
+    }
+
+    /** Returns the number of steps, which is also the index of the one that is running. */
+    synchronized int stepCount() {
+        return steps.size();
+    }
+
+    /** Starts the first call. */
+    synchronized void begin(Request request) {
+        active = request;
+        request.hold = this;
+        scheduleCheck();
+    }
+
+    /** Gives a later request the branches as they were at its ticket's step. Throws if the request has a failure then. */
+    void resume(Request request, Ticket ticket) {
+        List<Branch> held;
+        List<Step> forgotten;
+        int counting;
+        synchronized (this) {
+            awaitTurn(request);
+            active = request;
+            request.hold = this;
+
+            counting = steps.stream().map(Step::ticket).toList().indexOf(ticket) + 1;
+            if (counting == 0) {
+                throw request.fail(Failure.lostHold(
+                        "the call that this one follows was undone, perhaps because a proxy repeated a request", null));
+            }
+            forgotten = removeSteps(counting);
+            held = branches;
+        }
+
+        forget(forgotten);
+        for (Branch branch : held) {
+            request.adopt(branch.handOver(request)).rewind(counting);
+        }
+        request.check();
+    }
+
+    private synchronized void awaitTurn(Request request) {
+        try {
+            while (!ended && (active != null || checking)) {
+                request.check();
+                wait(request.timeLeft());
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw request.fail(Failure.lostHold("the request was interrupted", e));
+        }
+
+        if (ended) {
+            throw request.fail(lost());
+        }
+    }
+
+    static Failure lost() {
+        return Failure.lostHold("it has ended by a rollback, its timeout or a broken connection", null);
+    }
+
+    /** Ends a call whose work may count. Returns its ticket, or null if there is nothing to hold. */
+    Ticket keep(Request request) {
+        List<Branch> open = request.branches().stream().filter(Branch::park).toList();
+
+        Ticket ticket = null;
+        synchronized (this) {
+            if (steps.size() == MAX_STEPS) {
+                throw request.refuse("a transaction can call one service at most " + MAX_STEPS + " times");
+            }
+
+            boolean hasSomethingToHold = !open.isEmpty()
+                    || !steps.isEmpty()
+                    || !request.tickets.begun().isEmpty();
+            if (hasSomethingToHold && !ended) {
+                ticket = owner.newTicket();
+                issued.add(ticket);
+                steps.add(new Step(ticket, request));
+            }
+        }
+        leave(open);
+        return ticket;
+    }
+
+    /** Ends a call that has failed. The earlier ones stay. */
+    void undo(Request request) {
+        request.branches().forEach(branch -> branch.rewind(stepCount()));
+        List<Branch> open = request.branches().stream().filter(Branch::park).toList();
+
+        // The next call may begin the same holds again, so these must be gone before it can enter.
+        request.dropHolds();
+        request.complete(Outcome.ABORT);
+        leave(open);
+    }
+
+    private void leave(List<Branch> open) {
+        boolean isEmpty;
+        synchronized (this) {
+            branches = open;
+            active = null;
+            isEmpty = steps.isEmpty();
+            notifyAll();
+        }
+
+        if (isEmpty) {
+            drop();
+        }
+    }
+
+    /** Makes a request responsible for all steps. From now on a drop undoes nothing: after the prepare, only the log may. */
+    synchronized void passToPrepare(Request request) {
+        if (ended) {
+            throw request.fail(lost());
+        }
+
+        for (Step step : removeSteps(0)) {
+            request.effects.takeCallbacksOf(step.request.effects);
+            request.tickets.addBegun(step.request.tickets.takeOpenHolds());
+        }
+        ended = true;
+        active = null;
+    }
+
+    /** Rolls back whatever the hold still has, and frees its places. Any thread may call it, also repeatedly. */
+    void drop() {
+        Request running;
+        List<Branch> held;
+        List<Step> forgotten;
+        synchronized (this) {
+            ended = true;
+            running = active;
+            held = branches;
+            forgotten = removeSteps(0);
+            if (nextCheck != null) {
+                nextCheck.cancel(false);
+            }
+            notifyAll();
+        }
+
+        if (running != null) {
+            running.checkTimeoutOf(deadline);
+            running.fail(lost());
+            running.branches().forEach(Branch::rollback);
+        }
+        held.forEach(Branch::rollback);
+        forget(forgotten);
+        owner.remove(this);
+    }
+
+    private synchronized List<Step> removeSteps(int first) {
+        List<Step> later = steps.subList(first, steps.size());
+        List<Step> removed = List.copyOf(later);
+        later.clear();
+        return removed;
+    }
+
+    private static void forget(List<Step> forgotten) {
+        if (forgotten.isEmpty()) {
+            return;
+        }
+
+        List<RemoteHold> begun = forgotten.stream()
+                .flatMap(step -> step.request.tickets.takeOpenHolds().stream())
+                .toList();
+        RemoteHold.dropAll(forgotten.get(0).request, begun);
+        forgotten.forEach(step -> step.request.complete(Outcome.ABORT));
+    }
+
+    private synchronized void scheduleCheck() {
+        if (!ended) {
+            nextCheck = Timers.after(Math.min(CHECK_INTERVAL, timeLeft()), this::check);
+        }
+    }
+
+    /** An agent ends the session of a hold that its caller has lost. Only this check then returns its place to the pool. */
+    private void check() {
+        List<Branch> idle;
+        synchronized (this) {
+            checking = active == null && !ended;
+            idle = checking ? branches : List.of();
+        }
+
+        boolean isOver = Timers.now() >= deadline || !idle.stream().allMatch(Branch::isAlive);
+        if (isOver) {
+            drop();
+        }
+
+        synchronized (this) {
+            checking = false;
+            notifyAll();
+            scheduleCheck();
+        }
+    }
+}

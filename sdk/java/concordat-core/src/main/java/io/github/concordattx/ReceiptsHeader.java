@@ -1,0 +1,88 @@
+package io.github.concordattx;
+
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.stream.Collectors;
+
+/**
+ * The header of a response, without its signature.
+ *
+ * @param value the part before the parameters, such as "none" or "failed conflict"
+ * @param reads the participants where a protected read has ended
+ * @param participant where a failure happened, or ""
+ * @param readOnly whether the tickets stand for no write
+ */
+record ReceiptsHeader(String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
+    static final String NONE = "none";
+    static final String BUSY = "busy";
+    static final String ELSEWHERE = "elsewhere ";
+    static final String REFUSED = "refused";
+
+    /** Stands for a header that is absent, repeated or not signed for this call. */
+    static final ReceiptsHeader MISSING = of("");
+    /** Stands for a signed header whose parameters cannot be read. */
+    static final ReceiptsHeader MALFORMED = of("malformed");
+
+    static ReceiptsHeader of(String value) {
+        return new ReceiptsHeader(value, List.of(), "", List.of(), false);
+    }
+
+    static String valueOf(List<Receipt> receipts) {
+        return receipts.isEmpty()
+                ? NONE
+                : receipts.size() + " "
+                        + receipts.stream().map(Receipt::toString).collect(Collectors.joining(" "));
+    }
+
+    static ReceiptsHeader parse(String text) {
+        String value = text.split(";", 2)[0];
+        try {
+            Map<String, String> parameters = SignedHeader.parameters(text);
+            String participant = parameters.getOrDefault("participant", "");
+            return new ReceiptsHeader(
+                    value,
+                    parseParticipants(parameters.getOrDefault("read", "")),
+                    Receipt.isParticipant(participant) ? participant : "",
+                    Ticket.parseAll(parameters.getOrDefault("hold", "")),
+                    parameters.containsKey("read-only"));
+        } catch (IllegalArgumentException e) {
+            return of(value).isFailure() ? of(value) : MALFORMED;
+        }
+    }
+
+    static List<String> parseParticipants(String text) {
+        List<String> names = text.isEmpty() ? List.of() : List.of(text.split("\\+", -1));
+        if (names.size() > SignedHeader.MAX_LIST || !names.stream().allMatch(Receipt::isParticipant)) {
+            throw new IllegalArgumentException("malformed list of participants: " + text);
+        }
+        return names;
+    }
+
+    boolean isFailure() {
+        return value.equals("failed") || value.startsWith("failed ");
+    }
+
+    /** Returns the receipts, or nothing unless the value is a complete list for this run. */
+    Optional<List<Receipt>> receipts(Terms run) {
+        List<Receipt> receipts = Arrays.stream(value.split(" ", -1))
+                .map(Receipt::parse)
+                .filter(receipt -> receipt != null
+                        && receipt.id().equals(run.id())
+                        && receipt.run().equals(run.run()))
+                .toList();
+        boolean complete =
+                receipts.size() <= Request.MAX_RECEIPTS && valueOf(receipts).equals(value);
+        return complete ? Optional.of(receipts) : Optional.empty();
+    }
+
+    @Override
+    public String toString() {
+        return value
+                + (reads.isEmpty() ? "" : ";read=" + String.join("+", reads))
+                + (participant.isEmpty() ? "" : ";participant=" + participant)
+                + (tickets.isEmpty() ? "" : ";hold=" + Ticket.join(tickets))
+                + (readOnly && !tickets.isEmpty() ? ";read-only" : "");
+    }
+}

@@ -1,0 +1,293 @@
+package io.github.concordattx;
+
+import java.time.Duration;
+import java.util.List;
+import java.util.Objects;
+import java.util.Optional;
+
+/**
+ * An application that joins the transactions of its callers. Create one for each server, and give it to {@link
+ * io.github.concordattx.servlet.ConcordatFilter}; the Spring Boot starter does both.
+ *
+ * <p>The adapter of another server calls {@link #endHold} before authentication, and {@link #join} after it.
+ */
+public final class Service {
+    private final SigningKeys keys;
+    private final Tracing tracing;
+    private final Holds holds;
+
+    private Service(Builder builder) {
+        keys = builder.keys != null ? builder.keys : SigningKeys.fromEnvironment();
+        tracing = builder.tracing;
+        holds = new Holds(builder.name, builder.maxHolds, builder.threads);
+    }
+
+    public static Builder builder() {
+        return new Builder();
+    }
+
+    /** The library has answered a request itself, and the handler must not run. */
+    @SuppressWarnings("serial")
+    public static final class Answered extends Exception {
+        private final transient IncomingRequest.Reply reply;
+
+        private Answered(IncomingRequest.Reply reply) {
+            super(reply.text(), null, false, false);
+            this.reply = reply;
+        }
+
+        /**
+         * Returns the response. With status 421 or 429, first read the request's body: a client that is still sending
+         * could otherwise miss the response, which tells it to send the request again.
+         */
+        public IncomingRequest.Reply reply() {
+            return reply;
+        }
+    }
+
+    /**
+     * Verifies a request's transaction, and joins it. This may wait for an earlier call of the same transaction.
+     *
+     * @param method the HTTP method, in upper case
+     * @return null if the request has no transaction. Run its handler through {@link Concordat#local}
+     */
+    public IncomingRequest join(Route route, String method, Transport.Headers headers) throws Answered {
+        if (headers.values(OutgoingCall.TRANSACTION).isEmpty()) {
+            if (route.incoming() == Route.Incoming.REQUIRE) {
+                String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
+                        + " client that sends the header " + OutgoingCall.TRANSACTION;
+                throw new Answered(new IncomingRequest.Reply(null, 400, advice));
+            }
+            return null;
+        }
+
+        endHold(method, headers);
+        if (route.incoming() == Route.Incoming.REFUSE) {
+            throw refuse("this route refuses all transactions. Call it outside the transaction, or as local work");
+        }
+
+        Arrival arrival = new Arrival(verify(headers), route, method, headers);
+        Optional<String> obstacle = FrameworkHooks.obstacleToRun();
+        if (obstacle.isPresent()) {
+            throw fail(arrival.header, Failure.rollbackOnly(obstacle.get(), null));
+        }
+
+        Holding holding = holding(arrival.header);
+        if (holding == Holding.ON) {
+            return ownTicket(arrival.header) == null ? beginHold(arrival) : resumeHold(arrival);
+        }
+        if (!holds.tryEnterWithoutHold()) {
+            throw busy(arrival.header);
+        }
+        return accept(arrival, arrival.terms(), new Tickets(holding));
+    }
+
+    /**
+     * Answers the request with which a caller prepares or rolls back a held transaction, and does nothing for any other.
+     * Its signature authorizes it. It is an OPTIONS request, which security and CORS middleware often reject.
+     */
+    public void endHold(String method, Transport.Headers headers) throws Answered {
+        if (headers.values(OutgoingCall.TRANSACTION).stream().noneMatch(value -> value.contains(";end="))) {
+            return;
+        }
+
+        SignedHeader header = verify(headers);
+        if (!method.equals("OPTIONS")) {
+            throw refuse("only an OPTIONS request can end a held transaction");
+        }
+
+        if (header.end() == SignedHeader.End.PREPARE) {
+            throw new Answered(resumeHold(new Arrival(header, Route.DEFAULT, method, headers))
+                    .prepareHold());
+        }
+        findHold(header).ifPresent(Hold::drop);
+        throw answer(header, ReceiptsHeader.NONE, 200, "rolled back");
+    }
+
+    /** A request whose header is verified. */
+    private record Arrival(SignedHeader header, Route route, String method, Transport.Headers headers) {
+        Terms terms() {
+            return header.terms().limit(route.maxTimeout().toMillis());
+        }
+    }
+
+    private SignedHeader verify(Transport.Headers headers) throws Answered {
+        try {
+            return SignedHeader.verify(
+                    String.join(",", headers.values(OutgoingCall.TRANSACTION)), keys, System.currentTimeMillis());
+        } catch (IllegalArgumentException e) {
+            throw refuse(e.getMessage());
+        }
+    }
+
+    private Holding holding(SignedHeader header) {
+        if (header.tickets() == null) {
+            return Holding.NOT_ASKED;
+        }
+        if (holds.areTurnedOff()) {
+            return Holding.TURNED_OFF;
+        }
+        return header.tickets().contains(new Ticket(holds.name, Ticket.BUSY)) ? Holding.CALL_BACK : Holding.ON;
+    }
+
+    private Ticket ownTicket(SignedHeader header) {
+        return header.tickets().stream()
+                .filter(ticket -> ticket.service().equals(holds.name))
+                .findAny()
+                .orElse(null);
+    }
+
+    private IncomingRequest beginHold(Arrival arrival) throws Answered {
+        Optional<String> obstacle = holds.obstacle();
+        if (obstacle.isPresent()) {
+            throw fail(arrival.header, Failure.rollbackOnly(Holds.cannotHold(obstacle.get()), null));
+        }
+
+        Hold hold = holds.tryOpen(arrival.terms());
+        if (hold == null) {
+            throw busy(arrival.header);
+        }
+
+        IncomingRequest incoming = acceptInto(hold, arrival);
+        hold.begin(incoming.request);
+        return incoming;
+    }
+
+    private IncomingRequest resumeHold(Arrival arrival) throws Answered {
+        // A new branch in place of a lost one would let the run commit without the work of the earlier calls.
+        Hold hold = findHold(arrival.header).orElseThrow(() -> fail(arrival.header, Hold.lost()));
+
+        IncomingRequest incoming = acceptInto(hold, arrival);
+        try {
+            hold.resume(incoming.request, ownTicket(arrival.header));
+            return incoming;
+        } catch (ConcordatException e) {
+            throw new Answered(incoming.finish(0));
+        }
+    }
+
+    private Optional<Hold> findHold(SignedHeader header) throws Answered {
+        Ticket ticket = ownTicket(header);
+        if (ticket != null && ticket.namesStep() && !ticket.isFrom(holds.holder)) {
+            throw answer(
+                    header, ReceiptsHeader.ELSEWHERE + holds.holder, 421, "another replica holds this transaction");
+        }
+        return holds.find(header.terms(), ticket);
+    }
+
+    private IncomingRequest acceptInto(Hold hold, Arrival arrival) {
+        return accept(
+                arrival, arrival.terms().limit(hold.timeLeft()), new Tickets(arrival.header.tickets(), holds.name));
+    }
+
+    private IncomingRequest accept(Arrival arrival, Terms terms, Tickets tickets) {
+        Trace trace = Trace.start(tracing, "concordat.request", arrival.headers);
+        trace.span().attribute("concordat.id", terms.id());
+
+        Request request = new Request(Request.Role.SERVICE, terms, keys, arrival.route.isolation(), tickets, trace);
+        return new IncomingRequest(request, arrival.header, arrival.route.expectsWork(arrival.method), holds);
+    }
+
+    private static Answered refuse(String reason) {
+        return new Answered(
+                new IncomingRequest.Reply(ReceiptsHeader.REFUSED, 403, "the transaction is refused: " + reason));
+    }
+
+    private static Answered busy(SignedHeader header) {
+        return answer(
+                header, ReceiptsHeader.BUSY, 429, "this replica has no thread for another transaction, or is stopping");
+    }
+
+    private static Answered fail(SignedHeader header, Failure failure) {
+        return answer(header, failure.header(List.of()).toString(), failure.status(), failure.message());
+    }
+
+    private static Answered answer(SignedHeader header, String value, int status, String text) {
+        return new Answered(new IncomingRequest.Reply(header.signResponse(value), status, text));
+    }
+
+    /**
+     * Begins a graceful stop: takes no new holds, and waits for at most this long until the open ones have ended. Call
+     * it while the server still accepts requests, because their callers must reach them.
+     */
+    public void drain(Duration limit) {
+        holds.setStopping(true);
+        holds.awaitEnd(limit.toMillis());
+    }
+
+    /**
+     * Ends a graceful stop: rolls back the remaining holds, and waits until all after-commit callbacks have run or were
+     * dropped. Call it after the last request and before the pools close. An interrupt ends the waiting.
+     */
+    public void stop() {
+        holds.dropAll();
+        OutcomeWatcher.awaitAll();
+        holds.setStopping(false); // The server may start again, as after a checkpoint of the JVM.
+    }
+
+    /** Configures a service. */
+    public static final class Builder {
+        private SigningKeys keys;
+        private Tracing tracing = Tracing.detect();
+        private String name;
+        private Integer maxHolds;
+        private int threads = 200;
+
+        private Builder() {}
+
+        /** Sets the keys that the service shares with its callers. The default is {@link SigningKeys#fromEnvironment}. */
+        public Builder signingKeys(SigningKeys value) {
+            keys = value;
+            return this;
+        }
+
+        /**
+         * Sets the name, which a service needs to {@link Transaction#hold hold}. It must be the same in all replicas, and
+         * differ from that of every other service.
+         *
+         * @param value 1 to 64 of {@code [A-Za-z0-9._-]}, or null for none
+         */
+        public Builder name(String value) {
+            if (value != null && !value.matches(Ticket.NAME)) {
+                throw new IllegalArgumentException(
+                        "a service name must be 1 to 64 of [A-Za-z0-9._-], not \"" + value + "\"");
+            }
+            name = value;
+            return this;
+        }
+
+        /**
+         * Limits the connections of each pool that are held between calls; 0 turns holding off. The default is three
+         * quarters of the pool's size, or 8 if that is unlimited or unknown.
+         */
+        public Builder maxHolds(int limit) {
+            if (limit < 0) {
+                throw new IllegalArgumentException("maxHolds must be at least 0, not " + limit);
+            }
+            maxHolds = limit;
+            return this;
+        }
+
+        /**
+         * Tells how many requests the server can run at once, so that each hold keeps a thread for its next call. The
+         * default is 200, as in Tomcat. With virtual threads, pass {@link Integer#MAX_VALUE}.
+         */
+        public Builder threads(int count) {
+            if (count < 1) {
+                throw new IllegalArgumentException("threads must be at least 1, not " + count);
+            }
+            threads = count;
+            return this;
+        }
+
+        /** Sets where spans go. The default is {@link Tracing#detect}. */
+        public Builder tracing(Tracing value) {
+            tracing = Objects.requireNonNull(value, "tracing");
+            return this;
+        }
+
+        public Service build() {
+            return new Service(this);
+        }
+    }
+}

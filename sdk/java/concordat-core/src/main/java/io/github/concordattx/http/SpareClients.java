@@ -1,0 +1,43 @@
+package io.github.concordattx.http;
+
+import io.github.concordattx.Transport;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.ThreadLocalRandom;
+import java.util.concurrent.TimeUnit;
+import java.util.function.Supplier;
+
+/**
+ * Gives the adapter of a {@code java.net.http} client {@link Transport.Message#newConnection new connections}. That
+ * client allows no {@code Connection: close}, so only another client opens another connection. Each has a thread until
+ * it is garbage-collected, so this class creates at most 32 a second.
+ *
+ * @param <T> the client, or what wraps it
+ */
+public final class SpareClients<T> {
+    private static final int LIMIT = 32;
+
+    private final Supplier<T> factory;
+    private final List<T> recent = new ArrayList<>();
+
+    public SpareClients(Supplier<T> factory) {
+        this.factory = factory;
+    }
+
+    /** Returns a new client, or else a random one of the last second. */
+    public synchronized T next() {
+        if (recent.size() == LIMIT) {
+            return recent.get(ThreadLocalRandom.current().nextInt(LIMIT));
+        }
+
+        T client = factory.get();
+        recent.add(client);
+        CompletableFuture.delayedExecutor(1, TimeUnit.SECONDS, Runnable::run).execute(() -> forget(client));
+        return client;
+    }
+
+    private synchronized void forget(T client) {
+        recent.remove(client);
+    }
+}

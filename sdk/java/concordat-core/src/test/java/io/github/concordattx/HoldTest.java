@@ -1,0 +1,103 @@
+package io.github.concordattx;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.time.Duration;
+import java.util.ArrayList;
+import java.util.List;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.Test;
+
+/** What the black-box suite cannot set up: special pools, JDBC objects that outlive a call, and two services in a JVM. */
+class HoldTest {
+    private final FakePostgres database = new FakePostgres();
+    private final DataSource source = new ConcordatDataSource(database.pool).withPlainPool(true);
+    private final Service service = orders().build();
+    private List<Ticket> tickets = List.of();
+
+    private static Service.Builder orders() {
+        return Service.builder().signingKeys(Fixtures.KEYS).name("orders");
+    }
+
+    private IncomingRequest.Reply call(Service callee, Action<Exception> handler) throws Exception {
+        try {
+            IncomingRequest request = callee.join(Route.DEFAULT, "GET", Fixtures.headers(tickets));
+            request.run(handler);
+            IncomingRequest.Reply reply = request.finish(200);
+            tickets = ReceiptsHeader.parse(reply.receipts()).tickets();
+            return reply;
+        } catch (Service.Answered answered) {
+            return answered.reply();
+        }
+    }
+
+    private static void update(DataSource pool) throws SQLException {
+        try (Connection connection = pool.getConnection();
+                Statement statement = connection.createStatement()) {
+            statement.execute("UPDATE 1");
+        }
+    }
+
+    @AfterEach
+    void aStopReturnsTheConnections() {
+        service.stop();
+        assertThat(database.inUse).hasValue(0);
+    }
+
+    @Test
+    void whatAHandlerHasKeptCannotReachTheHold() throws Exception {
+        List<Statement> kept = new ArrayList<>();
+        call(service, () -> {
+            update(source);
+            kept.add(source.getConnection().createStatement());
+        });
+        database.trips.clear();
+
+        assertThatThrownBy(() -> kept.get(0).execute("UPDATE 2")).hasMessageContaining("has ended");
+        kept.get(0).getConnection().rollback();
+        call(
+                service,
+                () -> assertThatThrownBy(() -> kept.get(0).execute("UPDATE 2"))
+                        .hasMessageContaining("another transaction"));
+        assertThat(database.trips).isEmpty();
+    }
+
+    @Test
+    void aServiceWithTheSameNameInTheSameProcessDoesNotJoin() throws Exception {
+        call(service, () -> update(source));
+        assertThat(call(orders().build(), () -> {}).status()).isEqualTo(421);
+    }
+
+    @Test
+    void aSingleThreadCannotHold() throws Exception {
+        assertThat(call(orders().threads(1).build(), () -> {}).text()).contains("cannot hold", "threads");
+    }
+
+    @Test
+    void aDrainingServiceServesItsHoldsAndTakesNoNewOnes() throws Exception {
+        call(service, () -> update(source));
+        service.drain(Duration.ZERO);
+        assertThat(call(service, () -> update(source)).status()).isEqualTo(200);
+
+        tickets = List.of();
+        assertThat(call(service, () -> {}).receipts()).startsWith("busy;");
+    }
+
+    @Test
+    void aConnectionWithATenantFromBeforeTheRequestCannotHold() throws Exception {
+        try (Connection connection = source.getConnection()) {
+            connection.createStatement().execute("SET app.tenant = 'ann'");
+            assertThat(call(
+                                    service,
+                                    () -> assertThatThrownBy(connection::createStatement)
+                                            .isInstanceOf(SQLException.class))
+                            .text())
+                    .contains("cannot hold", "session");
+        }
+    }
+}
