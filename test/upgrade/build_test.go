@@ -4,7 +4,6 @@ package upgrade
 
 import (
 	"fmt"
-	"os"
 	"os/exec"
 	"path/filepath"
 	"strings"
@@ -12,7 +11,6 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/test/support/overlay"
-	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 const root = "../.."
@@ -21,21 +19,6 @@ const root = "../.."
 type release struct {
 	binary     string
 	maxVersion uint32
-}
-
-// buildCommit builds a commit from the repository's history. It skips the test if the history is incomplete and
-// lacks the commit.
-func buildCommit(t *testing.T, commit string) (binary string) {
-	if _, err := os.Stat(root + "/.git"); err != nil {
-		skip.IfMissing(t, &skip.Missing{What: "commit " + commit, Advice: "run it in a clone of the repository"})
-	}
-	if exec.Command("git", "cat-file", "-e", commit).Run() != nil && run(t, root, "git", "rev-parse", "--is-shallow-repository") == "true" {
-		skip.IfMissing(t, &skip.Missing{What: "commit " + commit, Advice: "git fetch --unshallow"})
-	}
-	dir := t.TempDir()
-	run(t, root, "git", "archive", "-o", filepath.Join(dir, "source.tar"), commit)
-	run(t, dir, "tar", "-xf", "source.tar")
-	return build(t, dir)
 }
 
 // buildNextVersion builds this tree with one more cluster version. In it, the leader logs a new command every

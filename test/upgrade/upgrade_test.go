@@ -1,6 +1,6 @@
 //go:build soak
 
-// Package upgrade replaces the program of a running cluster under load, one process at a time. It builds three
+// Package upgrade replaces the program of a running cluster under load, one process at a time. It builds two
 // releases, so it runs only with the build tag soak (make soak PARTS=upgrade).
 package upgrade
 
@@ -19,8 +19,8 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// firstCommit defines cluster version 1. Until the first release, it moves whenever a format changes.
-const firstCommit = "3eb53497f93b2a2549de429443c44251ba630912"
+// releasedVersion is the highest cluster version of the latest release.
+const releasedVersion = 1
 
 func TestMain(m *testing.M) { os.Exit(cluster.Main(m, cluster.Build())) }
 
@@ -29,9 +29,14 @@ func thisTree(t *testing.T) release {
 	return release{cluster.Program("concordat"), fsm.MaxVersion}
 }
 
-func TestUpgradeFromFirstCommit(t *testing.T) {
+// PREVIOUS_RELEASE is the absolute path of the latest release's program. Without it, this tests a rolling restart.
+func TestRollingUpgrade(t *testing.T) {
 	newer := thisTree(t)
-	older := release{buildCommit(t, firstCommit), 1}
+	older := newer
+	if program := os.Getenv("PREVIOUS_RELEASE"); program != "" {
+		older = release{program, releasedVersion}
+	}
+
 	r := startRollout(t, older)
 	r.upgradeAndDowngrade(older, newer)
 	r.roll(newer, r.Processes()...)
