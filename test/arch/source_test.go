@@ -273,7 +273,7 @@ func TestDocsNameWhatExists(t *testing.T) {
 		}
 		return slices.DeleteFunc(names, func(name string) bool { return exists[name] })
 	}
-	for _, document := range []string{"design/architecture.md", "reference/glossary.md", "design/protocol.md", "design/testing.md", "CONTRIBUTING.md"} {
+	for _, document := range []string{"design/architecture.md", "design/terms.md", "design/protocol.md", "design/testing.md", "CONTRIBUTING.md"} {
 		text, err := os.ReadFile(root + "/docs/" + document)
 		if err != nil {
 			t.Fatal(err)
