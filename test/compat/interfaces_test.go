@@ -1,0 +1,156 @@
+package compat
+
+import (
+	"encoding/json"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"google.golang.org/protobuf/reflect/protodesc"
+	"google.golang.org/protobuf/reflect/protoreflect"
+	"google.golang.org/protobuf/reflect/protoregistry"
+	"google.golang.org/protobuf/types/descriptorpb"
+
+	_ "github.com/concordat-tx/concordat/rpc/pb" // registers the protos
+)
+
+// An interface is described by facts, one on each line, such as the number and type of a field.
+// A later version may add facts, but must keep all that were released.
+func keepsFacts(t *testing.T, name string, facts []string) {
+	t.Helper()
+	slices.Sort(facts)
+	create := func() []byte { return []byte(strings.Join(facts, "\n") + "\n") }
+
+	eachRelease(t, name, create, func(t *testing.T, fixture []byte) {
+		for _, fact := range lost(lines(fixture), facts) {
+			t.Errorf("this was released, and is now changed or gone: %s", fact)
+		}
+	})
+}
+
+func lost(released, current []string) []string {
+	return slices.DeleteFunc(slices.Clone(released), func(fact string) bool { return slices.Contains(current, fact) })
+}
+
+func lines(text []byte) []string { return strings.Split(strings.TrimSpace(string(text)), "\n") }
+
+func TestGRPC(t *testing.T) {
+	var facts []string
+	protoregistry.GlobalFiles.RangeFilesByPackage("concordat.v1", func(descriptor protoreflect.FileDescriptor) bool {
+		file := protodesc.ToFileDescriptorProto(descriptor)
+		facts = append(facts, typeFacts("", file.GetMessageType(), file.GetEnumType())...)
+
+		stream := map[bool]string{true: "stream "}
+		for _, service := range file.GetService() {
+			for _, m := range service.GetMethod() {
+				facts = append(facts, fmt.Sprintf("rpc %s.%s(%s%s) returns (%s%s)", service.GetName(), m.GetName(),
+					stream[m.GetClientStreaming()], m.GetInputType(), stream[m.GetServerStreaming()], m.GetOutputType()))
+			}
+		}
+		return true
+	})
+	keepsFacts(t, "grpc.txt", facts)
+}
+
+func typeFacts(scope string, messages []*descriptorpb.DescriptorProto, enums []*descriptorpb.EnumDescriptorProto) (facts []string) {
+	for _, message := range messages {
+		name := scope + message.GetName() + "."
+		for _, f := range message.GetField() {
+			fact := fmt.Sprintf("field %s%s = %d: %s %s%s", name, f.GetName(), f.GetNumber(), f.GetLabel(), f.GetType(), f.GetTypeName())
+			if f.OneofIndex != nil {
+				fact += " in " + message.GetOneofDecl()[f.GetOneofIndex()].GetName()
+			}
+			facts = append(facts, fact)
+		}
+		facts = append(facts, typeFacts(name, message.GetNestedType(), message.GetEnumType())...)
+	}
+
+	for _, enum := range enums {
+		for _, value := range enum.GetValue() {
+			facts = append(facts, fmt.Sprintf("value %s%s.%s = %d", scope, enum.GetName(), value.GetName(), value.GetNumber()))
+		}
+	}
+	return facts
+}
+
+// test/http checks that the nodes behave as this OpenAPI document says.
+func TestHTTP(t *testing.T) {
+	keepsFacts(t, "http.txt", openAPIFacts("", decode(t, read(t, root+"node/internal/gateway/openapi.json"))))
+}
+
+func decode(t *testing.T, text []byte) (document map[string]any) {
+	t.Helper()
+	must(t, json.Unmarshal(text, &document))
+	return document
+}
+
+// openAPIFacts lists each value of a document with its path, apart from the prose.
+func openAPIFacts(path string, value any) (facts []string) {
+	switch value := value.(type) {
+	case map[string]any:
+		for key, child := range value {
+			isProperty := strings.HasSuffix(path, "properties ")
+			isProse := slices.Contains([]string{"description", "summary", "title", "example", "examples", "tags"}, key)
+			if isProperty || !isProse {
+				facts = append(facts, openAPIFacts(path+key+" ", child)...)
+			}
+		}
+	case []any:
+		// One more required field would break old clients, so that list is a single fact.
+		if strings.HasSuffix(path, "required ") {
+			return []string{fmt.Sprint(path, value)}
+		}
+		for _, child := range value {
+			childPath := path
+			if parameter, _ := child.(map[string]any); parameter["name"] != nil {
+				childPath += fmt.Sprint(parameter["name"], " ")
+			}
+			facts = append(facts, openAPIFacts(childPath, child)...)
+		}
+	default:
+		facts = []string{fmt.Sprint(path, value)}
+	}
+	return facts
+}
+
+func TestBreakingChangesAreFound(t *testing.T) {
+	const released = `{"description": "old", "required": ["id"], "properties": {"id": {"type": "string"}, "summary": {"enum": ["A", "B"]}}}`
+	facts := func(text string) []string { return openAPIFacts("", decode(t, []byte(text))) }
+
+	for _, change := range []struct {
+		from, to string
+		breaks   bool
+	}{
+		{`"old"`, `"reworded"`, false},
+		{`"B"`, `"B", "C"`, false},
+		{`"A", `, ``, true},
+		{`"string"`, `"integer"`, true},
+		{`"summary"`, `"renamed"`, true},
+		{`["id"]`, `["id", "summary"]`, true},
+	} {
+		found := lost(facts(released), facts(strings.Replace(released, change.from, change.to, 1)))
+		if (len(found) > 0) != change.breaks {
+			t.Errorf("%+v: found %q", change, found)
+		}
+	}
+}
+
+// The unit tests of all four libraries run these vectors, so keeping them keeps the headers compatible.
+func TestHeaders(t *testing.T) {
+	var facts []string
+	for section, content := range decode(t, read(t, root+"sdk/testdata/headers.json")) {
+		vectors, _ := content.([]any)
+		for _, vector := range vectors {
+			text, err := json.Marshal(vector)
+			must(t, err)
+			facts = append(facts, section+" "+string(text))
+		}
+	}
+	keepsFacts(t, "headers.txt", facts)
+}
+
+// test/arch checks that api.txt lists the public Go packages as they are.
+func TestGoAPI(t *testing.T) {
+	keepsFacts(t, "go.txt", lines(read(t, root+"test/arch/api.txt")))
+}
