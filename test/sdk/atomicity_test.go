@@ -20,9 +20,13 @@ import (
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/seed"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-var duration = flag.Duration("duration", 0, "how long TestAllOrNothing injects faults")
+var (
+	duration      = flag.Duration("duration", 0, "how long TestAllOrNothing injects faults")
+	agentsInNodes = flag.Bool("agents-in-nodes", false, "in TestAllOrNothing, run the agents in the nodes, and kill and cut off whole nodes")
+)
 
 const (
 	longestTimeout = 3 * time.Second // of a run
@@ -49,7 +53,7 @@ func TestAllOrNothing(t *testing.T) {
 	defer stop()
 
 	// Each group of faults takes turns, so two faults can overlap.
-	groups := [][]outage{b.outages(), w.outages()}
+	groups := [][]outage{slices.Concat(w.clusterOutages(), b.databaseOutages()), w.replicaOutages()}
 	begun := time.Now()
 	Concurrently(len(groups), func(g int) {
 		for round := 0; round == 0 || time.Since(begun) < *duration; round++ {
@@ -142,6 +146,7 @@ type testbed struct {
 	t       *testing.T
 	seen    tally
 	proxies unreliable
+	relays  *local.Relays // between the nodes, if they run the agents
 	// client is the usual one. mute gets no response to a Submit or a Release, so its outcomes are unknown.
 	client, mute Client
 	// databasesUp is held while a server is down, and while a process starts that would not wait for it.
@@ -161,7 +166,9 @@ func newTestbed(t *testing.T) *testbed {
 			databases = append(databases, d)
 		}
 	}
-	b := &testbed{System: Start(t, local.Config{Nodes: 3, Participants: []string{kv}}, databases...), t: t}
+
+	b := &testbed{t: t}
+	b.startCluster(databases)
 	b.proxies.seen = &b.seen
 	for _, url := range b.URLs() {
 		node := func() string { return url }
@@ -169,6 +176,33 @@ func newTestbed(t *testing.T) *testbed {
 		b.mute.Nodes = append(b.mute.Nodes, b.proxies.mute(t, b.HTTP, node))
 	}
 	return b
+}
+
+func (b *testbed) startCluster(databases []*Database) {
+	started := make(chan struct{})
+	defer close(started)
+
+	config := local.Config{Nodes: 3, Participants: []string{kv}, AgentsInNodes: *agentsInNodes}
+	if *agentsInNodes {
+		if !local.CanCutOff {
+			skip.IfMissing(b.t, skip.NeedsLinux("cutting a node off"))
+		}
+		b.relays = local.NewRelays(func() map[string]int { <-started; return b.nodePIDs() })
+		b.t.Cleanup(b.relays.Close)
+		config.Proxy = b.relays.Listen
+	}
+	b.System = Start(b.t, config, databases...)
+}
+
+func (b *testbed) nodePIDs() map[string]int {
+	if b.System == nil { // the start has failed
+		return nil
+	}
+	pids := map[string]int{}
+	for _, n := range b.Nodes {
+		pids[n.ID] = n.PID()
+	}
+	return pids
 }
 
 // outage takes a process away and brings it back.
@@ -190,21 +224,66 @@ func (b *testbed) freeze(p pausable, meanwhile func()) {
 	must(b.t, p.Resume())
 }
 
-// outages returns the faults of the leader, the agents and the database servers.
-func (b *testbed) outages() (list []outage) {
-	child := func(name string, choose func() *local.Process) {
-		list = append(list, outage{"paused: " + name, func() { b.freeze(choose(), func() {}) }}, outage{"killed: " + name, func() {
+// clusterOutages returns the faults of the nodes and the agents.
+func (w *workload) clusterOutages() (list []outage) {
+	child := func(name string, choose func() *local.Process, whileDead func()) {
+		list = append(list, outage{"paused: " + name, func() { w.freeze(choose(), func() {}) }}, outage{"killed: " + name, func() {
 			p := choose()
-			b.Kill(p)
-			time.Sleep(upTo(time.Second)) // paces: the length of the fault
-			b.Restart(p)
-			b.Reachable(len(b.Participants))
+			w.Kill(p)
+			whileDead()
+			w.Restart(p)
+			w.Reachable(len(w.Databases) + 1) // and the KV participant
 		}})
 	}
-	child("leader", func() *local.Process { return b.MustLead().Process })
-	for i := 0; i < len(b.Databases); i += 2 {
-		server := b.Databases[i].Server
-		child(fmt.Sprint("agent of ", server.Engine), func() *local.Process { return b.Participants[pick(b.Databases[i : i+2]).Participants[0]].Process })
+
+	if *agentsInNodes {
+		node := func(role string, choose func() *local.Node) {
+			name := role + " with its agents"
+			child(name, func() *local.Process { return choose().Process }, w.awaitEveryDatabase)
+
+			// The node still reaches the databases and the applications, so its agents could act on what it last knew.
+			list = append(list, outage{"cut off: " + name, func() {
+				n := choose()
+				w.relays.Cut(n.ID)
+				defer w.relays.Heal(n.ID)
+				time.Sleep(longestTimeout) // paces: the runs that the node knows must expire during the fault
+				w.awaitEveryDatabase()
+			}})
+		}
+		node("leader", w.MustLead)
+		node("follower", w.Follower)
+		return list
+	}
+
+	briefly := func() {
+		time.Sleep(upTo(time.Second)) // paces: the length of the fault
+	}
+	child("leader", func() *local.Process { return w.MustLead().Process }, briefly)
+	for pair := range slices.Chunk(w.Databases, 2) {
+		child(fmt.Sprint("agent of ", pair[0].Server.Engine), func() *local.Process { return w.Participants[pick(pair).Participants[0]].Process }, briefly)
+	}
+	return list
+}
+
+// awaitEveryDatabase waits until the agents have committed a new branch in each database. The caller does no work
+// itself, because it would commit that without an agent.
+func (w *workload) awaitEveryDatabase() {
+	for _, m := range w.members[:2] { // together they use all databases
+		for pool, d := range m.databases {
+			entry := Unique("probe")
+			eventually.True(w.t, "a transaction commits at "+d.Participants[0], func() bool {
+				write := m.next().Call(Exec(pool, "INSERT INTO ledger VALUES ('"+entry+"')"))
+				_, _ = m.next().Post(w.t.Context(), "/run", nil, Transaction(write).With("deadline", longestTimeout))
+				return len(d.Column(w.t, "SELECT entry FROM ledger WHERE entry = '"+entry+"'")) > 0
+			})
+		}
+	}
+}
+
+// databaseOutages returns the faults of the database servers.
+func (b *testbed) databaseOutages() (list []outage) {
+	for pair := range slices.Chunk(b.Databases, 2) {
+		server := pair[0].Server
 		list = append(list, outage{fmt.Sprint("paused: ", server.Engine), func() {
 			b.databasesUp.Lock()
 			defer b.databasesUp.Unlock()
@@ -320,8 +399,8 @@ func (w *workload) join(language, variant string, env ...string) {
 	w.members = append(w.members, m)
 }
 
-// outages returns the faults of the applications. Transactions in progress meet them, and new ones go to the other replica.
-func (w *workload) outages() (list []outage) {
+// replicaOutages returns the faults of the applications. Transactions in progress meet them, and new ones go to the other replica.
+func (w *workload) replicaOutages() (list []outage) {
 	for _, m := range w.members {
 		name := "replica in " + m.language
 		list = append(list, outage{"paused: " + name, func() {

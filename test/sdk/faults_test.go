@@ -135,9 +135,9 @@ var differences = []fault{
 // splits are faults that TestAllOrNothing must notice. The first is one of faults.
 var splits = []fault{
 	{name: "a response without receipts is accepted"},
-{name: "a holder keeps the steps after the ticket's", edits: before(core+"hold.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
-{name: "a failed call stays in its hold", edits: before(core+"hold.go", "for _, b := range h.branches {", "if n > 0 { h.steps = h.steps[:n]; return true }")},
-{name: "a lost hold begins anew", edits: before(core+"holder.go", "return r.Fail(holdHasEnded())", "return h.begin(r)")},
+	{name: "a holder keeps the steps after the ticket's", edits: before(core+"hold.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
+	{name: "a failed call stays in its hold", edits: before(core+"hold.go", "for _, b := range h.branches {", "if n > 0 { h.steps = h.steps[:n]; return true }")},
+	{name: "a lost hold begins anew", edits: before(core+"holder.go", "return r.Fail(holdHasEnded())", "return h.begin(r)")},
 	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.end(ctx, "ROLLBACK")`, `_ = p.end(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
 		also(clientFile, "!err.resend()"), replace(commitFile, "case !submit.sent:", "case FAULT: r.Settle(false); return result, true, err.asError(t.id, nil); case !submit.sent:")...)},
