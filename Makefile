@@ -110,7 +110,7 @@ race: ## the race detector, on the packages whose goroutines share memory
 
 test-mysql: build ## the database tests with MySQL instead of MariaDB
 	@.ci/deps test mysql
-	$(GOTEST) ./participant/mysql ./test/databases -mysql
+	$(GOTEST) ./participant/mysql ./participant/schema ./test/databases -mysql
 	cd test/sdk && $(GOTEST) . -mysql
 
 test-sdk: test-go test-java test-python test-typescript ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every variant

@@ -71,6 +71,49 @@ func TestLocalSettingsEndWithTheirSavepoint(t *testing.T) {
 	a.want(show, "none//yes")
 }
 
+// In a held branch, each call after the first leaves a savepoint open.
+func TestSavepointHasWrittenAtADepth(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+
+	a.do("BEGIN", sqlBegin(newRun(), false))
+	for _, step := range []struct{ sql, written string }{
+		{"SELECT * FROM counts", "ffff"},
+		{sqlAdd("k"), "tfff"},
+		{"SAVEPOINT call_2; SAVEPOINT tx; SELECT * FROM counts", "tfff"},
+		{sqlAdd("k"), "tttf"},
+		{"RELEASE tx; SAVEPOINT call_3; SAVEPOINT tx", "ttff"},
+		{sqlAdd("k"), "tttt"},
+		{"ROLLBACK TO call_3", "ttff"},
+	} {
+		a.do(step.sql)
+		a.want("SELECT string_agg(concat(concordat.savepoint_has_written(depth)), '') FROM generate_series(0, 3) depth -- after "+step.sql, step.written)
+	}
+}
+
+// The next call of a held branch may be for another tenant.
+func TestEndCallRestoresSettingsOfBothScopes(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, role := b.newApp(true)
+	const show = "SELECT concat_ws('/', current_setting('role'), current_setting('app.pooled'), current_setting('app.unset'), current_setting('app.local'))"
+
+	a.do("SET app.pooled = 'initial'")
+	a.begin("k")
+	for range 2 {
+		a.do("SAVEPOINT call", "CALL concordat.save_settings('app.pooled app.local', '')", "SET LOCAL app.pooled = 'a'", "SET LOCAL app.local = 'b'")
+		a.do("CALL concordat.save_settings('', 'role app.pooled app.unset')", "SET ROLE "+role, "SET app.pooled = 'c'", "SET app.unset = 'd'")
+		a.want(show, role+"/c/d/b")
+		a.do("CALL concordat.end_call()")
+		a.want(show, "none/initial//")
+	}
+
+	// The connection returns to its pool.
+	a.prepare()
+	a.want(show, "none/initial//")
+}
+
 func TestFunctionTraits(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})

@@ -8,6 +8,7 @@ import (
 	"slices"
 
 	"github.com/jackc/pgx/v5"
+	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -115,6 +116,9 @@ func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
 	switch code := codeOf(err); {
 	case code == lockNotAvailable, code == deadlockDetected:
 		return []string{"a running transaction uses Concordat's tables"}, nil
+	case code == dependentObjects:
+		e, _ := errors.AsType[*pgconn.PgError](err)
+		return nil, fmt.Errorf("objects that are not Concordat's depend on its schema; drop or move them, and repeat this command: %s", e.Detail)
 	case err != nil, len(obstacles) > 0:
 		return obstacles, err
 	}

@@ -135,6 +135,11 @@ BEGIN
 			USING ERRCODE = 'YC003';
 	END IF;
 
+	IF pg_is_in_recovery() THEN
+		RAISE 'concordat: a read replica cannot prepare a branch. Use the primary for locks, and in a request with an afterCommit callback'
+			USING ERRCODE = 'YC002';
+	END IF;
+
 	FOR chosen IN SELECT * FROM concordat.participant WHERE name = coalesce(wanted, name) LOOP
 		matches := matches + 1;
 	END LOOP;

@@ -1,0 +1,67 @@
+package schema_test
+
+import (
+	"testing"
+
+	"github.com/concordat-tx/concordat/rpc/receipt"
+)
+
+func (d *database) protectedReads(level string) string {
+	return either(d, "SELECT", "CALL") + " $.protected_reads(" + level + ")"
+}
+
+func TestProtectedReads(t *testing.T) {
+	onBoth(t, func(d *database) {
+		d.setUpAndServe()
+		session := d.connect(d.name)
+		hasSnapshotIsolation := !d.isPostgres && d.try(session, "SET innodb_snapshot_isolation = OFF") == nil
+		if !d.isPostgres {
+			d.do(session, "SET autocommit = 0")
+		}
+
+		for level, want := range map[string]string{"read committed": "", "repeatable read": either(d, "p", ""), "serializable": "p"} {
+			d.want(session, d.protectedReads("'"+level+"'"), want)
+			d.do(session, "SET SESSION "+either(d, "CHARACTERISTICS AS ", "")+"TRANSACTION ISOLATION LEVEL "+level)
+			d.want(session, d.protectedReads("NULL"), want)
+		}
+
+		if hasSnapshotIsolation {
+			d.do(session, "SET innodb_snapshot_isolation = ON")
+			d.want(session, d.protectedReads("'repeatable read'"), "p")
+		}
+	})
+}
+
+func TestReadOnAStandby(t *testing.T) {
+	d := newPostgres(t)
+	d.setUpAndServe()
+	standby, err := pgServer.Standby(t.Context())
+	must(d, err)
+	defer standby.Close()
+
+	session := d.connectTo(standby.DSN(d.name, d.name))
+	d.do(session, "SELECT $.function_traits()", "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(1), "SAVEPOINT a", "SELECT * FROM item")
+	d.want(session, "SELECT concat($.savepoint_has_written(), $.name_branch(false))", "f")
+	d.do(session, "CALL $.end_read_only_branch()", "COMMIT")
+	d.want(session, d.protectedReads("'repeatable read'"), "")
+
+	d.mentions(d.try(session, "BEGIN", beginBranch(1), "SELECT $.name_branch(true)"), "YC002", "read replica")
+}
+
+// A replica is read-only, and has the primary's rows: its name for the server, and the markers of its prepared branches.
+func TestReadOnAReplica(t *testing.T) {
+	d := newMySQL(t)
+	a := d.setUpAndServe()
+	onPrimary := d.prepare()
+	defer d.commit(a, onPrimary)
+	d.do(d.root, "UPDATE $.owner SET server = 'the primary'", "SET GLOBAL read_only = ON /*!80000 , GLOBAL super_read_only = ON */")
+	defer d.do(d.root, "SET GLOBAL read_only = OFF")
+
+	session := d.connect(d.name)
+	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:"+onPrimary.Run+"', 60000, 5000, false, NULL, 1)"))
+	must(d, err)
+	d.do(session, "XA START "+xid(branch), "SAVEPOINT a", "SELECT * FROM item")
+	d.mentions(d.try(session, "CALL $.mark_branch(true)"), "YC002", "a replica")
+	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()", "CALL $.refuse_session_locks()")
+	d.want(session, d.protectedReads("'serializable'"), "")
+}

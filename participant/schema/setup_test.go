@@ -1,0 +1,236 @@
+package schema_test
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"net"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/go-sql-driver/mysql"
+
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+)
+
+// catalog is a query for the schemas, users and grants that setup may create. PostgreSQL's owner role serves all tests.
+func (d *database) catalog() string {
+	return either(d,
+		`SELECT nspname FROM pg_namespace UNION SELECT rolname FROM pg_roles WHERE rolname <> 'concordat_owner' ORDER BY 1`,
+		`SELECT CAST(schema_name AS BINARY) FROM information_schema.schemata UNION SELECT User FROM mysql.user
+		UNION SELECT CONCAT(User, Db) FROM mysql.db UNION SELECT CONCAT(User, Db, Table_name) FROM mysql.tables_priv
+		UNION SELECT CONCAT(User, Db, Routine_name) FROM mysql.procs_priv ORDER BY 1`)
+}
+
+func TestFromNothingToACommitAndBack(t *testing.T) {
+	onBoth(t, func(d *database) {
+		other := newDatabase(d.T, d.isPostgres)
+		before := d.text(d.root, d.catalog())
+		d.options.AgentUser, other.options.AgentUser = schema.DefaultAgentUser, schema.DefaultAgentUser
+
+		a := d.setUpAndServe()
+		branch := d.prepare()
+		must(d, d.setup()) // it can be repeated beside a prepared branch
+		d.commit(a, branch)
+		d.want(d.app, "SELECT count(*) FROM item", "1")
+
+		findings, err := a.Diagnose(d.Context())
+		must(d, err)
+		for _, f := range findings {
+			if f.GetLevel() != pb.Finding_FINE {
+				d.Errorf("doctor finds: %v", f)
+			}
+		}
+
+		// The agent's user stays for as long as a database needs it.
+		must(d, other.setup())
+		must(d, d.remove(time.Minute, false))
+		other.commit(other.serve(), other.prepare())
+		must(d, other.remove(time.Minute, false))
+		d.want(d.root, d.catalog(), before)
+		d.want(d.app, "SELECT count(*) FROM item", "1")
+	})
+}
+
+func TestAgentChangesNoSchema(t *testing.T) {
+	onBoth(t, func(d *database) {
+		before := d.text(d.root, d.catalog())
+		d.options.AgentUser = d.adminUser // it would have the rights
+		d.openFails("not set up", "concordat database setup")
+		d.want(d.root, d.catalog(), before)
+	})
+}
+
+func TestAllProblemsAreReportedBeforeAnyChange(t *testing.T) {
+	onBoth(t, func(d *database) {
+		if d.isPostgres {
+			d.do(d.root, "CREATE PUBLICATION everything FOR ALL TABLES")
+		} else {
+			d.do(d.root, "SET GLOBAL innodb_flush_log_at_trx_commit = 2")
+			defer d.do(d.root, "SET GLOBAL innodb_flush_log_at_trx_commit = 1")
+		}
+		ofServer := either(d, "publication everything", "innodb_flush_log_at_trx_commit")
+		before := d.text(d.root, d.catalog())
+
+		d.options.AgentPassword, d.options.AppUsers = "", []string{"misspelled"}
+		d.mentions(d.setup(), ofServer, "--agent-password-file", "misspelled")
+		d.mentions(d.plan().Warnings, "cannot take part in interactive transactions: $DB.")
+		d.adminUser = d.name
+		d.mentions(d.setup(), ofServer, "use the DSN of a")
+		d.want(d.root, d.catalog(), before)
+	})
+}
+
+// runClient passes a script to the server's command-line client, as the administrator.
+func (d *database) runClient(script string) {
+	d.Helper()
+	client := either(d,
+		exec.Command("psql", "-Xq", "-v", "ON_ERROR_STOP=1", d.dsn(d.adminUser)),
+		exec.Command("mariadb", "--no-defaults", "--host=127.0.0.1", fmt.Sprint("--port=", myServer.Port()), "--user=root"))
+	client.Stdin, client.Env = strings.NewReader(script), append(os.Environ(), "MYSQL_PWD="+myServer.Password())
+	if out, err := client.CombinedOutput(); err != nil {
+		d.Fatalf("%v: %s", err, out)
+	}
+}
+
+func TestPrintedSQLDoesTheSetup(t *testing.T) {
+	onBoth(t, func(d *database) {
+		before := d.text(d.root, d.catalog())
+		script := d.plan().Script
+		d.want(d.root, d.catalog(), before)
+		if d.isPostgres && strings.Contains(script, d.options.AgentPassword) {
+			d.Error("the script has the password")
+		}
+
+		d.runClient(script)
+		a := d.serve()
+		d.commit(a, d.prepare())
+		d.mentions(d.finding(a, either(d, "schema concordat", "schema")), "FINE")
+	})
+}
+
+// Flyway refuses a schema that has objects but no history, and its command clean drops all that it finds.
+func TestMigrationToolsFindNothingOfOurs(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		own := either(d, "current_schema()", "DATABASE()")
+		d.want(d.app, "SELECT table_name FROM information_schema.tables WHERE table_schema = "+own, "item")
+		d.want(d.app, "SELECT routine_name FROM information_schema.routines WHERE routine_schema = "+own, "")
+
+		if !d.isPostgres {
+			d.do(d.app, "DROP DATABASE $DB", "CREATE DATABASE $DB", "CREATE TABLE $DB.item (n int)")
+		}
+		d.commit(a, d.prepare())
+	})
+}
+
+func TestOnlySetupRepairsARoutine(t *testing.T) {
+	d := newMySQL(t)
+	must(d, d.setup())
+	d.do(d.root, "DROP PROCEDURE $.end_branch", "ALTER PROCEDURE $.mark_branch SQL SECURITY DEFINER")
+
+	a := d.serve()
+	d.mentions(d.finding(a, "schema"), "BROKEN")
+	must(d, d.setup())
+	d.mentions(d.finding(a, "schema"), "FINE")
+	d.commit(a, d.prepare())
+}
+
+// A subscriber that lacks a published table stops replicating all tables.
+func TestPublicationOfAllTables(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.root, "CREATE PUBLICATION items FOR TABLE item")
+	must(d, d.plan().Err())
+
+	d.do(d.root, "CREATE PUBLICATION everything FOR ALL TABLES")
+	d.mentions(d.setup(), "publication everything", "each subscriber", "--allow-published")
+
+	d.options.AllowPublished = true
+	a := d.setUpAndServe()
+	d.commit(a, d.prepare())
+	d.mentions(d.finding(a, "logical replication"), "ADVICE", "everything")
+}
+
+func TestWithheldFunctionsAreNamed(t *testing.T) {
+	d := newPostgres(t)
+	must(d, d.setup())
+	d.do(d.root, "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn, pg_control_system FROM PUBLIC")
+	d.openFails("pg_control_system(), pg_current_wal_lsn()", "managed services")
+
+	_, advice, _ := strings.Cut(fmt.Sprint(d.setup()), "run: ")
+	d.do(d.root, advice)
+	d.commit(d.setUpAndServe(), d.prepare())
+}
+
+// A managed service gives its customer a role with CREATEROLE and CREATEDB, and no superuser.
+func TestAdministratorWhoIsNoSuperuser(t *testing.T) {
+	shared := pgServer // in which a superuser has created the owner role
+	own, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	pgServer = own
+	t.Cleanup(func() {
+		pgServer = shared
+		must(t, own.Close())
+	})
+
+	d := newPostgres(t)
+	d.do(d.root, "CREATE ROLE customer LOGIN CREATEROLE CREATEDB PASSWORD '"+own.Password()+"'", "GRANT $DB TO customer WITH ADMIN OPTION")
+	d.adminUser, d.options.AgentUser = "customer", schema.DefaultAgentUser
+	a := d.setUpAndServe()
+	must(d, d.setup())
+	d.commit(a, d.prepare())
+
+	d.mentions(d.remove(time.Minute, false), "stop the agents")
+	d.do(d.root, "GRANT pg_signal_backend TO customer")
+	must(d, d.remove(time.Minute, false))
+	d.want(d.root, "SELECT rolname FROM pg_roles WHERE rolname LIKE 'concordat%'", "")
+}
+
+func TestUsersOfMariaDBAreListed(t *testing.T) {
+	if myServer.IsMySQL() {
+		t.Skip("MySQL shows prepared branches only with XA_RECOVER_ADMIN")
+	}
+	d := newMySQL(t)
+	d.do(d.root, "CREATE USER $DB_guest")
+	d.mentions(d.plan().Warnings, "must be trusted", "$DB_guest@%")
+	d.mentions(d.finding(d.setUpAndServe(), "trusted users"), "must be trusted", "$DB_guest@%")
+}
+
+func TestReadersOfTheBinaryLogAreNamed(t *testing.T) {
+	if !myServer.IsMySQL() {
+		t.Skip("only the MySQL server of the tests has a binary log")
+	}
+	d := newMySQL(t)
+	a := d.setUpAndServe()
+	d.do(d.root, "GRANT REPLICATION SLAVE ON *.* TO $DB@'127.0.0.1'")
+
+	// The driver logs in, and the test then asks for the log on the same socket.
+	socket, err := net.Dial("tcp", myServer.Address())
+	must(d, err)
+	cfg, err := mysql.ParseDSN(d.dsn(d.name))
+	must(d, err)
+	cfg.DialFunc = func(context.Context, string, string) (net.Conn, error) { return socket, nil }
+	connector, err := mysql.NewConnector(cfg)
+	must(d, err)
+	pool := sql.OpenDB(connector)
+	defer pool.Close()
+	reader, err := pool.Conn(d.Context())
+	must(d, err)
+	defer reader.Close()
+	defer d.do(d.root, "KILL "+d.text(reader, "SELECT CONNECTION_ID()"))
+
+	d.do(reader, "SET @source_binlog_checksum = @@GLOBAL.binlog_checksum")
+	const comBinlogDump = "\x0b\x00\x00\x00" + "\x12" + "\x04\x00\x00\x00" + "\x00\x00" + "\x07\x00\x00\x00" // header, command, position, flags, server id
+	_, err = socket.Write([]byte(comBinlogDump))
+	must(d, err)
+	_, err = socket.Read(make([]byte, 1))
+	must(d, err)
+
+	d.mentions(d.finding(a, "readers of the binary log"), "ADVICE $DB@", "gh-ost")
+	d.mentions(d.plan().Warnings, "readers of the binary log: $DB@")
+}

@@ -1,0 +1,64 @@
+-- These servers cannot roll DDL back, so every statement of a migration must be safe to repeat.
+
+-- One row per migration that has run. Agents that were made for a version below oldest_agent refuse the schema.
+CREATE TABLE IF NOT EXISTS concordat_migration (
+  version INT NOT NULL PRIMARY KEY,
+  oldest_agent INT NOT NULL,
+  applied_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP
+) ENGINE=InnoDB;
+
+-- One row per participant. accepted means that a leader has accepted the incarnation.
+-- flushes is only written, to flush the log.
+CREATE TABLE IF NOT EXISTS concordat_participant (
+  name VARBINARY(64) NOT NULL PRIMARY KEY,
+  incarnation VARBINARY(64) NOT NULL,
+  cluster_id VARBINARY(64) NOT NULL DEFAULT '',
+  generation INT UNSIGNED NOT NULL DEFAULT 0,
+  term BIGINT UNSIGNED NOT NULL DEFAULT 0,
+  floor_generation INT UNSIGNED NOT NULL DEFAULT 0,
+  floor_term BIGINT UNSIGNED NOT NULL DEFAULT 0,
+  floor_sequence BIGINT UNSIGNED NOT NULL DEFAULT 0,
+  instance VARBINARY(1024) NOT NULL DEFAULT '',
+  epoch INT UNSIGNED NOT NULL DEFAULT 0,
+  accepted BOOLEAN NOT NULL DEFAULT FALSE,
+  flushes BIGINT UNSIGNED NOT NULL DEFAULT 0
+) ENGINE=InnoDB;
+
+-- One row per submitted transaction. A branch locks it, and its write proves the commit.
+CREATE TABLE IF NOT EXISTS concordat_entry (
+  participant VARBINARY(64) NOT NULL,
+  id VARBINARY(48) NOT NULL,
+  body MEDIUMBLOB NOT NULL,
+  branch VARBINARY(128) NOT NULL DEFAULT '',
+  session BIGINT UNSIGNED NOT NULL DEFAULT 0,
+  result MEDIUMBLOB,
+  created_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP,
+  PRIMARY KEY (participant, id)
+) ENGINE=InnoDB;
+
+-- Changes to an entry while a branch has it locked.
+CREATE TABLE IF NOT EXISTS concordat_overlay (
+  participant VARBINARY(64) NOT NULL,
+  id VARBINARY(48) NOT NULL,
+  body MEDIUMBLOB NOT NULL,
+  PRIMARY KEY (participant, id)
+) ENGINE=InnoDB;
+
+-- What applications may read about a participant. closed refuses new branches while the schema is being removed.
+CREATE TABLE IF NOT EXISTS concordat_owner (
+  participant VARBINARY(64) NOT NULL PRIMARY KEY,
+  owner VARBINARY(64) NOT NULL,
+  server VARBINARY(1024) NOT NULL,
+  closed BOOLEAN NOT NULL DEFAULT FALSE
+) ENGINE=InnoDB;
+
+-- One row per branch of an application. deadline is the end of its timeout, in UTC.
+CREATE TABLE IF NOT EXISTS concordat_marker (
+  branch VARBINARY(129) NOT NULL PRIMARY KEY,
+  participant VARBINARY(64) NOT NULL,
+  independent BOOLEAN NOT NULL,
+  watched BOOLEAN NOT NULL,
+  deadline DATETIME(3) NOT NULL
+) ENGINE=InnoDB;
+
+INSERT IGNORE INTO concordat_migration (version, oldest_agent) VALUES (1, 1);

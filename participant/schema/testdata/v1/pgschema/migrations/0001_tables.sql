@@ -1,0 +1,53 @@
+-- One row per migration that has run. Agents that were made for a version below oldest_agent refuse the schema.
+-- It has no key, so that logical replication can copy these rows to a subscriber that has its own.
+CREATE TABLE concordat.migration (
+	version      integer NOT NULL,
+	oldest_agent integer NOT NULL,
+	applied_at   timestamptz NOT NULL DEFAULT now()
+);
+
+-- One row per participant: its identity (P14), and what the routines need (A1). owner is NULL until the cluster has
+-- accepted the incarnation. closed refuses new branches while 'concordat database remove' waits for the open ones.
+CREATE TABLE concordat.participant (
+	name        text COLLATE "C" PRIMARY KEY,
+	incarnation text NOT NULL,
+	instance    text NOT NULL,
+	cluster_id  text NOT NULL DEFAULT '',
+	generation  bigint NOT NULL DEFAULT 0,
+	term        numeric(20) NOT NULL DEFAULT 0,
+	floor       bytea NOT NULL DEFAULT '',
+	epoch       integer NOT NULL DEFAULT 0,
+	owner       text,
+	agent_role  name NOT NULL DEFAULT current_user,
+	synchronous boolean NOT NULL DEFAULT false,
+	closed      boolean NOT NULL DEFAULT false
+);
+
+-- One row per transaction id. A branch locks it, and its write proves the commit.
+CREATE TABLE concordat.entry (
+	participant text COLLATE "C" NOT NULL,
+	id          text COLLATE "C" NOT NULL,
+	body        bytea NOT NULL,
+	created_at  timestamptz NOT NULL DEFAULT now(),
+	PRIMARY KEY (participant, id)
+);
+
+-- Changes to an id while a branch has its entry locked.
+CREATE TABLE concordat.overlay (
+	participant text COLLATE "C" NOT NULL,
+	id          text COLLATE "C" NOT NULL,
+	body        bytea NOT NULL,
+	result      bytea,
+	created_at  timestamptz NOT NULL DEFAULT now(),
+	PRIMARY KEY (participant, id)
+);
+
+-- One row per committed application branch (A8). The table is often empty, and truncating it would lock out branches.
+CREATE TABLE concordat.marker (
+	participant   text COLLATE "C" NOT NULL,
+	branch        text COLLATE "C" PRIMARY KEY,
+	watched_until timestamptz,
+	created_at    timestamptz NOT NULL DEFAULT now()
+) WITH (vacuum_truncate = false);
+
+INSERT INTO concordat.migration (version, oldest_agent) VALUES (1, 1);

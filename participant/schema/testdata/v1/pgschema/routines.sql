@@ -1,0 +1,478 @@
+-- The routines that applications call, through Concordat's libraries, to take part in a distributed transaction.
+-- The part of such a transaction that runs in this database is a branch:
+--
+--   BEGIN;
+--   CALL concordat.begin_branch(...);
+--   ... the application's own statements ...
+--   SELECT concordat.name_branch(...);
+--   CALL concordat.mark_branch(...);
+--   PREPARE TRANSACTION '...';
+--
+-- The agent, a process of Concordat beside this database, then runs COMMIT PREPARED or ROLLBACK PREPARED, unless the
+-- application that began the distributed transaction has done so. A participant is a name under which Concordat knows
+-- this database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
+--
+-- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
+--
+-- Privileges: applications can read the names of the participants, and have no other access to the tables of the schema
+-- concordat. The routines with SECURITY DEFINER use those tables for them. Each has a fixed search path, builds no
+-- dynamic SQL, and touches no table of an application.
+--
+-- All settings and locks end with the transaction, so the routines work through a pooler in transaction mode.
+-- 'concordat database setup' installs the routines. Later versions keep their signatures.
+
+-- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
+-- Returns the new value, or NULL if nothing has changed.
+CREATE OR REPLACE FUNCTION concordat.shorten_timeout(setting text, milliseconds integer)
+RETURNS text LANGUAGE sql AS $$
+	SELECT CASE WHEN current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms'
+		THEN set_config(setting, greatest(milliseconds, 1)::text, true)
+	END
+$$;
+
+-- The query of the commit guard: see begin_branch.
+CREATE OR REPLACE FUNCTION concordat.refuse_commit()
+RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE 'concordat: a COMMIT inside a distributed transaction would commit only a part of it, so this branch is rolled back. Use the transactions of your driver or framework, which become savepoints'
+		USING ERRCODE = 'YC003';
+END
+$$;
+
+-- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
+-- version is that of the schema for which the library was made.
+CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer)
+LANGUAGE plpgsql AS $$
+DECLARE
+	schema_version CONSTANT integer := 1;
+	oldest_library CONSTANT integer := 1;
+	-- The first 64 bits of the run's SHA-256. By this lock, the agent also finds a session whose run has ended.
+	run_lock CONSTANT bigint := ('x' || pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint;
+	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
+	admitted boolean;
+BEGIN
+	IF version > schema_version THEN
+		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database with ''concordat database setup'' of a newer release',
+			version, schema_version USING ERRCODE = 'YC002';
+	ELSIF version IS NULL OR version < oldest_library THEN
+		RAISE 'concordat: the library was made for schema version %, which the database no longer supports. Upgrade the library', version USING ERRCODE = 'YC002';
+	END IF;
+	IF timeout IS NULL OR timeout NOT BETWEEN 1 AND 60000 THEN
+		RAISE 'concordat: begin_branch needs a timeout of 1 to 60000 ms; got %', timeout USING ERRCODE = 'invalid_parameter_value';
+	END IF;
+
+	-- A second branch of the same run would not see the writes of the first. The first still holds this lock, even when
+	-- it is prepared. Branches that were declared independent of each other share it.
+	IF independent THEN
+		admitted := pg_try_advisory_xact_lock_shared(run_lock);
+	ELSE
+		admitted := pg_try_advisory_xact_lock(run_lock);
+	END IF;
+	IF NOT admitted THEN
+		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
+			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
+	END IF;
+
+	PERFORM
+		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
+		set_config('concordat.branch', pg_catalog.concat(run, ' ', timeout, ' ', participant), true),
+		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
+		pg_try_advisory_xact_lock_shared(timeout_lock, timeout),
+		-- These free the locks of a stuck application even while no agent runs.
+		concordat.shorten_timeout('lock_timeout', lock_timeout),
+		concordat.shorten_timeout('statement_timeout', timeout),
+		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout);
+
+	-- The commit guard. COMMIT runs the query of a held cursor, and this one fails. So the application cannot commit the
+	-- branch by accident. mark_branch and end_read_only_branch close the cursor.
+	EXECUTE 'DECLARE concordat_commit_guard NO SCROLL CURSOR WITH HOLD FOR SELECT concordat.refuse_commit()';
+END
+$$;
+
+-- Allows COMMIT in a branch that has not written. ROLLBACK would undo the application's changes to the session's
+-- settings, such as the reset of a tenant's schema before the connection returns to its pool.
+CREATE OR REPLACE PROCEDURE concordat.end_read_only_branch()
+LANGUAGE plpgsql AS $$
+DECLARE
+	guard refcursor := 'concordat_commit_guard';
+BEGIN
+	IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+		PERFORM concordat.refuse_commit();
+	END IF;
+	CLOSE guard;
+END
+$$;
+
+-- Identifies the data as SERVER.DATABASE.SCHEMA/TIMELINE. A failover changes the timeline, and a copy or a restored dump
+-- one of the others, even on the same server. No cached plan survives any of those,
+-- so the function is declared IMMUTABLE: a session then reads the control file once, and not in every branch.
+CREATE OR REPLACE FUNCTION concordat.instance()
+RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
+	SELECT concat_ws('.', (pg_control_system()).system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), 'concordat'::regnamespace::oid)
+		|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)
+$$;
+
+-- The privilege that SET ROLE needs. Since PostgreSQL 16, a member of a role may lack it.
+CREATE OR REPLACE FUNCTION concordat.set_role_privilege()
+RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
+	SELECT CASE WHEN current_setting('server_version_num')::integer < 160000 THEN 'MEMBER' ELSE 'SET' END
+$$;
+
+-- Returns the participant of the current branch, or fails with the reason why the branch must not be prepared.
+-- Only the agent changes that row, in READ COMMITTED, so reading it causes no serialization failure.
+CREATE OR REPLACE FUNCTION concordat.check_branch()
+RETURNS concordat.participant SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
+	wanted CONSTANT text := nullif(split_part(state, ' ', 3), '');
+	-- The role that will own the prepared transaction. Under SECURITY DEFINER, current_user is another one.
+	preparer CONSTANT name := coalesce(nullif(current_setting('role'), 'none')::name, session_user);
+	chosen concordat.participant;
+	matches integer := 0;
+BEGIN
+	IF state IS NULL THEN
+		RAISE 'concordat: this transaction is no branch: the application has sent COMMIT, ROLLBACK or RESET ALL after concordat.begin_branch. Use savepoints instead'
+			USING ERRCODE = 'YC003';
+	END IF;
+
+	IF pg_is_in_recovery() THEN
+		RAISE 'concordat: a read replica cannot prepare a branch. Use the primary for locks, and in a request with an afterCommit callback'
+			USING ERRCODE = 'YC002';
+	END IF;
+
+	FOR chosen IN SELECT * FROM concordat.participant WHERE name = coalesce(wanted, name) LOOP
+		matches := matches + 1;
+	END LOOP;
+	IF matches <> 1 THEN
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent of a missing one. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
+			current_database(), coalesce('participant ' || wanted, 'single participant'),
+			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
+	END IF;
+
+	IF chosen.closed THEN
+		RAISE 'concordat: participant % takes no new branches, because ''concordat database remove'' has begun. ''concordat database setup'' undoes that',
+			chosen.name USING ERRCODE = 'YC002';
+	END IF;
+
+	-- Another instance may lack transactions that have committed in other databases.
+	IF chosen.instance <> concordat.instance() THEN
+		RAISE 'concordat: the database of participant % was restored, copied or failed over. If it is a copy, connect to the original. If it replaces the original, check that its data is complete; then run ''concordat participants accept-instance % --reason TEXT''',
+			chosen.name, chosen.name USING ERRCODE = 'YC002';
+	END IF;
+
+	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
+	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
+		RAISE 'concordat: the agent of participant % could not settle a branch of this role. Repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
+			chosen.name, preparer, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
+	END IF;
+
+	-- The owner is the part of a branch's name by which the agent recognizes it.
+	IF chosen.owner IS NULL THEN
+		RAISE 'concordat: the cluster has not accepted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing, such as the acceptance of a new incarnation',
+			chosen.name USING ERRCODE = 'YC002';
+	END IF;
+
+	RETURN chosen;
+END
+$$;
+
+-- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
+-- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome.
+CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
+RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
+	run CONSTANT text := split_part(state, ' ', 1);
+	timeout CONSTANT text := split_part(state, ' ', 2);
+	only_read CONSTANT boolean := pg_current_xact_id_if_assigned() IS NULL;
+	chosen concordat.participant;
+	elapsed integer;
+BEGIN
+	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
+		RETURN NULL;
+	END IF;
+	chosen := concordat.check_branch();
+
+	-- The agent would not recognize a malformed name, and so would never finish the branch.
+	IF state !~ '^[.]*[A-Za-z0-9_-][A-Za-z0-9._-]*:[A-Za-z0-9]+ [0-9]+ '
+		OR timeout::integer > 60000
+		OR length(split_part(run, ':', 1)) > 48
+		OR length(split_part(run, ':', 2)) NOT BETWEEN 8 AND 15
+	THEN
+		RAISE 'concordat: begin_branch needs ID:RUN, with 1 to 48 of [A-Za-z0-9._-] and 8 to 15 of [A-Za-z0-9], and a timeout of 1 to 60000 ms; got %',
+			quote_literal(left(state, 90)) USING ERRCODE = 'invalid_parameter_value';
+	END IF;
+
+	-- The agent counts the timeout from the prepare, so the name carries only what is left of it.
+	elapsed := greatest(0, 1000 * date_part('epoch', statement_timestamp() - transaction_timestamp()));
+	RETURN format('%s=%s:%s:%s:%s', chosen.name, run, chosen.owner, greatest(1, timeout::integer - elapsed), right(gen_random_uuid()::text, 12));
+END
+$$;
+
+-- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
+-- The INSERT may wait while another session extends the table. That is no conflict between transactions, so the
+-- branch's own lock timeout, which may be very short, does not apply.
+CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean)
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
+DECLARE
+	branch CONSTANT text := split_part(receipt, '=', 2);
+	durability CONSTANT text := current_setting('synchronous_commit');
+	chosen concordat.participant;
+	watched_until timestamptz;
+	guard refcursor := 'concordat_commit_guard';
+BEGIN
+	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So check again.
+	chosen := concordat.check_branch();
+	IF split_part(receipt, '=', 1) <> chosen.name OR split_part(branch, ':', 3) <> chosen.owner THEN
+		RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again',
+			concordat.name_branch(true) USING ERRCODE = 'serialization_failure';
+	END IF;
+
+	-- Other databases will commit because this one has prepared. So the prepare must survive a crash and, if
+	-- replication is synchronous, a failover.
+	IF durability = 'off' OR (durability = 'local' AND chosen.synchronous) THEN
+		PERFORM set_config('synchronous_commit', 'on', true);
+	END IF;
+
+	-- The agent deletes a marker soon after the commit, but not while the application may still ask for the outcome.
+	IF watched THEN
+		watched_until := clock_timestamp() + split_part(branch, ':', 4)::integer * interval '1 ms' + interval '1 minute';
+	END IF;
+
+	INSERT INTO concordat.marker VALUES (chosen.name, branch, watched_until);
+	CLOSE guard;
+END
+$$;
+
+-- Returns 'prepared', 'committed' or 'absent'. The marker is read last, so that a commit between the two steps is seen.
+-- Sequential scans are off because a plan made while the table was empty would stay when it has grown.
+CREATE OR REPLACE FUNCTION concordat.branch_outcome(branch text)
+RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
+BEGIN
+	IF EXISTS (SELECT FROM pg_prepared_xacts WHERE gid = branch AND database = current_database()) THEN
+		RETURN 'prepared';
+	END IF;
+
+	IF current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') THEN
+		IF EXISTS (SELECT FROM concordat.marker m WHERE m.branch = branch_outcome.branch) THEN
+			RETURN 'committed';
+		END IF;
+		RETURN 'absent';
+	END IF;
+
+	-- At a stricter level, a SELECT would use a snapshot from before the first step, and its predicate lock could fail
+	-- other branches. Probing the unique index has neither problem.
+	BEGIN
+		INSERT INTO concordat.marker VALUES ('', branch);
+		RAISE no_data_found; -- undoes the INSERT
+	EXCEPTION
+		WHEN unique_violation THEN RETURN 'committed';
+		WHEN no_data_found THEN RETURN 'absent';
+	END;
+END
+$$;
+
+-- Inside a branch, the application's own transactions become savepoints. Libraries use the routines below to make those
+-- behave like real transactions. All run with the privileges of their caller, and use only the catalog and the session.
+
+-- Whether anything has written or locked a row since the open savepoint at this depth; 0 is the branch itself.
+-- With its first write, a savepoint and all around it get transaction ids, and each locks its id while it is open.
+CREATE OR REPLACE FUNCTION concordat.savepoint_has_written(depth integer DEFAULT 1)
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF pg_current_xact_id_if_assigned() IS NULL THEN
+		RETURN false;
+	END IF;
+	RETURN (SELECT count(*) > depth FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid');
+END
+$$;
+
+-- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
+-- This remembers the present values of local_names for restore_settings, and forgets those of session_names, whose new
+-- values are meant to stay; only end_call restores those. Names are separated by spaces. The values are kept in settings,
+-- so a rollback drops them.
+CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
+LANGUAGE plpgsql AS $$
+DECLARE
+	saved jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
+	initial jsonb := coalesce(nullif(current_setting('concordat.initial_settings', true), ''), '{}');
+	setting text;
+BEGIN
+	FOREACH setting IN ARRAY string_to_array(local_names, ' ') LOOP
+		-- A value that was saved earlier wins: it is the one from before the application's transaction.
+		saved := pg_catalog.jsonb_build_object(setting, current_setting(setting, true)) || saved;
+	END LOOP;
+
+	FOREACH setting IN ARRAY string_to_array(session_names, ' ') LOOP
+		initial := pg_catalog.jsonb_build_object(setting, coalesce(saved -> setting, pg_catalog.to_jsonb(current_setting(setting, true)))) || initial;
+	END LOOP;
+	PERFORM set_config('concordat.initial_settings', initial::text, true);
+
+	saved := saved - string_to_array(session_names, ' ');
+	PERFORM set_config('concordat.saved_settings', saved::text, true);
+END
+$$;
+
+-- Applies {"name": "value", ...} until the branch ends, and returns the values that it has replaced.
+CREATE OR REPLACE FUNCTION concordat.swap_settings(wanted jsonb)
+RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+	replaced jsonb;
+	setting record;
+BEGIN
+	SELECT coalesce(pg_catalog.jsonb_object_agg(key, current_setting(key, true)), '{}') INTO replaced
+	FROM jsonb_each_text(wanted) WHERE value IS DISTINCT FROM current_setting(key, true);
+
+	-- The user and the role come first, because the right to change another setting may depend on them.
+	FOR setting IN SELECT key FROM jsonb_each(replaced) ORDER BY key <> 'session_authorization', key <> 'role' LOOP
+		PERFORM set_config(setting.key, wanted ->> setting.key, true);
+	END LOOP;
+	RETURN replaced;
+END
+$$;
+
+-- Restores the saved settings, as the end of a real transaction would. It returns the state for resume_settings, in
+-- hexadecimal so that a library can put it into a literal.
+CREATE OR REPLACE FUNCTION concordat.restore_settings()
+RETURNS text LANGUAGE plpgsql AS $$
+DECLARE
+	saved CONSTANT jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
+	state jsonb;
+BEGIN
+	state := pg_catalog.jsonb_build_object(
+		'names', pg_catalog.array_to_string(ARRAY(SELECT jsonb_object_keys(saved)), ' '),
+		'values', concordat.swap_settings(saved));
+	PERFORM set_config('concordat.saved_settings', '', true);
+	RETURN encode(convert_to(state::text, 'UTF8'), 'hex');
+END
+$$;
+
+-- Undoes restore_settings, for a transaction of the application that was set aside while another one ran.
+CREATE OR REPLACE PROCEDURE concordat.resume_settings(state text)
+LANGUAGE plpgsql AS $$
+DECLARE
+	decoded CONSTANT jsonb := convert_from(decode(state, 'hex'), 'UTF8');
+BEGIN
+	CALL concordat.save_settings(decoded ->> 'names', '');
+	PERFORM concordat.swap_settings(decoded -> 'values');
+END
+$$;
+
+-- Ends one call of a held branch, which stays open for further calls to the same service. The next call may be for
+-- another tenant, so it gets the settings with which the branch began.
+CREATE OR REPLACE PROCEDURE concordat.end_call()
+LANGUAGE plpgsql AS $$
+DECLARE
+	initial CONSTANT jsonb := coalesce(nullif(current_setting('concordat.initial_settings', true), ''), '{}');
+BEGIN
+	PERFORM concordat.restore_settings();
+	PERFORM concordat.swap_settings(initial);
+END
+$$;
+
+-- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
+-- NULL stands for the session's level. A write in a later branch would break that promise, so libraries refuse it.
+-- A read replica promises nothing about writes on its primary.
+CREATE OR REPLACE FUNCTION concordat.protected_reads(level text)
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	isolation CONSTANT text := lower(coalesce(level, current_setting('default_transaction_isolation')));
+BEGIN
+	IF isolation IN ('read committed', 'read uncommitted') OR pg_is_in_recovery() THEN
+		RETURN '';
+	END IF;
+	RETURN (SELECT coalesce(string_agg(name, '+' ORDER BY name), '') FROM concordat.participant);
+END
+$$;
+
+-- Lists what the application's functions do that the text of a calling statement does not show, as the words
+-- session-lock:FUNCTION, must-prepare:FUNCTION, unknown-scope:FUNCTION, local-setting:NAME and session-setting:NAME.
+-- It reads their source, because PostgreSQL can list
+-- neither a session's custom settings nor its pending notifications. Libraries cache the result for some seconds.
+CREATE OR REPLACE FUNCTION concordat.function_traits()
+RETURNS text STABLE SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = '5s' SET standard_conforming_strings = on
+LANGUAGE sql AS $$
+	WITH RECURSIVE functions AS (
+		SELECT lower(proname) COLLATE "C" AS name, lower(coalesce(pg_get_function_sqlbody(oid), prosrc)) COLLATE "C" AS source
+		FROM pg_proc
+		WHERE oid >= 16384 -- lower ones are built in
+			AND pronamespace <> 'concordat'::regnamespace
+	),
+
+	-- Each call of set_config, with its first and last argument. NULL stands for one that is computed.
+	configured (function, setting, is_local) AS (
+		SELECT name,
+			substring(arguments FROM '^''([\w.]+)''(?:::text)?\s*,'),
+			-- This skips the other arguments, which may have two levels of parentheses.
+			substring(arguments FROM '^(?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*''?(true|false|t(?='')|f(?=''))''?\s*\)')::boolean
+		FROM functions, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
+		WHERE strpos(source, 'set_config') > 0 AND number > 1
+	),
+
+	-- The settings that functions change until the end of the transaction. NULL is a computed name.
+	settings (name) AS (
+		SELECT setting FROM configured WHERE is_local
+		UNION
+		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
+		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
+	),
+
+	-- The same for the session. Of the targets of SET, only these cannot be the column of an UPDATE, or are harmless then.
+	session_settings (name) AS (
+		SELECT setting FROM configured WHERE is_local IS NOT TRUE
+		UNION
+		SELECT match[1]
+		FROM functions, regexp_matches(source, '\mset\s+(?:session\s+)?"?(role|search_path|[a-z_]\w*\.[a-z_]\w*)["\s=]', 'g') AS match
+	),
+
+	traits (trait, name) AS (
+		SELECT 'session-lock', name FROM functions WHERE source ~ '\mpg_(try_)?advisory_lock(_shared)?\s*\('
+		UNION
+		-- A branch that has only notified or taken an advisory lock would otherwise count as a read, and end early.
+		SELECT 'must-prepare', name FROM functions WHERE source ~ '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)'
+		UNION
+		SELECT 'must-prepare', unnest(ARRAY['pg_advisory_xact_lock', 'pg_advisory_xact_lock_shared', 'pg_try_advisory_xact_lock', 'pg_try_advisory_xact_lock_shared'])
+		UNION
+		-- restore_settings would undo a change for the session if another function changes the same setting locally.
+		SELECT 'unknown-scope', function FROM configured
+		WHERE is_local IS NULL OR (NOT is_local AND (setting IN (SELECT name FROM settings)) IS NOT FALSE)
+		UNION
+		-- A function has the traits of those that it calls.
+		SELECT callee.trait, caller.name
+		FROM traits callee JOIN functions caller ON strpos(caller.source, callee.name) > 0
+		WHERE callee.name IN (SELECT (regexp_matches(caller.source, '(\w+)"?\s*\(', 'g'))[1])
+	),
+
+	-- A computed name can be that of any setting that the database reads.
+	readers (source) AS (
+		SELECT source FROM functions
+		UNION ALL SELECT lower(concat(qual, with_check)) FROM pg_policies
+		UNION ALL SELECT lower(pg_get_expr(adbin, 0)) FROM pg_attrdef
+			JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum WHERE attgenerated = ''
+	),
+	candidates (name) AS (
+		SELECT (regexp_matches(source, '\mcurrent_setting\s*\(\s*''(\w+\.[\w.]+)''', 'g'))[1] FROM readers
+		UNION VALUES ('role'), ('search_path')
+	)
+	SELECT coalesce(string_agg(trait || ':' || name, ' ' ORDER BY trait, name), '')
+	FROM (
+		SELECT trait, name FROM traits
+		UNION SELECT 'local-setting', name FROM settings
+		UNION SELECT 'local-setting', name FROM candidates WHERE EXISTS (SELECT FROM settings WHERE name IS NULL)
+		UNION SELECT 'session-setting', name FROM session_settings
+		UNION SELECT 'session-setting', name FROM candidates WHERE EXISTS (SELECT FROM session_settings WHERE name IS NULL)
+	) AS words
+	WHERE name ~ '^[a-z0-9_.]+$' -- libraries put these names into literals
+$$;
+
+-- The agent's checks call this, so that the server skips the statements that follow in the same round trip.
+CREATE OR REPLACE FUNCTION concordat.fail(code text, reason text) RETURNS void LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE 'concordat: %', reason USING ERRCODE = code;
+END
+$$;
+
+-- Every role may call the routines, but check_branch admits only roles that were granted to the agent's role.
+GRANT USAGE ON SCHEMA concordat TO PUBLIC;
+GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
+GRANT SELECT (name) ON concordat.participant TO PUBLIC; -- for the error message of begin_branch
