@@ -22,8 +22,8 @@ func (m *manager) lockName(branch resource.Ref) string {
 	return "concordat:" + hex.EncodeToString(sum[:16])
 }
 
-// session is the connection of one branch. It is never reused (I5). COM_RESET_CONNECTION would be cheaper (see
-// docs/guides/mysql.md), but it keeps the role and the default database, and the driver cannot send it.
+// session is the connection of one branch. It is never reused (I5). COM_RESET_CONNECTION would be cheaper,
+// but it keeps the role and the default database, and the driver cannot send it.
 type session struct {
 	m         *manager
 	branch    resource.Ref

@@ -109,9 +109,9 @@ func TestEndCallRestoresSettingsOfBothScopes(t *testing.T) {
 		a.want(show, "none/initial//")
 	}
 
-	// The connection returns to its pool.
+	// As after a local transaction, the session keeps what the application has set last. That may be the reset of a tenant.
 	a.prepare()
-	a.want(show, "none/initial//")
+	a.want(show, role+"/c/d/")
 }
 
 func TestFunctionTraits(t *testing.T) {
