@@ -225,7 +225,7 @@ func until(ts *testscript.TestScript, args []string) {
 	}
 }
 
-// participant starts or kills a KV participant, as a child process. Its address is in $NAME.
+// participant starts or kills a KV participant, as a child process. Its address is in $NAME, and the administrator's in $NAME_admin.
 func (s *fixture) participant(ts *testscript.TestScript, args []string) {
 	name := args[1]
 	p, _ := resources(ts)[name].(*local.Process)
@@ -366,12 +366,13 @@ var createAccounts = []string{
 	"CREATE TABLE acct (id VARCHAR(20) PRIMARY KEY, balance BIGINT NOT NULL CHECK (balance >= 0))", "INSERT INTO acct VALUES ('ann', 100), ('bob', 0)",
 }
 
-// postgres creates a database with a table of accounts. Its address is in $NAME.
+// postgres creates a database with a table of accounts. Its address is in $NAME, and the administrator's in $NAME_admin.
 func (s *fixture) postgres(ts *testscript.TestScript, args []string) {
 	server, _ := s.servers(ts)
 	name, err := server.NewDatabase(within(ts))
 	ts.Check(err)
 	ts.Setenv(args[0], server.DSN(name, name))
+	ts.Setenv(args[0]+"_admin", server.AdminDSN(name))
 	ts.Setenv(args[0]+"_password", server.Password())
 	execute(ts, "pgx", server.DSN(name, name), createAccounts...)
 }

@@ -1,5 +1,5 @@
-// Package schema installs, upgrades and removes Concordat's tables and routines in a SQL database. It has what
-// PostgreSQL (pgschema) and MariaDB and MySQL (myschema) share. It is not public: its API may change in any release.
+// Package schema installs, upgrades and removes Concordat's tables and routines in a SQL database. It is not public:
+// its API may change in any release. It has what PostgreSQL (pgschema) and MariaDB and MySQL (myschema) share.
 //
 // Only an administrator's command changes a schema. Agents check it, and refuse one that does not fit.
 //

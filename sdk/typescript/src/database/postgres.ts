@@ -12,7 +12,7 @@ const functionTraits = new WeakMap<Source, { words: string[]; at: number }>();
 const lastReceipts = new WeakMap<Source, string>();
 const participants = new WeakMap<Source, string>();
 
-/** A branch as a prepared transaction of PostgreSQL. The agent creates the routines in the schema concordat. */
+/** A branch as a prepared transaction of PostgreSQL. */
 export class PostgresProtocol implements Protocol, PostgresSavepoints {
   readonly savepoints = this;
   hiddenSettings: string[] = [];
