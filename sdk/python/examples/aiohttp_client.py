@@ -1,27 +1,68 @@
 """An adapter for the client of aiohttp 3.12 or newer. Copy it, and write:
 
-session = aiohttp.ClientSession(middlewares=[join_transaction])
+session = aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls])
 
-Put it last, so that it sees each retry of another middleware. A request with its own ``middlewares`` needs it too.
+Put the middleware last, so that it sees each retry of another. A request with its own ``middlewares`` needs it too.
+With the option hold, the session must stay open until the transaction ends.
 """
 
-from aiohttp import ClientHandlerType, ClientRequest, ClientResponse
+from types import SimpleNamespace
+
+from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientSession, ClientTimeout, TraceConfig
 
 import concordat
-from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, OutgoingCall
+from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, Attempt, OutgoingCall
+
+
+async def _begin_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:
+    context.call = OutgoingCall().__enter__() if concordat.in_transaction() else None
+
+
+async def _end_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:
+    error = getattr(event, "exception", None)
+    if call := vars(context).pop("call", None):
+        call.__exit__(type(error) if error else None)
+
+
+# These events surround a call with all its redirects, while a middleware sees each of them.
+calls = TraceConfig()
+calls.on_request_start.append(_begin_call)
+calls.on_request_end.append(_end_call)
+calls.on_request_exception.append(_end_call)
 
 
 async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -> ClientResponse:
     if not concordat.in_transaction():
-        request.headers.popall(TRANSACTION_HEADER, None)  # a copied one would prepare work that nobody commits
+        request.headers.popall(TRANSACTION_HEADER, None)  # a copied one would prepare work that never commits
         return await handler(request)
 
-    # aiohttp calls this again for each redirect, whose response may have receipts too.
-    with OutgoingCall(str(request.url)) as call:
-        request.headers.update(call.headers)
-        response = await handler(request)
-        if call.receive(response.status, ",".join(response.headers.getall(RECEIPTS_HEADER, []))):
-            return response
+    call = OutgoingCall.current()
+    if not call:
+        raise concordat.Error("the session lacks trace_configs=[calls]")
+    if call.holding and request.body:
+        await request.update_body(await request.body.as_bytes())
 
-    async with response:
-        raise call.error(b"" if response.ok else await response.read())
+    async def transmit(attempt: Attempt) -> Answer[ClientResponse]:
+        if attempt.ends_hold:
+            response = await _send_options(request, attempt)
+        else:
+            request.headers.update(attempt.headers)
+            response = await handler(request)
+        receipts = ",".join(response.headers.getall(RECEIPTS_HEADER, []))
+        return Answer(response, response.status, receipts, response.read, response.release)
+
+    return await call.asend(str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body)
+
+
+async def _send_options(request: ClientRequest, attempt: Attempt) -> ClientResponse:
+    with concordat.local():  # this is no call of the application
+        return await request.session.options(
+            request.url,
+            headers=attempt.headers,
+            timeout=ClientTimeout(attempt.timeout),
+            ssl=request.ssl,
+            proxy=request.proxy,
+            middlewares=(),
+            allow_redirects=False,
+            raise_for_status=False,
+        )

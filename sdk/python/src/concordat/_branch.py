@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import copy
 import functools
 import re
+import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ._driver import Lease, PoolTimeoutError, error_code, query
-from ._errors import ConflictError, Error, SecondCallError
+from ._driver import Lease, PoolTimeoutError, error_code, is_disconnection, query
+from ._errors import ConflictError, Error, RollbackOnlyError, SecondCallError
 from ._headers import PARTICIPANT
 from ._isolation import Isolation, parse_level, strictest
-from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, milliseconds
+from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, lost_hold, milliseconds
 from ._savepoints import LocalTransaction, Scheduler
 from ._statements import Statement
 
@@ -24,10 +27,15 @@ T = TypeVar("T")
 
 _SCHEMA_VERSION = 1  # of the database's routines, as this library needs them
 
-_LOCK_TIMEOUTS = {"55P03", 1205, 3572}
-_CONFLICTS = {"40P01", "40001", 1020, 1213, 1613, 1614}
+_CONFLICTS: dict[object, str] = {
+    **dict.fromkeys(["55P03", 1205, 3572], LOCK_TIMEOUT),
+    **dict.fromkeys(["40P01", 1213, 1614], "deadlock"),
+    **dict.fromkeys(["40001", 1020], "serialization"),
+    1613: "",
+}
 _NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 _SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
+_MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
 
 SESSION_LOCK = (
     "a session lock would be released before the global commit, and so would protect nothing: use a row lock "
@@ -60,6 +68,17 @@ class Branch(ABC):
         self._deferred: list[str] = []
         self._isolation: Isolation | None = None  # None is the session's level
         self._limits_own_waits = False
+        self._looked_like_write = False  # a statement of this request
+        self._failure: Failure | None = None  # that this database has caused
+        self.changed_session = False
+
+        # For a branch that stays open over several calls.
+        self.held = False  # it has outlived the call that began it
+        self.first_step = request.hold.next_step if request.hold else 0
+        self.unrestorable_session = ""  # how a call has changed the session for good
+        self._later_steps: list[int] = []  # each has an open savepoint
+        self._resumed = False  # this call has its savepoint
+        self._place: Future[None] | None = None  # among the pool's held branches
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
         return await self.database.run(self.request.runtime, functools.partial(method, *args))
@@ -70,6 +89,8 @@ class Branch(ABC):
         request = self.request
         with self.lock:
             request.check()
+            if self.held and not self._resumed:
+                self._resume()
             if self.connected:
                 return
 
@@ -77,8 +98,7 @@ class Branch(ABC):
             holds_nothing = request.is_caller and len(request.branches) == 1 and not request.called
             wait = request.remaining() if holds_nothing else max(1, request.header.lock_timeout_ms / 1000)
             try:
-                with Bound(LOCAL):
-                    self.lease = lease(max(0.001, min(wait, request.remaining())))
+                self._lease_within(min(wait, request.remaining()), lease)
             except PoolTimeoutError as error:
                 request.check()
                 if holds_nothing:
@@ -90,6 +110,17 @@ class Branch(ABC):
             with self.fragile():
                 self._take_connection()
 
+    def _lease_within(self, seconds: float, lease: Callable[[float], Lease]) -> None:
+        deadline = time.monotonic() + seconds
+        try:
+            if self.request.hold:
+                self._await_place(self.request.hold.max_holds, seconds)
+            with Bound(LOCAL):
+                self.lease = lease(max(0.001, deadline - time.monotonic()))
+        except BaseException:
+            self._leave_place()
+            raise
+
     def prepare(self) -> None:
         """Prepare, or record a failure."""
         try:
@@ -98,9 +129,13 @@ class Branch(ABC):
                     self.begin(None)
                 if self._open:
                     self._prepare()
+                    self._note_protected_reads()
         except Exception as error:
             self.notice(error)
-            self.request.forbid(f"the branch could not be prepared: {error}", error)
+            if self.held and not self.request.failure and is_disconnection(error):
+                self._fail(lost_hold(f"its connection to the database has ended: {error}", error))
+            if not self.request.failure:
+                self._fail(Failure(RollbackOnlyError, f"the branch could not be prepared: {error}", error))
 
     def abandon(self) -> None:
         with self.request.mutex:
@@ -125,15 +160,23 @@ class Branch(ABC):
                 with suppress(Exception):
                     if self._open:
                         self._abort()
+                        if not self._looked_like_write:  # a 404 is the result of a read too
+                            self._note_protected_reads()
                     elif self.receipt and commit is not None:
                         settled = self._settle(commit)
-                    reusable = not self._broken and self._restore_connection()
+                    if self._failure:
+                        self._failure.participant = self._participant_name()
+
+                    # In a hold, the application's own reset of a setting may have been undone with its call.
+                    may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
+                    reusable = not self._broken and not may_leak and self._restore_connection()
             finally:
                 self._open = False
                 try:
                     (self.lease.release if reusable else self.lease.discard)()
                 except Exception:
                     logger.exception("a connection could not be returned to its pool")
+                self._leave_place()
 
             if interrupted:
                 with suppress(Exception):
@@ -143,6 +186,92 @@ class Branch(ABC):
     def outcome(self) -> object:
         """Return prepared, committed or absent, after the branch has returned its connection."""
         return self.database.query(self._outcome_query())[0][0]
+
+    # Holding (H3 and H7).
+
+    def _await_place(self, max_holds: int | None, seconds: float) -> None:
+        """Held branches must leave some connections for ordinary requests."""
+        size = self.database.pool_size()
+        if size == 1:
+            raise self.request.forbid(
+                "this service cannot hold, because its pool has one connection, which ordinary requests need too: "
+                "raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
+            )
+
+        limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
+        self._place = self.database.held_branches.join(limit)
+        if not self._place.done():
+            self.database.wait(self._place, seconds)
+        if not self._place.done():
+            self.request.check()
+            message = f"the pool has had its max holds of {limit} for {seconds:.1f} s: raise its size or max_holds"
+            raise self.request.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
+
+    def _leave_place(self) -> None:
+        if self._place:
+            self.database.held_branches.leave(self._place)
+
+    def hand_over(self, request: Request) -> Branch:
+        """Return the object that continues this branch. This one, which a handler may have kept, is closed."""
+        successor = copy.copy(self)
+        self.connected = self._open = False
+
+        successor.request, successor.held, successor._deferred = request, True, []
+        successor._resumed = successor._looked_like_write = successor._limits_own_waits = False
+        successor.scheduler = Scheduler(successor)
+        return successor
+
+    def _resume(self) -> None:
+        """Begin a later call with the savepoint that can undo it."""
+        if self.unrestorable_session:
+            raise self.request.forbid(
+                "this call would inherit the database session of an earlier call, perhaps with another tenant, "
+                f"because {self.unrestorable_session}"
+            )
+
+        assert self.request.hold
+        step = self.request.hold.next_step
+        if not self._try(f"SAVEPOINT concordat_call_{step}"):
+            raise self._lost()
+        self._later_steps.append(step)
+        self._resumed = True
+
+    def end_call(self, succeeded: bool) -> bool:
+        """Make the branch fit for the next call, or record a failure. Return whether this call has written."""
+        try:
+            with self.scheduler.last_turn(succeeded):
+                if succeeded and self.connected and self.watched and not self._open:
+                    self.begin(None)
+                if not self._open:
+                    return False
+
+                with self.fragile():
+                    self._end_call()
+                    self.flush()
+                    return self._looked_like_write or self._call_has_written()
+        except Exception:
+            self._lost()
+            return True
+
+    def has_steps_from(self, step: int) -> bool:
+        return any(later >= step for later in self._later_steps)
+
+    def rewind(self, step: int) -> bool:
+        """Undo that step and all later ones. Return whether the branch is still open."""
+        with self.lock:
+            savepoint = f"SAVEPOINT concordat_call_{min(later for later in self._later_steps if later >= step)}"
+            self._later_steps = [later for later in self._later_steps if later < step]
+            return self._try(f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}")
+
+    def ping(self) -> bool:
+        with self.lock:
+            return self._try("SELECT 1")
+
+    def _try(self, *statements: str) -> bool:
+        if self.connected:
+            with suppress(Exception), self.fragile():
+                self._batch(*statements)
+        return self.connected and not self._broken
 
     # What the scheduler calls.
 
@@ -183,6 +312,8 @@ class Branch(ABC):
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
         """Surround a statement of the application."""
+        self._looked_like_write |= "write" in statement.traits
+        self.changed_session |= "session" in statement.traits
         if "session" in statement.traits and statement.mentions_isolation:
             # The session's level may change now, but that of the branch cannot.
             self._isolation = self._isolation or self._session_level()
@@ -193,7 +324,7 @@ class Branch(ABC):
             yield
         except Exception as error:
             expects_timeout = self._limits_own_waits or "own-wait" in statement.traits
-            if not (expects_timeout and error_code(error) in _LOCK_TIMEOUTS):
+            if not (expects_timeout and _CONFLICTS.get(error_code(error)) == LOCK_TIMEOUT):
                 self.notice(error)
             if self.request.failure:
                 raise self.request.failure.error(self.request.id) from error
@@ -209,9 +340,8 @@ class Branch(ABC):
     def notice(self, error: Exception) -> None:
         """Record what an error of the database means for the run, because the application may hide it."""
         code = error_code(error)
-        if code in _LOCK_TIMEOUTS or code in _CONFLICTS:
-            detail = LOCK_TIMEOUT if code in _LOCK_TIMEOUTS else ""
-            self.request.fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, detail))
+        if code in _CONFLICTS:
+            self._fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, _CONFLICTS[code]))
         elif code == "YC003":  # the transaction is gone, so a further statement would commit by itself
             self.request.forbid(str(error), error)
         elif code == 1399:  # without a transaction it would have succeeded, so no application expects this error
@@ -261,6 +391,17 @@ class Branch(ABC):
         """Make the connection fit for its next user, and return whether that was possible."""
         return True
 
+    def _end_call(self) -> None:
+        """Keep a call's settings from reaching the next call."""
+        return None
+
+    def _call_has_written(self) -> bool:
+        return False
+
+    def _participant_name(self) -> str:
+        """It is called outside a transaction."""
+        return ""
+
     def _stop_statement(self) -> None:
         """End a statement whose connection was closed."""
         return None
@@ -294,9 +435,32 @@ class Branch(ABC):
         for sql in ["; ".join(statements)] if statements and self.lease.takes_batches else statements:
             self._send(sql)
 
+    def _fail(self, failure: Failure) -> None:
+        self.request.fail(failure)
+        if self.request.failure is failure:
+            self._failure = failure
+
     def _lost(self) -> Error:
         message = f"the branch has lost its connection or its transaction: {self._broken!r}"
+        if self.request.hold:
+            return self.request.fail(self.request.failure or lost_hold(message, self._broken))
         return Error(message) if self.request.ended else self.request.forbid(message, self._broken)
+
+    def _note_protected_reads(self) -> None:
+        """Ask whether the isolation level promised to protect the reads of this branch, which has just ended (L3)."""
+        request = self.request
+        is_exempt = request.is_caller or request.independent or request.failure or self.held or self.receipt
+        level = self._isolation or parse_level(self.lease.setting("isolation_level"))
+        if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
+            return
+
+        argument = f"'{level.lower()}'" if level else "NULL"
+        try:
+            with self.fragile():
+                participants = self.query(self._question("protected_reads", argument))[0][0]
+        except Exception as error:
+            raise request.forbid(f"the database has not told whether its reads are protected: {error}") from error
+        request.protected_reads.update(filter(None, participants.split("+")))
 
     def _begin_arguments(self) -> str:
         request = self.request
@@ -307,17 +471,20 @@ class Branch(ABC):
         )
 
     def _outcome_query(self) -> str:
-        return f"SELECT concordat.branch_outcome('{self.name}')"
+        return self._question("branch_outcome", f"'{self.name}'")
+
+    def _question(self, routine: str, argument: str) -> str:
+        return f"SELECT concordat.{routine}({argument})"
 
     def _second_call(self, participant: str, cause: Exception) -> Error:
-        advice = "merge the calls, or let the handler call concordat.independent()"
+        advice = self.request.second_call_advice
         if any(branch.begun for branch in list(self.request.branches.values())):
             advice = (
                 "if this request reaches the database through two engines or aliases, such as a sync and an async "
                 f"one, use only one; otherwise {advice}"
             )
         message = f"second call to participant {participant}: {advice}"
-        return self.request.fail(Failure(SecondCallError, message, cause, participant))
+        return self.request.fail(Failure(SecondCallError, message, cause, participant=participant))
 
     def _session_level(self) -> Isolation | None:
         if self.database.dialect == "postgres":
@@ -333,9 +500,10 @@ class Branch(ABC):
             return
         actual, wanted = self._isolation or self._session_level(), isolation or self._session_level()
         if strictest(actual, wanted) != actual:
+            owner = "the whole service" if self.held else "its route or transaction"
             raise self.request.forbid(
-                f"the request has begun with the isolation level {actual}, which cannot change: "
-                f'give its route or transaction the option isolation="{wanted}"'
+                f"the database transaction has begun with the isolation level {actual}, which cannot change: "
+                f'give {owner} the option isolation="{wanted}"'
             )
 
     def _abort(self) -> None:

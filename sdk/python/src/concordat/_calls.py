@@ -2,137 +2,250 @@
 
 from __future__ import annotations
 
-import re
 import time
-from dataclasses import replace
+from collections.abc import Awaitable, Callable, Mapping
+from concurrent.futures import Future
+from contextvars import ContextVar
+from dataclasses import dataclass, field, replace
+from typing import Any, TypeVar, cast
+from urllib.parse import urlsplit
 
-from ._errors import ConflictError, Error, MissingReceiptError, RollbackOnlyError, SecondCallError
-from ._headers import KEYS_VARIABLE, PARTICIPANT, TRANSACTION_HEADER
-from ._request import LOCK_TIMEOUT, MAX_RECEIPTS, Failure, milliseconds, require_request
+from ._delivery import Answer, Attempt, Delivery, UndeliverableError, discard
+from ._errors import ConflictError, MissingReceiptError, SecondCallError
+from ._headers import KEYS_VARIABLE, ReceiptsHeader, Tickets
+from ._request import Failure, current, require_request
+from ._runtime import Asyncio, Threads, drive
+from ._tickets import RemoteHold
+
+R = TypeVar("R")
 
 REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
+_REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
+
+_current: ContextVar[OutgoingCall | None] = ContextVar("concordat_call", default=None)
+
+
+@dataclass
+class _Work:
+    """What the services of a call have done. It counts only if the application sees the call succeed."""
+
+    receipts: list[str] = field(default_factory=list)
+    tickets: Tickets = field(default_factory=dict)
+    holds: list[RemoteHold] = field(default_factory=list)  # that the call has begun
+    wrote: bool = False
 
 
 class OutgoingCall:
-    """One HTTP request of the active transaction. Each redirect and each retry is a call of its own::
+    """One call of the application in the active transaction, with all its redirects::
 
-        with OutgoingCall(url) as call:
-            response = send(url, headers=call.headers, timeout=call.timeout)
-            if not call.receive(response.status, response.headers.get(RECEIPTS_HEADER)):
-                raise call.error(response.read())
+        with OutgoingCall() as call:
+            response = call.send(url, headers, transmit, repeatable=True)
 
-    If no response arrives, let the client's exception leave the block. Entering it raises a ``concordat.Error`` if no
-    transaction is active, if it has failed or ended, or if it has no signing key.
+    Pass each redirect to ``send`` too, and let the client's exceptions leave the block. The constructor raises
+    NoTransactionError outside a transaction.
     """
 
-    headers: dict[str, str]
-    """What to add to the request. Add it to a copy, if the application could send that request again."""
-
-    def __init__(self, url: str) -> None:
-        self._url = re.sub(r"(?<=//)[^/?]*@|\?.*", "", url)  # errors name it, so remove its secrets
-        self._received = False
-        self._failure: Failure | None = None
-
-    def __enter__(self) -> OutgoingCall:
-        request = self._request = require_request("OutgoingCall")
-        with request.mutex:
-            request.check()
-            if request.in_test_mode:
-                self.headers = {}
-            elif request.keys:
-                header = replace(request.header, timeout_ms=milliseconds(request.remaining()))
-                value, self._signature = header.sign(request.keys[0])
-                self.headers = {TRANSACTION_HEADER: value}
-            else:
-                raise request.forbid(
-                    f"a call must be signed: give the caller and its services the same {KEYS_VARIABLE}"
-                )
-
-            request.called = True
-            request.calls_in_progress += 1
+    def __init__(self) -> None:
+        self._request = require_request("OutgoingCall")
+        self._work = _Work()
+        self._turn: Future[None] | None = None
+        self._redirected_by: str | None = None
 
         # A session may pass between threads and tasks, as that of a FastAPI dependency does. So the call counts as
         # inside every local transaction that is open.
-        self._scopes = list(request.open_scopes)
+        self._scopes = list(self._request.open_scopes)
+
+    def __enter__(self) -> OutgoingCall:
+        with self._request.mutex:
+            self._request.check()
+            self._request.calls_in_progress += 1
+        self._token = _current.set(self)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
-        request = self._request
-        with request.mutex:
-            request.calls_in_progress -= 1
-            request.last_call_ended = time.monotonic()
-            if kind is None and not self._received:  # the run would commit without the service's work
-                raise request.forbid("an adapter has not passed the response to OutgoingCall.receive")
+        _current.reset(self._token)
+        self._finish(succeeded=kind is None)
+        with self._request.mutex:
+            self._request.calls_in_progress -= 1
+            self._request.last_call_ended = time.monotonic()
+
+    @staticmethod
+    def current() -> OutgoingCall | None:
+        """Return the call whose block this code is in, for a client that sends in a lower layer than it redirects."""
+        call = _current.get()
+        return call if call and call._request is current() else None
 
     @property
-    def timeout(self) -> float:
-        """The seconds that the run has left. A longer wait for the response is of no use."""
-        return max(0.001, self._request.remaining())
+    def holding(self) -> bool:
+        """Whether the transaction has the option hold. The adapter must then keep the request's body in memory."""
+        return self._request.tickets is not None
 
-    def receive(self, status: int, receipts: str | None) -> bool:
-        """Take the response's status and its header Concordat-Receipts, with repeated ones joined by commas.
+    @property
+    def redirected(self) -> bool:
+        """Whether the last response was a redirect, so that the next ``send`` follows it."""
+        return self._redirected_by is not None
 
-        Return whether the application may have the response. If not, the run has failed: raise ``error``.
+    def send(
+        self, url: str, headers: Mapping[str, str], transmit: Callable[[Attempt], Answer[R]], *, repeatable: bool
+    ) -> R:
+        """Send one HTTP request, and return the response for the application.
+
+        Args:
+            url: The request's URL.
+            headers: Its headers. A hold is ended with the same credentials.
+            transmit: Sends the request once. It is called again if the request has reached the wrong replica or a busy
+                one, and perhaps from another thread to end a hold.
+            repeatable: Whether ``transmit`` can do that. If not, a transaction with the option hold fails.
+
+        Raises:
+            concordat.Error: The run has failed, before this request or because of its response.
         """
-        self._received = True
-        if self._request.in_test_mode:
-            return True
+        return cast(R, drive(self._send(Delivery(Threads(), url, headers, transmit, repeatable))))
 
-        failure = self._failure = self._interpret(status, receipts)
+    async def asend(
+        self,
+        url: str,
+        headers: Mapping[str, str],
+        transmit: Callable[[Attempt], Awaitable[Answer[R]]],
+        *,
+        repeatable: bool,
+    ) -> R:
+        """Like ``send``, for a client on asyncio."""
+        return cast(R, await self._send(Delivery(Asyncio(), url, headers, transmit, repeatable)))
+
+    async def _send(self, delivery: Delivery) -> Any:
+        request = self._request
+        request.check()
+        if request.in_test_mode:
+            return (await delivery.attempt(Attempt({}, request.remaining()))).response
+
+        self._check_sendable(delivery)
+        request.called = True
+        tickets = await self._take_tickets(delivery)
+
+        try:
+            header = replace(request.header, tickets=tickets, end="")
+            answer, outcome = await delivery.send(request, header, request.expires)
+        except UndeliverableError as error:
+            request.check_failure()
+            raise request.fail(error.failure) from None
+
+        failure = self._reported_failure(delivery, answer, outcome) or self._receive(delivery, answer, outcome, tickets)
         if failure:
-            failure.message = f"{self._url} has answered with status {status}{failure.message}"
-            self._request.fail(failure)
-        return failure is None or failure.kind is ConflictError
+            request.fail(failure)
 
-    def error(self, body: bytes = b"") -> Error:
-        """Return the error for a response that ``receive`` has rejected. Its message includes 1000 bytes of the body.
+        self._redirected_by = delivery.url if answer.status in _REDIRECTS else None
+        if not self.redirected:
+            self._finish(succeeded=answer.status < 400)
 
-        Only a body with a status of 400 or more explains anything, so leave another unread: it may be endless.
-        """
-        if not self._failure:
-            raise ValueError("receive has not rejected the response")
-        if explanation := body[:1000].decode(errors="replace").strip():
-            self._failure.message += f": {explanation}"
-        return self._failure.error(self._request.id)
+        failure = failure or request.check_protected_reads()
+        if not failure or failure.kind is ConflictError:
+            return answer.response
 
-    def _interpret(self, status: int, header: str | None) -> Failure | None:
-        if header == "refused" and status == 403:  # a service without our key cannot sign
-            return Failure(RollbackOnlyError, ", and refused the transaction")
+        # Only the body of an error explains anything, and another may be endless.
+        if explanation := await discard(answer, read=answer.status >= 400):
+            failure.message += f": {explanation}"
+        raise failure.error(request.id)
 
-        value = self._signature.verify_response(header or "")
-        count, *words = (value or "").split(" ")
-        if count == "failed":
-            return self._reported_failure(" ".join(words))
-        if status >= 400 or value == "none" or (value is None and status in REDIRECTS_WITHOUT_EFFECT):
-            return None
+    def _check_sendable(self, delivery: Delivery) -> None:
+        forbid = self._request.forbid
+        if not self._request.keys:
+            raise forbid(f"a call must be signed: give the caller and its services the same {KEYS_VARIABLE}")
 
-        if not (count == str(len(words)) and 0 < len(words) <= MAX_RECEIPTS and all(map(self._is_receipt, words))):
-            return Failure(
-                MissingReceiptError,
-                " but without valid receipts, so its work may have been committed alone: "
-                "add the middleware to that service, or make the call in concordat.local()",
+        if self.holding and not delivery.repeatable:
+            raise forbid(
+                f"the call to {delivery.target} cannot hold, because its adapter cannot send it again if it reaches "
+                "the wrong replica: pass the body as bytes, or remove the option hold"
             )
 
+        # With the signed header, a stranger could make our services lock rows and undo held work.
+        if self._redirected_by and not _keeps_credentials(self._redirected_by, delivery.url):
+            raise forbid(
+                f"a redirect leads to {delivery.target}, but the transaction is not passed on to another origin: "
+                "call that URL directly, or in concordat.local() if it takes no part"
+            )
+
+    async def _take_tickets(self, delivery: Delivery) -> Tickets | None:
+        """Wait for the request's earlier calls, because this one needs the tickets that they return (H2)."""
         request = self._request
-        with request.mutex:
-            request.receipts = list(dict.fromkeys(request.receipts + words))
-            request.redirected |= status >= 300
-            request.note_branches(self._scopes)
+        if request.tickets is None:
+            return None
+
+        self._turn = self._turn or request.call_queue.join()
+        while not self._turn.done():
+            await delivery.runtime.until(self._turn, request.remaining())
+            request.check()
+
+        await request.drop_holds(request.unwanted_holds, delivery.runtime)  # this call may need their locks
+        return request.tickets | self._work.tickets
+
+    def _reported_failure(
+        self, delivery: Delivery, answer: Answer[Any], outcome: ReceiptsHeader | None
+    ) -> Failure | None:
+        if outcome:
+            self._request.protected_reads.update(outcome.reads)
+
+        failure = delivery.failure(answer, outcome)
+        if failure and failure.kind is SecondCallError:
+            self._request.keep(self._work.receipts, {})  # they show that a retry would fail in the same way
+            if self._request.header.tickets is None:  # the service's own error page may lack the advice
+                failure.message += f": {self._request.second_call_advice}"
+            if self._work.wrote:
+                failure.message += ". Or follow no redirect after a write (requests: allow_redirects=False)"
+        return failure
+
+    def _receive(
+        self, delivery: Delivery, answer: Answer[Any], outcome: ReceiptsHeader | None, sent: Tickets | None
+    ) -> Failure | None:
+        """Add a response's receipts and tickets to the call's work."""
+        if answer.status >= 400:
+            if outcome and outcome.read_only and sent is not None:  # a 404 is the result of a read too
+                self._add_tickets(delivery, outcome.tickets, sent)
+            return None
+        if not outcome and answer.status in REDIRECTS_WITHOUT_EFFECT:
+            return None
+
+        receipts = outcome.receipts(self._request.header) if outcome else None
+        if not outcome or receipts is None or (outcome.tickets and sent is None):
+            return Failure(
+                MissingReceiptError,
+                f"{delivery.target} has answered with status {answer.status} but without valid receipts, so its work "
+                "may have been committed alone: add the middleware to that service, or make the call in "
+                "concordat.local()",
+            )
+
+        self._work.receipts += receipts
+        self._work.wrote |= bool(receipts or (outcome.tickets and not outcome.read_only))
+        self._add_tickets(delivery, outcome.tickets, sent or {})
         return None
 
-    def _reported_failure(self, reason: str) -> Failure:
-        if reason in ("conflict", f"conflict {LOCK_TIMEOUT}"):
-            return Failure(ConflictError, ": it has lost a lock conflict", detail=reason.partition(" ")[2])
+    def _add_tickets(self, delivery: Delivery, tickets: Tickets, sent: Tickets) -> None:
+        first = next(iter(tickets), None)  # the service's own, if it holds
+        if first and first not in sent:
+            self._work.holds.append(RemoteHold(first, tickets[first], delivery))
+        self._work.tickets |= tickets
 
-        if named := re.fullmatch(f"second-call ({PARTICIPANT})", reason):
-            message = f" to a second call to participant {named[1]}"
-            if self._request.redirected:
-                message += ": follow no redirect after a write (requests: allow_redirects=False)"
-            return Failure(SecondCallError, message, detail=named[1])
+    def _finish(self, succeeded: bool) -> None:
+        """Pass the work to the request, and let its next call begin."""
+        request = self._request
+        work, self._work = self._work, _Work()
 
-        kind = MissingReceiptError if reason == "missing-receipt" else RollbackOnlyError
-        return Failure(kind, f" and 'failed {reason}'")
+        with request.mutex:
+            if work.wrote and not succeeded:  # a write, a redirect and then an error: the application saw a failure
+                request.unwanted_holds += work.holds
+            else:
+                request.keep(work.receipts, work.tickets)
+                request.begun_holds += work.holds
+                if work.wrote:
+                    request.note_branches(self._scopes)
 
-    def _is_receipt(self, word: str) -> bool:
-        match = re.fullmatch(PARTICIPANT + r"=([^:]+:[^:]+):[A-Za-z0-9._:-]{1,64}", word)
-        return match is not None and match[1] == f"{self._request.id}:{self._request.run}"
+        if self._turn:
+            request.call_queue.leave(self._turn)
+            self._turn = None
+
+
+def _keeps_credentials(source: str, target: str) -> bool:
+    """Apply the rule of httpx and requests for the header Authorization: the same origin, or its upgrade to HTTPS."""
+    old, new = urlsplit(source), urlsplit(target)
+    ports = [(url.scheme, url.port or (443 if url.scheme == "https" else 80)) for url in (old, new)]
+    return old.hostname == new.hostname and (ports[0] == ports[1] or ports == [("http", 80), ("https", 443)])

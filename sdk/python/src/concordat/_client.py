@@ -72,6 +72,7 @@ class Client:
         id: str | None = None,
         name: str | None = None,
         max_retries: int | None = None,
+        hold: bool = False,
         isolation: Isolation | None = None,
         timeout: float = 10,
         deadline: float = 30,
@@ -86,6 +87,8 @@ class Client:
             name: Transactions of one name wait only briefly for locks after one of them seems to have deadlocked.
                 The default is the function's name, or the place of a lambda in the source.
             max_retries: How often the function may run again: 0 is never, and None is until the deadline.
+            hold: Let services keep their database transactions open between calls. The function can then call one
+                service several times, and read its own writes. Parallel calls run one after the other.
             isolation: The level in the caller's own databases, such as "SERIALIZABLE".
             timeout: The time for one run, at most 60.
             deadline: The time for all runs and the commit.
@@ -93,7 +96,7 @@ class Client:
         Raises:
             UnknownOutcomeError: The transaction may have committed. After any other error, this call has not.
         """
-        options = Options(id, name or _name(function), max_retries, isolation, timeout, deadline)
+        options = Options(id, name or _name(function), max_retries, hold, isolation, timeout, deadline)
         return drive(_run(self, Threads(), options, function))
 
     async def arun(
@@ -103,12 +106,13 @@ class Client:
         id: str | None = None,
         name: str | None = None,
         max_retries: int | None = None,
+        hold: bool = False,
         isolation: Isolation | None = None,
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
         """Like ``run``, for an async function. A cancellation rolls back, unless the commit has been requested."""
-        options = Options(id, name or _name(function), max_retries, isolation, timeout, deadline)
+        options = Options(id, name or _name(function), max_retries, hold, isolation, timeout, deadline)
         return await _run(self, Asyncio(), options, function)
 
     def submit(self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30) -> Result[None]:
@@ -144,6 +148,7 @@ def transaction(
     client: Client | None = None,
     name: str | None = None,
     max_retries: int | None = 0,
+    hold: bool = False,
     isolation: Isolation | None = None,
     timeout: float = 10,
     deadline: float = 30,
@@ -155,6 +160,7 @@ def transaction(
     client: Client | None = None,
     name: str | None = None,
     max_retries: int | None = 0,
+    hold: bool = False,
     isolation: Isolation | None = None,
     timeout: float = 10,
     deadline: float = 30,
@@ -168,7 +174,7 @@ def transaction(
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("the body of a generator would run after the commit: return a list")
-        options = Options(None, name or _name(function), max_retries, isolation, timeout, deadline)
+        options = Options(None, name or _name(function), max_retries, hold, isolation, timeout, deadline)
 
         @functools.wraps(function)
         def blocking(*args: Any, **kwargs: Any) -> Any:
@@ -211,6 +217,11 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
     if options.id:
         raise Error("a transaction inside a run joins it, and cannot choose the id", request.id)
     request.check()
+
+    if options.hold and request.header.tickets is None and not request.in_test_mode:
+        raise request.forbid(
+            "this function needs the option hold, but joins a transaction without it: set it on the outermost one"
+        )
 
     # A branch that has begun with a weaker level refuses its next statement.
     request.isolation = strictest(request.isolation, options.isolation)

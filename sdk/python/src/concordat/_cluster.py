@@ -12,6 +12,7 @@ import ssl
 import threading
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from urllib.parse import urlsplit
 
 from ._errors import ClusterError
 from ._runtime import Backoff, Runtime
+from ._tracing import missing_trace_headers
 
 Json = dict[str, Any]
 StrPath = str | os.PathLike[str]
@@ -53,6 +55,11 @@ class Status:
     body: Json
     asked: float
 
+    def send(self, path: str, content: bytes | None, timeout: float) -> Json:
+        """Send one try. A node of another cluster, or of a restored one, rejects it."""
+        headers = {"Concordat-Cluster": f"{self.body['cluster_id']}/{self.body['timeline']}"}
+        return self.node.send(f"/v1/transactions{path}", content, headers | missing_trace_headers(headers), timeout)
+
 
 class Node:
     def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
@@ -79,10 +86,12 @@ class Node:
             connection = self._reuse() or self._connect(timeout)
         except OSError as error:
             raise _TryError(f"{self.url}: {error}", sent=False) from error
+
         left = max(0.001, deadline - time.monotonic())
         headers = {**headers, "Content-Type": "application/json", "Request-Timeout": f"{int(left * 900) or 1}ms"}
         if self._token:
             headers["Authorization"] = f"Bearer {self._token}"
+
         try:
             connection.sock.settimeout(left)
             connection.request("POST" if body else "GET", self._address.path.rstrip("/") + path, body, headers)
@@ -93,6 +102,7 @@ class Node:
             raise _TryError(f"{self.url}: {error!r}") from error
         if connection.sock:
             self._idle.append(connection)
+
         try:
             answer = dict(json.loads(content))
         except (ValueError, TypeError):
@@ -195,12 +205,11 @@ class Cluster:
             while True:
                 try:
                     status = status or self._fresh() or await runtime.block(functools.partial(self._find, deadline))
-                    header = {"Concordat-Cluster": f"{status.body['cluster_id']}/{status.body['timeline']}"}
                     timeout = min(5, max(0.001, deadline - time.monotonic()))
-                    send = functools.partial(status.node.send, f"/v1/transactions{path}", content, header, timeout)
-                    return await runtime.block(send)
+                    return await runtime.block(functools.partial(status.send, path, content, timeout))
                 except _TryError as error:
                     last = error if status else last or error
+
                 if status and tries:
                     tries.sent |= last.sent
                     tries.unanswered |= last.unanswered
@@ -208,11 +217,18 @@ class Cluster:
                         self._unanswered.add(token)
                 if status and (last.repeatable or last.unanswered):
                     self.doubt(status.node)
+
                 if not last.repeatable or not await backoff.pause():
                     raise ClusterError(str(last), id, last.details) from last.__cause__
                 status = None
         finally:
             self._unanswered.discard(token)
+
+    async def notify(self, runtime: Runtime, path: str, body: Json) -> None:
+        """Send one try of at most 1 s, and ignore its result."""
+        if status := self._status:
+            with suppress(_TryError):
+                await runtime.block(functools.partial(status.send, path, json.dumps(body).encode(), 1))
 
     def _fresh(self) -> Status | None:
         status = self._status

@@ -16,7 +16,7 @@ from ._headers import PARTICIPANT
 from ._mysql import MySQLBranch
 from ._postgres import FunctionTraits, PostgresBranch
 from ._request import LOCAL, Bound, Request, context
-from ._runtime import Runtime
+from ._runtime import Runtime, WaitQueue
 from ._testmode import OrdinaryBranch
 
 T = TypeVar("T")
@@ -45,14 +45,20 @@ class Database:
         self.participant = participant
         self._refusal = refusal
         self.mysql_name = ""  # known after the first branch
+        self.held_branches = WaitQueue()
 
         # What the branches in PostgreSQL remember for each other.
         self.last_receipt: str | None = None
         self.function_traits = FunctionTraits()
+        self.reported_participant = participant or ""
 
     def lease(self, wait: float) -> Lease:
         """Take a connection within that many seconds, or raise PoolTimeoutError."""
         raise NotImplementedError
+
+    def pool_size(self) -> int | None:
+        """Return the most connections that the pool opens, or None if it has no limit."""
+        return None
 
     def new_lock(self, request: Request) -> AbstractContextManager[object]:
         return threading.RLock()
@@ -77,7 +83,8 @@ class Database:
         with request.mutex:
             request.check()
             if self not in request.branches:
-                request.branches[self] = self._new_branch(request)
+                held = request.hold.take(request, self) if request.hold else None
+                request.branches[self] = held or self._new_branch(request)
             branch = request.branches[self]
         branch.connect(lease)
         return branch

@@ -57,7 +57,7 @@ class Connection:
             raise Error(f"the driver's {name} cannot be part of a run: use an ordinary transaction of the ORM")
 
         if name in ("run_async", "query"):
-            self.lend()
+            self.lend_driver()
         elif name in ("select_db", "set_character_set"):
             self.lend(Statement({"session"}))
         return attribute
@@ -68,6 +68,14 @@ class Connection:
         is_unused = not (self._transaction and self._transaction.last_statement)
         with self.statement(statement, alone=is_unused and "asyncpg" in type(self._driver).__name__):
             pass
+
+    def lend_driver(self) -> None:
+        """Like ``lend``, where the application is about to send SQL that the library cannot see."""
+        self.lend()
+        self.branch.unrestorable_session = (
+            "that call has used the driver's own connection, where the library cannot see a SET: send its statements "
+            "through the ORM's connection, or make it the last call to this service"
+        )
 
     def cursor(self, *args: Any, **options: Any) -> Cursor:
         if not self.branch.connected:  # the driver's connection may have another user by now

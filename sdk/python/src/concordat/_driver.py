@@ -21,6 +21,14 @@ def error_code(error: BaseException) -> object:
     return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
 
 
+def is_disconnection(error: BaseException) -> bool:
+    """Return whether the session has ended. The drivers' own errors have no code, or one of MySQL's client."""
+    code = error_code(error)
+    if isinstance(error, OSError) or not code:
+        return True
+    return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in (1053, 1927, 2006, 2013, 4031)
+
+
 def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
     cursor = connection.cursor()
     cursor.execute(sql)

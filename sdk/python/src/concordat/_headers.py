@@ -1,4 +1,4 @@
-"""The two signed headers. Whoever sends the first decides whether a request's writes commit, so both are verified."""
+"""The two signed headers. The sender of the first decides whether a request's writes commit."""
 
 from __future__ import annotations
 
@@ -13,12 +13,20 @@ from typing import Final
 
 TRANSACTION_HEADER: Final = "Concordat-Transaction"
 RECEIPTS_HEADER: Final = "Concordat-Receipts"
+RUN_HEADER: Final = "Concordat-Run"
 KEYS_VARIABLE: Final = "CONCORDAT_SIGNING_KEYS"
 
 # A name of one of these forms is safe in a SQL literal.
 ID: Final = r"(?!\.+(?::|$))[A-Za-z0-9._-]{1,48}"
 PARTICIPANT: Final = r"[a-z0-9-]{1,64}"
 
+SERVICE_NAME: Final = r"[A-Za-z0-9._-]{1,64}"
+Tickets = dict[str, str]  # from the name of a service to HOLDER.STEP, BUSY or DONE
+BUSY: Final = "busy"
+DONE: Final = "done"
+
+MAX_RECEIPTS: Final = 64
+MAX_TICKETS: Final = 32
 MAX_TIMEOUT: Final = 60.0
 CLOCK_SKEW: Final = 30.0
 
@@ -57,7 +65,22 @@ def _split(header: str) -> tuple[str, str] | None:
     return (match[1], match[2]) if match else None
 
 
-@dataclass(frozen=True)
+def _format_tickets(tickets: Tickets) -> str:
+    return ";hold=" + "+".join(f"{name}@{ticket}" for name, ticket in tickets.items())
+
+
+def _parse_tickets(text: str) -> Tickets | None:
+    """Return None if the list is malformed."""
+    tickets: Tickets = {}
+    for item in text.split("+") if text else ():
+        match = re.fullmatch(rf"({SERVICE_NAME})@({BUSY}|{DONE}|[A-Za-z0-9]{{16}}\.[A-Za-z0-9]{{16}})", item)
+        if not match or match[1] in tickets:
+            return None
+        tickets[match[1]] = match[2]
+    return tickets
+
+
+@dataclass(frozen=True, eq=False)
 class Signature:
     """The signature of one request. That of the response covers it, so no response can be replayed for another call."""
 
@@ -80,6 +103,8 @@ class TransactionHeader:
     timeout_ms: int
     lock_timeout_ms: int
     expires_ms: int  # since 1970, by the caller's clock
+    tickets: Tickets | None = None  # None unless the run holds
+    end: str = ""  # "prepare" or "drop" in the request that ends a hold
 
     def sign(self, key: str) -> tuple[str, Signature]:
         """Return the header's value for a new call."""
@@ -87,12 +112,68 @@ class TransactionHeader:
             f"{self.id}:{self.run};timeout={self.timeout_ms};lock-timeout={self.lock_timeout_ms}"
             f";expires={self.expires_ms};call={random_name(16)}"
         )
+        if self.tickets is not None:
+            value += _format_tickets(self.tickets)
+        if self.end:
+            value += f";end={self.end}"
+
         digest = _sign(key, "concordat-request", value)
         return f"{value};sig={digest}", Signature(key, digest)
 
     def valid_for(self, now_ms: int) -> float:
         """Return the seconds until services refuse the header."""
         return (self.expires_ms - now_ms) / 1000 + CLOCK_SKEW
+
+
+@dataclass(frozen=True)
+class ReceiptsHeader:
+    """The header of a response, without its signature."""
+
+    value: str
+    reads: Sequence[str] = ()
+    participant: str = ""
+    tickets: Tickets = field(default_factory=dict)
+    read_only: bool = False
+
+    def __str__(self) -> str:
+        text = self.value
+        if self.reads:
+            text += f";read={'+'.join(self.reads)}"
+        if self.participant:
+            text += f";participant={self.participant}"
+        if self.tickets:
+            text += _format_tickets(self.tickets) + (";read-only" if self.read_only else "")
+        return text
+
+    @staticmethod
+    def parse(text: str | None) -> ReceiptsHeader | None:
+        """Return None if it is missing or malformed."""
+        if text is None:
+            return None
+        value, *parameters = text.split(";")
+        pairs = [parameter.partition("=") for parameter in parameters]
+
+        def joined(wanted: str) -> str:
+            return "+".join(items for name, _, items in pairs if name == wanted)
+
+        reads = joined("read").split("+") if joined("read") else []
+        tickets = _parse_tickets(joined("hold"))
+        if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
+            return ReceiptsHeader(value) if value.startswith("failed ") else None
+
+        participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
+        return ReceiptsHeader(value, reads, participant, tickets, "read-only" in parameters)
+
+    def receipts(self, request: TransactionHeader) -> list[str] | None:
+        """Return None unless the value is a complete list of receipts of that run."""
+        if self.value == "none":
+            return []
+
+        count, *words = self.value.split(" ")
+        matches = [re.fullmatch(PARTICIPANT + r"=([^:]+:[^:]+):[A-Za-z0-9._:-]{1,64}", word) for word in words]
+        is_complete = count == str(len(words)) and 0 < len(words) <= MAX_RECEIPTS
+        is_of_run = all(match and match[1] == f"{request.id}:{request.run}" for match in matches)
+        return words if is_complete and is_of_run else None
 
 
 def verify_request(value: str, keys: Sequence[str], now_ms: int) -> tuple[TransactionHeader, Signature]:
@@ -132,7 +213,7 @@ def _parse(signed: str) -> TransactionHeader:
     values: dict[str, str] = {}
     for parameter in parameters:
         key, _, value = parameter.partition("=")
-        if key == "sig" or (key in _PARAMETERS and key in values):
+        if key == "sig" or (key in (*_PARAMETERS, "hold", "end") and key in values):
             raise malformed
         values[key] = value
 
@@ -143,4 +224,10 @@ def _parse(signed: str) -> TransactionHeader:
     timeouts = int(values["timeout"]), int(values["lock-timeout"])
     if not all(0 < timeout <= MAX_TIMEOUT * 1000 for timeout in timeouts):
         raise malformed
-    return TransactionHeader(names[1], names[2], *timeouts, int(values["expires"]))
+
+    tickets = _parse_tickets(values["hold"]) if "hold" in values else None
+    if "hold" in values and (tickets is None or len(tickets) > MAX_TICKETS):
+        raise ValueError(f"the header {TRANSACTION_HEADER} has malformed tickets: pass them on unchanged")
+    if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):
+        raise ValueError(f"the header {TRANSACTION_HEADER} is malformed: send end=prepare or end=drop, with tickets")
+    return TransactionHeader(names[1], names[2], *timeouts, int(values["expires"]), tickets, values.get("end", ""))

@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 
 from ._branch import Branch
 from ._isolation import Isolation, strictest
+from ._request import Request
 from ._savepoints import LocalTransaction
 from ._statements import Statement
 
@@ -15,10 +16,9 @@ _COUNTERS = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handl
 
 class MySQLBranch(Branch):
     _participant = ""
-    _looked_like_write = False
-    _first_counters: object = None
+    _earlier_call_wrote = False
+    _first_counters: object = None  # before the request's first statement
     _counters: object = None  # the latest, until the application's next statement
-    _changed_session = False
     _succeeded = False
     _has_snapshot = False
 
@@ -30,7 +30,7 @@ class MySQLBranch(Branch):
         writes = "write" in statement.traits
         begins = transaction.scope and not transaction.last_statement
         if begins and self._has_snapshot and (writes or transaction.isolation == "READ COMMITTED"):
-            if self.scheduler.idle and self._only_read():
+            if self._may_restart():
                 self._restart(strictest(transaction.isolation, self.request.isolation))
             else:
                 transaction.old_snapshot = True
@@ -49,9 +49,14 @@ class MySQLBranch(Branch):
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
-        self._looked_like_write |= "write" in statement.traits
-        self._changed_session |= "session" in statement.traits
-        if not self._looked_like_write and self._first_counters is None:
+        if "session" in statement.traits:
+            self.unrestorable_session = (
+                "MariaDB and MySQL cannot restore what SET or USE has changed: pass the value as a parameter, use one "
+                "pool for each database, or merge the calls"
+            )
+
+        may_only_read = not self._looked_like_write and "write" not in statement.traits
+        if may_only_read and self._first_counters is None:
             self._first_counters = self.write_counters()
 
         self._counters = None
@@ -74,8 +79,8 @@ class MySQLBranch(Branch):
         """The procedures of the database bank are in concordat_bank."""
         return f"CALL `concordat_{self.database.mysql_name.replace('`', '``')}`.concordat_{procedure}"
 
-    def _outcome_query(self) -> str:
-        return self._call(f"branch_outcome('{self.name}')")
+    def _question(self, routine: str, argument: str) -> str:
+        return self._call(f"{routine}({argument})")
 
     def _begin(self, isolation: Isolation | None) -> None:
         if not self.database.mysql_name:
@@ -92,8 +97,28 @@ class MySQLBranch(Branch):
         self._start(isolation)
         self._isolation, self._has_snapshot = isolation, False
 
+    def _may_restart(self) -> bool:
+        if self.held or not self.scheduler.idle:
+            return False
+        # A hold promises to keep the locks that SERIALIZABLE takes for each read.
+        keeps_read_locks = self.request.hold and (self._isolation or self._session_level()) == "SERIALIZABLE"
+        return not keeps_read_locks and self._only_read()
+
     def _only_read(self) -> bool:
-        return not self._looked_like_write and not self.has_written(self._first_counters)
+        return not (self._earlier_call_wrote or self._looked_like_write or self._call_has_written())
+
+    def _call_has_written(self) -> bool:
+        return self._first_counters is not None and self.has_written(self._first_counters)
+
+    def _end_call(self) -> None:
+        self._earlier_call_wrote = not self._only_read()
+
+    def hand_over(self, request: Request) -> Branch:
+        self._first_counters = self._counters = None
+        return super().hand_over(request)
+
+    def _participant_name(self) -> str:
+        return self._participant
 
     def _start(self, isolation: Isolation | None) -> None:
         with self.fragile():
@@ -129,7 +154,7 @@ class MySQLBranch(Branch):
         self._refuse_session_locks()
 
         # No rollback restores the session's variables, and a failed run has refused the application's own reset.
-        return not self._changed_session
+        return not self.changed_session
 
     def _stop_statement(self) -> None:
         # The server would go on with it, and keep the branch's locks.

@@ -29,12 +29,14 @@ class FunctionTraits:
         self.must_prepare = {name for trait, _, name in pairs if trait == "must-prepare"}
         self.unknown_scope = {name for trait, _, name in pairs if trait == "unknown-scope"}
         self.settings = [name for trait, _, name in pairs if trait == "local-setting"]
+        self.session_settings = [name for trait, _, name in pairs if trait == "session-setting"]
         self.expires = expires
 
 
 class PostgresBranch(Branch):
     saves_settings = True
     _had_autocommit = True
+    _has_hidden_session_settings = False
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
 
     def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
@@ -64,7 +66,23 @@ class PostgresBranch(Branch):
         self._changed_rows |= statement.outline.startswith(("insert ", "update ", "delete "))
 
     def has_written(self, counters: object) -> bool:
-        return bool(self.query("SELECT concordat.savepoint_has_written()")[0][0])
+        return self._savepoint_has_written(len(self._later_steps) + 1)
+
+    def _call_has_written(self) -> bool:
+        return self._savepoint_has_written(len(self._later_steps))
+
+    def _savepoint_has_written(self, depth: int) -> bool:
+        return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
+
+    def _end_call(self) -> None:
+        if self.changed_session or self._has_hidden_session_settings:
+            self.defer("CALL concordat.end_call()")
+
+    def _participant_name(self) -> str:
+        database = self.database
+        if not database.reported_participant:
+            database.reported_participant = self.query("SELECT min(name) FROM concordat.participant")[0][0] or ""
+        return database.reported_participant
 
     def _take_connection(self) -> None:
         # The driver must not begin a transaction by itself: it would not notice PREPARE TRANSACTION.
@@ -97,6 +115,10 @@ class PostgresBranch(Branch):
         self._open = True
         self._batch(begin, f"CALL concordat.begin_branch({self._begin_arguments()})")
 
+        if self.request.hold and (names := self.database.function_traits.session_settings):
+            self._has_hidden_session_settings = True
+            self.defer(f"CALL concordat.save_settings('', '{' '.join(names)}')")
+
     def _prepare(self) -> None:
         watched = str(self.watched).lower()
         try:
@@ -116,7 +138,7 @@ class PostgresBranch(Branch):
 
     def _explain(self, error: Exception) -> None:
         if error_code(error) == "53200":
-            self.request.fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
+            self._fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
         elif error_code(error) == "0A000" and "NOTIFY" in str(error):
             self.request.forbid(
                 "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare. Job queues such as "

@@ -25,29 +25,42 @@ from ._errors import (
     RunTimeoutError,
     SecondCallError,
 )
-from ._headers import TransactionHeader
+from ._headers import DONE, MAX_RECEIPTS, MAX_TICKETS, Tickets, TransactionHeader
 from ._isolation import Isolation
-from ._runtime import Asyncio, Callback, Runtime, wait_for
+from ._runtime import Asyncio, Callback, Runtime, WaitQueue, wait_for
 
 if TYPE_CHECKING:
     from ._branch import Branch
     from ._database import Database
+    from ._hold import Hold
+    from ._tickets import RemoteHold
+
+BoundCallback = Callable[[], Awaitable[None]]
 
 LOCAL: Final = "local"
 LOCK_TIMEOUT: Final = "lock-timeout"
-MAX_RECEIPTS: Final = 64
+INDEPENDENT_CALLS: Final = (
+    "with concordat.independent(). But independent calls do not see each other's writes, wait for each other's locks, "
+    "and can lose updates"
+)
 LEFT_OPEN: Final = (
     "a transaction of the application was still open when the request ended, so its work would be lost: commit it or "
     "roll it back before the handler or the transaction function returns, and before a response begins to stream"
 )
 
-# The failures as a service reports them, the gravest last.
-_FAILURES: dict[type[Error], str] = {
-    ConflictError: "conflict",
-    SecondCallError: "second-call",
-    MissingReceiptError: "missing-receipt",
-    RunTimeoutError: "rollback-only",
-    RollbackOnlyError: "rollback-only",
+# The failures, the gravest last, as a service reports them to its caller and a caller to the cluster.
+_FAILURES: dict[type[Error], tuple[str, str]] = {
+    ConflictError: ("conflict", "OTHER_CONFLICT"),
+    SecondCallError: ("second-call", "SECOND_CALL"),
+    MissingReceiptError: ("missing-receipt", "MISSING_RECEIPT"),
+    RunTimeoutError: ("rollback-only", "RUN_TIMEOUT"),
+    RollbackOnlyError: ("rollback-only", "ROLLBACK_ONLY"),
+}
+CONFLICT_KINDS: Final = {
+    LOCK_TIMEOUT: "LOCK_TIMEOUT",
+    "deadlock": "DEADLOCK",
+    "serialization": "SERIALIZATION_FAILURE",
+    "lost-hold": "LOST_HOLD",
 }
 
 logger = logging.getLogger("concordat")
@@ -87,11 +100,12 @@ class Failure:
     kind: type[Error]
     message: str
     cause: BaseException | None = None
-    detail: str = ""  # the participant of a second call, or LOCK_TIMEOUT for such a conflict
+    conflict: str = ""  # one of CONFLICT_KINDS, if known
+    participant: str = ""  # where it has happened, if known
 
     @property
     def is_lock_timeout(self) -> bool:
-        return self.kind is ConflictError and self.detail == LOCK_TIMEOUT
+        return self.conflict == LOCK_TIMEOUT
 
     @property
     def gravity(self) -> tuple[int, bool]:
@@ -99,13 +113,26 @@ class Failure:
 
     @property
     def header(self) -> str:
-        return f"failed {_FAILURES[self.kind]} {self.detail}".rstrip()
+        detail = self.participant if self.kind is SecondCallError else self.conflict
+        return f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
+
+    @property
+    def reported_kind(self) -> str:
+        return CONFLICT_KINDS.get(self.conflict, _FAILURES[self.kind][1])
 
     def error(self, id: str) -> Error:
         error = self.kind(self.message, id)
         if self.cause:
             error.__cause__ = self.cause
         return error
+
+
+def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
+    return Failure(ConflictError, f"a hold is lost: {message}", cause, "lost-hold")
+
+
+def participant_of(receipt: str) -> str:
+    return receipt.partition("=")[0]
 
 
 class Scope:
@@ -157,23 +184,44 @@ class Request:
         self.called = False
         self.calls_in_progress = 0
         self.last_call_ended = 0.0
-        self.redirected = False  # by a call that has prepared something
+        self.wrote_elsewhere = False
+        self.protected_reads: set[str] = set()  # the participants where one has ended
+
+        self.hold: Hold | None = None  # which keeps this request's branches for the next call
+        self.tickets = None if header.tickets is None else dict(header.tickets)  # for its calls
+        self.changed_tickets: Tickets = {}
+        self.begun_holds: list[RemoteHold] = []  # which it must end
+        self.unwanted_holds: list[RemoteHold] = []  # begun by a call that has failed after a redirect
+        self.call_queue = WaitQueue()
+
+        if header.tickets is None:
+            self.second_call_advice = (
+                "set the option hold on the caller's transaction (hold=True), so that the calls share one database "
+                "transaction; every service on the way must allow holds. Or the handler can declare its calls "
+                f"independent {INDEPENDENT_CALLS}"
+            )
+        else:
+            self.second_call_advice = (
+                "two services, or a service and the caller, use the same database, and cannot share a transaction "
+                f"there. Let one of them do the work, or declare both independent {INDEPENDENT_CALLS}"
+            )
 
         self.open_scopes: set[Scope] = set()
         self._scopes_with_branches: set[Scope] = set()
-        self._callbacks: list[tuple[Callable[[], Awaitable[None]], set[Scope]]] = []
+        self._callbacks: list[tuple[BoundCallback, set[Scope]]] = []
 
         # For the modules of the ORMs.
         self.storage: dict[object, Any] = {}
         self.before_vote: list[Callable[[], object]] = []  # called only if the request would succeed
         self.after_run: list[Callable[[bool], Awaitable[None]]] = []  # a caller tells them whether it has committed
+        self.after_response: list[Callable[[], object]] = []  # a service calls them instead
         self.retry_obstacle = ""  # why another run would not do the same as this one
 
         self.failure: Failure | None = None
         self.ended = False  # it takes no more work
         self._voted = False  # the failure is final
         self._timeout = Failure(RunTimeoutError, f"the run has exceeded {limit}")
-        self._timer = runtime.later(header.timeout_ms / 1000, lambda: self.abandon(self._timeout))
+        self._timer = runtime.later(header.timeout_ms / 1000, self.time_out)
 
     def remaining(self) -> float:
         return self.expires - time.monotonic()
@@ -209,9 +257,34 @@ class Request:
     def add_payload(self, participant: str, payload: object) -> None:
         raise Error("only the caller can add a payload: return it to the caller", self.id)
 
+    def keep(self, receipts: list[str], tickets: Tickets) -> None:
+        """Keep what a call has returned."""
+        with self.mutex:
+            self.receipts = list(dict.fromkeys(self.receipts + receipts))
+            if self.tickets is not None:
+                self.tickets |= tickets
+                self.changed_tickets |= tickets
+                if len(self.tickets) > MAX_TICKETS:
+                    self.forbid(f"a transaction can hold at most {MAX_TICKETS} services: split it")
+
+    def check_protected_reads(self) -> Failure | None:
+        """Fail a run that reads in one database transaction and writes in another: it could lose an update (L3)."""
+        participants = self.protected_reads.intersection(map(participant_of, self.all_receipts()))
+        if not participants:
+            return None
+
+        message = (
+            f"second call to participant {min(participants)}: one call has read there and another has written, so the "
+            f"isolation level cannot prevent a lost update: {self.second_call_advice}"
+        )
+        failure = Failure(SecondCallError, message, participant=min(participants))
+        self.fail(failure)
+        return failure
+
     def note_branches(self, scopes: Iterable[Scope]) -> None:
         """Note work in other databases, which a rollback of these scopes cannot undo."""
         with self.mutex:
+            self.wrote_elsewhere = True
             for scope in scopes:
                 scope.has_branches = True
                 self._scopes_with_branches.add(scope)
@@ -228,14 +301,20 @@ class Request:
             (lambda: self.runtime.call_back(callback, variables), self.open_scopes.intersection(scopes))
         )
 
-    def callbacks(self) -> list[Callable[[], Awaitable[None]]]:
+    def adopt_callbacks(self, callbacks: list[BoundCallback]) -> None:
+        self._callbacks += [(callback, set()) for callback in callbacks]
+
+    def callbacks(self) -> list[BoundCallback]:
         return [callback for callback, scopes in self._callbacks if not any(scope.rolled_back for scope in scopes)]
 
     def own_receipts(self) -> list[str]:
-        return [branch.receipt for branch in self.branches.values() if branch.receipt]
+        return [branch.receipt for branch in list(self.branches.values()) if branch.receipt]
 
     def all_receipts(self) -> list[str]:
         return self.receipts + self.own_receipts()
+
+    async def time_out(self) -> None:
+        await self.abandon(self._timeout)
 
     async def abandon(self, failure: Failure) -> None:
         """Roll back while the application's code is still running."""
@@ -248,33 +327,87 @@ class Request:
 
     async def vote(self, succeeded: bool) -> bool:
         """End the request, and prepare its branches if it may commit. Return whether all are prepared."""
-        with self.mutex:
-            self.ended = True
-            if succeeded and self.calls_in_progress:
-                self.forbid("the request has ended while one of its calls was in progress: wait for every call")
-
+        self._stop_work(succeeded)
         if succeeded:
             await self._prepare()
+        return await self._conclude(succeeded)
 
+    async def suspend(self, hold: Hold, succeeded: bool) -> tuple[str | None, bool]:
+        """End the request, and leave its branches to the hold. Return its step, if any, and whether it only read."""
+        self._stop_work(succeeded)
+        if succeeded:
+            self._check_obstacles()
+
+        wrote = [await branch.run(branch.end_call, succeeded) for branch in self.branches.values()]
+        read_only = not (any(wrote) or self.wrote_elsewhere or self.callbacks() or self.calls_in_progress)
+        if succeeded:
+            self._check_obstacles()  # again, for the same reason as in _prepare
+
+        # A failed request that only read is held too: in "GET gives 404, so POST", the read must stay protected.
+        counts, step = succeeded or read_only, None
+        if counts:
+            step = hold.add_step(self, succeeded)
+        else:
+            await hold.undo(self)
+
+        await self._conclude(counts)
+        return step, read_only
+
+    def _stop_work(self, succeeded: bool) -> None:
         with self.mutex:
-            if not self.failure and self.remaining() <= 0:
-                self.fail(self._timeout)
-            prepared = succeeded and not self.failure
-            self._voted = prepared  # otherwise the timer still interrupts a statement that delays the rollback
-        if not prepared:
-            await self.close(commit=False)
-            self._voted = True
-        self._timer.cancel()
-        return prepared
+            self.ended = True
+            if succeeded and self.calls_in_progress:  # its receipts would come too late
+                self.forbid("the request has ended while one of its calls was in progress: wait for every call")
 
     async def _prepare(self) -> None:
         self._check_obstacles()
+        await self._prepare_holds()
         for branch in self.branches.values():
             if not self.failure:
                 await branch.run(branch.prepare)
 
         # A branch waits for a local transaction of another thread or task, which may have rolled back since.
         self._check_obstacles()
+
+    async def _prepare_holds(self) -> None:
+        while self.begun_holds and self._may_commit():
+            await self.begun_holds[0].prepare(self)
+            if self._may_commit():
+                del self.begun_holds[0]
+
+        # A ticket stands for work that the application has seen. Without its receipts, only the rest would commit.
+        unprepared = [name for name, ticket in (self.tickets or {}).items() if ticket != DONE]
+        if self.is_caller and unprepared:
+            self.forbid(
+                f"the service {unprepared[0]} has not prepared its held work: every service on the way must use a "
+                "library that can hold, and have a name of its own"
+            )
+
+    def _may_commit(self) -> bool:
+        if not self.failure and self.remaining() <= 0:
+            self.fail(self._timeout)
+        return not self.failure
+
+    async def _conclude(self, succeeded: bool) -> bool:
+        """Make the request's result final, and roll back unless it is a success."""
+        with self.mutex:
+            succeeded = self._may_commit() and succeeded
+            self._voted = succeeded  # otherwise the timer still interrupts a statement that delays the rollback
+
+        if not succeeded:
+            await self.close(commit=False)
+            self._voted = True
+        self._timer.cancel()
+
+        await self.drop_holds(self.unwanted_holds + self.begun_holds)
+        return succeeded
+
+    async def drop_holds(self, holds: list[RemoteHold], runtime: Runtime | None = None) -> None:
+        """Ask the services to roll back, for at most 1 s in all, and empty the list."""
+        deadline = time.monotonic() + 1
+        while holds:
+            share = (deadline - time.monotonic()) / len(holds)  # one that hangs must leave time for the others
+            await holds.pop().drop(self, runtime or self.runtime, time.monotonic() + share)
 
     def _check_obstacles(self) -> None:
         for check in self.before_vote:
@@ -287,6 +420,7 @@ class Request:
             )
         if len(self.all_receipts()) > MAX_RECEIPTS:
             self.forbid(f"a transaction can have at most {MAX_RECEIPTS} branches: merge some calls")
+        self.check_protected_reads()
 
     async def close(self, commit: bool | None = None) -> bool:
         """Settle the prepared branches, or leave them if commit is None, and return the connections.
@@ -345,6 +479,7 @@ def local() -> AbstractContextManager[None]:
 def independent() -> None:
     """Declare that a run may call this handler several times, each time as a branch that cannot see the others.
 
+    Such calls wait for each other's locks and can lose updates, so prefer the caller's option ``hold``.
     Call it before the first statement. Outside a run it does nothing.
     """
     if request := current():

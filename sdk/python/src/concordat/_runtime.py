@@ -14,7 +14,8 @@ import os
 import threading
 import time
 from collections.abc import Awaitable, Callable, Coroutine
-from concurrent.futures import ThreadPoolExecutor
+from concurrent import futures
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any, TypeVar, cast
 
 T = TypeVar("T")
@@ -57,6 +58,37 @@ async def wait_for(awaitable: Awaitable[T]) -> T:
     return await awaitable
 
 
+async def resolve(value: Any) -> Any:
+    """Return the result of an adapter's function, which may be async."""
+    return await value if inspect.isawaitable(value) else value
+
+
+class WaitQueue:
+    """A fair semaphore for both threads and tasks. Every ``join`` needs a ``leave``, also if its turn never came."""
+
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()
+        self._members: dict[Future[None], int] = {}
+
+    def join(self, places: int = 1) -> Future[None]:
+        """Return a future that is done when fewer than ``places`` members are ahead of it."""
+        turn: Future[None] = Future()
+        with self._mutex:
+            self._members[turn] = places
+            self._admit()
+        return turn
+
+    def leave(self, turn: Future[None]) -> None:
+        with self._mutex:
+            self._members.pop(turn, None)
+            self._admit()
+
+    def _admit(self) -> None:
+        for ahead, (turn, places) in enumerate(self._members.items()):
+            if ahead < places and not turn.done():
+                turn.set_result(None)
+
+
 class Threads:
     async def sleep(self, seconds: float) -> None:
         time.sleep(seconds)  # noqa: ASYNC251
@@ -64,6 +96,18 @@ class Threads:
     async def block(self, function: Callable[[], T]) -> T:
         """Call a function that blocks."""
         return function()
+
+    async def until(self, future: Future[None], seconds: float) -> None:
+        """Wait until the future is done, or for that long."""
+        futures.wait([future], seconds)
+
+    async def delegate(self, other: Runtime, step: Step[T]) -> T:
+        """Run a step that waits through another runtime."""
+        if isinstance(other, Threads):
+            return await step
+        if other.loop.is_running() and not other.is_current():
+            return asyncio.run_coroutine_threadsafe(step, other.loop).result()
+        return asyncio.run(step)  # a blocking handler has made a call with asyncio.run, whose loop is gone
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:
         """Call a transaction function. Only an async one can be cancelled at the timeout."""
@@ -84,7 +128,8 @@ class Threads:
     async def wait(self, step: Step[T], seconds: float) -> T | None:
         """Return the result of a step, or None after some seconds. The step then goes on."""
         results: list[T] = []
-        thread = threading.Thread(target=lambda: results.append(drive(step)), name="concordat", daemon=True)
+        run = contextvars.copy_context().run
+        thread = threading.Thread(target=lambda: results.append(run(drive, step)), name="concordat", daemon=True)
         thread.start()
         thread.join(seconds)
         return results[0] if results else None
@@ -109,6 +154,21 @@ class Asyncio:
 
     async def block(self, function: Callable[[], T]) -> T:
         return await self.loop.run_in_executor(_executor(os.getpid()), contextvars.copy_context().run, function)
+
+    def is_current(self) -> bool:
+        try:
+            return asyncio.get_running_loop() is self.loop
+        except RuntimeError:
+            return False
+
+    async def until(self, future: Future[None], seconds: float) -> None:
+        if not future.done():
+            await asyncio.wait([asyncio.wrap_future(future)], timeout=seconds)
+
+    async def delegate(self, other: Runtime, step: Step[T]) -> T:
+        if isinstance(other, Asyncio) and other.is_current():
+            return await step
+        return await self.block(lambda: drive(Threads().delegate(other, step)))
 
     async def call(self, function: Callable[[], Any], timeout: float) -> Any:
         # asyncio.wait_for can lose a cancellation before Python 3.12, and the run would then commit.

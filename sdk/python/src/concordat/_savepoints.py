@@ -173,12 +173,13 @@ class Scheduler:
             self._branch.check()
 
     @contextmanager
-    def last_turn(self) -> Iterator[None]:
-        """Surround the prepare. Like a statement, it waits for a writer that is at work in another thread or task."""
-        with self._turn(None):
+    def last_turn(self, succeeded: bool = True) -> Iterator[None]:
+        """Surround the end of the request. A success waits for a writer that is at work in another thread or task."""
+        with self._turn(None) if succeeded else self._branch.lock:
+            self._branch.check()
             self._finished = True
             if left_open := self._current:
-                if left_open.wrote:
+                if left_open.wrote and succeeded:
                     raise self._request.forbid(LEFT_OPEN)
                 self._end(left_open, commit=False)
             yield
@@ -390,12 +391,18 @@ class Scheduler:
         local, session = set(statement.local), set(statement.session)
         if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
             transaction.unknown_settings = True
+        if UNKNOWN in session or transaction.unknown_settings:
+            self._branch.unrestorable_session = (
+                "that call has changed a setting whose name or scope is not clear from its text: give set_config a "
+                "literal name and scope"
+            )
+
         for savepoint in transaction.savepoints:
             savepoint.changed_settings = True
         self._save_settings(transaction, sorted(local - {UNKNOWN}), sorted(session - {UNKNOWN}))
 
     def _save_settings(self, transaction: LocalTransaction, local: Sequence[str], session: Sequence[str] = ()) -> None:
-        if local or (session and transaction.saved_settings):
+        if local or (session and (transaction.saved_settings or self._request.hold)):
             self._branch.defer(f"CALL concordat.save_settings('{' '.join(local)}', '{' '.join(session)}')")
             transaction.saved_settings = True
 

@@ -1,32 +1,34 @@
-"""The part of the middleware that does not depend on a framework (L2 and L11)."""
+"""Decides about a request before its handler runs: join, refuse, or send it on to its holder (L11, H1, H4 and H7)."""
 
 from __future__ import annotations
 
+import asyncio
+import itertools
+import math
+import os
 import re
-import sys
+import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Literal, TypedDict
 
 from . import _testmode
-from ._branch import Branch
-from ._calls import REDIRECTS_WITHOUT_EFFECT
-from ._errors import ConflictError, RollbackOnlyError, SecondCallError
-from ._headers import MAX_TIMEOUT, RECEIPTS_HEADER, TRANSACTION_HEADER, Signature, load_keys, verify_request
+from ._headers import BUSY, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, TRANSACTION_HEADER, Signature, TransactionHeader, load_keys, verify_request
+from ._holder import Holder
+from ._incoming import IncomingRequest, current_incoming, text_reply
 from ._isolation import Isolation, check_level
-from ._request import Bound, Failure, Request, current, logger, milliseconds, require_request
-from ._runtime import Asyncio, Backoff, Threads, drive
+from ._request import INDEPENDENT_CALLS, Request, lost_hold, milliseconds
+from ._runtime import Asyncio, Runtime, Threads, drive, resolve
+from ._servers import Arrival, Reply
+from ._tracing import Span
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-Headers = Iterable[tuple[str, str]]
-
-_MAX_HELD = 1 << 20
+# The workers of a server create their services in the same order. So this tells apart two services with one name.
+_ordinals = itertools.count()
 
 
 class Route(TypedDict, total=False):
@@ -47,27 +49,24 @@ class ServiceOptions(Route, total=False):
     """The keys that are shared with the callers, each at least 32 characters. The default is CONCORDAT_SIGNING_KEYS."""
     max_timeout: float
     """How long a request may hold locks, in seconds. The default and the maximum are 60."""
+    service_name: str
+    """The name in this service's tickets: 1 to 64 of [A-Za-z0-9._-], the same in all replicas and in no other service.
+
+    The default is FastAPI's title if one is set, the name of Flask's application, or the package of ROOT_URLCONF.
+    """
+    max_holds: int
+    """How many connections of each pool may stay in a transaction between calls. 0 turns holding off.
+
+    The default is three quarters of the pool's size, or 8 if it has no limit.
+    """
+    threads: int
+    """The threads for requests in each process. Holding needs it in a WSGI server other than gunicorn or waitress."""
     routes: Mapping[str, Route]
     """Options by pattern, such as "/orders/*" or "POST /bookings". The first that matches applies.
 
     A pattern is as for ``fnmatch``, so * also matches slashes. Trailing and repeated slashes do not count. These are
     no decorators, because they must apply before the statements of other middleware, such as an authentication.
     """
-
-
-@dataclass(frozen=True)
-class Reply:
-    """A response that the middleware must send instead of the application's."""
-
-    status: int
-    headers: list[tuple[str, str]]
-    body: bytes
-
-
-def _reply(status: int, text: str, receipts: str | None = None) -> Reply:
-    body = f"concordat: {text}\n".encode()
-    headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(body)))]
-    return Reply(status, [*headers, (RECEIPTS_HEADER, receipts)] if receipts else headers, body)
 
 
 def _check_options(options: Route, known: Iterable[str]) -> None:
@@ -95,6 +94,18 @@ class Service:
         if not 0 < self._max_timeout <= MAX_TIMEOUT:
             raise ValueError(f"max_timeout must be above 0 and at most {MAX_TIMEOUT:g} seconds")
 
+        self._name = options.get("service_name")
+        if self._name is not None and not re.fullmatch(SERVICE_NAME, self._name):
+            raise ValueError(f"service_name {self._name!r} is not 1 to 64 of [A-Za-z0-9._-]")
+        self._max_holds, self._threads = options.get("max_holds"), options.get("threads")
+        if options.get("max_holds", 0) < 0 or options.get("threads", 1) < 1:
+            raise ValueError("max_holds must be at least 0, and threads at least 1")
+
+        self._ordinal = next(_ordinals)
+        self._mutex = threading.Lock()
+        self._holders: dict[int, Holder] = {}  # by process
+        self._stopping = False
+
         self._routes: list[tuple[str | None, str, Route]] = []
         for pattern, route in options.get("routes", {}).items():
             _check_options(route, Route.__optional_keys__)
@@ -103,54 +114,82 @@ class Service:
                 raise ValueError(f"the route {pattern!r} is not a pattern such as '/orders/*' or 'POST /bookings'")
             self._routes.append((match[1], _normalize(match[2]), self._default | route))
 
-    def begin(
-        self, method: str, path: str, header: str | None, *, asynchronous: bool = False
-    ) -> IncomingRequest | Reply | None:
+    def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
         """Decide about a request before its handler runs.
 
         Args:
             method: The HTTP method.
             path: The decoded path as the application's router sees it, without the query.
-            header: The value of Concordat-Transaction, with repeated ones joined by commas.
-            asynchronous: Whether the request runs on this thread's asyncio loop.
+            arrival: None if the request has no header Concordat-Transaction.
 
         Returns:
-            An IncomingRequest if it takes part. A Reply if it is refused: do not run the handler. None for an ordinary
-            request: run the handler in ``concordat.local()``, because a server may leak another request's context.
+            An IncomingRequest if it takes part. A Reply if the library has answered: do not run the handler. None for
+            an ordinary request: run the handler in ``concordat.local()``, as a server may leak another's context.
         """
-        method = method.upper()
-        route = self._route(method, path)
-        required = route.get("incoming") == "require"
-        if header is None:
-            if required and not _testmode.active:
-                return _reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
-            return None
+        if arrival is None:
+            return self._ordinary(method.upper(), path)
+        return drive(self._begin(Threads(), method.upper(), path, arrival))
 
-        if route.get("incoming") == "refuse":
-            return _reply(
-                403, "this route refuses transactions: call it outside a transaction, or as local work", "refused"
-            )
+    async def abegin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
+        """Like ``begin``, for a request on asyncio."""
+        if arrival is None:
+            return self._ordinary(method.upper(), path)
+        return await self._begin(Asyncio(), method.upper(), path, arrival)
 
-        now = milliseconds(time.time())
+    async def astop(self) -> None:
+        """Roll back the holds, and wait for the after_commit callbacks. A blocking service does so at its exit.
+
+        Call it when the server takes no more requests, and before the application closes its pools.
+        """
+        self._stopping = True
         try:
-            transaction, signature = verify_request(header, self._keys, now)
+            if holder := self._holders.get(os.getpid()):
+                await holder.stop()
+                await asyncio.gather(*map(asyncio.wrap_future, list(holder.open_callbacks)))
+        finally:
+            self._stopping = False  # a test may start the application again
+
+    def _ordinary(self, method: str, path: str) -> Reply | None:
+        if self._route(method, path).get("incoming") == "require" and not _testmode.active:
+            return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
+        return None
+
+    async def _begin(self, runtime: Runtime, method: str, path: str, arrival: Arrival) -> IncomingRequest | Reply:
+        route = self._route(method, path)
+        try:
+            header, signature = self._verify(method, route, arrival)
         except ValueError as error:
-            return _reply(403, str(error), "refused")
+            return text_reply(403, str(error), "refused")
 
-        if (outer := _current_incoming()) and outer._signature == signature and not outer._request.ended:
+        if (outer := current_incoming()) and outer._signature.digest == signature.digest and not outer._request.ended:
             # The outer middleware would replace the receipts of this one.
-            return _reply(500, str(outer._request.forbid("the middleware is installed twice: remove the inner one")))
+            problem = "the middleware is installed twice: remove the inner one"
+            return text_reply(500, str(outer._request.forbid(problem)))
 
-        timeout = min(transaction.timeout_ms / 1000, transaction.valid_for(now), self._max_timeout)
-        request = Request(
-            Asyncio() if asynchronous else Threads(),
-            replace(transaction, timeout_ms=milliseconds(timeout)),
-            self._keys,
-            route.get("isolation"),
-            f"its timeout, of which this service had {timeout:g} s",
-        )
-        expects_work = (required or method in ("POST", "PUT", "PATCH", "DELETE")) and not route.get("allow_no_work")
-        return IncomingRequest(request, signature, expects_work)
+        should_work = route.get("incoming") == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
+        expects_work = should_work and not route.get("allow_no_work") and not header.end
+        holder = self._holder(arrival)
+        return await _Admission(self, holder, runtime, arrival, header, signature, route, expects_work).decide()
+
+    def _verify(self, method: str, route: Route, arrival: Arrival) -> tuple[TransactionHeader, Signature]:
+        """Return the header with the timeout that applies here, or raise a ValueError that says why it is refused."""
+        now = milliseconds(time.time())
+        header, signature = verify_request(arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
+
+        if header.end and method != "OPTIONS":
+            raise ValueError("a request that ends a hold must have the method OPTIONS")
+        if route.get("incoming") == "refuse" and not header.end:  # the hold's route may accept only POST
+            raise ValueError("this route refuses transactions: call it outside a transaction, or as local work")
+
+        timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout)
+        return replace(header, timeout_ms=milliseconds(timeout)), signature
+
+    def _holder(self, arrival: Arrival) -> Holder:
+        with self._mutex:
+            if os.getpid() not in self._holders:
+                name = self._name or re.sub("[^A-Za-z0-9._-]", "-", arrival.service_name)[:64]
+                self._holders[os.getpid()] = Holder(name, self._ordinal)
+            return self._holders[os.getpid()]
 
     def _route(self, method: str, path: str) -> Route:
         methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers give HEAD to a GET handler
@@ -160,169 +199,156 @@ class Service:
         return self._default
 
 
-class IncomingRequest:
-    """A request that takes part in a transaction. ``Service.begin`` creates it.
+@dataclass
+class _Admission:
+    """A verified request on its way to the handler."""
 
-    Run the handler inside ``context()``, and hold its response. Call ``end`` or ``aend`` exactly once, before the first
-    byte is sent. Then send the Reply that it returns, or else the response with ``receipts`` as Concordat-Receipts.
-    """
+    service: Service
+    holder: Holder
+    runtime: Runtime
+    arrival: Arrival
+    header: TransactionHeader
+    signature: Signature
+    route: Route
+    expects_work: bool
 
-    receipts: str
-    """The value of the response's header, after ``end``. It replaces one that the handler has copied from a call."""
+    async def decide(self) -> IncomingRequest | Reply:
+        tickets, name = self.header.tickets, self.holder.service_name
+        ticket = (tickets or {}).get(name, "")
+        holder, _, step = ticket.partition(".")
 
-    def __init__(self, request: Request, signature: Signature, expects_work: bool) -> None:
-        self._request = request
-        self._signature = signature
-        self._expects_work = expects_work
-        self._exception: BaseException | None = None
-        self._older_exception = sys.exc_info()[1]  # the server itself may run in an except block
-        request.storage[IncomingRequest] = self
+        if not self.header.end:
+            if tickets is None:
+                return await self._without_hold("")
+            if self.service._max_holds == 0:
+                return await self._without_hold("this service has max holds 0: raise its option max_holds")
+            if ticket == BUSY:  # the hold is serving the request that waits for this one
+                return await self._without_hold(
+                    f"this is a call-back to {name}, which is waiting for it and cannot share its transaction. Pass "
+                    f"the data with the call, or call after the response; or declare both independent "
+                    f"{INDEPENDENT_CALLS}"
+                )
+            if not ticket:
+                return await self._begin_hold()
 
-        self.callbacks_done: Future[None] | None = None
-        """Set by ``end`` if after_commit callbacks wait for the outcome. A graceful stop must wait for this."""
-
-    def context(self) -> AbstractContextManager[None]:
-        """Return a context for the application's code. Use it for a streamed body too, or that would commit alone."""
-        return Bound(self._request)
+        if step and holder != self.holder.name:
+            return await self._pass_on(holder)
+        if self.header.end == "drop":
+            return await self.runtime.shield(self._drop_hold(step))
+        return await self._continue_hold(step)
 
     @property
-    def failed(self) -> bool:
-        """Whether the run cannot commit. The caller is told why, so a resulting exception need not be logged."""
-        return self._request.failure is not None
+    def _threads(self) -> float:
+        return self.service._threads or self.arrival.threads or math.inf
 
-    def cancel(self) -> None:
-        """Free the locks soon, because the caller has closed the connection. ``end`` is still needed."""
-        failure = Failure(RollbackOnlyError, "the caller has closed the connection")
-        self._request.runtime.spawn(self._request.abandon(failure))
+    def _new_request(self, holding: bool) -> Request:
+        limit = f"its timeout, of which this service had {self.header.timeout_ms / 1000:g} s"
+        request = Request(self.runtime, self.header, self.service._keys, self.route.get("isolation"), limit)
+        request.tickets = {**(self.header.tickets or {}), self.holder.service_name: BUSY} if holding else None
+        return request
 
-    def end(self, status: int | None, headers: Headers = ()) -> Reply | None:
-        """Prepare or roll back, and return what replaces the response, if anything does.
+    def _join(self, request: Request) -> IncomingRequest:
+        span = Span("concordat.request", self.arrival.headers)
+        return IncomingRequest(request, self.signature, self.expects_work, self.holder, span)
 
-        Args:
-            status: That of the response, or None if the handler has raised. There is always a Reply then.
-            headers: Its headers and trailers, among which a grpc-status may report a failure.
-        """
-        if isinstance(self._request.runtime, Asyncio):
-            raise TypeError("the request is asynchronous: use aend")
-        return drive(self.aend(status, headers))
+    async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
+        worker = self.arrival._worker
+        must_pass_calls = bool(worker and worker.blocks and self.holder.relay.other_worker_holds(worker))
+        if not self.holder.budget.admit_request(self.signature, self._threads, must_pass_calls):
+            return await self._busy()
 
-    async def aend(self, status: int | None, headers: Headers = ()) -> Reply | None:
-        """Like ``end``, for an asynchronous request. It finishes even if the task is cancelled."""
-        return await self._request.runtime.shield(self._end(status, headers))
+        request = self._new_request(holding=False)
+        request.second_call_advice = advice or request.second_call_advice
+        return self._join(request)
 
-    async def _end(self, status: int | None, headers: Headers) -> Reply | None:
-        request = self._request
-        grpc_failed = any(name.lower() == "grpc-status" and value != "0" for name, value in headers)
-        succeeded = status is not None and status < 400 and not grpc_failed
-        watched = self._check_success(status) if succeeded else None
+    async def _begin_hold(self) -> IncomingRequest | Reply:
+        if obstacle := self._obstacle():
+            request = self._new_request(holding=False)
+            request.forbid(f"this service cannot hold a transaction between calls, because {obstacle}")
+            return await self._answer(request)
 
-        value = "none"
-        if await request.vote(succeeded):
-            await request.close()
-            if receipts := request.all_receipts():
-                value = " ".join([str(len(receipts)), *receipts])
-            if watched:
-                self._start_watching(watched)
+        # Workers that all spent their threads on new holds could not pass on the calls of the hold that they wait for.
+        worker = self.arrival._worker
+        threads = max(2, self._threads - 1) if worker and worker.blocks else self._threads
+        if self.service._stopping or self.arrival.stopping or not self.holder.budget.admit_hold(self.signature, threads):
+            return await self._busy()
 
-        failure = request.failure
-        self.receipts = self._signature.sign_response(failure.header if failure else value)
-        if not failure:
-            return _reply(500, "the handler has failed", self.receipts) if status is None else None
+        request = self._new_request(holding=True)
+        self.holder.begin(request, self.signature, self.service._max_holds)
+        if worker:
+            self.holder.relay.listen(worker, request.remaining())
+        return self._join(request)
 
-        if failure.kind is not ConflictError:
-            logger.warning("transaction %s cannot commit: %s", request.id, failure.message)
-
-        # The application's own error response stays, but a framework's page for status 500 would hide the reason.
-        is_error_page = status == 500 and self._exception is not None
-        if status is not None and not succeeded and not is_error_page:
-            return None
-        contended = failure.kind in (ConflictError, SecondCallError)
-        return _reply(409 if contended else 500, failure.message, self.receipts)
-
-    def _check_success(self, status: int | None) -> Branch | None:
-        """Fail the run if the response cannot be trusted. Return the branch whose outcome the callbacks wait for."""
-        request = self._request
-        used = [branch for branch in list(request.branches.values()) if branch.connected]
-
-        if self._exception:
-            request.forbid(
-                f"the handler has raised {type(self._exception).__name__}, but an exception handler has answered with "
-                f"status {status}: answer with 400 or more, or catch the exception in the handler if it is harmless"
+    def _obstacle(self) -> str:
+        if not self.holder.service_name:
+            return "it has no name: give the middleware the option service_name"
+        if 1 in (self._threads, self.arrival.threads):
+            return (
+                "its server has one thread, which a request could block by waiting for a held row: start gunicorn or "
+                "waitress with --threads 4 or more"
             )
-        if self._expects_work and not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT:
-            request.forbid(
-                "the request has used no wrapped database and made no call, so its work may have committed already, "
-                "on a connection that is not wrapped or in a thread without the context. If it has no such work, give "
-                "its route or the middleware the option allow_no_work"
-            )
+        if not (self.service._threads or self.arrival.threads):
+            return "it must reserve threads, and does not know their number: give the middleware the option threads"
+        if len(self.header.tickets or ()) >= MAX_TICKETS:
+            return f"a transaction can hold at most {MAX_TICKETS} services: split it"
+        return self.arrival.obstacle
 
-        if not request.callbacks():
-            return None
-        if not used:
-            request.forbid(
-                "a service learns the outcome from its database: use one, or move the after_commit callback or the "
-                "background task to the caller"
-            )
-            return None
-        used[0].watched = True
-        return used[0]
+    async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
+        request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
+        if not hold:  # a new branch would not see the earlier calls
+            request.fail(lost_hold("the service has rolled back the earlier calls of this transaction"))
+            return await self._answer(request)
 
-    def _start_watching(self, branch: Branch) -> None:
-        done = self.callbacks_done = Future()
-        done.set_running_or_notify_cancel()  # those who wait cannot cancel it
+        try:
+            await hold.enter(request, step)
+        except BaseException as error:  # a cancellation, perhaps in the middle of a rollback
+            request.fail(lost_hold("a call was cancelled", error))
+            await self._join(request).aend(None)
+            raise
 
-        async def watch() -> None:
-            try:
-                if await self._has_committed(branch):
-                    await self._request.run_callbacks()
-            finally:
-                done.set_result(None)
+        if self.header.end and not request.failure:
+            hold.take_all(request)
+        return await self._answer(request) if self.header.end or request.failure else self._join(request)
 
-        self._request.runtime.spawn(watch())
+    async def _drop_hold(self, step: str) -> Reply:
+        if hold := self.holder.find(self.header, step):
+            await hold.end()
+        return text_reply(200, "the hold is rolled back", self.signature.sign_response("none"))
 
-    async def _has_committed(self, branch: Branch) -> bool:
-        request = self._request
-        backoff = Backoff(request.runtime, request.expires + 60, longest=1)
-        while await backoff.pause():
-            try:
-                outcome = await branch.run(branch.outcome)
-            except Exception:
-                logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
-                continue
-            if outcome != "prepared":
-                return outcome == "committed"
+    async def _answer(self, request: Request) -> Reply:
+        """End a request without running its handler."""
+        incoming = self._join(request)
+        reply = await incoming.aend(200) or text_reply(200, "the hold is prepared", incoming.receipts)
+        await self._read_body()
+        return replace(reply, callbacks_done=incoming.callbacks_done)
 
-        logger.warning("transaction %s: the outcome is still unknown, so its callbacks are dropped", request.id)
-        return False
+    async def _pass_on(self, holder: str) -> Reply:
+        worker, relay, budget = self.arrival._worker, self.holder.relay, self.holder.budget
+        if not worker or not relay.reaches(worker, holder):
+            await self._read_body()
+            elsewhere = self.signature.sign_response(f"elsewhere {self.holder.name}")
+            return text_reply(421, "another process holds this transaction: send the request again", elsewhere)
 
+        # This thread waits as long as the holder's handler waits for a lock. But the end of a hold frees locks.
+        may_starve_holds = worker.blocks and not self.header.end
+        if may_starve_holds and not budget.admit_request(self.signature, self._threads, other_worker_holds=True):
+            return await self._busy()
 
-def _current_incoming() -> IncomingRequest | None:
-    request = current()
-    return request.storage.get(IncomingRequest) if request else None
+        try:
+            body = await self._read_body()
+            reply = await self.runtime.block(lambda: relay.forward(worker, holder, body, self.header.timeout_ms / 1000 + 1))
+        finally:
+            budget.release(self.signature)
 
+        failure = lost_hold("the worker process that held the transaction has ended, or has not finished its response")
+        return reply or text_reply(409, failure.message, self.signature.sign_response(failure.header))
 
-def report_exception(error: BaseException) -> None:
-    """Tell the current request, if there is one, that its handler has raised an exception that the framework handles.
+    async def _busy(self) -> Reply:
+        await self._read_body()
+        problem = "this process is stopping, or keeps its last thread for held transactions: send the request again"
+        return text_reply(429, problem, self.signature.sign_response("busy"))
 
-    The handler's work is then incomplete. So if the response is a success nevertheless, the run fails.
-    """
-    if (incoming := _current_incoming()) and error is not incoming._older_exception:
-        incoming._exception = error
-
-
-def add_background_task(task: Callable[[], object]) -> None:
-    """Delay what a framework would run after the response until the global commit. The task may be async.
-
-    It belongs to the whole request. So unlike an after_commit callback, it survives a local rollback.
-    """
-    require_request("add_background_task").add_callback(task)
-
-
-def must_send(headers: Headers, held_bytes: int) -> bool:
-    """Return whether an incomplete response can be held no longer: it exceeds 1 MiB, or is a stream of events.
-
-    A missing length tells nothing, because compression removes it from ordinary responses.
-    """
-    return held_bytes > _MAX_HELD or any(
-        name.lower() == "content-type" and value.startswith("text/event-stream") for name, value in headers
-    )
+    async def _read_body(self) -> bytes:
+        """A server may reset a connection with an unread body, and the caller would then miss the reply."""
+        body: bytes = await resolve(self.arrival.read_body())
+        return body

@@ -10,13 +10,14 @@ import functools
 import sys
 from typing import Any
 
+import anyio.to_thread
 from starlette.exceptions import HTTPException
 from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from . import in_transaction
-from .adapters import add_background_task, report_exception
+from .adapters import Arrival, add_background_task, report_exception
 
 
 def install() -> None:
@@ -30,6 +31,20 @@ def install() -> None:
         classes += response_class.__subclasses__()
         if "__call__" in vars(response_class):
             _watch_responses(response_class)
+
+
+def describe(arrival: Arrival, app: object, middleware: type) -> None:
+    """Add what the framework knows about holding."""
+    arrival.threads = anyio.to_thread.current_default_thread_limiter().total_tokens  # for handlers that are not async
+
+    title = getattr(app, "title", "")
+    arrival.service_name = "" if title == "FastAPI" else title  # all services would share the default
+
+    if middleware in [entry.cls for entry in getattr(app, "user_middleware", ())][1:]:
+        arrival.obstacle = (
+            "another middleware could reject the OPTIONS request that ends the hold: call "
+            "add_middleware(concordat.asgi.Middleware) after adding the others, so that it runs first"
+        )
 
 
 @functools.cache

@@ -28,9 +28,10 @@ from ._errors import (
 )
 from ._headers import ID, MAX_TIMEOUT, TransactionHeader, random_name
 from ._isolation import Isolation, check_level
-from ._request import Bound, Failure, Request, current, milliseconds
+from ._request import Bound, Failure, Request, current, milliseconds, participant_of
 from ._runtime import Backoff, Runtime
 from ._testmode import Mode, OrdinaryBranch
+from ._tracing import Span
 
 T = TypeVar("T")
 
@@ -63,6 +64,7 @@ class Options:
     id: str | None = None
     name: str = ""
     max_retries: int | None = None
+    hold: bool = False
     isolation: Isolation | None = None
     timeout: float = MAX_TIMEOUT
     deadline: float = 30
@@ -90,10 +92,6 @@ class Deadlocks:
         # Threads need no lock for a copy. A name that a race loses comes back with its next timeout.
         now = time.monotonic()
         self._until = {other: until for other, until in self._until.items() if until > now} | {name: now + 10}
-
-
-def _participant(receipt: str) -> str:
-    return receipt.partition("=")[0]
 
 
 def _aborted(id: str, answer: Json) -> AbortedError:
@@ -148,16 +146,21 @@ class _Run(Request):
             self.detects_deadlocks = True
 
         times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)
-        header = TransactionHeader(id, random_name(15), *times)
+        self.in_test_mode = isinstance(transaction, TransactionInTestMode)
+        holds = options.hold and not self.in_test_mode
+        header = TransactionHeader(id, random_name(15), *times, tickets={} if holds else None)
         super().__init__(transaction.runtime, header, transaction.keys, options.isolation, limit)
 
-        self.in_test_mode = isinstance(transaction, TransactionInTestMode)
         self.since = since
         self.payloads: list[Json] = []
         self.cancelled = False
 
     def add_payload(self, participant: str, payload: object) -> None:
         self.payloads.append(_branch(participant, payload))
+
+    def identity(self) -> Json:
+        """Return the fields that the Submit and the Release share. With "held", the agents end lost holds."""
+        return {"run": self.run, "since": self.since, **({} if self.tickets is None else {"held": True})}
 
 
 class Transaction:
@@ -178,6 +181,11 @@ class Transaction:
         self._retries = 0
         self._repeated_calls = 0
         self._last_error: Error | None = None
+
+        # For the report and the span.
+        self._last_id = ""
+        self._last_failure: Json = {}
+        self._is_logged = False  # the cluster has, or may have, a decision about the last run
 
     @property
     def may_retry(self) -> bool:
@@ -206,7 +214,44 @@ class Transaction:
         settings = getattr(sys.modules.get("django.conf"), "settings", None)
         if settings is not None and settings.configured and "concordat.django" not in sys.modules:
             raise Error('Django\'s ORM would commit alone: add "concordat.django" to INSTALLED_APPS')
-        return await self._retry(functools.partial(self._run_once, function))
+
+        span, failed = Span("concordat.transaction"), True
+        with span.current():
+            try:
+                result = await self._retry(functools.partial(self._run_once, function))
+                failed = False
+                return result
+            except BaseException as error:
+                await self._report_rollback(error)
+                raise
+            finally:
+                report = self._report()
+                failure = report.get("failure", "")
+                span.end(failed, name=report["name"], id=self._last_id, retries=self._retries, failure=failure)
+
+    def _report(self) -> Json:
+        duration = f"{time.monotonic() - self.started:.3f}s"
+        return {"name": self.options.name[-100:], "duration": duration, "retries": self._retries, **self._last_failure}
+
+    def _note_failure(self, kind: str, participant: str = "") -> None:
+        self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
+
+    async def _report_rollback(self, error: BaseException) -> None:
+        """Tell the cluster of a rollback that it has not logged, so that `tx list` and the console show it (L14)."""
+        has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
+        was_raised_by_function = self._last_failure.get("failure") == "APPLICATION_ERROR"
+        if not self._last_id or self._is_logged or (has_other_outcome and not was_raised_by_function):
+            return
+
+        cancelled = not isinstance(error, Exception)
+        if cancelled:
+            self._note_failure("CANCELED")
+
+        sending = self.cluster.notify(self.runtime, f"/{self._last_id}:report", {"report": self._report()})
+        if cancelled:
+            self.runtime.spawn(sending)
+        else:
+            await sending
 
     async def _retry(self, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
         while True:
@@ -244,6 +289,7 @@ class Transaction:
             await self._await_unused(id)
 
         run = _Run(self, id, since)
+        self._last_id, self._is_logged = id, False
         value, raised = None, None
         try:
             with Bound(run):
@@ -259,7 +305,9 @@ class Transaction:
 
         if result:
             return replace(result, value=value)
+
         if raised and not (run.failure and isinstance(raised, Exception)):
+            self._note_failure("APPLICATION_ERROR")
             raise raised
         assert run.failure
         raise self._after_failure(run, run.failure, raised)
@@ -273,12 +321,15 @@ class Transaction:
 
         if failure.is_lock_timeout and run.detects_deadlocks:
             self.deadlocks.add(self.options.name)
+
+        # A last run that had only a remnant of the time says less than the one before it.
         if failure.kind is RunTimeoutError and run.cut_short and self._last_error:
             return self._last_error
+        self._note_failure(failure.reported_kind, failure.participant)
 
         retry = failure.kind is ConflictError
-        if failure.kind is SecondCallError and failure.detail not in map(_participant, run.receipts):
-            # No response has reported the first branch, so a proxy has probably repeated a call.
+        knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.protected_reads)
+        if failure.kind is SecondCallError and not knows_first_call:  # a proxy has probably repeated a call
             self._repeated_calls += 1
             retry = self.may_retry and self._repeated_calls <= _MAX_REPEATED_CALLS
 
@@ -316,11 +367,15 @@ class Transaction:
         """Return None if the run is rolled back without a Submit."""
         result = None
         try:
-            if not await run.vote(succeeded) or run.cancelled:
+            prepared = await run.vote(succeeded)
+            if not prepared or run.cancelled:
                 await run.close(commit=False)
-                if run.called or run.own_receipts():
+                may_have_left_branches = run.called or run.own_receipts()
+                if may_have_left_branches:
                     await self._release(run)
                 return None
+
+            self._is_logged = True
             result = await self._commit(run)
         finally:
             await run.close()
@@ -338,8 +393,8 @@ class Transaction:
 
         own, tries = run.own_receipts(), Tries()
         body: Json = {
-            "since": run.since,
-            "run": run.run,
+            **run.identity(),
+            "report": self._report(),
             "receipts": run.receipts,
             "own_receipts": own,
             "branches": run.payloads,
@@ -349,10 +404,13 @@ class Transaction:
         except ClusterError as error:
             answer = await self._recover(run, error, tries)
 
+        # The decision is logged, so the caller may settle its own branches without waiting for their agents.
         committed = answer["outcome"] == "COMMIT"
-        if not await run.close(committed) and committed:
+        settled = await run.close(committed)
+        if committed and not settled:
+            # The application's next read must see the commit, so wait for the agents after all.
             body |= {"receipts": run.receipts + own, "own_receipts": []}
-            answer["pending"] = sorted({*answer.get("pending", ()), *map(_participant, own)})
+            answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
             with suppress(ClusterError):  # the agents commit it later
                 answer |= {"pending": (), **await self._submit(run.id, body, Tries())}
         return self._result(run.id, answer)
@@ -365,7 +423,7 @@ class Transaction:
         # A proxy may have repeated a Submit that was sent, so only the Release can allow a rollback.
         outcome = await self._release(run)
         if outcome == "COMMIT":
-            participants = [*map(_participant, run.receipts), *(branch["participant"] for branch in run.payloads)]
+            participants = [*map(participant_of, run.receipts), *(branch["participant"] for branch in run.payloads)]
             return {"outcome": outcome, "pending": sorted(set(participants))}
         if outcome == "ABORT":
             await run.close(commit=False)
@@ -375,6 +433,8 @@ class Transaction:
 
     def _failed(self, error: ClusterError) -> Exception:
         """Return what to raise for a Submit that has certainly not committed."""
+        self._is_logged = False
+        self._note_failure("CLUSTER_ERROR")
         if error.details.get("action") != "RETRY":
             return error
         self.cluster.doubt()  # the next run needs a new Status
@@ -395,7 +455,7 @@ class Transaction:
         return await self.runtime.wait(self._send_release(run), 1)
 
     async def _send_release(self, run: _Run) -> str | None:
-        body = {"run": run.run, "since": run.since, "receipts": run.all_receipts()}
+        body = {**run.identity(), "receipts": run.all_receipts()}
         try:
             answer = await self.cluster.call(self.runtime, run.id, f"/{run.id}:release", body, time.monotonic() + 10)
         except ClusterError:
@@ -405,9 +465,11 @@ class Transaction:
     def _result(self, id: str, answer: Json) -> Result[None]:
         if _outcome(id, answer) is Outcome.ABORT:
             error = _aborted(id, answer)
-            if error.code == "CONFLICT" and not self.chosen_id:
+            if error.code == "CONFLICT" and not self.chosen_id:  # a chosen id stays aborted
+                self._note_failure("OTHER_CONFLICT", error.participant)
                 raise _RetryError(ConflictError(str(error), id))
             raise error
+
         results = {
             branch["participant"]: branch[key]
             for branch in answer.get("branches", ())

@@ -1,26 +1,23 @@
 """The interface with which to connect another web framework or HTTP client. This library's own adapters use only this.
 
 A framework's middleware calls ``Service.begin`` for every request. A client's adapter makes an ``OutgoingCall`` for
-every request while ``concordat.in_transaction()`` is true. Otherwise it removes a TRANSACTION_HEADER that the
-application has copied, because nobody would commit that call's receipts. See examples/aiohttp_client.py.
+every call while ``concordat.in_transaction()`` is true. Otherwise it removes a TRANSACTION_HEADER that the
+application has copied, because that call's work would never commit. See examples/aiohttp_client.py.
 """
 
 from ._calls import OutgoingCall
 from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
-from ._service import (
-    IncomingRequest,
-    Reply,
-    Route,
-    Service,
-    ServiceOptions,
-    add_background_task,
-    must_send,
-    report_exception,
-)
+from ._delivery import Answer, Attempt
+from ._incoming import IncomingRequest, add_background_task, must_send, report_exception
+from ._servers import Arrival, Reply
+from ._service import Route, Service, ServiceOptions
 
 __all__ = [
     "RECEIPTS_HEADER",
     "TRANSACTION_HEADER",
+    "Answer",
+    "Arrival",
+    "Attempt",
     "IncomingRequest",
     "OutgoingCall",
     "Reply",

@@ -9,7 +9,7 @@ from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
 from . import local
-from .adapters import RECEIPTS_HEADER, IncomingRequest, Reply, Service, ServiceOptions, must_send
+from .adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, ServiceOptions, must_send
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -26,8 +26,8 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 class Middleware:
     """Run each request that has a verified transaction header as a part of that transaction.
 
-    Its response is held until the application returns, so the request includes the end of its dependencies. One of
-    more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
+    Its response is buffered until the application returns, so the request includes the end of its dependencies. One
+    of more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
     Starlette's background tasks become after_commit callbacks, and the shutdown of the lifespan waits for those.
 
     Args:
@@ -38,7 +38,6 @@ class Middleware:
     def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
         self._service = Service(**options)
-        self._callbacks: set[Future[None]] = set()
         if "starlette" in sys.modules:
             from . import _starlette
 
@@ -49,36 +48,48 @@ class Middleware:
             await self.app(scope, lambda: self._delay_shutdown(receive), send)
             return
 
-        request = self._begin(scope) if scope["type"] == "http" else None
+        request = await self._begin(scope, receive) if scope["type"] == "http" else None
         if isinstance(request, Reply):
             await _send_reply(send, request)
         elif request is None:
             with local():  # asyncio can pass on the context of the connection's previous request
                 await self.app(scope, receive, send)
         else:
-            try:
-                await _Exchange(request, scope, receive, send).run(self.app)
-            finally:
-                if done := request.callbacks_done:
-                    self._callbacks.add(done)
-                    done.add_done_callback(self._callbacks.discard)
+            await _Exchange(request, scope, receive, send).run(self.app)
 
-    def _begin(self, scope: Message) -> IncomingRequest | Reply | None:
-        values = [value for name, value in scope["headers"] if name == b"concordat-transaction"]
-        header = b",".join(values).decode("latin-1") if values else None
+    def _begin(self, scope: Message, receive: Receive) -> Awaitable[IncomingRequest | Reply | None]:
+        has_header = any(name == b"concordat-transaction" for name, _ in scope["headers"])
         path = f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
-        return self._service.begin(scope["method"], path, header, asynchronous=True)
+        return self._service.abegin(scope["method"], path, self._arrival(scope, receive) if has_header else None)
+
+    def _arrival(self, scope: Message, receive: Receive) -> Arrival:
+        loop = asyncio.get_running_loop()
+        arrival = Arrival.from_asgi(scope, lambda: _read_body(receive), scope.get("app", self), loop)
+        if "starlette" in sys.modules:
+            from . import _starlette
+
+            _starlette.describe(arrival, scope.get("app", self.app), type(self))
+        return arrival
 
     async def _delay_shutdown(self, receive: Receive) -> Message:
-        """The callbacks come first, because the application closes its pools at the shutdown."""
+        """Holds and callbacks come first, because the application closes its pools at the shutdown."""
         message = await receive()
         if message["type"] == "lifespan.shutdown":
-            await asyncio.gather(*map(asyncio.wrap_future, list(self._callbacks)))
+            await self._service.astop()
         return message
 
 
+async def _read_body(receive: Receive) -> bytes:
+    parts = []
+    while (message := await receive())["type"] == "http.request":
+        parts.append(message.get("body", b""))
+        if not message.get("more_body"):
+            return b"".join(parts)
+    raise ConnectionError("the caller has closed the connection before the end of the request's body")
+
+
 def _encode(headers: Headers) -> list[tuple[bytes, bytes]]:
-    return [(name.lower().encode(), value.encode()) for name, value in headers]
+    return [(name.lower().encode(), value.encode("latin-1")) for name, value in headers]
 
 
 async def _send_reply(send: Send, reply: Reply, headers: Headers = ()) -> None:
@@ -94,7 +105,7 @@ class _Exchange:
         self._request = request
         self._receive = receive
         self._send = send
-        self._held: list[Message] = []
+        self._buffered: list[Message] = []
         self._size = 0
         self._started = False
         self._replaced = False
@@ -108,7 +119,7 @@ class _Exchange:
             if self._started:
                 raise  # the server breaks the connection, so that the caller does not take the response as complete
 
-            status = self._held[0]["status"] if self._held else 0
+            status = self._buffered[0]["status"] if self._buffered else 0
             # The caller deals with a failure of the run. A cancellation then is that of an interrupted statement.
             handled = self._request.failed and isinstance(error, Exception | asyncio.CancelledError)
             await self._start(status if status >= 400 else None, () if handled else self._closing)
@@ -117,7 +128,7 @@ class _Exchange:
                 raise
         else:
             if not self._started:
-                await self._start(self._held[0]["status"] if self._held else None)
+                await self._start(self._buffered[0]["status"] if self._buffered else None)
             await self._flush()
         finally:
             if self._disconnect:
@@ -138,36 +149,36 @@ class _Exchange:
         return message
 
     async def send(self, message: Message) -> None:
-        if not self._held and not self._started and message["type"] != "http.response.start":
+        if not self._buffered and not self._started and message["type"] != "http.response.start":
             return await self._send(message)  # such as early hints
 
-        self._held.append(message)
+        self._buffered.append(message)
         self._size += len(message.get("body", b""))
         if not message.get("more_body"):
             return None
         if not self._started:
-            if not must_send(self._held_headers(), self._size):
+            if not must_send(self._buffered_headers(), self._size):
                 return None
-            await self._start(self._held[0]["status"], streaming=True)
+            await self._start(self._buffered[0]["status"], streaming=True)
         return await self._flush()
 
-    def _held_headers(self) -> Headers:
+    def _buffered_headers(self) -> Headers:
         """Return the response's headers, and its trailers if they have come."""
-        pairs = [*self._held[0].get("headers", ()), *self._held[-1].get("headers", ())] if self._held else []
+        pairs = [*self._buffered[0].get("headers", ()), *self._buffered[-1].get("headers", ())] if self._buffered else []
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:
         self._started = True
-        if reply := await self._request.aend(status, self._held_headers()):
+        if reply := await self._request.aend(status, self._buffered_headers()):
             self._replaced = True
             await _send_reply(self._send, reply, self._closing if streaming else headers)
             return
 
         own = dict(_encode([(RECEIPTS_HEADER, self._request.receipts), *headers]))
-        others = [header for header in self._held[0].get("headers", ()) if header[0] not in own]  # as of a proxied call
-        self._held[0] = {**self._held[0], "headers": [*others, *own.items()]}
+        others = [header for header in self._buffered[0].get("headers", ()) if header[0] not in own]
+        self._buffered[0] = {**self._buffered[0], "headers": [*others, *own.items()]}
 
     async def _flush(self) -> None:
-        held, self._held = self._held, []
-        for message in () if self._replaced else held:
+        buffered, self._buffered = self._buffered, []
+        for message in () if self._replaced else buffered:
             await self._send(message)

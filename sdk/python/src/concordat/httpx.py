@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import copy
+import functools
+import inspect
 from collections.abc import Iterator
-from contextlib import aclosing, closing, contextmanager, suppress
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
-from . import in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, OutgoingCall
+from . import Error, in_transaction
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, Attempt, OutgoingCall
 
 __all__ = ["wrap"]
 
@@ -28,36 +31,62 @@ def wrap(client: ClientT) -> ClientT:
     if select is None:
         raise TypeError(f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x")
 
-    def select_joining(url: object) -> object:
-        transport = select(url)
-        return transport if isinstance(transport, _Transport) else _Transport(transport)
-
-    vars(client)["_transport_for_url"] = select_joining
+    if not isinstance(select, _Selector):
+        vars(client).update(_transport_for_url=_Selector(client, select), send=_as_one_call(client))
     return client
 
 
-@contextmanager
-def _call(request: Any) -> Iterator[OutgoingCall]:
-    headers, extensions = request.headers, request.extensions
-    with OutgoingCall(str(request.url)) as call:
-        left = call.timeout
-        timeouts = {step: min(left if t is None else t, left) for step, t in extensions.get("timeout", {}).items()}
-        request.headers, request.extensions = headers.copy(), {**extensions, "timeout": timeouts}
-        request.headers.update(call.headers)
-        try:
-            yield call
-        finally:  # the application may send the request again outside the run
-            request.headers, request.extensions = headers, extensions
+def _as_one_call(client: Any) -> Any:
+    """Wrap the method ``send``, which follows the redirects."""
+
+    def call() -> AbstractContextManager[object]:
+        return OutgoingCall() if in_transaction() else nullcontext()
+
+    # The class's method is looked up for each call, because instrumentation may replace it later.
+    send = vars(client).get("send") or (lambda *args, **options: type(client).send(client, *args, **options))
+
+    def blocking(*args: Any, **options: Any) -> Any:
+        with call():
+            return send(*args, **options)
+
+    async def asynchronous(*args: Any, **options: Any) -> Any:
+        with call():
+            return await send(*args, **options)
+
+    return asynchronous if hasattr(client, "aclose") else blocking
+
+
+class _Selector:
+    def __init__(self, client: Any, select: Any) -> None:
+        self._client = client
+        self._select = select
+
+    def __call__(self, url: object) -> _Transport:
+        return _Transport(self._client, self._select(url))
+
+
+def _has_content(request: Any) -> bool:
+    try:
+        return request.content is not None
+    except RuntimeError:  # the body is a stream
+        return False
+
+
+def _current_call() -> OutgoingCall:
+    if call := OutgoingCall.current():
+        return call
+    raise Error("this call has bypassed the wrapped client's method send: wrap the client before it is passed on")
 
 
 def _without_header(request: Any) -> Any:
-    """With a header that is copied from the incoming request, the service would prepare work that nobody commits."""
+    """With a header that is copied from the incoming request, the service would prepare work that never commits."""
     request.headers.pop(TRANSACTION_HEADER, None)
     return request
 
 
 class _Transport:
-    def __init__(self, transport: Any) -> None:
+    def __init__(self, client: Any, transport: Any) -> None:
+        self._client = client
         self._transport = transport
 
     def __getattr__(self, name: str) -> Any:
@@ -67,27 +96,44 @@ class _Transport:
         if not in_transaction():
             return self._transport.handle_request(_without_header(request))
 
-        with _call(request) as call:
-            response = self._transport.handle_request(request)
-            if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
-                return response
+        def transmit(attempt: Attempt) -> Answer[Any]:
+            sent = self._build(request, attempt)
+            response = self._transport.handle_request(sent)
+            receipts = response.headers.get(RECEIPTS_HEADER)
+            return Answer(response, response.status_code, receipts, response.read, response.close)
 
-        body = b""
-        with closing(response), suppress(Exception):  # the body only explains the error
-            body = response.read() if response.is_error else b""
-        raise call.error(body)
+        call = _current_call()
+        if call.holding:
+            request.read()
+        return call.send(str(request.url), request.headers, transmit, repeatable=_has_content(request))
 
     async def handle_async_request(self, request: Any) -> Any:
         if not in_transaction():
             return await self._transport.handle_async_request(_without_header(request))
 
-        with _call(request) as call:
-            response = await self._transport.handle_async_request(request)
-            if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
-                return response
+        async def transmit(attempt: Attempt) -> Answer[Any]:
+            sent = self._build(request, attempt)
+            response = await self._transport.handle_async_request(sent)
+            receipts = response.headers.get(RECEIPTS_HEADER)
+            return Answer(response, response.status_code, receipts, response.aread, response.aclose)
 
-        body = b""
-        async with aclosing(response):
-            with suppress(Exception):
-                body = await response.aread() if response.is_error else b""
-        raise call.error(body)
+        call = _current_call()
+        if call.holding:
+            await request.aread()
+        return await call.asend(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+
+    def _build(self, request: Any, attempt: Attempt) -> Any:
+        """Return a new request, because the application may send its own again outside the run."""
+        sent = type(request)("OPTIONS", request.url)
+        if not attempt.ends_hold:
+            vars(sent).clear()
+            vars(sent).update(vars(request), headers=request.headers.copy())  # copy.copy would drop the body
+        sent.headers.update(attempt.headers)
+        if self._client.is_closed:  # as after `with httpx.Client()`: its pool would keep the new connection for ever
+            sent.headers["Connection"] = "close"
+
+        limit = attempt.timeout
+        timeouts = request.extensions.get("timeout", {})
+        limited = {step: limit if seconds is None else min(seconds, limit) for step, seconds in timeouts.items()}
+        sent.extensions = {**request.extensions, "timeout": limited}
+        return sent

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
+from contextlib import nullcontext
 from typing import Any, TypeVar
 
 import requests
 from requests.adapters import BaseAdapter
 
 from . import in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, OutgoingCall
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, Attempt, OutgoingCall
 
 __all__ = ["wrap"]
 
@@ -28,9 +28,14 @@ def wrap(session: SessionT) -> SessionT:
         return _Adapter(adapter) if in_transaction() and not isinstance(adapter, _Adapter) else adapter
 
     def send_without_copied_header(request: requests.PreparedRequest, **options: Any) -> requests.Response:
-        # In local work, the service would prepare what nobody commits. In a run, the adapter adds a new header.
+        # In local work, the service would prepare what never commits. In a run, the adapter adds a new header.
         request.headers.pop(TRANSACTION_HEADER, None)
-        return send(request, **options)
+
+        # requests follows a redirect by calling this method again.
+        outer = OutgoingCall.current()
+        follows_redirect = outer and outer.redirected and options.get("allow_redirects") is False
+        with OutgoingCall() if in_transaction() and not follows_redirect else nullcontext():
+            return send(request, **options)
 
     vars(session).update(get_adapter=get_joining_adapter, send=send_without_copied_header)
     return session
@@ -44,20 +49,48 @@ class _Adapter:
         return getattr(self._adapter, name)
 
     def send(self, request: requests.PreparedRequest, timeout: Any = None, **options: Any) -> requests.Response:
-        with OutgoingCall(str(request.url)) as call:
-            left = call.timeout
-            if timeout is None or isinstance(timeout, int | float | tuple):
-                pair = timeout if isinstance(timeout, tuple) else (timeout, timeout)
-                timeout = tuple(min(left if t is None else t, left) for t in pair)
+        call = OutgoingCall.current()
+        if not call:  # the application uses the adapter directly
+            with OutgoingCall():
+                return self.send(request, timeout, **options)
 
-            sent = request.copy()  # the application may send the request again outside the run
-            sent.headers.update(call.headers)
-            response = self._adapter.send(sent, timeout=timeout, **options)
-            response.request = request
-            if call.receive(response.status_code, response.headers.get(RECEIPTS_HEADER)):
-                return response
+        template = _with_body_in_memory(request) if call.holding else request
 
-        body = b""
-        with response, suppress(requests.RequestException):  # the body only explains the error
-            body = b"" if response.ok else response.content
-        raise call.error(body)
+        def transmit(attempt: Attempt) -> Answer[requests.Response]:
+            sent = template.copy()  # the application may send its request again outside the run
+            if attempt.ends_hold:
+                sent.method, sent.body = "OPTIONS", None
+                sent.headers.clear()
+            sent.headers.update(attempt.headers)
+
+            response = self._adapter.send(sent, timeout=_limit(timeout, attempt.timeout), **options)
+            vars(response).update(request=request, connection=self)  # digest authentication sends again through these
+            receipts = response.headers.get(RECEIPTS_HEADER)
+            return Answer(response, response.status_code, receipts, lambda: response.content, response.close)
+
+        headers: Any = request.headers
+        return call.send(str(request.url), headers, transmit, repeatable=_is_in_memory(template.body))
+
+
+def _is_in_memory(body: object) -> bool:
+    return body is None or isinstance(body, str | bytes | bytearray | memoryview)
+
+
+def _with_body_in_memory(request: requests.PreparedRequest) -> requests.PreparedRequest:
+    body: Any = request.body
+    if _is_in_memory(body):
+        return request
+
+    parts = [body.read()] if hasattr(body, "read") else body
+    buffered = request.copy()
+    buffered.body = content = b"".join(part.encode() if isinstance(part, str) else part for part in parts)
+    buffered.headers.pop("Transfer-Encoding", None)
+    buffered.headers["Content-Length"] = str(len(content))
+    return buffered
+
+
+def _limit(timeout: Any, limit: float) -> Any:
+    if timeout is not None and not isinstance(timeout, int | float | tuple):  # an object of urllib3
+        return timeout
+    pair = timeout if isinstance(timeout, tuple) else (timeout, timeout)
+    return tuple(limit if seconds is None else min(seconds, limit) for seconds in pair)

@@ -7,11 +7,11 @@ import itertools
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sized
 from contextlib import AbstractContextManager
-from http import HTTPStatus
+from http.client import responses
 from typing import TYPE_CHECKING, Any
 
 from . import local
-from .adapters import RECEIPTS_HEADER, IncomingRequest, Reply, Service, ServiceOptions, must_send, report_exception
+from .adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, ServiceOptions, must_send, report_exception
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -25,8 +25,9 @@ Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 class Middleware:
     """Run each request that has a verified transaction header as a part of that transaction.
 
-    Its response is held until it is complete. One of more than 1 MiB or of the type text/event-stream is sent earlier,
-    and its statements fail from then on. A process that exits normally waits for its after_commit callbacks.
+    Its response is buffered until it is complete. One of more than 1 MiB or of the type text/event-stream is sent
+    earlier, and its statements fail from then on. A process that exits normally waits for its after_commit callbacks,
+    and rolls back its holds.
 
     Args:
         app: The application. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app)``.
@@ -41,7 +42,8 @@ class Middleware:
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "").encode("latin-1", "replace").decode(errors="replace")
-        request = self._service.begin(environ["REQUEST_METHOD"], path, environ.get("HTTP_CONCORDAT_TRANSACTION"))
+        arrival = self._arrival(environ) if "HTTP_CONCORDAT_TRANSACTION" in environ else None
+        request = self._service.begin(environ["REQUEST_METHOD"], path, arrival)
         if isinstance(request, Reply):
             return _reply(start_response, request)
         if request:
@@ -50,6 +52,13 @@ class Middleware:
         with local():
             body = self.app(environ, start_response)
         return _Body(body, local) if _is_computed(body, environ) else body
+
+    def _arrival(self, environ: dict[str, Any]) -> Arrival:
+        arrival = Arrival.from_wsgi(environ, self)
+        application = getattr(self.app, "__self__", self.app)  # of Flask's method wsgi_app
+        if (flask := sys.modules.get("flask")) and isinstance(application, flask.Flask):
+            arrival.service_name = application.name
+        return arrival
 
 
 @functools.cache
@@ -76,7 +85,7 @@ def _is_computed(body: Iterable[bytes], environ: dict[str, Any]) -> bool:
 
 
 def _reply(start_response: StartResponse, reply: Reply) -> list[bytes]:
-    start_response(f"{reply.status} {HTTPStatus(reply.status).phrase}", reply.headers)
+    start_response(f"{reply.status} {responses.get(reply.status, 'Unknown')}", reply.headers)
     return [reply.body]
 
 
@@ -108,7 +117,7 @@ class _Exchange:
         self._request = request
         self._status = "500 Internal Server Error"
         self._headers: list[tuple[str, str]] = []
-        self._held: list[bytes] = []
+        self._buffered: list[bytes] = []
         self._body = _Body((), request.context)
         self._started = False
 
@@ -117,7 +126,7 @@ class _Exchange:
         try:
             with request.context():
                 self._body = _Body(app(environ, self._start), request.context)
-            self._hold()
+            self._buffer()
         except BaseException as error:
             handled = request.failed and isinstance(error, Exception)  # by the caller
             reply = request.end(None)
@@ -142,20 +151,20 @@ class _Exchange:
             report_exception(exc_info[1])
 
         self._status, self._headers = status, headers
-        self._held.clear()
-        return self._held.append
+        self._buffered.clear()
+        return self._buffered.append
 
-    def _hold(self) -> None:
+    def _buffer(self) -> None:
         """Read the response until it ends or must be sent."""
         size = 0
         for chunk in self._body:
-            self._held.append(chunk)
+            self._buffered.append(chunk)
             size += len(chunk)
             if must_send(self._headers, size):
                 return
 
     def __iter__(self) -> Iterator[bytes]:
-        return itertools.chain(self._held, self._body)
+        return itertools.chain(self._buffered, self._body)
 
     def close(self) -> None:
         self._body.close()

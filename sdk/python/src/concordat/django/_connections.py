@@ -8,7 +8,8 @@ uses that same object. Only its driver connection and the state of its transacti
 - Other work of the thread, as in ``concordat.local()``, sees the first state, and opens a connection if it needs one.
 
 A lent connection belongs to no thread. If the wrapper is closed meanwhile, the loan is *detached*: the branch goes on,
-and closes the connection when it ends.
+and closes the connection when it ends. A branch that may be held is detached from the start, because the thread
+serves other requests between its calls.
 
 Django has no hook for this other than ENGINE, which extensions need for themselves. So each wrapper gets a mixin.
 """
@@ -32,6 +33,7 @@ from .._dbapi import Connection
 from .._driver import Lease, PoolTimeoutError
 from .._request import LOCAL, Bound, Request, callback_decorators, context, current
 from .._runtime import Callback, thread_cleanups
+from ._session import FirstSession, SessionChanges
 
 _DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql"}
 
@@ -111,7 +113,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
     def _init_mixin(self) -> None:
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
-        self._last_run: str | None = None  # that has used the session last
+        self._last_request: Request | None = None  # that has used the session last
+        self._session_changes = SessionChanges()
         self._pool_wait: float | None = None
         self.execute_wrappers.insert(0, _guard)
 
@@ -122,6 +125,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
     def connect(self) -> None:
         request = current()
         if not request:
+            self._session_changes = SessionChanges()
             super().connect()
             return
 
@@ -134,6 +138,15 @@ class _Mixin(_Backend):  # type: ignore[misc]
             database = _database(self)
 
         branch = database.join(request, lambda wait: _Loan(self, database, request, wait).lease)
+        if branch.held and branch not in request.storage:
+            request.storage[branch] = held = Connection(branch, autocommit=True)
+            try:
+                branch.lease.pooled.adapt(held, self)
+            except Exception as error:  # the handler must not catch it and go on with the first call's tenant
+                raise request.forbid(f"the held session could not be given this call's settings: {error}") from error
+            finally:
+                held.close()
+
         _state(self).update(_blank_state(), connection=Connection(branch, autocommit), autocommit=autocommit)
         self._notice_other_session()  # connecting may have run statements as local work
 
@@ -204,10 +217,9 @@ class _Mixin(_Backend):  # type: ignore[misc]
         ``close``, so call that on a state without a connection.
         """
         request = current()
-        run = request.run if request else None
-        if run == self._last_run:
+        if request is self._last_request:
             return
-        self._last_run = run
+        self._last_request = request
 
         with self._loan_lock:
             state, blank = _state(self), _blank_state()
@@ -261,6 +273,7 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     if not request:
         if wrapper.settings_dict.get("CONCORDAT", {}).get("STRICT"):
             check_strict()
+        wrapper._session_changes.note(sql, params, wrapper)
     elif not hasattr(details["cursor"], "concordat_joined"):
         raise request.forbid(
             f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit apart from it: "
@@ -281,18 +294,23 @@ class _Loan:
         self._wrapper, self._database, self._request = wrapper, database, request
         self._thread = threading.current_thread()
 
-        borrowed = request.is_caller and wrapper.connection is not None
+        was_open = wrapper.connection is not None
         wrapper._connect_within(wait)
-        connection = wrapper.connection
+        connection, self._session_changes = wrapper.connection, wrapper._session_changes
 
         if request.in_test_mode and (wrapper.in_atomic_block or database.dialect == "other"):
             # Another connection would not see the test's transaction, or its database in memory.
             self.lease = Lease(connection, lambda: None, lambda: None, in_transaction=wrapper.in_atomic_block)
             return
 
-        self.lease = Lease(connection, self._give_back, self._discard, borrowed=borrowed)
+        self.lease = Lease(connection, self._give_back, self._discard, borrowed=request.is_caller and was_open)
+        if request.hold:
+            self.lease.pooled = FirstSession(wrapper, was_open)
+            if self._session_changes:  # the application would reset them on its thread's next connection
+                self.lease.release = self._discard
+
         with wrapper._loan_lock:
-            wrapper.connection, wrapper._loan = None, self
+            wrapper.connection, wrapper._loan = None, None if request.hold else self
 
     def _give_back(self) -> None:
         wrapper, spare = self._wrapper, self.lease.connection
@@ -304,7 +322,8 @@ class _Loan:
                 is_idle = threading.current_thread() is self._thread and wrapper.autocommit
                 if wrapper._loan is self and (wrapper.connection is None or is_idle):
                     wrapper.connection, spare = spare, wrapper.connection
-                    wrapper._loan, wrapper._last_run = None, self._request.run
+                    wrapper._loan, wrapper._last_request = None, self._request
+                    wrapper._session_changes = self._session_changes
             finally:
                 wrapper._loan_lock.release()
 
@@ -334,6 +353,12 @@ class _Alias(Database):
         )
         self._backend, self._alias = type(wrapper), wrapper.alias
         self.settings = dict(wrapper.settings_dict)
+
+    def pool_size(self) -> int | None:
+        if not self.settings["OPTIONS"].get("pool"):
+            return None
+        with Bound(LOCAL):
+            return int(self._new_wrapper().pool.max_size)
 
     def lease(self, wait: float) -> Lease:
         wrapper = self._new_wrapper()

@@ -2,22 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import functools
 import importlib.util
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any
 
-from asgiref.sync import iscoroutinefunction, markcoroutinefunction
+from asgiref.sync import async_to_sync, sync_to_async, iscoroutinefunction, markcoroutinefunction
 from django.conf import settings
-from django.core.handlers.asgi import ASGIRequest
+from django.core.handlers.asgi import ASGIHandler, ASGIRequest
+from django.core.handlers.wsgi import WSGIHandler
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections
+from django.urls import set_urlconf
+from django.utils.log import log_response
+from django.utils.module_loading import import_string
 from django.core.handlers.base import BaseHandler
 from django.core.signals import got_request_exception
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
 
 from .. import local
-from ..adapters import RECEIPTS_HEADER, IncomingRequest, Reply, Service, report_exception
+from ..adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, report_exception
 
 Context = Callable[[], AbstractContextManager[None]]
 
@@ -39,14 +47,15 @@ class Middleware:
         if self._async:
             markcoroutinefunction(self)
         _watch_exceptions()
+        _check_rest_framework()
 
     def __call__(self, request: HttpRequest) -> Any:
         if self._async:
             return self._acall(request)
 
-        incoming = self._begin(request)
+        incoming = self._service.begin(request.method or "", request.path_info, self._arrival(request))
         if isinstance(incoming, Reply):
-            return _response(incoming)
+            return _response(request, incoming)
         if incoming is None:
             with local():
                 return _stream_in(local, self._get_response(request))
@@ -60,9 +69,9 @@ class Middleware:
         return _finish(request, incoming, response, incoming.end(response.status_code, response.items()))
 
     async def _acall(self, request: HttpRequest) -> HttpResponseBase:
-        incoming = self._begin(request)
+        incoming = await self._service.abegin(request.method or "", request.path_info, self._arrival(request))
         if isinstance(incoming, Reply):
-            return _response(incoming)
+            return _response(request, incoming)
         if incoming is None:
             with local():
                 return _stream_in(local, await self._get_response(request))
@@ -75,12 +84,54 @@ class Middleware:
             raise
         return _finish(request, incoming, response, await incoming.aend(response.status_code, response.items()))
 
-    def _begin(self, request: HttpRequest) -> IncomingRequest | Reply | None:
-        header = request.META.get("HTTP_CONCORDAT_TRANSACTION")
-        incoming = self._service.begin(request.method or "", request.path_info, header, asynchronous=self._async)
-        if isinstance(incoming, IncomingRequest):
-            _watch_rest_framework()  # not at the start, where it would change the order of the application's imports
-        return incoming
+    def _arrival(self, request: HttpRequest) -> Arrival | None:
+        if "HTTP_CONCORDAT_TRANSACTION" not in request.META:
+            return None
+        _watch_rest_framework()  # not at the start, where it would change the order of the application's imports
+
+        if isinstance(request, ASGIRequest):  # Django starts a thread for each of these
+            loop = asyncio.get_running_loop() if self._async else async_to_sync(_server_loop)()
+            arrival = Arrival.from_asgi(request.scope, request.read, _PassedASGIRequests(self), loop)
+        else:
+            arrival = Arrival.from_wsgi(request.META, _PassedWSGIRequests(self))
+            arrival.read_body = request.read
+        arrival.service_name = str(settings.ROOT_URLCONF).partition(".")[0]
+
+        if [import_string(path) for path in settings.MIDDLEWARE[:1]] != [type(self)]:
+            arrival.obstacle = (
+                "another middleware could reject the OPTIONS request that ends the hold, or set a tenant on another "
+                'connection: move "concordat.django.Middleware" to the top of MIDDLEWARE'
+            )
+        return arrival
+
+
+async def _server_loop() -> asyncio.AbstractEventLoop:
+    return asyncio.get_running_loop()
+
+
+class _PassedWSGIRequests(WSGIHandler):
+    """Serves the requests that other workers pass on. It uses the existing middleware, because that has the holds."""
+
+    def __init__(self, middleware: Middleware) -> None:
+        self._middleware = middleware
+
+    def get_response(self, request: HttpRequest) -> Any:
+        set_urlconf(settings.ROOT_URLCONF)
+        response = self._middleware(request)
+        _after_close(response, request.close)
+        _after_close(response, connections.close_all)  # the thread ends with the request
+        return response
+
+
+class _PassedASGIRequests(ASGIHandler):
+    def __init__(self, middleware: Middleware) -> None:
+        self._middleware: Any = middleware if iscoroutinefunction(middleware) else sync_to_async(middleware)
+
+    async def get_response_async(self, request: HttpRequest) -> Any:
+        set_urlconf(settings.ROOT_URLCONF)
+        response = await self._middleware(request)
+        _after_close(response, request.close)
+        return response
 
 
 @functools.cache
@@ -104,6 +155,14 @@ def _watch_exceptions() -> None:
     BaseHandler.process_exception_by_middleware = process  # type: ignore[method-assign]
 
 
+def _check_rest_framework() -> None:
+    """APIView.handle_exception is documented for all of version 3. Another may handle exceptions unseen."""
+    if importlib.util.find_spec("rest_framework"):
+        version = importlib.import_module("rest_framework").VERSION
+        if not version.startswith("3."):
+            raise ImproperlyConfigured(f"concordat needs Django REST framework 3.x, and finds {version}")
+
+
 @functools.cache
 def _watch_rest_framework() -> None:
     """Django REST framework handles exceptions inside its views, so Django does not see them."""
@@ -120,23 +179,47 @@ def _watch_rest_framework() -> None:
     view.handle_exception = handle
 
 
-def _response(reply: Reply) -> HttpResponse:
-    return HttpResponse(reply.body, status=reply.status, headers=dict(reply.headers))
+class _ReplyResponse(HttpResponse):
+    """It keeps repeated headers, such as the cookies in the response of another worker."""
+
+    def __init__(self, reply: Reply) -> None:
+        super().__init__(reply.body, status=reply.status)
+        del self["Content-Type"]
+        self._repeated = []
+        for name, value in reply.headers:
+            if self.has_header(name):
+                self._repeated.append((name, value))
+            else:
+                self[name] = value
+
+    def items(self) -> Any:
+        return [*super().items(), *self._repeated]
+
+
+def _response(request: HttpRequest, reply: Reply) -> HttpResponse:
+    response = _ReplyResponse(reply)
+    if reply.status in (421, 429):  # these are routine, and Django would log a warning for each
+        vars(response)["_has_been_logged"] = True
+    _delay_stop(request, response, reply.callbacks_done)
+    return response
+
+
+def _delay_stop(request: HttpRequest, response: HttpResponseBase, callbacks_done: Future[None] | None) -> None:
+    # Django has no hook for a graceful stop, but an ASGI server waits for the request. The response is sent by then,
+    # and the thread is the request's own. A WSGI process waits when it exits.
+    if callbacks_done and isinstance(request, ASGIRequest):
+        _after_close(response, callbacks_done.result)
 
 
 def _finish(
     request: HttpRequest, incoming: IncomingRequest, response: HttpResponseBase, reply: Reply | None
 ) -> HttpResponseBase:
     if reply:
-        replacement = _response(reply)
+        replacement = _response(request, reply)
         _after_close(replacement, response.close)  # it may have an open file
         return replacement
 
-    if incoming.callbacks_done and isinstance(request, ASGIRequest):
-        # Django has no hook for a graceful stop, but an ASGI server waits for the request. The response is sent by
-        # then, and the thread is the request's own. A WSGI process waits when it exits.
-        _after_close(response, incoming.callbacks_done.result)
-
+    _delay_stop(request, response, incoming.callbacks_done)
     response[RECEIPTS_HEADER] = incoming.receipts
     return _stream_in(incoming.context, response)
 

@@ -11,12 +11,13 @@ import functools
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar, copy_context
+from dataclasses import dataclass
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import sqlalchemy.pool
-from sqlalchemy import Engine, NullPool, Pool, QueuePool, exc, util
+from sqlalchemy import Engine, NullPool, Pool, PoolResetState, QueuePool, exc, util
 
 from .._branch import Branch
 from .._database import Database, Dialect, check_strict
@@ -53,7 +54,7 @@ _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float(
 
 
 def wrap(
-    engine: EngineT, *, participant: str | None = None, strict: bool = False, allow_commit_listeners: bool = False
+    engine: EngineT, *, participant: str | None = None, strict: bool = False, delay_commit_listeners: bool = True
 ) -> EngineT:
     """Make an engine take part in transactions, and return it. Outside a run it works as before.
 
@@ -61,8 +62,8 @@ def wrap(
         engine: An engine for PostgreSQL, MariaDB or MySQL. Another is refused in a transaction, except in test mode.
         participant: The participant's name. It is needed only if the database has several.
         strict: Refuse work outside a run unless it is local, so that a lost context cannot commit alone.
-        allow_commit_listeners: Let a session commit in a run although its event after_commit has listeners. They are
-            called at the local commit, so they must give their effects to ``concordat.after_commit``.
+        delay_commit_listeners: In a run, call the listeners of a session's event after_commit after the global commit.
+            If False, they are called at the local commit, and must give their effects to ``concordat.after_commit``.
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
@@ -70,7 +71,7 @@ def wrap(
     _check_private_parts(sync)
 
     dialect: Any = sync.dialect
-    database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, allow_commit_listeners)
+    database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, delay_commit_listeners)
     sync.pool.__class__ = _joining(type(sync.pool), database, strict)  # Engine.dispose creates the next pool from it
 
     dialect.do_begin = _intercept(dialect.do_begin, _begin)
@@ -89,14 +90,14 @@ def _check_private_parts(engine: Engine) -> None:
     parts = [(engine.dialect, "_on_connect_isolation_level"), (fairy, "_close_special"), (fairy, "_connection_record")]
     parts.append((engine.pool, "_creator"))
     if isinstance(engine.pool, QueuePool):
-        parts.append((engine.pool, "_timeout"))
+        parts += [(engine.pool, "_timeout"), (engine.pool, "_max_overflow")]
 
     if missing := [name for owner, name in parts if not hasattr(owner, name)]:
         raise RuntimeError(f"concordat needs SQLAlchemy 2.0 or 2.1: version {sqlalchemy.__version__} lacks {missing}")
 
 
 class _Engine(Database):
-    def __init__(self, engine: Engine, participant: str | None, allow_commit_listeners: bool) -> None:
+    def __init__(self, engine: Engine, participant: str | None, delay_commit_listeners: bool) -> None:
         super().__init__(
             _DRIVERS.get(engine.driver, "other"),
             participant,
@@ -104,7 +105,7 @@ class _Engine(Database):
             f"{', '.join(_DRIVERS)}, or use this engine in concordat.local()",
         )
         self.engine = engine
-        self.allow_commit_listeners = allow_commit_listeners
+        self.delay_commit_listeners = delay_commit_listeners
         self._destination: object = None
 
     @property
@@ -115,6 +116,13 @@ class _Engine(Database):
             return False
         has_creator = getattr(pool._creator, "__module__", None) != sqlalchemy.create_engine.__module__
         return has_creator or bool(self.engine.dialect.dispatch.do_connect)
+
+    def pool_size(self) -> int | None:
+        pool = self.engine.pool
+        if isinstance(pool, QueuePool):
+            return pool.size() + pool._max_overflow if pool._max_overflow >= 0 else None
+        # These two share a connection with other requests.
+        return 1 if isinstance(pool, sqlalchemy.StaticPool | sqlalchemy.SingletonThreadPool) else None
 
     def lease(self, wait: float) -> Lease:
         token = _pool_wait.set(wait)
@@ -199,8 +207,8 @@ def _joining(base: type[Pool], database: _Engine, strict: bool) -> type[Pool]:
 def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnection:
     if database.may_route:
         # What is known about one request's database says nothing about that of the next.
-        database = request.storage.setdefault(database, copy.copy(database))
-        if database in request.branches:
+        database = (request.hold or request).storage.setdefault(database, copy.copy(database))
+        if database._destination:
             try:
                 with Bound(LOCAL):
                     database.lease(request.remaining()).release()  # to see where this checkout would go
@@ -213,18 +221,76 @@ def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnect
     # The pool's listeners may set a tenant for each checkout, but the pool has seen only the request's first. So tell
     # them that the connection has come back and is taken again.
     is_first = request.storage.setdefault(branch, connection) is connection
-    if not is_first:
-        record = branch.lease.pooled._connection_record
-        try:
+    try:
+        if request.hold:
+            _check_out_in_hold(pool, connection, is_first)
+        elif not is_first:
+            record = branch.lease.pooled._connection_record
             pool.dispatch.checkin(connection, record)
             pool.dispatch.checkout(connection, record, connection)
-        except BaseException:
-            connection.close()
-            raise
+    except BaseException:
+        connection.close()
+        raise
 
     # As with create_engine(isolation_level="AUTOCOMMIT").
     connection.autocommit = getattr(database.engine.dialect, "_on_connect_isolation_level", None) == "AUTOCOMMIT"
     return connection
+
+
+@dataclass
+class _ListenerState:
+    """What the pool's listeners knew when they gave a held connection its tenant."""
+
+    variables: Context
+    info: dict[Any, Any]
+    record_info: dict[Any, Any]
+
+    @staticmethod
+    def of(connection: PooledConnection) -> _ListenerState:
+        return _ListenerState(copy_context(), dict(connection.info), dict(connection.record_info))
+
+
+def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bool) -> None:
+    branch, request = connection.branch, connection.branch.request
+    assert request.hold
+    states, record = request.hold.storage, branch.lease.pooled._connection_record
+
+    if begins_call and not branch.held:  # the pool itself has just called the listeners
+        states[record] = _ListenerState.of(connection)
+        if _configures_new_connections(pool):
+            branch.unrestorable_session = (
+                "the listeners of its NullPool expect a new connection for each use: set the tenant with SET LOCAL in "
+                "the session's event after_begin, or use a QueuePool with a checkin listener that resets it"
+            )
+        return
+
+    def check_in() -> None:
+        with Bound(request):
+            pool.dispatch.reset(connection, record, PoolResetState(True, False, True))
+            pool.dispatch.checkin(connection, record)
+
+    # In PostgreSQL, each call begins with the settings of the first checkout. A listener that remembers what it has
+    # set, or that resets only if its request had a tenant, must see the state of that time.
+    state, restores_settings = states[record], branch.saves_settings
+    if begins_call and restores_settings:
+        for actual, saved in (connection.info, state.info), (connection.record_info, state.record_info):
+            actual.clear()
+            actual.update(saved)
+
+    unrestorable = branch.unrestorable_session
+    try:
+        (state.variables.copy() if begins_call else copy_context()).run(check_in)
+        pool.dispatch.checkout(connection, record, connection)
+    except Exception as error:  # the handler must not catch it and go on with another tenant
+        raise request.forbid(f"a listener of the pool has failed on the held session: {error}") from error
+
+    if not restores_settings:  # the listeners will undo their own changes, as they do between any two requests
+        branch.unrestorable_session, states[record] = unrestorable, _ListenerState.of(connection)
+
+
+def _configures_new_connections(pool: Pool) -> bool:
+    listeners = [*pool.dispatch.connect, *pool.dispatch.checkout] if isinstance(pool, NullPool) else []
+    return any(not getattr(listener, "__module__", "").startswith("sqlalchemy.") for listener in listeners)
 
 
 class PooledConnection(Connection):
@@ -236,7 +302,7 @@ class PooledConnection(Connection):
         super().__init__(branch, autocommit)
         self.is_valid = True
         self.session_scope: Scope | None = None  # of the session that has opened this connection
-        self.before_commit: Callable[[], None] | None = None
+        self.after_commit: Callable[[], None] | None = None
         self._rolled_back: LocalTransaction | None = None
 
         self._pooled = pooled = branch.lease.pooled
@@ -250,7 +316,7 @@ class PooledConnection(Connection):
 
     @property
     def driver_connection(self) -> Any:
-        self.lend()
+        self.lend_driver()
         return self._pooled.driver_connection
 
     def invalidate(self, e: BaseException | None = None, soft: bool = False) -> None:
@@ -259,9 +325,9 @@ class PooledConnection(Connection):
             self.close()
 
     def commit(self) -> None:
-        if self.before_commit:
-            self.before_commit()
         super().commit()
+        if self.after_commit:
+            self.after_commit()
 
     def rollback(self) -> None:
         transaction = self._rolled_back = self._transaction

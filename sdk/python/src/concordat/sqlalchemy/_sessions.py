@@ -12,6 +12,7 @@ from .._dbapi import Cursor
 from .._driver import query
 from .._request import LEFT_OPEN, Request, Scope, current, logger
 from ._engines import PooledConnection, wrapped_database
+from ._listeners import CommitListeners
 
 _OLDER = "commit or close the session before the transaction function, or open one inside the transaction"
 
@@ -23,12 +24,13 @@ class _Sessions:
 
     def __init__(self, request: Request) -> None:
         self.request = request
-        self.begun: set[Session] = set()
+        self.begun: dict[Session, CommitListeners] = {}
         self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()  # if inserted
         self.scopes: dict[SessionTransaction | None, Scope] = {}  # of the transactions that have not committed
         self._test_connections: set[Connection] = set()
         request.before_vote.append(self.check)
         request.after_run.append(self.end)
+        request.after_response.append(self._detach_listeners)
 
     def join_test(self, connection: Connection) -> bool:
         """Make the run a savepoint, if this is the connection to which a test has bound a session."""
@@ -42,10 +44,19 @@ class _Sessions:
         try:
             if any(s.new or s.deleted or any(map(s.is_modified, s.dirty)) for s in list(self.begun)):
                 self.request.forbid(LEFT_OPEN)
+            for listeners in list(self.begun.values()):
+                listeners.check()
         except Exception as error:
             self.request.forbid(f"a session was still in use when the request ended: {error!r}", error)
 
+    def _detach_listeners(self) -> None:
+        for listeners in list(self.begun.values()):
+            listeners.detach()
+
     async def end(self, committed: bool) -> None:
+        if not committed:
+            self._detach_listeners()
+
         def reset() -> None:
             self._reset(committed)
             for connection in self._test_connections:
@@ -94,8 +105,8 @@ def _innermost(session: Session) -> SessionTransaction | None:
 def _note_begin(session: Session, transaction: SessionTransaction) -> None:
     if (request := current()) and transaction.origin is not SessionTransactionOrigin.SUBTRANSACTION:
         _sessions(request).scopes[transaction] = Scope(request)
-        if not transaction.parent:
-            _sessions(request).begun.add(session)
+        if not transaction.parent and session not in _sessions(request).begun:
+            _sessions(request).begun[session] = CommitListeners(request, session, _note_commit)
 
 
 @event.listens_for(Session, "after_commit")
@@ -112,6 +123,9 @@ def _note_rollback(session: Session) -> None:
 
 @event.listens_for(Session, "after_transaction_end")
 def _note_end(session: Session, transaction: SessionTransaction) -> None:
+    if (request := current()) and (listeners := _sessions(request).begun.get(session)):
+        listeners.restore()  # the commit of another of its connections may have failed
+
     if (request := current()) and (scope := _sessions(request).scopes.pop(transaction, None)):
         # Closing is the usual end of a session that began by itself. Its connection tells if it has written.
         scope.rolled_back |= transaction.origin is not SessionTransactionOrigin.AUTOBEGIN
@@ -147,18 +161,8 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
 
         if session.bind is not connection:
             pooled.session_scope = scope
-        if not database.allow_commit_listeners:
-            pooled.before_commit = lambda: _refuse_commit_listeners(request, session)
-
-
-def _refuse_commit_listeners(request: Request, session: Session) -> None:
-    # They cannot be delayed: they usually read state of the session, which is gone by the time of the global commit.
-    has_listeners = len(session.dispatch.after_commit) > 1  # one is this module's
-    if has_listeners and not request.ended:
-        raise request.forbid(
-            "the session's event after_commit has listeners, which would be told of a commit that may never happen: "
-            "let them give their effects to concordat.after_commit, and pass allow_commit_listeners=True to wrap"
-        )
+        if database.delay_commit_listeners:
+            pooled.after_commit = lambda: _sessions(request).begun[session].intercept(on_loop=not database.blocks)
 
 
 @event.listens_for(Session, "after_attach", raw=True)

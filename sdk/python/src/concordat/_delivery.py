@@ -1,0 +1,151 @@
+"""Delivers one HTTP request of a run: it is sent again until a process runs its handler (H4 and H7)."""
+
+from __future__ import annotations
+
+import inspect
+import random
+import re
+import time
+from collections.abc import Awaitable, Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any, Generic, TypeVar
+
+from ._errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
+from ._headers import PARTICIPANT, RUN_HEADER, TRANSACTION_HEADER, ReceiptsHeader, TransactionHeader
+from ._request import CONFLICT_KINDS, Failure, Request, lost_hold, milliseconds
+from ._runtime import Runtime, resolve
+from ._tracing import missing_trace_headers
+
+R = TypeVar("R")
+
+_MAX_MISSES = 256
+
+
+@dataclass(frozen=True)
+class Attempt:
+    """What an adapter must send once, without following a redirect."""
+
+    headers: dict[str, str]
+    """The headers to set. Set them on a copy, if the application could send its request again."""
+    timeout: float
+    """The seconds after which a response is of no use."""
+    ends_hold: bool = False
+    """Send OPTIONS to the same URL instead, with no body and only these headers. The call has long returned then."""
+
+
+@dataclass(frozen=True)
+class Answer(Generic[R]):
+    """The response to an Attempt, whose body is still unread."""
+
+    response: R
+    status: int
+    receipts: str | None
+    """The header Concordat-Receipts, with repeated ones joined by commas."""
+    read: Callable[[], bytes | Awaitable[bytes]]
+    """Returns the body. Like ``close``, it is called only if the application does not get the response."""
+    close: Callable[[], object]
+
+
+async def discard(answer: Answer[Any], read: bool = True) -> str:
+    """Close a response that the application does not get, and return the start of its body."""
+    body = b""
+    with suppress(Exception):  # the body only explains an error
+        try:
+            body = await resolve(answer.read()) if read else b""
+        finally:
+            await resolve(answer.close())
+    return body[:1000].decode(errors="replace").strip()
+
+
+class UndeliverableError(Exception):
+    def __init__(self, failure: Failure) -> None:
+        self.failure = failure
+
+
+@dataclass(frozen=True)
+class Delivery:
+    runtime: Runtime  # of the HTTP client, which may differ from that of the request
+    url: str
+    headers: Mapping[str, str]  # the application's
+    transmit: Callable[[Attempt], Any]
+    repeatable: bool
+
+    @property
+    def target(self) -> str:
+        """The URL for error messages, without its secrets."""
+        return re.sub(r"(?<=//)[^/?]*@|\?.*", "", self.url)
+
+    async def attempt(self, attempt: Attempt) -> Answer[Any]:
+        answer: Answer[Any] = await resolve(self.transmit(attempt))
+        return answer
+
+    async def send(
+        self, request: Request, header: TransactionHeader, deadline: float
+    ) -> tuple[Answer[Any], ReceiptsHeader | None]:
+        """Return the final answer and its header, if that is valid. The deadline is a time of time.monotonic."""
+        headers = {**(self.headers if header.end else {}), **missing_trace_headers(self.headers)}
+        if header.tickets is not None:
+            headers[RUN_HEADER] = f"{request.id}:{request.run}"
+
+        patience = (time.monotonic() + deadline) / 2
+        misses: list[str] = []
+        rejections = 0
+        while True:
+            value, signature = replace(header, timeout_ms=milliseconds(request.remaining())).sign(request.keys[0])
+            timeout = max(0.001, deadline - time.monotonic())
+            answer = await self.attempt(Attempt({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end)))
+            receipts = ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
+
+            verdict, _, holder = (receipts.value if receipts else "").partition(" ")
+            if (answer.status, verdict) == (421, "elsewhere") and header.tickets:
+                await discard(answer)
+                misses.append(holder)
+                await self._after_miss(len(misses), deadline)
+            elif (answer.status, verdict) == (429, "busy"):
+                await discard(answer)
+                rejections += 1
+                await self._after_rejection(rejections, patience)
+            else:
+                return answer, receipts
+
+            # A balancer that chooses a replica for each connection would send every attempt to the same one.
+            is_stuck = misses[-3:] == [holder] * 3 or rejections >= 2
+            if is_stuck:
+                headers["Connection"] = "close"
+
+    async def _after_miss(self, misses: int, deadline: float) -> None:
+        if misses >= _MAX_MISSES or time.monotonic() >= deadline:
+            message = (
+                f"{misses} requests to {self.target} have not reached the process that holds the transaction. Either "
+                f"that process has ended, or the load balancer must hash the header {RUN_HEADER}, or two services "
+                "have the same name"
+            )
+            raise UndeliverableError(lost_hold(message))
+        if misses >= 32:
+            await self.runtime.sleep(random.uniform(0, 0.002))
+
+    async def _after_rejection(self, rejections: int, patience: float) -> None:
+        if not self.repeatable or time.monotonic() >= patience:
+            message = f"{self.target} is busy: it is stopping, or needs more threads or replicas for its transactions"
+            raise UndeliverableError(Failure(ConflictError, message))
+        await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))
+
+    def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
+        """Return the failure of the run that the service reports, if any."""
+        source = f"{self.target} has answered with status {answer.status}"
+        if answer.receipts == "refused" and answer.status == 403:  # a service without our key cannot sign
+            return Failure(RollbackOnlyError, f"{source}, and refused the transaction")
+        if not receipts or receipts.value.split(" ")[0] != "failed":
+            return None
+
+        kind, _, detail = receipts.value.removeprefix("failed ").partition(" ")
+        if kind == "second-call" and re.fullmatch(PARTICIPANT, detail):
+            return Failure(SecondCallError, f"{source} to a second call to participant {detail}", participant=detail)
+
+        failure = Failure(RollbackOnlyError, f"{source} and '{receipts.value}'", participant=receipts.participant)
+        if kind == "conflict":
+            failure.kind, failure.conflict = ConflictError, detail if detail in CONFLICT_KINDS else ""
+        elif kind == "missing-receipt":
+            failure.kind = MissingReceiptError
+        return failure

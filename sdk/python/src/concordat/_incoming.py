@@ -1,0 +1,236 @@
+"""A request that has joined a transaction, from its handler to its response (L2)."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager
+
+from ._branch import Branch
+from ._calls import REDIRECTS_WITHOUT_EFFECT
+from ._errors import ConflictError, RollbackOnlyError, SecondCallError
+from ._headers import DONE, RECEIPTS_HEADER, ReceiptsHeader, Signature, Tickets
+from ._holder import Holder
+from ._request import Bound, Failure, Request, current, logger, require_request
+from ._runtime import Asyncio, Backoff, drive
+from ._servers import Reply
+from ._tracing import Span
+
+Headers = Iterable[tuple[str, str]]
+
+_MAX_BUFFERED = 1 << 20
+
+
+def text_reply(status: int, text: str, receipts: str | None = None) -> Reply:
+    body = f"concordat: {text}\n".encode()
+    headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(body)))]
+    return Reply(status, [*headers, (RECEIPTS_HEADER, receipts)] if receipts else headers, body)
+
+
+class IncomingRequest:
+    """A request that takes part in a transaction. ``Service.begin`` creates it.
+
+    Run the handler inside ``context()``, and buffer its response. Call ``end`` or ``aend`` once, before the first
+    byte is sent. Then send the Reply that it returns, or else the response with ``receipts`` as Concordat-Receipts.
+    """
+
+    receipts: str
+    """The value of the response's header, after ``end``. It replaces one that the handler has copied from a call."""
+
+    callbacks_done: Future[None] | None = None
+    """Set by ``end`` if after_commit callbacks wait for the outcome. ``Service.astop`` waits for this."""
+
+    def __init__(self, request: Request, signature: Signature, expects_work: bool, holder: Holder, span: Span) -> None:
+        self._request = request
+        self._signature = signature
+        self._expects_work = expects_work
+        self._holder = holder
+        self._span = span
+        self._exception: BaseException | None = None
+        self._older_exception = sys.exc_info()[1]  # the server itself may run in an except block
+        request.storage[IncomingRequest] = self
+
+    @contextmanager
+    def context(self) -> Iterator[None]:
+        """Return a context for the application's code. Use it for a streamed body too, or that would commit alone."""
+        with Bound(self._request), self._span.current():
+            yield
+
+    @property
+    def failed(self) -> bool:
+        """Whether the run cannot commit. The caller is told why, so a resulting exception need not be logged."""
+        return self._request.failure is not None
+
+    def cancel(self) -> None:
+        """Free the locks soon, because the caller has closed the connection. ``end`` is still needed."""
+        failure = Failure(RollbackOnlyError, "the caller has closed the connection")
+        self._request.runtime.spawn(self._request.abandon(failure))
+
+    def end(self, status: int | None, headers: Headers = ()) -> Reply | None:
+        """Prepare or roll back, and return what replaces the response, if anything does.
+
+        Args:
+            status: That of the response, or None if the handler has raised. There is always a Reply then.
+            headers: Its headers and trailers, among which a grpc-status may report a failure.
+        """
+        if isinstance(self._request.runtime, Asyncio):
+            raise TypeError("the request is asynchronous: use aend")
+        return drive(self.aend(status, headers))
+
+    async def aend(self, status: int | None, headers: Headers = ()) -> Reply | None:
+        """Like ``end``, for an asynchronous request. It finishes even if the task is cancelled."""
+        return await self._request.runtime.shield(self._end(status, headers))
+
+    async def _end(self, status: int | None, headers: Headers) -> Reply | None:
+        request = self._request
+        grpc_failed = any(name.lower() == "grpc-status" and value != "0" for name, value in headers)
+        succeeded = status is not None and status < 400 and not grpc_failed
+
+        try:
+            with self._span.current():
+                outcome = await self._settle(succeeded, self._check_success(status) if succeeded else None)
+        finally:
+            if request.hold:
+                await request.hold.leave(request)
+            else:
+                self._holder.budget.release(self._signature)
+            self._span.end(failed=self.failed or not succeeded, id=request.id)
+
+        failure = request.failure
+        self.receipts = self._signature.sign_response(str(outcome))
+        if not failure:
+            return text_reply(500, "the handler has failed", self.receipts) if status is None else None
+
+        if failure.kind is not ConflictError:
+            logger.warning("transaction %s cannot commit: %s", request.id, failure.message)
+
+        # The application's own error response stays, but a framework's page for status 500 would hide the reason.
+        is_error_page = status == 500 and self._exception is not None
+        if status is not None and not succeeded and not is_error_page:
+            return None
+        contended = failure.kind in (ConflictError, SecondCallError)
+        return text_reply(409 if contended else 500, failure.message, self.receipts)
+
+    async def _settle(self, succeeded: bool, watched: Branch | None) -> ReceiptsHeader:
+        """Prepare, hold or roll back, and return what the caller must know."""
+        request, holder = self._request, self._holder
+        own_ticket: Tickets = {}
+        read_only = False
+
+        if request.hold and not request.header.end:
+            step, read_only = await request.suspend(request.hold, succeeded)
+            await request.close()  # connections that have sent no statement
+            if step:
+                own_ticket[holder.service_name] = f"{holder.name}.{step}"
+        elif await request.vote(succeeded):
+            await request.close()  # the agents settle the prepared branches
+            if request.hold:
+                own_ticket[holder.service_name] = DONE
+            if watched:
+                self._start_watching(watched)
+
+        for clean_up in request.after_response:
+            clean_up()
+
+        reads = sorted(request.protected_reads)
+        if failure := request.failure:
+            return ReceiptsHeader(failure.header, reads, failure.participant)
+        if not succeeded and not read_only:
+            return ReceiptsHeader("none", reads)
+
+        receipts = request.all_receipts()
+        value = " ".join([str(len(receipts)), *receipts]) if receipts else "none"
+        return ReceiptsHeader(value, reads, tickets=own_ticket | request.changed_tickets, read_only=read_only)
+
+    def _check_success(self, status: int | None) -> Branch | None:
+        """Fail the run if the response cannot be trusted. Return the branch whose outcome the callbacks wait for."""
+        request = self._request
+        used = [branch for branch in list(request.branches.values()) if branch.connected]
+
+        if self._exception:
+            request.forbid(
+                f"the handler has raised {type(self._exception).__name__}, but an exception handler has answered with "
+                f"status {status}: answer with 400 or more, or catch the exception in the handler if it is harmless"
+            )
+        if self._expects_work and not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT:
+            request.forbid(
+                "the request has used no wrapped database and made no call, so its work may have committed already, "
+                "on a connection that is not wrapped or in a thread without the context. If it has no such work, give "
+                "its route or the middleware the option allow_no_work"
+            )
+
+        if not request.callbacks():
+            return None
+        if request.hold and request.hold.has_branches:  # the prepare will watch the branch of an earlier call
+            return None
+        if not used:
+            request.forbid(
+                "a service learns the outcome from its database: use one, or move the after_commit callback or the "
+                "background task to the caller"
+            )
+            return None
+        used[0].watched = True
+        return used[0]
+
+    def _start_watching(self, branch: Branch) -> None:
+        done = self.callbacks_done = Future()
+        done.set_running_or_notify_cancel()  # those who wait cannot cancel it
+        self._holder.open_callbacks.add(done)
+        done.add_done_callback(self._holder.open_callbacks.discard)
+
+        async def watch() -> None:
+            try:
+                if await self._has_committed(branch):
+                    await self._request.run_callbacks()
+            finally:
+                done.set_result(None)
+
+        self._request.runtime.spawn(watch())
+
+    async def _has_committed(self, branch: Branch) -> bool:
+        request = self._request
+        backoff = Backoff(request.runtime, request.expires + 60, longest=1)
+        while await backoff.pause():
+            try:
+                outcome = await branch.run(branch.outcome)
+            except Exception:
+                logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
+                continue
+            if outcome != "prepared":
+                return outcome == "committed"
+
+        logger.warning("transaction %s: the outcome is still unknown, so its callbacks are dropped", request.id)
+        return False
+
+
+def current_incoming() -> IncomingRequest | None:
+    request = current()
+    return request.storage.get(IncomingRequest) if request else None
+
+
+def report_exception(error: BaseException) -> None:
+    """Tell the current request, if there is one, that its handler has raised an exception that the framework handles.
+
+    The handler's work is then incomplete. So if the response is a success nevertheless, the run fails.
+    """
+    if (incoming := current_incoming()) and error is not incoming._older_exception:
+        incoming._exception = error
+
+
+def add_background_task(task: Callable[[], object]) -> None:
+    """Delay what a framework would run after the response until the global commit. The task may be async.
+
+    It belongs to the whole request. So unlike an after_commit callback, it survives a local rollback.
+    """
+    require_request("add_background_task").add_callback(task)
+
+
+def must_send(headers: Headers, buffered_bytes: int) -> bool:
+    """Return whether an incomplete response can be buffered no longer: it exceeds 1 MiB, or is a stream of events.
+
+    A missing length tells nothing, because compression removes it from ordinary responses.
+    """
+    return buffered_bytes > _MAX_BUFFERED or any(
+        name.lower() == "content-type" and value.startswith("text/event-stream") for name, value in headers
+    )

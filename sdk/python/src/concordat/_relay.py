@@ -1,0 +1,156 @@
+"""Passes a request to the worker process that has its hold (H4).
+
+The workers of gunicorn or uvicorn share one port, so no load balancer can choose among them. Each worker that holds
+therefore also listens on a Unix socket. Its name is a digest of the service and the address at which the request has
+arrived, followed by the holder's name. So a request for another service finds no socket, even if the names are equal.
+
+A connection carries one request, and then the status and headers, the parts of the body, and None. Each is a value of
+the module marshal, which is safe because only this user can open the directory.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import marshal
+import os
+import socket
+import socketserver
+import stat
+import tempfile
+import threading
+import time
+from contextlib import suppress
+from contextvars import Context
+from pathlib import Path
+from typing import Any
+
+from ._request import logger
+from ._servers import Reply, Worker
+
+
+def _private_directory() -> Path:
+    if not hasattr(os, "geteuid"):
+        raise OSError("this system has no Unix sockets")
+
+    directory = Path(tempfile.gettempdir(), f"concordat-{os.geteuid()}")
+    directory.mkdir(mode=0o700, exist_ok=True)
+    status = directory.lstat()
+    is_private = stat.S_ISDIR(status.st_mode) and status.st_uid == os.geteuid() and not status.st_mode & 0o077
+    if not is_private:  # another user could read the requests, and forge the responses
+        raise PermissionError(f"{directory} is open to other users: remove it, or set TMPDIR")
+    return directory
+
+
+def _remove_dead_sockets(directory: Path) -> None:
+    """A killed worker leaves its socket behind. A new socket may refuse only because it does not listen yet."""
+    for path in directory.iterdir():
+        with suppress(OSError), socket.socket(socket.AF_UNIX) as probe:
+            probe.setblocking(False)
+            try:
+                if path.stat().st_mtime < time.time() - 60:
+                    probe.connect(str(path))
+            except ConnectionRefusedError:
+                path.unlink()
+
+
+class Relay:
+    def __init__(self, service: object, holder: str) -> None:
+        """``service`` has the same repr in all workers."""
+        self._service = service
+        self._holder = holder
+        self._mutex = threading.Lock()
+        self._sockets: dict[Path, socket.socket] = {}
+        self._has_warned = False
+
+    def listen(self, worker: Worker, seconds: float) -> None:
+        """Let the other workers reach a new hold, which lasts at most that long."""
+        try:
+            with self._mutex:
+                path = self._path(worker, self._holder)
+                if not path.exists():  # also after a cleaner of temporary files has removed it
+                    self._open(path, worker)
+
+                expires = max(path.stat().st_mtime, time.time() + seconds)
+                os.utime(path, (expires, expires))  # for other_worker_holds
+        except OSError as error:
+            if not self._has_warned:
+                logger.warning("workers cannot pass on calls, so callers will need more attempts: %s", error)
+            self._has_warned = True
+
+    def other_worker_holds(self, worker: Worker) -> bool:
+        """Return whether this worker may need a free thread to pass on a call."""
+        with suppress(OSError):
+            own = self._path(worker, self._holder)
+            others = set(own.parent.glob(own.name.replace(self._holder, "*"))) - {own}
+            return any(path.stat().st_mtime > time.time() for path in others)
+        return False
+
+    def reaches(self, worker: Worker, holder: str) -> bool:
+        with suppress(OSError):
+            return self._path(worker, holder).exists()
+        return False
+
+    def forward(self, worker: Worker, holder: str, body: bytes, seconds: float) -> Reply | None:
+        """Return the holder's whole response, or None if the holder has ended or does not answer in time."""
+        deadline = time.monotonic() + seconds
+        with suppress(OSError, EOFError), socket.socket(socket.AF_UNIX) as connection:
+            connection.settimeout(seconds)
+            connection.connect(str(self._path(worker, holder)))
+            connection.sendall(marshal.dumps((worker.request, body)))
+
+            with connection.makefile("rb") as stream:
+                status, headers = marshal.load(stream)
+                parts: list[bytes] = []
+                while time.monotonic() < deadline:
+                    if (part := marshal.load(stream)) is None:
+                        return Reply(status, headers, b"".join(parts))
+                    parts.append(part)
+        return None
+
+    def close(self) -> None:
+        with self._mutex:
+            for path in list(self._sockets):
+                self._close(path)
+
+    def _path(self, worker: Worker, holder: str) -> Path:
+        identity = repr((self._service, worker.address, os.getppid()))
+        return _private_directory() / f"{hashlib.sha256(identity.encode()).hexdigest()[:16]}-{holder}"
+
+    def _open(self, path: Path, worker: Worker) -> None:
+        self._close(path)
+        _remove_dead_sockets(path.parent)
+
+        listener = self._sockets[path] = socket.socket(socket.AF_UNIX)
+        listener.bind(str(path))
+        listener.listen(socket.SOMAXCONN)
+        _start(_accept, listener, worker)
+
+    def _close(self, path: Path) -> None:
+        if listener := self._sockets.pop(path, None):
+            with listener, suppress(OSError):
+                path.unlink(missing_ok=True)
+                listener.shutdown(socket.SHUT_RDWR)  # this wakes its thread
+
+
+def _start(*call: Any) -> None:
+    """Start a thread that inherits nothing from the current request."""
+    threading.Thread(target=Context().run, args=call, name="concordat-relay", daemon=True).start()
+
+
+def _accept(listener: socket.socket, worker: Worker) -> None:
+    with listener, suppress(OSError):
+        while True:
+            _start(_serve, listener.accept()[0], worker)
+
+
+def _serve(connection: socket.socket, worker: Worker) -> None:
+    with connection, connection.makefile("rb") as stream:
+        try:
+            request, body = marshal.load(stream)
+        except (OSError, EOFError):  # as with a probe of _remove_dead_sockets
+            return
+
+        try:
+            worker.serve(request, body, lambda value: connection.sendall(marshal.dumps(value)))
+        except Exception:
+            logger.exception("a request from another worker has failed")

@@ -1,0 +1,222 @@
+"""What holding needs to know about the server: its threads, and how its workers can pass on a request.
+
+Neither WSGI nor ASGI tells the number of threads, or which middleware has run. The call stack does.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import inspect
+import io
+import math
+import socketserver
+import sys
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from types import FrameType
+from typing import Any
+
+from ._runtime import Asyncio, wait_for
+
+Emit = Callable[[object], None]
+
+# A passed request skips what surrounds our middleware. These packages keep no tenant or user there.
+_NEUTRAL_PACKAGES = {
+    *("concordat", "asgiref", "django", "fastapi", "flask", "starlette", "werkzeug"),
+    *("ddtrace", "newrelic", "opentelemetry", "sentry_sdk", "whitenoise"),
+}
+_SERVER_PACKAGES = {"asyncio", "concurrent", "daphne", "granian", "gunicorn", "hypercorn", "uvicorn", "waitress"}
+_ASGI_REQUEST = {
+    *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string", "root_path"),
+    *("headers", "client", "server"),
+}
+_PASSED = "concordat.passed"
+
+
+@dataclass(frozen=True)
+class Reply:
+    """A response that the middleware must send instead of the application's."""
+
+    status: int
+    headers: list[tuple[str, str]]
+    body: bytes
+    callbacks_done: Future[None] | None = None
+    """As in IncomingRequest, if this request has prepared a hold."""
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A request in a process that may share its port with others."""
+
+    address: object  # at which the request has arrived
+    request: dict[str, Any]
+    serve: Callable[[dict[str, Any], bytes, Emit], None]  # runs the request of another worker, in a new thread
+    blocks: bool  # passing a request on occupies one of the server's threads
+
+
+@dataclass
+class Arrival:
+    """How a request with a transaction header has arrived. ``from_wsgi`` and ``from_asgi`` find that out."""
+
+    headers: Mapping[str, str]
+    """All its headers, with names in lower case, and repeated ones joined by commas."""
+    read_body: Callable[[], bytes | Awaitable[bytes]] = bytes
+    """Returns the whole body. It is called only if the handler will not run."""
+    threads: float | None = None
+    """How many handlers this process can run at a time, which may be math.inf. If unknown, the service cannot hold."""
+    service_name: str = ""
+    """The framework's name for the application, if it has one."""
+    obstacle: str = ""
+    """Why this setup cannot hold, with the setting to change."""
+    stopping: bool = False
+    """Whether the server has begun a graceful stop."""
+    _worker: Worker | None = field(default=None, init=False)
+
+    @classmethod
+    def from_wsgi(cls, environ: dict[str, Any], app: Callable[..., Any]) -> Arrival:
+        """Describe a WSGI request. ``app``, which includes the middleware, serves the requests of other workers."""
+        headers = {key[5:].lower().replace("_", "-"): value for key, value in environ.items() if key[:5] == "HTTP_"}
+        arrival = cls(headers, functools.partial(_read_wsgi, environ))
+        if _PASSED in environ:
+            return arrival
+
+        arrival.threads, arrival.stopping = _inspect_wsgi_server(environ)
+        if environ.get("wsgi.multiprocess") and _is_outermost():
+            address = environ.get("SERVER_NAME"), environ.get("SERVER_PORT")
+            if connection := environ.get("gunicorn.socket"):  # on a Unix socket, those two come from the client
+                address = connection.getsockname()
+            request = {key: value for key, value in environ.items() if type(value) in (str, bool, int)}
+            serve = functools.partial(_serve_wsgi, app)
+            arrival._worker = Worker((address, environ.get("SCRIPT_NAME")), request, serve, blocks=True)
+        return arrival
+
+    @classmethod
+    def from_asgi(
+        cls,
+        scope: Mapping[str, Any],
+        read_body: Callable[[], bytes | Awaitable[bytes]],
+        app: Callable[..., Any],
+        loop: asyncio.AbstractEventLoop,
+    ) -> Arrival:
+        """Like ``from_wsgi``, with the server's loop. Set ``threads`` if the framework limits its sync handlers."""
+        values: dict[str, list[str]] = {}
+        for name, value in scope["headers"]:
+            values.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
+        arrival = cls({name: ",".join(each) for name, each in values.items()}, read_body, math.inf)
+
+        additions = {key.partition(".")[0] for key in scope} - _ASGI_REQUEST - {"app", "state", "extensions"}
+        if scope.get("server") and additions <= _NEUTRAL_PACKAGES and _is_outermost():
+            request = {key: scope[key] for key in _ASGI_REQUEST & scope.keys()}
+            serve = functools.partial(_serve_asgi, app, loop, dict(scope.get("state", {})))
+            arrival._worker = Worker((scope["server"], scope.get("root_path")), request, serve, blocks=False)
+        return arrival
+
+
+def _stack() -> Iterator[tuple[str, FrameType]]:
+    """Yield the frames of this thread or task with their packages, the innermost first."""
+    frame = inspect.currentframe()
+    while frame:
+        yield frame.f_globals.get("__name__", "").partition(".")[0], frame
+        frame = frame.f_back
+
+
+def _is_outermost() -> bool:
+    outer = next((package for package, _ in _stack() if package not in _NEUTRAL_PACKAGES), None)
+    return outer is None or outer in _SERVER_PACKAGES
+
+
+def _inspect_wsgi_server(environ: dict[str, Any]) -> tuple[float | None, bool]:
+    """Return the number of threads if the server is known, and whether it is stopping."""
+    for package, frame in _stack():
+        if package in ("gevent", "eventlet"):
+            return math.inf, False
+        if package not in ("gunicorn", "waitress", "socketserver"):
+            continue
+
+        owner: Any = frame.f_locals.get("self")
+        if isinstance(owner, socketserver.ThreadingMixIn):  # the development servers start a thread for each request
+            return math.inf, False
+
+        settings = getattr(owner, "cfg", None) or getattr(owner, "adj", None)
+        if threads := getattr(settings, "threads", None):
+            has_greenlets = any(base.__name__ == "AsyncWorker" for base in type(owner).__mro__)
+            return math.inf if has_greenlets else threads, not getattr(owner, "alive", True)
+
+    return None if environ.get("wsgi.multithread") else 1, False
+
+
+def _read_wsgi(environ: dict[str, Any]) -> bytes:
+    stream, length = environ["wsgi.input"], int(environ.get("CONTENT_LENGTH") or 0)
+    body: bytes = stream.read() if environ.get("wsgi.input_terminated") else stream.read(length)
+    if len(body) < length:
+        raise ConnectionError("the caller has closed the connection before the end of the request's body")
+    return body
+
+
+def _serve_wsgi(app: Callable[..., Any], request: dict[str, Any], body: bytes, emit: Emit) -> None:
+    started = False
+
+    def start_response(status: str, headers: list[tuple[str, str]], exc_info: object = None) -> Emit:
+        nonlocal started
+        started = True
+        emit((int(status[:3]), [(_plain(name), _plain(value)) for name, value in headers]))
+        return emit
+
+    streams = {"wsgi.input": io.BytesIO(body), "wsgi.errors": sys.stderr}
+    try:
+        response = app({**request, **streams, "wsgi.version": (1, 0), _PASSED: True}, start_response)
+    except Exception:
+        if not started:  # do what a server does
+            start_response("500", [])
+            emit(None)
+        raise
+
+    try:
+        for part in response:
+            emit(bytes(part))
+        emit(None)
+    finally:
+        if hasattr(response, "close"):
+            response.close()
+
+
+def _plain(text: str) -> str:
+    """marshal refuses subclasses of str, such as Django's SafeString."""
+    return text.encode().decode()
+
+
+def _serve_asgi(
+    app: Callable[..., Any],
+    loop: asyncio.AbstractEventLoop,
+    state: dict[str, Any],
+    request: dict[str, Any],
+    body: bytes,
+    emit: Emit,
+) -> None:
+    unread = [{"type": "http.request", "body": body}]
+    sent = asyncio.Event()
+
+    async def receive() -> dict[str, Any]:
+        if unread:
+            return unread.pop()
+        await sent.wait()
+        return {"type": "http.disconnect"}
+
+    async def send(message: Mapping[str, Any]) -> None:
+        await Asyncio().block(lambda: _emit_asgi(message, emit))
+        if message["type"] == "http.response.body" and not message.get("more_body"):
+            sent.set()
+
+    asyncio.run_coroutine_threadsafe(wait_for(app({**request, "state": dict(state)}, receive, send)), loop).result()
+
+
+def _emit_asgi(message: Mapping[str, Any], emit: Emit) -> None:
+    if message["type"] == "http.response.start":
+        headers = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers", ())]
+        emit((int(message["status"]), headers))
+    elif message["type"] == "http.response.body":
+        emit(bytes(message.get("body", b"")))
+        if not message.get("more_body"):
+            emit(None)

@@ -1,0 +1,104 @@
+"""Gives each call of a hold the settings that Django would have given its own connection (H3).
+
+A receiver of connection_created or request_started, or a backend, may set a tenant before the branch begins. A later
+call uses the first call's connection, so it would have the first call's tenant.
+"""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass, field
+from typing import Any
+
+from django.db.backends.signals import connection_created
+
+from .._dbapi import Connection
+from .._driver import PoolTimeoutError, query
+from .._errors import ConflictError
+from .._request import LOCAL, LOCK_TIMEOUT, Bound, Failure
+from .._statements import UNKNOWN, analyze
+
+# Every ordinary statement passes here, so most must be ruled out cheaply.
+_COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
+_OF_DJANGO = ("SET SQL_AUTO_IS_NULL", "SET SESSION TRANSACTION ISOLATION", "SET foreign_key_checks", "SET TRANSACTION")
+
+
+@dataclass
+class SessionChanges:
+    """What statements outside a run have changed in the session of one connection."""
+
+    names: set[str] = field(default_factory=set)  # of PostgreSQL's settings
+    others: int = 0  # a hash of the statements whose effect cannot be read back
+
+    def __bool__(self) -> bool:
+        return bool(self.names or self.others)
+
+    def note(self, text: Any, parameters: object, wrapper: Any) -> None:
+        sql = text.as_string(wrapper.connection) if hasattr(text, "as_string") else str(text)  # psycopg composes SQL
+        may_change_session = _COMMAND.match(sql) or "set_config" in sql or "SET_CONFIG" in sql
+        if not may_change_session or sql.startswith(_OF_DJANGO):
+            return
+
+        statement = analyze(sql, wrapper.vendor == "postgresql", parameters)
+        if statement.session and UNKNOWN not in statement.session:
+            self.names.update(statement.session)
+        elif "session" in statement.traits:
+            self.others = hash((self.others, sql, repr(parameters)))
+
+
+class FirstSession:
+    """The session with which a held branch has begun."""
+
+    def __init__(self, wrapper: Any, was_open: bool) -> None:
+        self.changes: SessionChanges = wrapper._session_changes
+        self._options = repr(wrapper.settings_dict["OPTIONS"])
+        self._was_open = was_open
+
+    def adapt(self, held: Connection, wrapper: Any) -> None:
+        """Copy the settings of a later call's own connection to the held one, or fail the run."""
+        request = held.branch.request
+        with Bound(LOCAL):
+            others, values = self._inspect(held, wrapper)
+
+        if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
+            raise request.forbid(
+                f"this call expects another session of {wrapper.alias!r} than the transaction's first call has opened, "
+                "perhaps with another tenant: use one alias for each tenant, or one transaction for each"
+            )
+
+        for name, value in values.items():
+            with held.branch.lock:
+                is_equal = (held.branch.query(_current_setting(name))[0][0] or "") == (value or "")
+            if not is_equal:
+                held.execute(f"SELECT set_config('{name}', %s, false)", [value]).close()
+
+    def _inspect(self, held: Connection, wrapper: Any) -> tuple[int, dict[str, object]]:
+        was_open = wrapper.connection is not None
+        of_functions = held.branch.database.function_traits.session_settings
+        may_differ = (
+            self.changes
+            or connection_created.has_listeners(type(wrapper))
+            or (was_open and wrapper._session_changes)
+            or (of_functions and (was_open or self._was_open))
+        )
+        if not may_differ:  # the usual case, which needs no second connection
+            return 0, {}
+
+        request = held.branch.request
+        try:
+            wrapper._connect_within(max(1, request.header.lock_timeout_ms / 1000))
+        except PoolTimeoutError as error:
+            message = "no connection of the pool became free, from which this call could take its settings"
+            raise request.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
+
+        try:
+            own = wrapper._session_changes
+            names = sorted({*self.changes.names, *own.names, *of_functions})
+            return own.others, {name: query(wrapper.connection, _current_setting(name))[0][0] for name in names}
+        finally:
+            if not was_open:
+                wrapper.close()
+
+
+def _current_setting(name: str) -> str:
+    return f"SELECT current_setting('{name}', true)"
