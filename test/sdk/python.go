@@ -15,7 +15,7 @@ func init() {
 	)
 	blocking := Skip{"L9/cancellation*": uncancellable, "cluster/cancellation*": uncancellable, "asyncio/*": uncancellable}
 	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
-	sqlalchemy := Skip{"Django/*": "another ORM", "L7/the framework's own hook*": "listeners of SQLAlchemy's after_commit cannot be delayed, and are refused"}
+	sqlalchemy := Skip{"Django/*": "another ORM"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
 	withoutPool := Skip{"L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
 	skip := func(parts ...Skip) Skip {

@@ -51,7 +51,9 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
         receipts = ",".join(response.headers.getall(RECEIPTS_HEADER, []))
         return Answer(response, response.status, receipts, response.read, response.release)
 
-    return await call.asend(str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body)
+    return await call.asend(
+        str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body
+    )
 
 
 async def _send_options(request: ClientRequest, attempt: Attempt) -> ClientResponse:

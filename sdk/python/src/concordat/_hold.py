@@ -7,7 +7,6 @@ changes hands it becomes a new object, so the sessions and cursors of an earlier
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any

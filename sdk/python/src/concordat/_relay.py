@@ -14,7 +14,6 @@ import hashlib
 import marshal
 import os
 import socket
-import socketserver
 import stat
 import tempfile
 import threading

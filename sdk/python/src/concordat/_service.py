@@ -15,7 +15,17 @@ from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Literal, TypedDict
 
 from . import _testmode
-from ._headers import BUSY, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, TRANSACTION_HEADER, Signature, TransactionHeader, load_keys, verify_request
+from ._headers import (
+    BUSY,
+    MAX_TICKETS,
+    MAX_TIMEOUT,
+    SERVICE_NAME,
+    TRANSACTION_HEADER,
+    Signature,
+    TransactionHeader,
+    load_keys,
+    verify_request,
+)
 from ._holder import Holder
 from ._incoming import IncomingRequest, current_incoming, text_reply
 from ._isolation import Isolation, check_level
@@ -270,7 +280,11 @@ class _Admission:
         # Workers that all spent their threads on new holds could not pass on the calls of the hold that they wait for.
         worker = self.arrival._worker
         threads = max(2, self._threads - 1) if worker and worker.blocks else self._threads
-        if self.service._stopping or self.arrival.stopping or not self.holder.budget.admit_hold(self.signature, threads):
+        if (
+            self.service._stopping
+            or self.arrival.stopping
+            or not self.holder.budget.admit_hold(self.signature, threads)
+        ):
             return await self._busy()
 
         request = self._new_request(holding=True)
@@ -336,7 +350,9 @@ class _Admission:
 
         try:
             body = await self._read_body()
-            reply = await self.runtime.block(lambda: relay.forward(worker, holder, body, self.header.timeout_ms / 1000 + 1))
+            reply = await self.runtime.block(
+                lambda: relay.forward(worker, holder, body, self.header.timeout_ms / 1000 + 1)
+            )
         finally:
             budget.release(self.signature)
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
-from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 

@@ -6,8 +6,8 @@ application has copied, because that call's work would never commit. See example
 """
 
 from ._calls import OutgoingCall
-from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
 from ._delivery import Answer, Attempt
+from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
 from ._incoming import IncomingRequest, add_background_task, must_send, report_exception
 from ._servers import Arrival, Reply
 from ._service import Route, Service, ServiceOptions

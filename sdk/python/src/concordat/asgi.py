@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
-from concurrent.futures import Future
 from typing import TYPE_CHECKING, Any
 
 from . import local
@@ -164,7 +163,9 @@ class _Exchange:
 
     def _buffered_headers(self) -> Headers:
         """Return the response's headers, and its trailers if they have come."""
-        pairs = [*self._buffered[0].get("headers", ()), *self._buffered[-1].get("headers", ())] if self._buffered else []
+        pairs = (
+            [*self._buffered[0].get("headers", ()), *self._buffered[-1].get("headers", ())] if self._buffered else []
+        )
         return [(name.decode("latin-1"), value.decode("latin-1")) for name, value in pairs]
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import copy
-import functools
-import inspect
-from collections.abc import Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 

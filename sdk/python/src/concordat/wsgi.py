@@ -11,7 +11,16 @@ from http.client import responses
 from typing import TYPE_CHECKING, Any
 
 from . import local
-from .adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, ServiceOptions, must_send, report_exception
+from .adapters import (
+    RECEIPTS_HEADER,
+    Arrival,
+    IncomingRequest,
+    Reply,
+    Service,
+    ServiceOptions,
+    must_send,
+    report_exception,
+)
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

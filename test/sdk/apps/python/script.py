@@ -11,6 +11,7 @@ import functools
 import importlib
 import inspect
 import json
+import os
 import threading
 import time
 from concurrent import futures
@@ -30,20 +31,38 @@ KINDS = {
     concordat.ClusterError: "cluster",
 }
 
+LEVELS = {
+    name: name.upper().replace("-", " ")
+    for name in ("serializable", "repeatable-read", "read-committed", "read-uncommitted")
+}
 SERVICE = {
     "max_timeout": 30,
     "routes": {
         "POST /run": {"allow_no_work": True},
         "/refused": {"incoming": "refuse"},
         "/required": {"incoming": "require"},
-        "/serializable": {"isolation": "SERIALIZABLE"},
+        "/guarded": {"allow_no_work": True},
+        **{f"/{name}": {"isolation": level} for name, level in LEVELS.items()},
     },
 }
-PATHS = ["run", "default", "refused", "required", "serializable"]
+if os.environ.get("SERVICE_NAME"):
+    SERVICE["service_name"] = os.environ["SERVICE_NAME"]
+if os.environ.get("MAX_HOLDS"):
+    SERVICE["max_holds"] = int(os.environ["MAX_HOLDS"])
+
+THREADS = int(os.environ.get("THREADS") or 256)
+PATHS = ["run", "default", "refused", "required", "guarded", *LEVELS]
 METHODS = ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"]
 STREAM = "text/event-stream"  # the middleware holds other responses up to 1 MiB
 
 tasks = set()
+
+# A hook of the pool "hooked" gives this tenant to each connection that the application takes.
+hook_tenant = contextvars.ContextVar("hook_tenant", default="")
+
+
+def set_tenant_sql(postgres, tenant=None):
+    return f"SET {'app.tenant' if postgres else '@tenant'} = '{hook_tenant.get() if tenant is None else tenant}'"
 
 
 def configure(access, client, asynchronous):
@@ -67,6 +86,10 @@ def configure(access, client, asynchronous):
         joining.mount("http://", requests.adapters.HTTPAdapter(pool_maxsize=256))
     else:
         joining = concordat.httpx.wrap(new())
+
+
+def is_forbidden(method, path, headers):
+    return path == "/guarded" and (method == "OPTIONS" or headers.get("Authorization") != "Bearer secret")
 
 
 def finish(coroutine):
@@ -269,7 +292,9 @@ class Scope:
         await self.run((await done(plain.post(step["url"], json=self.report))).json()["steps"])
 
     async def do_call(self, step):
-        response = await done(joining.post(step["url"], json={"steps": step.get("steps") or []}))
+        response = await done(
+            joining.post(step["url"], json={"steps": step.get("steps") or []}, headers=step.get("headers"))
+        )
         with contextlib.suppress(ValueError, KeyError):
             self.report["results"] += response.json()["results"]
         if response.status_code >= 400:
@@ -297,7 +322,7 @@ class Scope:
             await scope.run(step.get("steps"))
 
         options = {name: step.get(name) for name in ("id", "name", "max_retries")}
-        options["isolation"] = step.get("isolation", "").upper() or None
+        options |= {"isolation": LEVELS.get(step.get("isolation")), "hold": bool(step.get("hold"))}
         call = self.call_client(step, "run", function(work), **options)
         if ASYNC:
             call = scope.task = asyncio.create_task(call)
@@ -336,6 +361,16 @@ class Scope:
 
     async def do_set_rollback_only(self, step):
         concordat.set_rollback_only()
+
+    async def do_process(self, step):
+        self.give(os.getpid())
+
+    async def do_with_tenant(self, step):
+        token = hook_tenant.set(step["tenant"])
+        try:
+            await self.run(step["steps"])
+        finally:
+            hook_tenant.reset(token)
 
     async def do_active(self, step):
         self.give(str(concordat.in_transaction()).lower())

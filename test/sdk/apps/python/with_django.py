@@ -4,6 +4,7 @@ import contextlib
 import contextvars
 import importlib.util
 import json
+import os
 from concurrent.futures import ThreadPoolExecutor
 
 import django
@@ -14,8 +15,10 @@ from django.conf import settings
 from django.core.asgi import get_asgi_application
 from django.core.wsgi import get_wsgi_application
 from django.db import connections, models, transaction
+from django.db.backends.signals import connection_created
 from django.http import HttpResponse, JsonResponse, StreamingHttpResponse
 from django.urls import path
+from django.utils.deprecation import MiddlewareMixin
 
 import concordat
 
@@ -43,6 +46,16 @@ async def orm(scope, function, *args, **options):
     return await sync_to_async(function, thread_sensitive=not scope.worker, executor=scope.worker)(*args, **options)
 
 
+class Guard(MiddlewareMixin):
+    def process_request(self, request):
+        return HttpResponse(status=401) if script.is_forbidden(request.method, request.path, request.headers) else None
+
+
+def set_tenant(connection, **signal):
+    if connection.alias == "hooked" and script.hook_tenant.get():
+        connection.cursor().execute(script.set_tenant_sql(connection.vendor == "postgresql"))
+
+
 class Database:
     def __init__(self, pools):
         if not importlib.util.find_spec("MySQLdb"):  # mysqlclient has no wheel
@@ -52,17 +65,20 @@ class Database:
         databases["persistent"] = databases["a"] | {"OPTIONS": {}, "CONN_MAX_AGE": 600}
         if "a" in self.pooled:
             databases["tenants"] = databases["a"] | {"OPTIONS": {}, "ENGINE": "tenants"}
+        databases["hooked"] = databases["a"] | {"OPTIONS": {} if "a" in self.pooled else MYSQL_OPTIONS}
 
         settings.configure(
             ALLOWED_HOSTS=["*"],
             ROOT_URLCONF=__name__,
             INSTALLED_APPS=["concordat.django"],
-            MIDDLEWARE=["concordat.django.Middleware"],
+            MIDDLEWARE=["concordat.django.Middleware", f"{__name__}.Guard"],
             CONCORDAT_SERVICE=script.SERVICE,
             DATABASES={"default": {}} | databases,
             LOGGING={"version": 1, "loggers": {"django.request": {"level": "CRITICAL"}}},  # scripts fail on purpose
         )
         django.setup()
+        if os.environ.get("HOOKS"):
+            connection_created.connect(set_tenant)
 
         class Account(models.Model):
             id = models.BigIntegerField(primary_key=True)
@@ -160,8 +176,10 @@ class Database:
         atomic = transaction.atomic(step["db"], durable=bool(step.get("durable")))
         await orm(scope, atomic.__enter__)
         try:
-            if step.get("isolation"):
-                sql = "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE"
+            modes = [f"ISOLATION LEVEL {script.LEVELS[step['isolation']]}"] if step.get("isolation") else []
+            modes += ["READ ONLY"] if step.get("read_only") else []
+            if modes:
+                sql = f"SET TRANSACTION {', '.join(modes)}"
                 await orm(scope, lambda: connections[step["db"]].cursor().execute(sql))
             await scope.but(begun={**scope.begun, step["db"]: atomic}).run(step.get("steps"))
         except BaseException as error:

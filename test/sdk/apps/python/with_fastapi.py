@@ -5,7 +5,7 @@ from typing import Annotated
 
 import anyio.to_thread
 import script
-from fastapi import BackgroundTasks, Depends, FastAPI, Response
+from fastapi import BackgroundTasks, Depends, FastAPI, Request, Response
 from fastapi.middleware.gzip import GZipMiddleware
 from fastapi.responses import StreamingResponse
 
@@ -14,7 +14,7 @@ import concordat.asgi
 
 @contextlib.asynccontextmanager
 async def lifespan(app):
-    anyio.to_thread.current_default_thread_limiter().total_tokens = 256
+    anyio.to_thread.current_default_thread_limiter().total_tokens = script.THREADS
     yield
 
 
@@ -23,6 +23,16 @@ async def respond(body, **extras):
     if await steps.run():
         return StreamingResponse(steps.stream(), media_type=script.STREAM)
     return Response(steps.body(), steps.status)
+
+
+def guard(app):
+    async def guarded(scope, receive, send):
+        forbidden = scope["type"] == "http" and script.is_forbidden(
+            scope["method"], scope["path"], Request(scope).headers
+        )
+        await (Response(None, 401) if forbidden else app)(scope, receive, send)
+
+    return guarded
 
 
 def application(database):
@@ -56,6 +66,7 @@ def application(database):
 
     # uvicorn closes the connection after an exception, without saying so.
     app.add_exception_handler(Exception, lambda request, error: Response(None, 500, {"Connection": "close"}))
+    app.add_middleware(guard)
     app.add_middleware(concordat.asgi.Middleware, **script.SERVICE)
     for path in script.PATHS:
         app.add_api_route(f"/{path}", run, methods=script.METHODS)

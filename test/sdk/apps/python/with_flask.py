@@ -9,6 +9,11 @@ app = Flask(__name__)
 app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app, **script.SERVICE)
 
 
+@app.before_request
+def guard():
+    return ("", 401) if script.is_forbidden(request.method, request.path, request.headers) else None
+
+
 def run():
     steps = script.Script(request.get_json(force=True, silent=True))
     if script.finish(steps.run()):

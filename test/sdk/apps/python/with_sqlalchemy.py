@@ -3,8 +3,8 @@
 import contextlib
 import contextvars
 
-from script import done
-from sqlalchemy import URL, BigInteger, NullPool, create_engine, event, select, text, update
+from script import LEVELS, done, hook_tenant, set_tenant_sql
+from sqlalchemy import URL, BigInteger, NullPool, create_engine, event, select, text, update, util
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Session, mapped_column
 
@@ -36,6 +36,25 @@ def set_schema(connection, record, proxy):
     cursor = connection.cursor()
     cursor.execute(f"SET search_path = {schema.get()}")
     cursor.close()
+
+
+def add_tenant_hooks(pool, postgres):
+    """The listeners send nothing that they believe to be needless."""
+
+    def switch(connection, record, tenant):
+        if connection and record.info.get("tenant", "") != tenant:
+            cursor = connection.cursor()
+            cursor.execute(set_tenant_sql(postgres, tenant))
+            cursor.close()
+            connection.commit()
+            record.info["tenant"] = tenant
+
+    event.listen(
+        pool,
+        "checkout",
+        lambda connection, record, proxy: hook_tenant.get() and switch(connection, record, hook_tenant.get()),
+    )
+    event.listen(pool, "checkin", lambda connection, record: switch(connection, record, ""))
 
 
 def raw(step):
@@ -73,6 +92,11 @@ class Database:
             self.create(pools["a"], *DRIVERS[access]), participant=pools["a"].get("participant") or None
         )
         event.listen(tenants.pool, "checkout", set_schema)
+
+        hooked = self.engines["hooked"] = concordat.sqlalchemy.wrap(
+            self.create(pools["a"], *DRIVERS[access]), participant=pools["a"].get("participant") or None
+        )
+        add_tenant_hooks(hooked.pool, pools["a"]["kind"] == "postgres")
 
         # A listener gives each connection the address of another engine.
         routed = self.engines["routed"] = concordat.sqlalchemy.wrap(
@@ -162,13 +186,23 @@ class Database:
         end = "rollback"
         try:
             if step.get("isolation"):
-                await done(session.connection(execution_options={"isolation_level": "SERIALIZABLE"}))
+                await done(session.connection(execution_options={"isolation_level": LEVELS[step["isolation"]]}))
+            if step.get("read_only"):
+                await done(session.execute(text("SET TRANSACTION READ ONLY")))
             await scope.but(begun={**scope.begun, step["db"]: session}).run(step.get("steps"))
             end = step.get("end") or "commit"
         finally:
             if end != "nothing":
                 async with contextlib.nullcontext() if nested else entered(session):
                     await done(getattr(transaction, end)())
+
+    async def on_commit(self, scope, callback):
+        session = list(scope.begun.values())[-1]
+        await done(session.connection())
+        if self.asynchronous:
+            event.listen(session.sync_session, "after_commit", lambda _: util.await_only(callback()))
+        else:
+            event.listen(session, "after_commit", lambda _: callback())
 
     async def outer(self, scope, step):
         await scope.outer[step["db"]].run(step["steps"])

@@ -11,18 +11,17 @@ from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from typing import Any
 
-from asgiref.sync import async_to_sync, sync_to_async, iscoroutinefunction, markcoroutinefunction
+from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
-from django.core.handlers.asgi import ASGIHandler, ASGIRequest
-from django.core.handlers.wsgi import WSGIHandler
 from django.core.exceptions import ImproperlyConfigured
-from django.db import connections
-from django.urls import set_urlconf
-from django.utils.log import log_response
-from django.utils.module_loading import import_string
+from django.core.handlers.asgi import ASGIHandler, ASGIRequest
 from django.core.handlers.base import BaseHandler
+from django.core.handlers.wsgi import WSGIHandler
 from django.core.signals import got_request_exception
+from django.db import connections
 from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHttpResponse
+from django.urls import set_urlconf
+from django.utils.module_loading import import_string
 
 from .. import local
 from ..adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, report_exception
