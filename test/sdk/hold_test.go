@@ -171,7 +171,7 @@ var choiceCases = []Case{
 		c.Holding(off.Call(y.Add(1)), off.Call(y.Add(1))).Fails("second-call", "max holds")
 		c.Holding(c.Call(x.Add(1)), off.Call(c.Call(x.Add(1)))).Fails("second-call")
 	}},
-	{Name: "H1/a hundred calls change one row", Once: true, Run: func(c *C) {
+	{Name: "H1/a hundred calls change one row", Once: true, Alone: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Holding(slices.Repeat([]Step{c.Call(x.Add(1))}, 100)...).OK().Ran(1)
 		x.Is(200)
@@ -183,7 +183,7 @@ var choiceCases = []Case{
 		}
 		run.Call(x.Add(1)).Answers(500, "failed rollback-only")
 	}},
-	{Name: "H1/a run has at most 32 tickets", Once: true, Run: func(c *C) {
+	{Name: "H1/a run has at most 32 tickets", Once: true, Alone: true, Run: func(c *C) {
 		services := c.Listen(func(request *Message) *Message {
 			name := request.Path[1:]
 			if request.HasParameter("end") {

@@ -5,6 +5,7 @@ import (
 	"maps"
 	"net/http"
 	"path/filepath"
+	"slices"
 	"time"
 )
 
@@ -15,9 +16,10 @@ func init() {
 	)
 	blocking := Skip{"L9/cancellation*": uncancellable, "cluster/cancellation*": uncancellable, "asyncio/*": uncancellable}
 	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
+	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
 	sqlalchemy := Skip{"Django/*": "another ORM"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
-	withoutPool := Skip{"L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
+	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
 	skip := func(parts ...Skip) Skip {
 		all := Skip{}
 		for _, part := range parts {
@@ -29,15 +31,15 @@ func init() {
 		Build: buildPython,
 		// apps/python/with_sqlalchemy.py names the drivers.
 		Variants: []Variant{
-			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: sqlalchemy},
+			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: skip(sqlalchemy, asgi)},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
 			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MariaDB, MySQL}, Skip: skip(sqlalchemy, wsgi, blocking)},
-			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, blocking)},
-			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: sqlalchemy},
-			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
-			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, blocking, withoutPool)},
+			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking)},
+			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi)},
+			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
+			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},
-		Cases: pythonCases,
+		Cases: slices.Concat(pythonCases, pythonHoldCases),
 	}
 }
 

@@ -12,8 +12,8 @@ from concordat._headers import TransactionHeader, verify_request
 KEY = "a-key-for-tests-0123456789abcdefgh"
 
 
-def signed() -> dict[str, str]:
-    header = TransactionHeader("id", "Run45678", 60_000, 1000, int(time.time() * 1000) + 60_000)
+def signed(**parameters: Any) -> dict[str, str]:
+    header = TransactionHeader("id", "Run45678", 60_000, 1000, int(time.time() * 1000) + 60_000, **parameters)
     return {"Concordat-Transaction": header.sign(KEY)[0]}
 
 

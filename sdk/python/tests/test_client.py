@@ -2,6 +2,7 @@
 
 import asyncio
 import functools
+import importlib
 import pickle
 import subprocess
 import sys
@@ -82,3 +83,25 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
     gevent.joinall([gevent.spawn(client.run, int) for _ in range(2)], raise_error=True)
 """
     subprocess.check_call([sys.executable, "-c", program], cwd=Path(concordat.__file__).parents[1])
+
+
+@concordat.testing.enable()
+def test_a_celery_task_is_sent_only_after_the_commit() -> None:
+    with importlib.import_module("celery").Celery(broker="memory://") as app:
+        task = app.task(name="mail")(lambda: None)
+        with pytest.raises(concordat.RollbackOnlyError, match="after_commit"):
+            concordat.transaction(task.delay)()
+        concordat.transaction(concordat.after_commit)(task.delay)
+
+        with app.connection() as connection, connection.SimpleQueue("celery") as queue:
+            assert queue.qsize() == 1
+
+
+def test_the_library_works_without_opentelemetry() -> None:
+    program = """
+import concordat.testing, sys
+with concordat.testing.enable():
+    assert concordat.transaction(int)("7") == 7
+assert "opentelemetry" not in sys.modules
+"""
+    subprocess.check_call([sys.executable, "-S", "-c", program], cwd=Path(concordat.__file__).parents[1])

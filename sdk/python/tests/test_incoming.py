@@ -10,6 +10,7 @@ import flask
 import httpx
 import pytest
 import sqlalchemy
+from django.core.exceptions import ImproperlyConfigured
 from fastapi.middleware.gzip import GZipMiddleware
 from sqlalchemy.orm import Session
 from starlette.background import BackgroundTask
@@ -17,6 +18,7 @@ from support import application, handle, receipts, signed, wsgi_client
 
 import concordat
 import concordat.asgi
+import concordat.django
 import concordat.sqlalchemy
 import concordat.testing
 import concordat.wsgi
@@ -215,3 +217,7 @@ def test_a_missing_part_of_a_framework_is_an_error_at_the_start(monkeypatch: pyt
     concordat.wsgi._watch_flask.cache_clear()
     with pytest.raises(AttributeError, match="handle_user_exception"):
         concordat.wsgi.Middleware(application(int))
+
+    monkeypatch.setattr("rest_framework.VERSION", "4.0.0")
+    with pytest.raises(ImproperlyConfigured, match="needs Django REST framework 3"):
+        concordat.django.Middleware(print)

@@ -1,7 +1,9 @@
 """The adapters of HTTP clients."""
 
 import asyncio
+import io
 import re
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -12,12 +14,11 @@ import httpx2
 import pytest
 import requests
 from aiohttp import test_utils, web
-from aiohttp_client import join_transaction
+from aiohttp_client import calls, join_transaction
 from support import answer, handle, receipts, signed
 
 import concordat.httpx
 import concordat.requests
-from concordat.adapters import OutgoingCall
 
 RECEIPT = "shop=id:Run45678:qualifier"
 
@@ -93,7 +94,7 @@ def test_the_example_for_aiohttp(path: str, reported: str, text: str) -> None:
     async def call() -> None:
         async with (
             test_utils.RawTestServer(service) as server,
-            aiohttp.ClientSession(middlewares=[join_transaction]) as session,
+            aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls]) as session,
             session.post(server.make_url(path)),
         ):
             pass
@@ -103,12 +104,59 @@ def test_the_example_for_aiohttp(path: str, reported: str, text: str) -> None:
     assert text in response.text
 
 
-def test_an_adapter_that_ignores_the_response_fails_the_run() -> None:
-    def call() -> None:
-        with OutgoingCall("http://other"):
-            pass
+def redirecting_client(kind: str, location: str, seen: list[str]) -> Any:
+    """Return a client for a service whose POST writes and redirects. The path of a GET is its status."""
 
-    assert "OutgoingCall.receive" in handle(call).text
+    def service(request: Any) -> tuple[int, dict[str, str]]:
+        seen.append(str(request.url))
+        header = request.headers["Concordat-Transaction"]
+        if request.method == "POST":
+            return 303, {"Location": location, **answer(header, f"1 {RECEIPT}")}
+        if location == "/lost":
+            raise EOFError
+        return int(location[-3:]), answer(header, "none")
+
+    def for_httpx(request: httpx.Request) -> httpx.Response:
+        status, headers = service(request)
+        return httpx.Response(status, headers=headers)
+
+    def for_requests(request: Any, **options: Any) -> requests.Response:
+        response = requests.Response()
+        response.status_code, headers = service(request)
+        response.headers.update(headers)
+        response.url, response.raw = request.url, io.BytesIO()
+        return response
+
+    if kind == "httpx":
+        return concordat.httpx.wrap(httpx.Client(transport=httpx.MockTransport(for_httpx), follow_redirects=True))
+    session = requests.Session()
+    for scheme in "http://", "https://":
+        session.mount(scheme, Mock(send=for_requests))
+    return concordat.requests.wrap(session)
+
+
+@pytest.mark.parametrize("kind", ["httpx", "requests"])
+@pytest.mark.parametrize(
+    ("location", "reported", "sent"),
+    [
+        ("/200", f"1 {RECEIPT}", 2),
+        ("/404", "none", 2),
+        ("/lost", "none", 2),
+        ("https://shop/200", f"1 {RECEIPT}", 2),
+        ("http://stranger/200", "failed rollback-only", 1),
+        ("http://shop:81/200", "failed rollback-only", 1),
+    ],
+)
+def test_a_write_before_a_redirect_counts_only_if_the_call_succeeds_at_its_origin(
+    kind: str, location: str, reported: str, sent: int
+) -> None:
+    seen: list[str] = []
+
+    def call() -> None:
+        with suppress(EOFError):
+            redirecting_client(kind, location, seen).post("http://shop/")
+
+    assert (receipts(handle(call)), len(seen)) == (reported, sent)
 
 
 @pytest.mark.parametrize("module", ["asgi", "_starlette", "wsgi", "django/_middleware", "httpx", "requests"])

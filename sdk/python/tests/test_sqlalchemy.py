@@ -3,13 +3,12 @@
 import asyncio
 import subprocess
 import sys
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
 import sqlalchemy
 from sqlalchemy.ext.asyncio import create_async_engine
-from sqlalchemy.orm import Session
+from sqlalchemy.orm import DeclarativeBase, Mapped, Session, mapped_column
 from support import handle, signed
 
 import concordat.sqlalchemy
@@ -62,19 +61,48 @@ def test_an_asyncio_engine_is_refused_in_a_blocking_request() -> None:
     assert "ASGI middleware" in handle(lambda: asyncio.run(engine.connect().start())).text
 
 
-@pytest.mark.parametrize("allowed", [False, True])
+class Base(DeclarativeBase):
+    pass
+
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+
+
+class Shop:
+    """It collects its new orders on the session, and announces them after the commit."""
+
+    def __init__(self, directory: Path, delay: bool = True) -> None:
+        engine = sqlalchemy.create_engine(f"sqlite:///{directory}/shop", poolclass=sqlalchemy.NullPool)
+        Base.metadata.create_all(engine)
+        self.session = Session(concordat.sqlalchemy.wrap(engine, delay_commit_listeners=delay))
+        self.announced: list[int] = []
+
+        @sqlalchemy.event.listens_for(self.session, "after_commit")
+        def announce(session: Session) -> None:
+            self.announced += [order.id for order in session.info.pop("orders", [])]
+
+    def order(self, *ids: int) -> list[int]:
+        for id in ids:
+            with self.session, self.session.begin():
+                self.session.add(order := Order(id=id))
+                self.session.info.setdefault("orders", []).append(order)
+        return list(self.announced)
+
+
+@concordat.testing.enable(force_retry=True)
+def test_a_commit_listener_waits_for_the_global_commit_and_hears_nothing_of_a_failed_run(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    assert concordat.Client().run(lambda: shop.order(7)).value == []
+    assert shop.announced == [7]
+    assert shop.order(8) == [7, 8]
+
+
 @concordat.testing.enable()
-def test_a_commit_listener_is_not_told_of_the_local_commit_unless_it_expects_that(allowed: bool) -> None:
-    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
-    session, events = Session(concordat.sqlalchemy.wrap(engine, allow_commit_listeners=allowed)), []
-    sqlalchemy.event.listen(session, "after_commit", lambda _: concordat.after_commit(lambda: events.append("sent")))
-
-    @concordat.transaction
-    def work() -> None:
-        with session.begin():
-            session.execute(sqlalchemy.text("CREATE TABLE t (n int)"))
-        events.append("returned")
-
-    with nullcontext() if allowed else pytest.raises(concordat.RollbackOnlyError, match="allow_commit_listeners"):
-        work()
-    assert events == (["returned", "sent"] if allowed else [])
+def test_data_for_a_commit_listener_that_changes_after_the_commit_is_refused(tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    with pytest.raises(concordat.RollbackOnlyError, match="delay_commit_listeners=False"):
+        concordat.transaction(shop.order)(1, 2)
+    assert shop.order(3) == [3]
+    assert concordat.transaction(Shop(tmp_path, delay=False).order)(1, 2) == [1, 2]

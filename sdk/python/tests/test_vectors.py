@@ -27,7 +27,7 @@ def test_request(case: dict[str, Any]) -> None:
 @pytest.mark.parametrize("case", HEADERS["responses"], ids=lambda case: case["name"])
 def test_response(case: dict[str, Any]) -> None:
     _, signature = verify_request(case["request"], HEADERS["keys"], HEADERS["requests"][0]["now"])
-    assert signature.verify_response(case["header"]) == (case["header"].partition(";")[0] if case["valid"] else None)
+    assert signature.verify_response(case["header"]) == (case["header"].rpartition(";")[0] if case["valid"] else None)
 
 
 def test_a_short_key_is_an_error() -> None:

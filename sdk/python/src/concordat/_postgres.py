@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import secrets
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
@@ -36,7 +36,10 @@ class FunctionTraits:
 class PostgresBranch(Branch):
     saves_settings = True
     _had_autocommit = True
-    _has_hidden_session_settings = False
+
+    # In a hold: the settings that stored functions change for the session, and their values before the branch.
+    _hidden_session_settings: Sequence[str] = ()
+    _initial_values: object = None
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
 
     def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
@@ -75,7 +78,7 @@ class PostgresBranch(Branch):
         return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
 
     def _end_call(self) -> None:
-        if self.changed_session or self._has_hidden_session_settings:
+        if self.changed_session or self._hidden_session_settings:
             self.defer("CALL concordat.end_call()")
 
     def _participant_name(self) -> str:
@@ -92,8 +95,16 @@ class PostgresBranch(Branch):
             connection.commit()  # what the pool's listeners have done
             connection.autocommit = True
 
+    def _hidden_values(self) -> object:
+        values = ", ".join(f"coalesce(current_setting('{name}', true), '')" for name in self._hidden_session_settings)
+        return self.query(f"SELECT ARRAY[{values}]::text")
+
     def _restore_connection(self) -> bool:
-        # Settings need nothing: every statement of the request was in the branch, so a rollback has restored them.
+        # end_call hides a function's change only until the branch ends.
+        if self._hidden_session_settings and self._hidden_values() != self._initial_values:
+            return False
+
+        # Other settings need nothing: every statement was in the branch, so a rollback has restored them.
         if self.database.function_traits.locking and not self.lease.borrowed:
             self.query("SELECT pg_advisory_unlock_all()")  # a trigger may have taken one
         if not self._had_autocommit:
@@ -116,7 +127,8 @@ class PostgresBranch(Branch):
         self._batch(begin, f"CALL concordat.begin_branch({self._begin_arguments()})")
 
         if self.request.hold and (names := self.database.function_traits.session_settings):
-            self._has_hidden_session_settings = True
+            self._hidden_session_settings = names
+            self._initial_values = self._hidden_values()
             self.defer(f"CALL concordat.save_settings('', '{' '.join(names)}')")
 
     def _prepare(self) -> None:

@@ -168,6 +168,8 @@ class Request:
             # That module refuses engines that are not wrapped. An application that forgot to wrap any needs it most.
             with suppress(ImportError):  # an older SQLAlchemy
                 importlib.import_module("concordat.sqlalchemy")
+        if "celery.app.base" in sys.modules:
+            importlib.import_module("concordat._celery")
 
         self.runtime = runtime
         self.header = header

@@ -20,7 +20,7 @@ from typing import Any
 
 from ._runtime import Asyncio, wait_for
 
-Emit = Callable[[object], None]
+Emit = Callable[[Any], None]
 
 # A passed request skips what surrounds our middleware. These packages keep no tenant or user there.
 _NEUTRAL_PACKAGES = {

@@ -365,6 +365,9 @@ class Scope:
     async def do_process(self, step):
         self.give(os.getpid())
 
+    async def do_thread(self, step):
+        self.give(threading.get_native_id())
+
     async def do_with_tenant(self, step):
         token = hook_tenant.set(step["tenant"])
         try:

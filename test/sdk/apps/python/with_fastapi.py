@@ -36,7 +36,7 @@ def guard(app):
 
 
 def application(database):
-    app = FastAPI(lifespan=lifespan)
+    app = FastAPI(lifespan=lifespan, telemetry={"tracing": False})
 
     if script.ASYNC:
 

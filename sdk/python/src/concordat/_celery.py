@@ -1,0 +1,29 @@
+"""Refuses to send a Celery task during a run. It would not find the run's rows, and would survive a rollback.
+
+Celery's signals cannot stop a task, because it ignores their exceptions. So this wraps the public Celery.send_task,
+which ``delay`` and ``apply_async`` call.
+"""
+
+from __future__ import annotations
+
+import functools
+import importlib
+from typing import Any
+
+from ._request import current
+
+_Celery = importlib.import_module("celery").Celery
+_send_task = _Celery.send_task
+
+
+@functools.wraps(_send_task)
+def _send_outside_runs(*args: Any, **options: Any) -> Any:
+    if request := current():
+        raise request.forbid(
+            "a Celery task would start before the global commit, and also after a rollback: send it in "
+            "concordat.after_commit or with Django's delay_on_commit, or in concordat.local() if it may start now"
+        )
+    return _send_task(*args, **options)
+
+
+_Celery.send_task = _send_outside_runs
