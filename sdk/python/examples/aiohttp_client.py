@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientSession, ClientTimeout, TraceConfig
 
 import concordat
-from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, Attempt, OutgoingCall
+from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
 
 
 async def _begin_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:
@@ -42,11 +42,11 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
     if call.holding and request.body:
         await request.update_body(await request.body.as_bytes())
 
-    async def transmit(attempt: Attempt) -> Answer[ClientResponse]:
-        if attempt.ends_hold:
-            response = await _send_options(request, attempt)
+    async def transmit(transmission: Transmission) -> Answer[ClientResponse]:
+        if transmission.ends_hold:
+            response = await _send_options(request, transmission)
         else:
-            request.headers.update(attempt.headers)
+            request.headers.update(transmission.headers)
             response = await handler(request)
         receipts = ",".join(response.headers.getall(RECEIPTS_HEADER, []))
         return Answer(response, response.status, receipts, response.read, response.release)
@@ -56,12 +56,12 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
     )
 
 
-async def _send_options(request: ClientRequest, attempt: Attempt) -> ClientResponse:
+async def _send_options(request: ClientRequest, transmission: Transmission) -> ClientResponse:
     with concordat.local():  # this is no call of the application
         return await request.session.options(
             request.url,
-            headers=attempt.headers,
-            timeout=ClientTimeout(attempt.timeout),
+            headers=transmission.headers,
+            timeout=ClientTimeout(transmission.timeout),
             ssl=request.ssl,
             proxy=request.proxy,
             middlewares=(),

@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 MODULES = ["", ".adapters", ".asgi", ".django", ".httpx", ".requests", ".sqlalchemy", ".testing", ".wsgi"]
-CREATED_BY_THE_LIBRARY = {"Attempt", "IncomingRequest", "Mode", "Reply", "Result"}
+CREATED_BY_THE_LIBRARY = {"Transmission", "IncomingRequest", "Mode", "Reply", "Result"}
 
 
 def describe_function(name: str, function: Any) -> Iterator[str]:

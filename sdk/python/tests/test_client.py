@@ -88,7 +88,7 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
 @concordat.testing.enable()
 def test_a_celery_task_is_sent_only_after_the_commit() -> None:
     with importlib.import_module("celery").Celery(broker="memory://") as app:
-        task = app.task(name="mail")(lambda: None)
+        task = app.task(name="mail")(concordat.in_transaction)
         with pytest.raises(concordat.RollbackOnlyError, match="after_commit"):
             concordat.transaction(task.delay)()
         concordat.transaction(concordat.after_commit)(task.delay)

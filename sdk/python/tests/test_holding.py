@@ -108,7 +108,7 @@ def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
     incoming = Service(service_name="orders").begin("GET", "/", arrival(tickets={}))
     assert isinstance(incoming, IncomingRequest)
     with incoming.context(), pytest.raises(concordat.RollbackOnlyError, match="cannot hold"), OutgoingCall() as call:
-        call.send("http://other", {}, lambda attempt: pytest.fail("it is sent"), repeatable=False)
+        call.send("http://other", {}, lambda transmission: pytest.fail("it is sent"), repeatable=False)
     incoming.end(None)
 
 

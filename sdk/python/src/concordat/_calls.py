@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 from urllib.parse import urlsplit
 
-from ._delivery import Answer, Attempt, Delivery, UndeliverableError, discard
+from ._delivery import Answer, Delivery, Transmission, UndeliverableError, discard
 from ._errors import ConflictError, MissingReceiptError, SecondCallError
 from ._headers import KEYS_VARIABLE, ReceiptsHeader, Tickets
 from ._request import Failure, current, require_request
@@ -86,7 +86,7 @@ class OutgoingCall:
         return self._redirected_by is not None
 
     def send(
-        self, url: str, headers: Mapping[str, str], transmit: Callable[[Attempt], Answer[R]], *, repeatable: bool
+        self, url: str, headers: Mapping[str, str], transmit: Callable[[Transmission], Answer[R]], *, repeatable: bool
     ) -> R:
         """Send one HTTP request, and return the response for the application.
 
@@ -106,7 +106,7 @@ class OutgoingCall:
         self,
         url: str,
         headers: Mapping[str, str],
-        transmit: Callable[[Attempt], Awaitable[Answer[R]]],
+        transmit: Callable[[Transmission], Awaitable[Answer[R]]],
         *,
         repeatable: bool,
     ) -> R:
@@ -117,7 +117,7 @@ class OutgoingCall:
         request = self._request
         request.check()
         if request.in_test_mode:
-            return (await delivery.attempt(Attempt({}, request.remaining()))).response
+            return (await delivery.send_once(Transmission({}, request.remaining()))).response
 
         self._check_sendable(delivery)
         request.called = True

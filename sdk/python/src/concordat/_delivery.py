@@ -22,7 +22,7 @@ _MAX_MISSES = 256
 
 
 @dataclass(frozen=True)
-class Attempt:
+class Transmission:
     """What an adapter must send once, without following a redirect."""
 
     headers: dict[str, str]
@@ -35,7 +35,7 @@ class Attempt:
 
 @dataclass(frozen=True)
 class Answer(Generic[R]):
-    """The response to an Attempt, whose body is still unread."""
+    """The response to a Transmission, whose body is still unread."""
 
     response: R
     status: int
@@ -67,7 +67,7 @@ class Delivery:
     runtime: Runtime  # of the HTTP client, which may differ from that of the request
     url: str
     headers: Mapping[str, str]  # the application's
-    transmit: Callable[[Attempt], Any]
+    transmit: Callable[[Transmission], Any]
     repeatable: bool
 
     @property
@@ -75,8 +75,8 @@ class Delivery:
         """The URL for error messages, without its secrets."""
         return re.sub(r"(?<=//)[^/?]*@|\?.*", "", self.url)
 
-    async def attempt(self, attempt: Attempt) -> Answer[Any]:
-        answer: Answer[Any] = await resolve(self.transmit(attempt))
+    async def send_once(self, transmission: Transmission) -> Answer[Any]:
+        answer: Answer[Any] = await resolve(self.transmit(transmission))
         return answer
 
     async def send(
@@ -93,7 +93,9 @@ class Delivery:
         while True:
             value, signature = replace(header, timeout_ms=milliseconds(request.remaining())).sign(request.keys[0])
             timeout = max(0.001, deadline - time.monotonic())
-            answer = await self.attempt(Attempt({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end)))
+            answer = await self.send_once(
+                Transmission({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end))
+            )
             receipts = ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
 
             verdict, _, holder = (receipts.value if receipts else "").partition(" ")
@@ -108,7 +110,7 @@ class Delivery:
             else:
                 return answer, receipts
 
-            # A balancer that chooses a replica for each connection would send every attempt to the same one.
+            # A balancer that chooses a replica for each connection would send every try to the same one.
             is_stuck = misses[-3:] == [holder] * 3 or rejections >= 2
             if is_stuck:
                 headers["Connection"] = "close"

@@ -73,7 +73,7 @@ class Relay:
                 os.utime(path, (expires, expires))  # for other_worker_holds
         except OSError as error:
             if not self._has_warned:
-                logger.warning("workers cannot pass on calls, so callers will need more attempts: %s", error)
+                logger.warning("workers cannot pass on calls, so callers will need more tries: %s", error)
             self._has_warned = True
 
     def other_worker_holds(self, worker: Worker) -> bool:

@@ -6,7 +6,7 @@ application has copied, because that call's work would never commit. See example
 """
 
 from ._calls import OutgoingCall
-from ._delivery import Answer, Attempt
+from ._delivery import Answer, Transmission
 from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
 from ._incoming import IncomingRequest, add_background_task, must_send, report_exception
 from ._servers import Arrival, Reply
@@ -17,13 +17,13 @@ __all__ = [
     "TRANSACTION_HEADER",
     "Answer",
     "Arrival",
-    "Attempt",
     "IncomingRequest",
     "OutgoingCall",
     "Reply",
     "Route",
     "Service",
     "ServiceOptions",
+    "Transmission",
     "add_background_task",
     "must_send",
     "report_exception",

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from . import Error, in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, Attempt, OutgoingCall
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
 
 __all__ = ["wrap"]
 
@@ -92,8 +92,8 @@ class _Transport:
         if not in_transaction():
             return self._transport.handle_request(_without_header(request))
 
-        def transmit(attempt: Attempt) -> Answer[Any]:
-            sent = self._build(request, attempt)
+        def transmit(transmission: Transmission) -> Answer[Any]:
+            sent = self._build(request, transmission)
             response = self._transport.handle_request(sent)
             receipts = response.headers.get(RECEIPTS_HEADER)
             return Answer(response, response.status_code, receipts, response.read, response.close)
@@ -107,8 +107,8 @@ class _Transport:
         if not in_transaction():
             return await self._transport.handle_async_request(_without_header(request))
 
-        async def transmit(attempt: Attempt) -> Answer[Any]:
-            sent = self._build(request, attempt)
+        async def transmit(transmission: Transmission) -> Answer[Any]:
+            sent = self._build(request, transmission)
             response = await self._transport.handle_async_request(sent)
             receipts = response.headers.get(RECEIPTS_HEADER)
             return Answer(response, response.status_code, receipts, response.aread, response.aclose)
@@ -118,17 +118,17 @@ class _Transport:
             await request.aread()
         return await call.asend(str(request.url), request.headers, transmit, repeatable=_has_content(request))
 
-    def _build(self, request: Any, attempt: Attempt) -> Any:
+    def _build(self, request: Any, transmission: Transmission) -> Any:
         """Return a new request, because the application may send its own again outside the run."""
         sent = type(request)("OPTIONS", request.url)
-        if not attempt.ends_hold:
+        if not transmission.ends_hold:
             vars(sent).clear()
             vars(sent).update(vars(request), headers=request.headers.copy())  # copy.copy would drop the body
-        sent.headers.update(attempt.headers)
+        sent.headers.update(transmission.headers)
         if self._client.is_closed:  # as after `with httpx.Client()`: its pool would keep the new connection for ever
             sent.headers["Connection"] = "close"
 
-        limit = attempt.timeout
+        limit = transmission.timeout
         timeouts = request.extensions.get("timeout", {})
         limited = {step: limit if seconds is None else min(seconds, limit) for step, seconds in timeouts.items()}
         sent.extensions = {**request.extensions, "timeout": limited}

@@ -9,7 +9,7 @@ import requests
 from requests.adapters import BaseAdapter
 
 from . import in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, Attempt, OutgoingCall
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
 
 __all__ = ["wrap"]
 
@@ -56,14 +56,14 @@ class _Adapter:
 
         template = _with_body_in_memory(request) if call.holding else request
 
-        def transmit(attempt: Attempt) -> Answer[requests.Response]:
+        def transmit(transmission: Transmission) -> Answer[requests.Response]:
             sent = template.copy()  # the application may send its request again outside the run
-            if attempt.ends_hold:
+            if transmission.ends_hold:
                 sent.method, sent.body = "OPTIONS", None
                 sent.headers.clear()
-            sent.headers.update(attempt.headers)
+            sent.headers.update(transmission.headers)
 
-            response = self._adapter.send(sent, timeout=_limit(timeout, attempt.timeout), **options)
+            response = self._adapter.send(sent, timeout=_limit(timeout, transmission.timeout), **options)
             vars(response).update(request=request, connection=self)  # digest authentication sends again through these
             receipts = response.headers.get(RECEIPTS_HEADER)
             return Answer(response, response.status_code, receipts, lambda: response.content, response.close)
