@@ -38,7 +38,7 @@ type Case struct {
 	BothRoles bool
 	// Once is for a case that does not depend on the database access. It runs on the first engine of each main variant.
 	Once bool
-	// Alone is for a case that exhausts the pools. No other case uses the application meanwhile.
+	// Alone is for a case that exhausts the pools, or makes hundreds of requests in one run. No other case uses the application meanwhile.
 	Alone bool
 	// Thorough is for a case that costs too much for 'make test'. It runs only with -all.
 	Thorough bool

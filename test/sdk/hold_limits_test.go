@@ -169,7 +169,7 @@ var lostHoldCases = []Case{
 		c.Holding(c.Then(func() { freed(c, lostHoldLimit(), x) }), Call(proxy, x.Add(1)), Call(proxy, x.Add(1))).OK()
 		x.Is(102)
 	}},
-	{Name: "H8/the holder leaves the balancer and lives on", Once: true, Run: func(c *C) {
+	{Name: "H8/the holder leaves the balancer and lives on", Once: true, Alone: true, Run: func(c *C) {
 		x := c.Row("a")
 		balancer := c.Listen(func(request *Message) *Message {
 			if request.Parameter("hold") != "" {

@@ -72,7 +72,7 @@ var seekCases = []Case{
 		c.Script(Holding(c.Call(x.Add(1)), Call(balancer.URL, x.Add(2))).With("max_retries", 0)).OK()
 		x.Is(103)
 	}},
-	{Name: "H4/two services with the same name never join each other's holds", Once: true, Run: func(c *C) {
+	{Name: "H4/two services with the same name never join each other's holds", Once: true, Alone: true, Run: func(c *C) {
 		namesake := replica(c).Call(c.Never("the handler runs"))
 		c.Script(Holding(c.Call(c.Row("a").Add(1)), namesake).With("max_retries", 0)).Fails("conflict", "same name", RunHeader)
 	}},
