@@ -5,19 +5,21 @@ import type { LocalTransaction } from "./local-transaction.js";
 type Transactions = readonly LocalTransaction[];
 
 /** The transactions in which a promise, timer or other asynchronous resource was created, also indirectly. */
-const origins = new WeakMap<object, Transactions>();
+const ORIGIN = Symbol("concordat.origin");
+type Resource = { [ORIGIN]?: Transactions };
+
 /** The transactions whose code is being resumed right now. */
 let resumed: Transactions | undefined;
 
-const currentOrigin = () => resumed ?? origins.get(executionAsyncResource());
+const currentOrigin = () => resumed ?? (executionAsyncResource() as Resource)[ORIGIN];
 
 // An AsyncLocalStorage cannot do this, because the library does not call the code of a transaction; it only answers it.
 // The hook slows down all promises, so it is enabled only during requests that have had a local transaction.
 const hookUsers = new Set<Ownership>();
 const hook = createHook({
-  init(_id, _type, _trigger, resource) {
+  init(_id, _type, _trigger, resource: Resource) {
     const origin = currentOrigin();
-    if (origin) origins.set(resource, origin);
+    if (origin) resource[ORIGIN] = origin;
   },
 });
 
