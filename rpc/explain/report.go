@@ -97,8 +97,8 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 		"A retry may succeed. For example, a service had no free thread, or PostgreSQL had reached max_prepared_transactions. The application's error has the details.",
 	},
 	pb.Report_SECOND_CALL: {
-		"a second call to one database",
-		"Each call has its own database transaction, so the second would not have seen the work of the first. If both go to one service, " +
+		"a second call",
+		"Two calls used one database. Each had its own transaction there, so the second would not have seen the work of the first. If both go to one service, " +
 			"turn on the transaction's option 'hold'. If two services share the database, or one calls back, let a single service do that work.",
 	},
 	pb.Report_MISSING_RECEIPT: {

@@ -63,7 +63,7 @@ func retryAtLeader[T any](ctx context.Context, s *Server, clientRetries bool, me
 			retry.Sleep(ctx, wait)
 		case maybeApplied && (e.Definite() || e.Reason == rpc.ReasonOutcomeUnknown && ctx.Err() == nil):
 			// A rejection of this try would tell the client that nothing has happened, which an earlier try makes untrue.
-			lost := rpc.Errorf(rpc.ReasonConnectionLost, "the leader was lost before it answered: repeat the call, with the same id: %w", err)
+			lost := rpc.Errorf(rpc.ReasonConnectionLost, "the leader was lost before it answered: retry with the same id: %w", err)
 			lost.Txn = e.Txn
 			return r, lost
 		default:
@@ -94,9 +94,9 @@ func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req prot
 	switch {
 	case id == "":
 		return nil, cmp.Or[error](s.checkHasState(),
-			rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or no quorum answers", s.Cluster.NodeID))
+			rpc.Errorf(rpc.ReasonNoLeader, "node %s knows no leader now: an election is in progress, or a majority of the nodes is down or unreachable", s.Cluster.NodeID))
 	case id == s.Cluster.NodeID:
-		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s was just elected and is resuming; try again", id)
+		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has just become the leader and is still applying the log; retry shortly", id)
 	case isForwarded(ctx):
 		return nil, coordinator.NotLeader(s.Replica)
 	}
@@ -116,7 +116,7 @@ func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req prot
 	r := new(T)
 	if err := conn.Invoke(ctx, method, req, r); err != nil {
 		if leaderCtx.Err() != nil { // the call may have taken effect (P10)
-			err = rpc.Errorf(rpc.ReasonConnectionLost, "node %s no longer leads and gave no answer: repeat the call, with the same id: %w", id, err)
+			err = rpc.Errorf(rpc.ReasonConnectionLost, "node %s no longer leads and gave no answer: retry with the same id: %w", id, err)
 		}
 		return nil, err
 	}

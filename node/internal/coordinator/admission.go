@@ -56,7 +56,7 @@ func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, receipts []p
 		// These limits apply only to transactions with a branch at this participant.
 		if p.undelivered.Check(submitter, 1) != nil {
 			e := rpc.Errorf(rpc.ReasonParticipantUnavailable,
-				"participant %s does not answer and already has %d undelivered branches; restart it or give them up", name, p.undelivered.Used())
+				"participant %s does not answer and already has %d undelivered branches; restart it, or see the alert undelivered", name, p.undelivered.Used())
 			e.Participant, e.RetryAfter = name, time.Second
 			return reject("participant", e)
 		}

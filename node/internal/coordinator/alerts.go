@@ -212,7 +212,7 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 		a.Action = "start it, or fix the error that it returns: delivery is retried until it applies the decisions; " +
 			"or give them up with 'concordat participants remove " + key.participant + " --give-up'"
 	case key.name == alertOperator:
-		a.Summary = "participant " + key.participant + " has branches that were settled heuristically or given up"
+		a.Summary = "participant " + key.participant + " has branches that were committed or rolled back by hand, lost, or given up"
 		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
 			a.Transactions[0] + " --acknowledge'"
 	case key.name == alertLost:

@@ -77,8 +77,8 @@ func (l *Leadership) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts 
 	// The cluster from before a restore may still be running, and may have rolled back its generation's branches (A7).
 	for _, a := range receipts {
 		if a.Generation != l.generation {
-			e := txnErrorf(a.ID, rpc.ReasonWrongGeneration, "%s: the branch is of generation %d, and the cluster of generation %d. "+
-				"Release the run; if no earlier try can have committed it, run the transaction again", a.field, a.Generation, l.generation)
+			e := txnErrorf(a.ID, rpc.ReasonWrongGeneration, "%s: the cluster was restored: the branch is of generation %d, and the cluster of generation %d. "+
+				"Release the run; if no earlier try can have committed it, retry the transaction", a.field, a.Generation, l.generation)
 			e.Participant = a.participant
 			return e
 		}

@@ -57,7 +57,7 @@ func idReused(id string, rec *fsm.Txn) error {
 		state = rec.State
 	}
 	e := txnErrorf(id, rpc.ReasonIDReused, "id %s was already used by a transaction with different content, which is %s; this request was not run. "+
-		"Get the id to compare: if both are the same order, use the outcome of the first", id, state)
+		"An id is an idempotency key: if both requests mean the same work, use the outcome of the first; otherwise choose a new id", id, state)
 	e.Details = map[string]string{"state": pb.State(state).String(), "outcome": OutcomeOf(state).String()}
 	return e
 }
@@ -80,7 +80,7 @@ func expired(id string) *rpc.Error {
 
 func runRefused(id, run string) *rpc.Error {
 	return txnErrorf(id, rpc.ReasonRunRefused,
-		"run %s of transaction %s was released, or exceeded its timeout, so its branches are rolled back; run the transaction again, as a new run", run, id)
+		"run %s of transaction %s was released, or exceeded its timeout, so its branches are rolled back; retry the transaction from its start", run, id)
 }
 
 func checkingHistory(id string) error {

@@ -10,9 +10,9 @@ const failureText = ({ failure, participant }) => failure ? format.words(failure
 
 const columns = [
   ['Name', 'wrap', ({ id, name }) => h('a', { href: href('transaction', { id }), title: id }, name || id)],
-  ['State', 'time', (t) => stateBadge(`STATE_${t.state}`)],
+  ['State', 'state', (t) => stateBadge(`STATE_${t.state}`)],
   ['Last failure', 'wrap', failureText],
-  ['Retries', 'narrow dim', (t) => t.retries],
+  ['Retries', 'tiny dim', (t) => t.retries],
   ['Duration', 'narrow dim', (t) => format.duration(t.seconds)],
   ['Caller', 'medium dim optional', (t) => t.caller],
   ['Ended', 'narrow dim optional', (t) => format.time(t.ended)],

@@ -86,7 +86,7 @@ function charts() {
         { label: 'p99', color: 'teal', value: (s) => s.p99, format: format.duration },
       ],
     }),
-    chart({ title: 'Aborts by reason', note: 'and rollbacks, per second', minimum: 2, series: abortSeries() }),
+    chart({ title: 'Aborts by reason', note: 'per second, including rollbacks', minimum: 2, series: abortSeries() }),
     chart({
       title: 'In doubt', note: 'decided, not yet applied everywhere', minimum: 10,
       series: [

@@ -22,7 +22,7 @@ export function transaction({ id = '' }) {
         results(branches)),
       h('div.stack',
         card('What it waits for', '', waitsFor(explanation)),
-        card('What you can do', !cluster.newest.operator && 'Only an operator can act', advice(explanation))))),
+        card('What you can do', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Only an operator can act', advice(explanation))))),
   ];
 }
 
