@@ -31,15 +31,20 @@ nfpms:
     description: |-
       transaction coordinator for services and databases
       Concordat replicates each step of two-phase commit through a Raft log.
+    dependencies: [passwd]
     contents:
       - { src: docs/deploy/systemd/*, dst: /usr/lib/systemd/system/, file_info: { mode: 0644 } }
-      - { dst: /etc/concordat, type: dir, file_info: { mode: 0700 } }
+      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-mysql@.service, file_info: { mode: 0644 } }
+      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-kv@.service, file_info: { mode: 0644 } }
+      - { src: docs/deploy/systemd/concordat-agent-postgres@.service, dst: /usr/lib/systemd/system/concordat-agent-http@.service, file_info: { mode: 0644 } }
+      - { dst: /etc/concordat, type: dir, file_info: { mode: 0750 } }
+      - { src: docs/deploy/debian/databases.yaml, dst: /etc/concordat/databases.yaml, type: config, file_info: { mode: 0644 } }
       - { src: LICENSE, dst: /usr/share/doc/concordat/copyright, file_info: { mode: 0644 } }
       - { src: CHANGELOG.md, dst: /usr/share/doc/concordat/CHANGELOG.md, file_info: { mode: 0644 } }
     scripts:
-      postinstall: docs/deploy/debian/reload
-      preremove: docs/deploy/debian/stop
-      postremove: docs/deploy/debian/reload
+      postinstall: docs/deploy/debian/postinst
+      preremove: docs/deploy/debian/prerm
+      postremove: docs/deploy/debian/postrm
 
 checksum:
   name_template: checksums.txt

@@ -85,21 +85,23 @@ func TestImage(t *testing.T) {
 
 // composeFile is the subset of compose.yaml that the tests use.
 type composeFile struct {
-	Name         string
-	XNode        service `yaml:"x-node"`
-	XParticipant service `yaml:"x-participant"`
-	Services     map[string]service
-	Volumes      map[string]struct{}
-	Secrets      map[string]struct{ File string }
+	Name     string
+	XNode    service `yaml:"x-node"`
+	XOnce    service `yaml:"x-once"`
+	Configs  map[string]struct{ Content string }
+	Services map[string]service
+	Volumes  map[string]struct{}
+	Secrets  map[string]struct{ File string }
 }
 
 type service struct {
 	Image, Restart, User string
+	Hostname             string
 	Build                struct{ Context, Dockerfile string }
 	Command, Ports       []string
 	Volumes, Profiles    []string
-	Secrets              []struct{ Source, Target string }
-	DependsOn            []string `yaml:"depends_on"`
+	Secrets, Configs     []struct{ Source, Target string }
+	DependsOn            map[string]struct{ Condition string } `yaml:"depends_on"`
 	Environment          map[string]string
 	ReadOnly             bool     `yaml:"read_only"`
 	CapDrop              []string `yaml:"cap_drop"`
@@ -139,7 +141,7 @@ func TestCompose(t *testing.T) {
 		}
 	}
 	for name, s := range f.Services {
-		for _, other := range s.DependsOn {
+		for other := range s.DependsOn {
 			if _, ok := f.Services[other]; !ok {
 				t.Errorf("%s depends on unknown service %s", name, other)
 			}
@@ -178,10 +180,10 @@ func TestCompose(t *testing.T) {
 		}
 		supervised := s.Restart == "always" && s.StopGracePeriod == "15s"
 		byHand := s.Restart == "no" && len(s.Profiles) > 0
-		if once := slices.Contains(s.Command, "bootstrap"); s.User != image["USER"][0][0] || !s.ReadOnly || once && !byHand || !once && !supervised {
+		if once := s.Command[0] != "server"; s.User != image["USER"][0][0] || !s.ReadOnly || once && !byHand || !once && !supervised {
 			t.Errorf("%s: %+v", name, s)
 		}
-		if name != builder && !slices.Contains(s.DependsOn, builder) { // one service builds the image
+		if _, waits := s.DependsOn[builder]; supervised && name != builder && !waits { // one service builds the image
 			t.Errorf("%s may start before there is an image", name)
 		}
 		for _, word := range s.Command {
@@ -204,9 +206,12 @@ func TestComposeRunsACluster(t *testing.T) {
 	t.Parallel()
 	f, h, data := readCompose(t), newHosts(t), t.TempDir()
 	names := slices.Sorted(maps.Keys(f.Services))
-	localize := func(name string, words ...string) []string { return h.localize(name, data, names, words) }
+	localize := func(name string, words ...string) []string {
+		return h.localize(name, data, []string{"n1", "n2", "n3"}, words)
+	}
 	dir, env := setUp(t, readFile(t, composeDir+"/compose.yaml")), map[string][]string{}
-	var nodes, participants []string
+	servers := startDatabases(t)
+	var nodes []string
 	for _, name := range names {
 		s := f.Services[name]
 		for _, secret := range s.Secrets {
@@ -216,17 +221,19 @@ func TestComposeRunsACluster(t *testing.T) {
 			}
 			writeFile(t, localize(name, "/run/secrets/"+secret.Target)[0], readFile(t, source))
 		}
+		for variable, value := range s.Environment {
+			env[name] = append(env[name], variable+"="+servers.Replace(localize(name, value)[0]))
+		}
 		if !s.isConcordat() || len(s.Profiles) > 0 {
 			continue
 		}
-		for variable, value := range s.Environment {
-			env[name] = append(env[name], variable+"="+localize(name, value)[0])
+		for _, volume := range s.Volumes {
+			if parts := strings.Split(volume, ":"); strings.HasPrefix(volume, ".") {
+				text := localize(name, readFile(t, filepath.Join(composeDir, parts[0])))[0]
+				writeFile(t, localize(name, parts[1])[0], servers.Replace(text))
+			}
 		}
-		if s.Command[0] == "server" {
-			nodes = append(nodes, name)
-		} else {
-			participants = append(participants, name)
-		}
+		nodes = append(nodes, name)
 		run(t, name, localize(name, s.Command...), env[name])
 	}
 	checkHealth := func(name string) ([]byte, error) {
@@ -238,8 +245,10 @@ func TestComposeRunsACluster(t *testing.T) {
 		out, err := checkHealth(nodes[0])
 		return err != nil && strings.Contains(string(out), "concordat cluster bootstrap")
 	})
-	shell(t, dir, "concordat "+strings.Join(localize("bootstrap", f.Services["bootstrap"].Command...), " "))
-	expectCommit(t, dir, h.ip(nodes[0])+":7001", participants...)
+	for _, m := range regexp.MustCompile(`docker compose run --rm (\S+)`).FindAllStringSubmatch(readFile(t, composeDir+"/compose.yaml"), -1) {
+		shell(t, dir, "concordat "+strings.Join(localize(m[1], f.Services[m[1]].Command...), " "), env[m[1]]...)
+	}
+	servers.expectCommit(t, dir, h.ip(nodes[0]))
 	for _, name := range nodes {
 		eventually.True(t, name+" is healthy", func() bool { _, err := checkHealth(name); return err == nil })
 	}
@@ -256,14 +265,15 @@ func TestComposeRunsACluster(t *testing.T) {
 				host, _, _ := strings.Cut(address, ":")
 				config := &tls.Config{ServerName: host, RootCAs: roots, Certificates: []tls.Certificate{certificate}}
 				found, err := scrape(job.Scheme+"://"+localize("prometheus", address)[0], config)
-				want := map[string]string{"concordat-node": "concordat_leader", "concordat-participant": "concordat_participant_prepared"}[job.Job]
-				if err != nil || found[want] == nil {
-					t.Errorf("%s of job %s does not export %q: %v", address, job.Job, want, err)
+				for _, want := range []string{"concordat_leader", "concordat_participant_prepared", "concordat_database_up"} {
+					if err != nil || found[want] == nil {
+						t.Errorf("%s of job %s does not export %q: %v", address, job.Job, want, err)
+					}
 				}
 			}
 		}
 	}
-	if targets != len(nodes)+len(participants) {
-		t.Errorf("%d targets for %v and %v", targets, nodes, participants)
+	if targets != len(nodes) {
+		t.Errorf("%d targets for %v", targets, nodes)
 	}
 }

@@ -18,6 +18,7 @@ require (
 	github.com/beorn7/perks v1.0.1 // indirect
 	github.com/cenkalti/backoff/v5 v5.0.3 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
+	github.com/concordat-tx/concordat/sdk/go v0.0.0
 	github.com/dennwc/varint v1.0.0 // indirect
 	github.com/fatih/color v1.19.0 // indirect
 	github.com/go-sql-driver/mysql v1.10.1 // indirect
@@ -48,3 +49,5 @@ require (
 )
 
 replace github.com/concordat-tx/concordat => ../..
+
+replace github.com/concordat-tx/concordat/sdk/go => ../../sdk/go

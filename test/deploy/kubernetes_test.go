@@ -1,206 +1,270 @@
 package deploy
 
 import (
-	"crypto/tls"
-	"errors"
+	"crypto/rand"
+	"encoding/base64"
+	"encoding/json"
 	"fmt"
-	"io"
 	"maps"
-	"net/http"
+	"os"
 	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
 
-	"go.yaml.in/yaml/v3"
-
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-const manifestFile = "docs/deploy/kubernetes/concordat.yaml"
-
-// manifest is the subset of a Kubernetes object that the tests use.
-type manifest struct {
-	Kind     string
-	Metadata metadata
-	Spec     struct {
-		ClusterIP                string `yaml:"clusterIP"`
-		PublishNotReadyAddresses bool   `yaml:"publishNotReadyAddresses"`
-		PodManagementPolicy      string `yaml:"podManagementPolicy"`
-		ServiceName              string `yaml:"serviceName"`
-		MaxUnavailable           int    `yaml:"maxUnavailable"`
-		Replicas                 int
-		Selector                 struct {
-			MatchLabels map[string]string `yaml:"matchLabels"`
-		}
-		Template struct {
-			Metadata metadata
+// object is the subset of the Kubernetes objects that the test uses.
+type object struct {
+	Data map[string]string
+	Spec struct {
+		podSpec
+		ClusterIP, PodManagementPolicy, ServiceName string
+		PublishNotReadyAddresses                    bool
+		MaxUnavailable, Replicas                    int
+		Selector                                    struct{ MatchLabels map[string]string }
+		Template                                    struct {
+			Metadata struct{ Labels, Annotations map[string]string }
 			Spec     podSpec
 		}
-		VolumeClaimTemplates []struct{ Metadata metadata } `yaml:"volumeClaimTemplates"`
-		Containers           []struct{ Args []string }     // of a Pod
+		VolumeClaimTemplates []struct{ Metadata named }
 	}
 }
 
-type metadata struct {
-	Name   string
-	Labels map[string]string
-}
+type named struct{ Name string }
 
 type podSpec struct {
-	TerminationGracePeriodSeconds int `yaml:"terminationGracePeriodSeconds"`
+	TerminationGracePeriodSeconds int
 	Containers                    []struct {
-		Args           []string
-		Env            []struct{ Name, Value string }
-		ReadinessProbe probe               `yaml:"readinessProbe"`
-		LivenessProbe  probe               `yaml:"livenessProbe"`
-		VolumeMounts   []map[string]string `yaml:"volumeMounts"`
+		Args                          []string
+		Env                           []struct{ Name, Value string }
+		ReadinessProbe, LivenessProbe probe
+		VolumeMounts                  []struct{ Name, MountPath string }
 	}
 	Volumes []struct {
-		Name   string
-		Secret map[string]string
+		Name      string
+		Projected struct{ Sources []map[string]named } // by kind
 	}
 }
 
 type probe struct {
-	HTTPGet struct{ Scheme, Port, Path string } `yaml:"httpGet"`
+	HTTPGet struct {
+		Scheme, Path string
+		Port         int
+	}
 }
 
-// mountPath returns the directory, with a final slash, at which the pod's container mounts a volume.
 func (p podSpec) mountPath(t *testing.T, volume string) string {
 	for _, m := range p.Containers[0].VolumeMounts {
-		if m["name"] == volume {
-			return m["mountPath"] + "/"
+		if m.Name == volume {
+			return m.MountPath
 		}
 	}
 	t.Fatalf("volume %s is not mounted", volume)
 	return ""
 }
 
-// readManifests returns the objects of a kind in manifestFile, by name.
-func readManifests(t *testing.T, kind string) map[string]manifest {
-	return readManifestsOf(t, "concordat.yaml", kind)
+// kubernetes is a real API server. It has no kubelet, so the test runs the commands of its pods as local processes.
+type kubernetes struct {
+	t       *testing.T
+	dir     string
+	env     []string // for kubectl and helm
+	hosts   *hosts
+	servers databases
+	nodes   []string // the DNS names of the nodes' pods
 }
 
-// readManifestsOf is like readManifests, for another file of the same directory.
-func readManifestsOf(t *testing.T, file, kind string) map[string]manifest {
-	found := map[string]manifest{}
-	for d := yaml.NewDecoder(strings.NewReader(readFile(t, filepath.Join(filepath.Dir(manifestFile), file)))); ; {
-		var m manifest
-		if err := d.Decode(&m); errors.Is(err, io.EOF) {
-			return found
-		} else if err != nil {
-			t.Fatal(err)
-		}
-		if m.Kind == kind {
-			found[m.Metadata.Name] = m
+func startKubernetes(t *testing.T) *kubernetes {
+	for _, program := range []string{"helm", "kubectl", "kube-apiserver", "etcd"} {
+		if skip.NeedsProgram(program) != nil {
+			skip.IfMissing(t, &skip.Missing{What: program, Advice: "run 'make soak PARTS=deploy', which installs it"})
 		}
 	}
+	chart, err := filepath.Abs("docs/deploy/helm")
+	must(t, err)
+	k := &kubernetes{t: t, dir: t.TempDir(), hosts: newHosts(t), servers: startDatabases(t)}
+	k.env = []string{"HOME=" + k.dir, "KUBECONFIG=" + k.dir + "/kubeconfig", "CHART=" + chart}
+
+	expand := strings.NewReplacer("IP", k.hosts.ip("api"), "DIR", k.dir, "TOKEN", rand.Text()).Replace
+	k.shell(expand(`openssl genrsa -out accounts.key 2048
+		echo TOKEN,admin,admin,system:masters >tokens
+		kubectl config set-cluster test --server https://IP:6443 --insecure-skip-tls-verify
+		kubectl config set-credentials test --token TOKEN
+		kubectl config set-context test --cluster test --user test
+		kubectl config use-context test`))
+	for program, args := range map[string]string{
+		"etcd": "--data-dir DIR/etcd --listen-client-urls http://IP:2379 --advertise-client-urls http://IP:2379 --listen-peer-urls http://IP:2380",
+		"kube-apiserver": `--etcd-servers http://IP:2379 --bind-address IP --advertise-address 192.0.2.1 --cert-dir DIR/api
+			--token-auth-file DIR/tokens --authorization-mode RBAC --service-cluster-ip-range 10.96.0.0/24 --service-account-issuer https://test
+			--service-account-key-file DIR/accounts.key --service-account-signing-key-file DIR/accounts.key`,
+	} {
+		p := local.NewProcess(program, program, k.dir, strings.Fields(expand(args)), nil)
+		must(t, p.Start())
+		t.Cleanup(func() {
+			must(t, p.Crashed())
+			must(t, p.Kill())
+		})
+	}
+
+	eventually.NoError(t, func() error {
+		_, err := tryShell(t, k.dir, "kubectl get --raw /readyz && kubectl label namespace default pod-security.kubernetes.io/{enforce,warn}=restricted", k.env...)
+		return err
+	})
+	k.shell("kubectl create serviceaccount default") // the work of a controller
+	return k
 }
 
-// Pods have stable names and keep their data, and evictions leave a majority of the nodes.
-func TestKubernetes(t *testing.T) {
-	for name, m := range readManifests(t, "StatefulSet") {
-		pod, s := m.Spec.Template.Spec, readManifests(t, "Service")[m.Spec.ServiceName].Spec
-		if s.ClusterIP != "None" || !s.PublishNotReadyAddresses || pod.TerminationGracePeriodSeconds < 15 {
-			t.Errorf("%s: %+v at %+v", name, m.Spec, s)
-		}
-		args := pod.Containers[0].Args
-		if !strings.HasPrefix(args[slices.Index(args, "--data-dir")+1], pod.mountPath(t, m.Spec.VolumeClaimTemplates[0].Metadata.Name)) {
-			t.Errorf("%s: --data-dir is not on a persistent volume", name)
-		}
-		if args[0] != "server" {
-			continue
-		}
-		if m.Spec.PodManagementPolicy != "Parallel" {
-			t.Errorf("%s: podManagementPolicy must be Parallel, because one node alone never becomes ready", name)
-		}
-		budget := readManifests(t, "PodDisruptionBudget")[name].Spec
-		if !maps.Equal(budget.Selector.MatchLabels, m.Spec.Template.Metadata.Labels) || budget.MaxUnavailable != (m.Spec.Replicas-1)/2 {
-			t.Errorf("%s: the PodDisruptionBudget must allow the eviction of a minority of its pods: %+v", name, budget)
-		}
+// shell runs commands, about which the API server must have no warning.
+func (k *kubernetes) shell(commands string) string {
+	k.t.Helper()
+	out := shell(k.t, k.dir, commands, k.env...)
+	if strings.Contains(out, "Warning:") || strings.Contains(out, "PodSecurity") {
+		k.t.Errorf("%s:\n%s", commands, out)
 	}
+	return out
 }
 
-var createSecret = regexp.MustCompile(`kubectl create secret generic (\S+) --from-file=(.*)`)
+func (k *kubernetes) get(kind, name string) (o object) {
+	must(k.t, json.Unmarshal([]byte(k.shell("kubectl get -o json "+kind+" "+name)), &o))
+	return o
+}
 
-// With the files of their Secrets, the pods' commands start a cluster that commits and passes its probes. They
-// ignore the environment variables that Kubernetes adds for a Service named concordat.
-func TestKubernetesRunsACluster(t *testing.T) {
-	t.Parallel()
-	text, sets := readFile(t, manifestFile), readManifests(t, "StatefulSet")
-	dir, secrets := setUp(t, text), map[string][]string{}
-	for _, m := range createSecret.FindAllStringSubmatch(text, -1) {
-		secrets[m[1]] = strings.Split(m[2], " --from-file=")
-	}
-	pods := map[string]podSpec{} // by host name
-	for name, m := range sets {
-		for i := range m.Spec.Replicas {
-			pods[fmt.Sprintf("%s-%d.%s", name, i, m.Spec.ServiceName)] = m.Spec.Template.Spec
-		}
-	}
-	h, data := newHosts(t), t.TempDir()
-	mountSecrets := func(host string, pod podSpec) {
-		for _, v := range pod.Volumes {
-			for _, file := range secrets[v.Secret["secretName"]] {
-				writeFile(t, filepath.Join(data, host, pod.mountPath(t, v.Name), filepath.Base(file)), readFile(t, filepath.Join(dir, file)))
+// prepare does the work of a kubelet: it writes a pod's Secrets and ConfigMaps to the directory of host, and returns
+// its command line and variables.
+func (k *kubernetes) prepare(host string, pod podSpec) (args, env []string) {
+	for _, v := range pod.Volumes {
+		for _, source := range v.Projected.Sources {
+			for kind, ref := range source {
+				for file, text := range k.get(kind, ref.Name).Data {
+					if kind == "secret" {
+						decoded, err := base64.StdEncoding.DecodeString(text)
+						must(k.t, err)
+						text = string(decoded)
+					}
+					path := filepath.Join(k.dir, host, pod.mountPath(k.t, v.Name), file)
+					must(k.t, os.RemoveAll(path))
+					writeFile(k.t, path, k.servers.Replace(text))
+				}
 			}
 		}
 	}
-	var probes []string
-	for host, pod := range pods {
-		name, _, _ := strings.Cut(host, ".")
-		localize := func(words ...string) []string {
-			words = strings.Split(strings.ReplaceAll(strings.Join(words, "\n"), "$(POD_NAME)", name), "\n")
-			return h.localize(host, data, slices.Collect(maps.Keys(pods)), words)
-		}
-		mountSecrets(host, pod)
-		c := pod.Containers[0]
-		env := []string{"CONCORDAT_PORT=tcp://10.0.0.1:7001", "CONCORDAT_SERVICE_HOST=10.0.0.1", "CONCORDAT_SERVICE_PORT_GRPC=7001"}
-		for _, e := range c.Env {
-			env = append(env, e.Name+"="+e.Value)
-		}
-		run(t, name, localize(c.Args...), localize(env...))
-		for _, p := range []probe{c.ReadinessProbe, c.LivenessProbe} {
-			probes = append(probes, fmt.Sprintf("%s://%s:%s%s", p.HTTPGet.Scheme, h.ip(host), p.HTTPGet.Port, p.HTTPGet.Path))
-		}
+
+	name, _, _ := strings.Cut(host, ".")
+	localize := func(word string) string {
+		return k.hosts.localize(host, k.dir, k.nodes, []string{strings.ReplaceAll(word, "$(POD_NAME)", name)})[0]
 	}
-	// The kubelet has no certificate and does not verify the server's.
-	kubelet := http.Client{Transport: &http.Transport{DisableKeepAlives: true, TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
-	eventually.True(t, "a node is not ready, and says what it waits for", func() bool {
-		resp, err := kubelet.Get("https://" + h.ip("concordat-0.concordat") + ":7201/readyz")
-		if err != nil {
-			return false
-		}
-		defer resp.Body.Close()
-		body, _ := io.ReadAll(resp.Body)
-		return resp.StatusCode == http.StatusServiceUnavailable && strings.Contains(string(body), "concordat cluster bootstrap")
-	})
-	job, unnamed := readManifestsOf(t, "bootstrap.yaml", "Job")[""]
-	if !unnamed || len(readManifests(t, "Job")) > 0 {
-		t.Fatal("'kubectl apply' must not be able to run the bootstrap")
+	for _, arg := range pod.Containers[0].Args {
+		args = append(args, localize(arg))
 	}
-	mountSecrets("job", job.Spec.Template.Spec)
-	args := h.localize("job", data, slices.Collect(maps.Keys(pods)), job.Spec.Template.Spec.Containers[0].Args)
-	shell(t, dir, "concordat "+strings.Join(args, " "))
-	expectCommit(t, dir, h.ip("concordat-0.concordat")+":7001", "seats")
-	for _, url := range probes {
-		eventually.True(t, url+" returns 200", func() bool {
-			resp, err := kubelet.Get(url)
-			return err == nil && resp.Body.Close() == nil && resp.StatusCode == http.StatusOK
-		})
+	// Kubernetes adds these for a Service named concordat.
+	env = []string{"CONCORDAT_PORT=tcp://10.0.0.1:7001", "CONCORDAT_SERVICE_HOST=10.0.0.1", "CONCORDAT_SERVICE_PORT_GRPC=7001"}
+	for _, e := range pod.Containers[0].Env {
+		env = append(env, e.Name+"="+localize(e.Value))
 	}
-	restoreAndRecover(t, h, dir, data)
+	return args, env
 }
 
-// restoreAndRecover takes a backup, and runs the commands of restore.yaml and recover.yaml on one new volume.
-func restoreAndRecover(t *testing.T, h *hosts, dir, data string) {
-	commandOf := func(pod string) string {
-		args := readManifestsOf(t, pod+".yaml", "Pod")[pod].Spec.Containers[0].Args
-		return "concordat " + strings.Join(h.localize("volume", data, nil, args), " ")
+// complete runs a pod to its end, and returns its log.
+func (k *kubernetes) complete(host string, pod podSpec, stdin string) string {
+	args, env := k.prepare(host, pod)
+	return shell(k.t, k.dir, "concordat "+strings.Join(args, " ")+" <"+stdin, env...)
+}
+
+// awaitProbe waits until the body and status of a probe contain want. A kubelet does not verify the certificate either.
+func (k *kubernetes) awaitProbe(host string, p probe, want string) {
+	url := fmt.Sprintf("%s://%s:%d%s", p.HTTPGet.Scheme, k.hosts.ip(host), p.HTTPGet.Port, p.HTTPGet.Path)
+	eventually.True(k.t, url+" returns "+want, func() bool {
+		out, _ := tryShell(k.t, k.dir, "curl -sk --noproxy '*' -w 'status %{http_code}' "+url)
+		return strings.Contains(out, want)
+	})
+}
+
+const upgrade = `helm upgrade concordat "$CHART" --values values.yaml `
+
+// The commands of docs/operate/kubernetes.md install the chart, and its pods' commands form a cluster that commits.
+func TestChart(t *testing.T) {
+	t.Parallel()
+	k := startKubernetes(t)
+	k.shell(blocks(t, "kubernetes.md", "chart: files")[0])
+	steps := blocks(t, "deploy.md", "package")
+	k.shell(k.servers.Replace(steps[slices.IndexFunc(steps, func(step string) bool { return strings.Contains(step, "database setup") })]))
+	k.shell(`helm lint --strict "$CHART" --values values.yaml`)
+	k.shell(blocks(t, "kubernetes.md", "chart: install")[0])
+
+	set := k.get("statefulset", "concordat")
+	k.checkAvailability(set)
+	pod := set.Spec.Template.Spec
+	for i := range set.Spec.Replicas {
+		k.nodes = append(k.nodes, fmt.Sprintf("concordat-%d.%s.default.svc", i, set.Spec.ServiceName))
 	}
-	shell(t, dir, "concordat backup monday.backup --credentials credentials --nodes "+h.ip("concordat-0.concordat")+":7001")
-	shell(t, dir, "cat monday.backup | "+commandOf("restore"))
-	shell(t, dir, commandOf("recover"))
+	for _, host := range k.nodes {
+		args, env := k.prepare(host, pod)
+		run(t, host, args, env)
+		k.awaitProbe(host, pod.Containers[0].LivenessProbe, "status 200")
+		k.awaitProbe(host, pod.Containers[0].ReadinessProbe, "status 503")
+	}
+
+	k.complete("job", k.get("job", "concordat-bootstrap").Spec.Template.Spec, "/dev/null")
+	k.servers.expectCommit(t, k.dir, k.hosts.ip(k.nodes[0]))
+	for _, host := range k.nodes {
+		k.awaitProbe(host, pod.Containers[0].ReadinessProbe, "status 200")
+	}
+
+	k.checkUpgrades(set)
+	k.checkMaintenance()
+}
+
+// checkAvailability checks that pods have stable names and keep their data, and that evictions leave a majority.
+func (k *kubernetes) checkAvailability(set object) {
+	t, pod := k.t, set.Spec.Template.Spec
+	if s := k.get("service", set.Spec.ServiceName).Spec; s.ClusterIP != "None" || !s.PublishNotReadyAddresses || pod.TerminationGracePeriodSeconds < 15 {
+		t.Errorf("%+v at %+v", set, s)
+	}
+	if !slices.Contains(pod.Containers[0].Args, "--data-dir="+pod.mountPath(t, set.Spec.VolumeClaimTemplates[0].Metadata.Name)+"/node") {
+		t.Error("--data-dir is not on a persistent volume")
+	}
+	if set.Spec.PodManagementPolicy != "Parallel" {
+		t.Error("podManagementPolicy must be Parallel, because one node alone never becomes ready")
+	}
+	if budget := k.get("pdb", "concordat").Spec; !maps.Equal(budget.Selector.MatchLabels, set.Spec.Template.Metadata.Labels) || budget.MaxUnavailable != 1 {
+		t.Errorf("the PodDisruptionBudget must allow the eviction of one node: %+v", budget)
+	}
+}
+
+func (k *kubernetes) checkUpgrades(installed object) {
+	k.shell(upgrade + "--set bootstrapSecret=concordat-bootstrap,databases.hotels.postgres=host=hotels")
+	if jobs := k.shell("kubectl get jobs -o name"); jobs != "" {
+		k.t.Errorf("an upgrade must not bootstrap, but there is %s", jobs)
+	}
+	if maps.Equal(installed.Spec.Template.Metadata.Annotations, k.get("statefulset", "concordat").Spec.Template.Metadata.Annotations) {
+		k.t.Error("a new database does not restart the pods")
+	}
+
+	for value, want := range map[string]string{"databases.seats.postgres=postgres://agent:secret@db/seats": "has a password", "databases.seats.pasword-file=x": "pasword-file"} {
+		if out, err := tryShell(k.t, k.dir, upgrade+"--set "+value, k.env...); err == nil || !strings.Contains(out, want) {
+			k.t.Errorf("%s is not refused: %s", value, out)
+		}
+	}
+}
+
+// checkMaintenance runs the pods that restore, inspect and recover, all on one new volume.
+func (k *kubernetes) checkMaintenance() {
+	k.shell("concordat backup monday.backup --credentials credentials --nodes " + k.hosts.ip(k.nodes[0]) + ":7001")
+	for _, step := range []struct{ task, want string }{{"restore", "as generation 2"}, {"inspect", "concordat-0"}, {"recover", "only member of generation 3"}} {
+		k.shell(upgrade + "--set maintenance.task=" + step.task)
+		if n := k.get("statefulset", "concordat").Spec.Replicas; n != 0 {
+			k.t.Errorf("%d nodes run during the task %s", n, step.task)
+		}
+		if log := k.complete("volume", k.get("pod", "concordat-0-"+step.task).Spec.podSpec, "monday.backup"); !strings.Contains(log, step.want) {
+			k.t.Errorf("the task %s does not print %q:\n%s", step.task, step.want, log)
+		}
+	}
+
+	k.shell(upgrade)
+	if deleted := k.shell("kubectl get pvc data-concordat-0 -o jsonpath={.metadata.deletionTimestamp}"); deleted != "" {
+		k.t.Error("the end of the maintenance deletes the restored volume")
+	}
 }

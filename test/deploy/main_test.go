@@ -15,14 +15,8 @@ import (
 	"testing"
 
 	"go.yaml.in/yaml/v3"
-	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/concordat-tx/concordat/rpc"
-	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/client"
-	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // TestMain changes to the repository root, so that the binary is built with the root module's dependencies.
@@ -115,7 +109,7 @@ func (h *hosts) ip(name string) string {
 // localize rewrites the arguments of a process on host to use loopback addresses and paths below data.
 func (h *hosts) localize(host, data string, hosts, words []string) (list []string) {
 	replace := []string{"0.0.0.0:", h.ip(host) + ":", "127.0.0.1:", h.ip(host) + ":"}
-	for _, dir := range []string{"/data/", "/run/secrets/", "/credentials/"} {
+	for _, dir := range []string{"/data/", "/run/secrets/", "/etc/concordat/"} {
 		replace = append(replace, dir, filepath.Join(data, host)+dir)
 	}
 	for _, other := range hosts {
@@ -127,7 +121,7 @@ func (h *hosts) localize(host, data string, hosts, words []string) (list []strin
 	return list
 }
 
-var setupCommand = regexp.MustCompile(`(?m)^#   ((concordat init|concordat cert|chmod) .*)$`)
+var setupCommand = regexp.MustCompile(`(?m)^#   ((concordat init|concordat cert|openssl|chmod) .*)$`)
 
 // setUp runs the commands in the comments of a deployment file that create its credentials, in a new directory.
 func setUp(t *testing.T, text string) (dir string) {
@@ -139,14 +133,33 @@ func setUp(t *testing.T, text string) (dir string) {
 	return dir
 }
 
-// shell runs a command line in dir, and expects it to succeed.
-func shell(t *testing.T, dir, line string) {
+// shell runs commands in dir, expects them to succeed, and returns their output.
+func shell(t *testing.T, dir, commands string, env ...string) string {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), "sh", "-c", line)
-	cmd.Dir, cmd.Env = dir, append(os.Environ(), "CONCORDAT_CREDENTIALS=", "PATH="+cluster.Program("")+":"+os.Getenv("PATH"))
-	if out, err := cmd.CombinedOutput(); err != nil {
-		t.Fatalf("%s: %v\n%s", line, err, out)
+	out, err := tryShell(t, dir, commands, env...)
+	must(t, err)
+	return out
+}
+
+func tryShell(t *testing.T, dir, commands string, env ...string) (string, error) {
+	cmd := exec.CommandContext(t.Context(), "bash", "-ec", commands)
+	cmd.Dir, cmd.Env = dir, slices.Concat(os.Environ(), []string{"CONCORDAT_CREDENTIALS=", "PATH=" + cluster.Program("") + ":" + os.Getenv("PATH")}, env)
+	out, err := cmd.CombinedOutput()
+	if err != nil {
+		err = fmt.Errorf("%s: %w\n%s", commands, err, out)
 	}
+	return string(out), err
+}
+
+// blocks returns the shell commands of a page in docs/operate that follow a comment which matches mark.
+func blocks(t *testing.T, page, mark string) (list []string) {
+	for _, m := range regexp.MustCompile("(?s)<!-- "+mark+" -->\n```sh\n(.*?)```").FindAllStringSubmatch(readFile(t, "docs/operate/"+page), -1) {
+		list = append(list, m[1])
+	}
+	if len(list) == 0 {
+		t.Fatalf("%s has no commands marked %q", page, mark)
+	}
+	return list
 }
 
 // writeFile creates a read-only file and its directory.
@@ -159,28 +172,6 @@ func writeFile(t *testing.T, path, text string) {
 func run(t *testing.T, name string, args, env []string) {
 	t.Helper()
 	cluster.Run(t, name, cluster.Program("concordat"), args, env...)
-}
-
-// expectCommit waits for the participants to register and commits a transaction across them. dir is from setUp.
-func expectCommit(t *testing.T, dir, node string, participants ...string) {
-	t.Helper()
-	admin, err := auth.Find(filepath.Join(dir, "credentials"))
-	must(t, err)
-	c, err := client.New([]string{node}, rpc.WithCredentials(admin))
-	must(t, err)
-	defer c.Close()
-	req := &pb.SubmitRequest{Wait: pb.Wait_COMPLETED, Timeout: durationpb.New(cluster.Patience)}
-	for _, name := range participants {
-		req.Branches = append(req.Branches, cluster.Branch(name, `{"op":"put","key":"k","value":1}`))
-	}
-	eventually.True(t, "all participants are registered", func() bool {
-		list, err := c.ListParticipants(cluster.Within(t, cluster.Patience))
-		return err == nil && len(list) == len(participants)
-	})
-	resp, err := c.Submit(cluster.Within(t, cluster.Patience), req)
-	if err != nil || resp.GetOutcome() != pb.Outcome_COMMIT {
-		t.Errorf("Submit = %v, %v; want COMMIT", resp, err)
-	}
 }
 
 func must(t testing.TB, err error) {

@@ -162,11 +162,8 @@ func checkTable(t *testing.T, c catalog) {
 // idMark is part of every transaction id, to detect ids that leak into labels.
 const idMark = "txnid"
 
-// The participants: KV ones as in compose.yaml, and one of each other kind.
-var (
-	stores = []string{"seats", "payments", "profiles"}
-	others = []string{"bank", "ledger", "hotel"}
-)
+// stores are the KV participants. The fixture also has one participant of each other kind.
+var stores = []string{"seats", "payments", "profiles"}
 
 // fixture is a running cluster whose nodes and participants serve metrics.
 type fixture struct {
@@ -405,7 +402,7 @@ func (fx *fixture) scrapeAll(metrics catalog) {
 	fx.T.Helper()
 	cfg, all := readPrometheus(fx.T), fx.scrapes()
 	for name, found := range all {
-		if slices.Contains(others, name) { // compose.yaml has KV participants only
+		if fx.participants[name] != nil { // prometheus.yml has one participant, as an example
 			name = stores[0]
 		}
 		job, labels := cfg.target(name)

@@ -44,9 +44,9 @@ func readPrometheus(t testing.TB) *scrapeConfig {
 func (c *scrapeConfig) target(name string) (job string, labels map[string]string) {
 	for _, s := range c.Scrape {
 		for _, static := range s.Static {
-			if (static.Labels["node"] == name || static.Labels["participant"] == name) && len(static.Targets) == 1 {
+			if static.Labels["node"] == name || static.Labels["participant"] == name {
 				labels = maps.Clone(static.Labels)
-				labels["job"], labels["instance"] = s.Job, static.Targets[0]
+				labels["job"], labels["instance"] = s.Job, name
 				return s.Job, labels
 			}
 		}

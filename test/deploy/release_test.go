@@ -7,7 +7,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -41,6 +40,7 @@ func TestReleaseFiles(t *testing.T) {
 		"concordat-PEP440-py3-none-any.whl":         `PYTHONPATH=$f python3 -S -c 'import concordat, importlib.metadata as m; assert m.version("concordat") == "PEP440"'`,
 		"concordat-PEP440.tar.gz":                   `tar -tzf $f concordat-PEP440/src/concordat/__init__.py`,
 		"concordat-VERSION.tgz":                     `tar -xzf $f && node -e 'require("./package/dist"); assert.equal(require("./package/package.json").version, "VERSION")'`,
+		"concordat-chart-VERSION.tgz":               `tar -xzOf $f concordat/Chart.yaml | grep -x "version: VERSION"`,
 		"concordat-core-VERSION.jar":                `javap -cp $f io.github.concordattx.Concordat`,
 		"concordat-spring-boot-starter-VERSION.jar": `jar -tf $f | grep AutoConfiguration.imports`,
 		"concordat-parent-VERSION.pom":              `grep '<version>VERSION<' $f`,
@@ -79,41 +79,55 @@ func TestReleaseFiles(t *testing.T) {
 func TestReleaseInstalls(t *testing.T) {
 	version := releaseVersion(t)
 	skip.IfMissing(t, skip.NeedsRoot("install the package"))
-	skip.IfMissing(t, skip.NeedsProgram("ip", "iproute2"))
-	var documented, start string
-	for _, m := range regexp.MustCompile("(?s)<!-- package -->\n```sh\n(.*?)```").FindAllStringSubmatch(readFile(t, "docs/operate/deploy.md"), -1) {
-		block := m[1]
-		if strings.Contains(block, "@n1") { // one machine plays all
-			block += strings.ReplaceAll(m[1], "n1", "n2") + strings.ReplaceAll(m[1], "n1", "n3")
+
+	var documented, start, hello string
+	for _, block := range blocks(t, "deploy.md", "package") {
+		switch {
+		case strings.Contains(block, "@n1"): // one machine plays all
+			block += strings.ReplaceAll(block, "n1", "n2") + strings.ReplaceAll(block, "n1", "n3")
+			start = block
+		case strings.Contains(block, "cluster bootstrap"):
+			block += "endpoints 6\n" + blocks(t, "deploy.md", "package: repeat")[0]
+		case strings.Contains(block, "hello.py"):
+			hello = block[strings.Index(block, "CONCORDAT_HTTP_NODES"):]
 		}
 		documented += block
 	}
-	for line := range strings.Lines(documented) {
-		if strings.HasPrefix(line, "systemctl enable") {
-			start += line
-		}
-	}
-	script := strings.ReplaceAll(documented, "10.0.0.", "127.0.1.") + `
-		concordat version | grep -F 'concordat v` + version + ` '
-		test "$(command -v concordat) $(stat -c %a /etc/concordat)" = "/usr/bin/concordat 700"
-		if command -v systemd-analyze; then
-			warnings=$(systemd-analyze verify concordat-server@n1.service concordat-participant@seats.service 2>&1)
-			if grep concordat <<<"$warnings"; then exit 1; fi
-		fi
+
+	script := `
+		endpoints() { until test "$(concordat participants list | grep -oE ':7[03]01(,|  )' | wc -l)" = $1; do sleep 0.2; done; }
 		running() { grep -lx concordat /proc/[0-9]*/comm 2>/dev/null | wc -l; }
 		add() { dpkg --install concordat_*_$(dpkg --print-architecture).deb; }
+		` + documented + `
+		concordat version | grep -F 'concordat v` + version + ` '
+		test "$(command -v concordat) $(stat -c '%a %U %G' /etc/concordat)" = "/usr/bin/concordat 750 root concordat"
+		if command -v systemd-analyze; then
+			warnings=$(systemd-analyze verify concordat-server@n1.service concordat-agent-{postgres,mysql,kv,http}@seats.service 2>&1)
+			if grep concordat <<<"$warnings"; then exit 1; fi
+		fi
 		add
-		test $(running) = 4
+		test $(running) = 3
+		cmp {credentials,/etc/concordat}/databases.yaml
+
+		echo mistake >/etc/concordat/databases.yaml
+		if systemctl reload concordat-server@n1; then exit 1; fi
+		: >/etc/concordat/databases.yaml
+		systemctl reload concordat-server@n1
+		endpoints 4
+		` + strings.Join(blocks(t, "deploy.md", "package: separate"), "") + `
+		endpoints 5
+
 		dpkg --purge concordat
 		test $(running) = 0
 		test ! -e /usr/bin/concordat
 		add
-		` + start + `
-		until concordat kv get seats greeting >value; do sleep 0.1; done
-		grep hello value`
-	cmd := exec.CommandContext(cluster.Within(t, 3*cluster.Patience), "unshare", "--mount", "--net", "--pid", "--kill-child",
+		` + start + "endpoints 6\n" + hello + `
+		until test $(concordat tx list | grep COMMITTED | cut -d' ' -f1 | sort -u | wc -l) = 2; do sleep 0.2; done`
+	script = strings.ReplaceAll(startDatabases(t).Replace(script), "10.0.0.", cluster.Network(t))
+
+	cmd := exec.CommandContext(cluster.Within(t, 5*cluster.Patience), "unshare", "--mount", "--pid", "--kill-child",
 		"test/deploy/testdata/machine.sh", t.TempDir(), *release, script)
-	if out, err := cmd.CombinedOutput(); err != nil || !strings.Contains(string(out), "COMMITTED") {
+	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Errorf("%v\n%s", err, out)
 	}
 }

@@ -1,8 +1,6 @@
 package deploy
 
 import (
-	"path/filepath"
-	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -12,12 +10,7 @@ import (
 
 const (
 	serverUnit      = "docs/deploy/systemd/concordat-server@.service"
-	participantUnit = "docs/deploy/systemd/concordat-participant@.service"
-)
-
-var (
-	exampleSetting = regexp.MustCompile(`(?m)^#   ([a-z-]+: .*\n)`)
-	exampleHost    = regexp.MustCompile(`10\.0\.0\.\d`)
+	participantUnit = "docs/deploy/systemd/concordat-agent-postgres@.service"
 )
 
 // readUnit returns the options of an instance of a unit, by section and name.
@@ -33,13 +26,13 @@ func readUnit(t *testing.T, path, instance string) map[string][]string {
 	return options
 }
 
-// The units have the expected restart, shutdown and sandbox settings.
+// The units have the expected restart, shutdown and sandbox settings. TestReleaseInstalls runs their commands.
 func TestUnits(t *testing.T) {
 	for _, name := range []string{serverUnit, participantUnit} {
 		u := readUnit(t, name, "n1")
 		for option, want := range map[string]string{
 			"Service Type": "exec", "Service Restart": "always", "Service RestartPreventExitStatus": "2", "Service TimeoutStopSec": "15", "Service LimitNOFILE": "65536",
-			"Service DynamicUser": "yes", "Service StateDirectoryMode": "0700", "Service UMask": "0077", "Service NoNewPrivileges": "yes", "Service CapabilityBoundingSet": "",
+			"Service StateDirectoryMode": "0700", "Service UMask": "0077", "Service NoNewPrivileges": "yes", "Service CapabilityBoundingSet": "",
 			"Service ProtectSystem": "strict", "Service ProtectHome": "yes", "Service PrivateTmp": "yes", "Service PrivateDevices": "yes",
 			"Service RestrictAddressFamilies": "AF_INET AF_INET6 AF_UNIX", "Service MemoryDenyWriteExecute": "yes", "Service SystemCallArchitectures": "native",
 			"Unit StartLimitIntervalSec": "0", "Unit After": "network-online.target", "Install WantedBy": "multi-user.target",
@@ -48,32 +41,12 @@ func TestUnits(t *testing.T) {
 				t.Errorf("%s: %s=%q, want %s", name, option, got, want)
 			}
 		}
+		if !slices.Equal(u["Service User"], []string{"concordat"}) && !slices.Equal(u["Service DynamicUser"], []string{"yes"}) {
+			t.Errorf("%s runs as root", name)
+		}
 		words := strings.Fields(u["Service ExecStart"][0])
-		if words[0] != "concordat" || !slices.Contains(words, "--data-dir=%S/"+u["Service StateDirectory"][0]) {
+		if words[0] != "concordat" || !slices.Contains(u["Service Environment"], "CONCORDAT_DATA_DIR=%S/"+u["Service StateDirectory"][0]) {
 			t.Errorf("%s does not run concordat in its state directory: %q", name, words)
 		}
 	}
-}
-
-// The instructions and commands in the units start three nodes and a participant that commit.
-func TestUnitsRunACluster(t *testing.T) {
-	t.Parallel()
-	hosts, state := newHosts(t), t.TempDir()
-	text := exampleHost.ReplaceAllStringFunc(readFile(t, serverUnit)+readFile(t, participantUnit), hosts.ip)
-	dir, settings := setUp(t, text), ""
-	for _, m := range exampleSetting.FindAllStringSubmatch(text, -1) {
-		settings += m[1]
-	}
-	writeFile(t, dir+"/credentials/participant-seats.yaml", settings)
-	for instance, path := range map[string]string{"n1": serverUnit, "n2": serverUnit, "n3": serverUnit, "seats": participantUnit} {
-		u, loaded := readUnit(t, path, instance), t.TempDir()
-		for _, credential := range u["Service LoadCredential"] {
-			name, source, _ := strings.Cut(credential, ":/etc/concordat/")
-			writeFile(t, filepath.Join(loaded, name), readFile(t, dir+"/credentials/"+source))
-		}
-		command := strings.NewReplacer("%S", state, "${CREDENTIALS_DIRECTORY}", loaded).Replace(u["Service ExecStart"][0])
-		run(t, instance, strings.Fields(command)[1:], []string{"CONCORDAT_CREDENTIALS="}) // unset the test binary's
-	}
-	shell(t, dir, regexp.MustCompile(`concordat cluster bootstrap .*`).FindString(text))
-	expectCommit(t, dir, hosts.ip("10.0.0.1")+":7001", "seats")
 }

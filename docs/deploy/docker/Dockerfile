@@ -11,8 +11,11 @@ COPY rpc ./rpc
 COPY participant ./participant
 COPY node ./node
 RUN CGO_ENABLED=0 go build -trimpath -ldflags="-s -w" -o /out/concordat ./cmd/concordat && mkdir -p /out/data
+# For databases whose certificates come from a public CA.
+RUN cp /etc/ssl/certs/ca-certificates.crt /out/ca-certificates.crt
 
 FROM scratch
+COPY --from=build /out/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /out/concordat /usr/bin/concordat
 # A new volume inherits the owner of this directory.
 COPY --from=build --chown=65532:65532 /out/data /data

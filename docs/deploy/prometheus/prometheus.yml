@@ -1,4 +1,4 @@
-# Scrapes the nodes and participants of docs/deploy/docker/compose.yaml. Replace the addresses with your own,
+# Scrapes the nodes of docs/deploy/docker/compose.yaml. Replace the addresses with your own,
 # but keep the job names and the cluster and node labels: the rules and the dashboard depend on them.
 # tls_config names ca.pem and the credentials of a viewer. A target's host must be in its certificate.
 # For participants whose certificates name no host, add server_name: participant.concordat.internal.
@@ -21,6 +21,7 @@ scrape_configs:
       - targets: ["n3:7201"]
         labels: {cluster: demo, node: n3}
 
+  # Only for participants in processes of their own. The agents inside a node are part of its metrics.
   - job_name: concordat-participant
     scheme: https
     tls_config: {ca_file: /run/secrets/ca, cert_file: /run/secrets/credentials, key_file: /run/secrets/credentials}
@@ -28,9 +29,5 @@ scrape_configs:
     # metrics.
     honor_labels: true
     static_configs:
-      - targets: ["seats:7401"]
+      - targets: [] # its --metrics-listen, such as "seats:7401"
         labels: {cluster: demo, participant: seats}
-      - targets: ["payments:7401"]
-        labels: {cluster: demo, participant: payments}
-      - targets: ["profiles:7401"]
-        labels: {cluster: demo, participant: profiles}

@@ -353,7 +353,7 @@ groups:
   - name: concordat-databases
     rules:
       - alert: concordat_database_down
-        expr: min by (cluster, participant) (concordat_database_up) == 0
+        expr: max by (cluster, participant) (concordat_database_up) == 0
         for: 30s
         labels: {severity: critical}
         annotations:
@@ -381,7 +381,7 @@ groups:
           action: Run 'concordat participants census' to see the transaction and the sessions it blocks. Contact its owner; this participant will not settle it.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#stray_prepared
       - alert: concordat_prepared_capacity
-        expr: sum by (cluster, participant) (concordat_database_prepared) > on (cluster, participant) 0.4 * max by (cluster, participant) (concordat_database_prepared_capacity)
+        expr: max by (cluster, participant) (sum without (whose) (concordat_database_prepared)) > on (cluster, participant) 0.4 * max by (cluster, participant) (concordat_database_prepared_capacity)
         for: 2m
         labels: {severity: warning}
         annotations:

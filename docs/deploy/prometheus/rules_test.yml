@@ -200,3 +200,20 @@ tests:
               description: It or its CA expires in 2d 0h 0m 0s. All peers then refuse the process.
               action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate_expiring
+
+  - name: several agents report one database, and one of them is cut off from it
+    interval: 15s
+    input_series:
+      - series: 'concordat_database_up{cluster="demo", participant="bank", node="n1"}'
+        values: '1+0x20'
+      - series: 'concordat_database_up{cluster="demo", participant="bank", node="n3"}'
+        values: '0+0x20'
+      - series: 'concordat_database_prepared{cluster="demo", participant="bank", node="n1", whose="ours"}'
+        values: '30+0x20'
+      - series: 'concordat_database_prepared{cluster="demo", participant="bank", node="n2", whose="ours"}'
+        values: '30+0x20'
+      - series: 'concordat_database_prepared_capacity{cluster="demo", participant="bank", node="n1"}'
+        values: '100+0x20'
+    alert_rule_test:
+      - {eval_time: 4m, alertname: concordat_database_down}
+      - {eval_time: 4m, alertname: concordat_prepared_capacity}

@@ -9,11 +9,14 @@ mount -t overlay overlay -o "lowerdir=/,upperdir=$1/changes,workdir=$1/work" "$r
 mount -t proc proc "$root/proc"
 mount --rbind /dev "$root/dev"
 mount -t tmpfs -o mode=755 tmpfs "$root/run"
-ip link set lo up
+
+# pip must reach its index as it does outside.
+cp --remove-destination /etc/{hosts,resolv.conf} "$root/etc"
+mapfile -t pip < <(env | grep -iE '^(pip_|https?_proxy|no_proxy|ssl_cert)')
 
 # The machine may have Concordat already.
 rm -rf "$root"/{etc,var/lib,var/lib/private,usr/local/bin}/concordat
 mkdir -p "$root"/run/{systemd/system,release}
-cp "$2"/*.deb "$2"/checksums.txt "$root/run/release"
+cp "$2"/*.{deb,whl} "$2"/checksums.txt "$root/run/release"
 cp "$(dirname "$0")/systemctl" "$root/usr/bin/systemctl"
-exec env -i HOME=/run/release PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin chroot "$root" bash -euxo pipefail -c "cd; $3"
+exec env -i "${pip[@]}" HOME=/run/release PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin chroot "$root" bash -euxo pipefail -c "cd; $3"

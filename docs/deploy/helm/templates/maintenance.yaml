@@ -1,0 +1,44 @@
+{{- /* Runs one command on the volume of a stopped node. See docs/operate/kubernetes.md. */}}
+{{- $task := .Values.maintenance.task }}
+{{- $node := printf "%s-%d" .Release.Name (int .Values.maintenance.node) }}
+{{- if eq $task "restore" }}
+apiVersion: v1
+kind: PersistentVolumeClaim
+metadata:
+  name: data-{{ $node }}
+  labels: {{ include "concordat.selector" . }}
+  annotations: {helm.sh/resource-policy: keep} # the node uses it after the maintenance
+spec:
+  {{- include "concordat.claim" . | nindent 2 }}
+{{- end }}
+{{- if has $task (list "restore" "inspect" "recover") }}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: {{ $node }}-{{ $task }}
+spec:
+  {{- include "concordat.pod" . | nindent 2 }}
+  restartPolicy: Never
+  containers:
+    - name: {{ $task }}
+      {{- include "concordat.container" . | nindent 6 }}
+      {{- if eq $task "restore" }}
+      args: [restore, "-", "--id={{ $node }}", --data-dir=/data/node, "--credentials=/etc/concordat/node-{{ $node }}.pem"]
+      stdin: true
+      stdinOnce: true
+      {{- else }}
+      args: [cluster, recover, --data-dir=/data/node, "--dry-run={{ eq $task "inspect" }}"]
+      {{- end }}
+      volumeMounts:
+        - {name: data, mountPath: /data}
+        - {name: config, mountPath: /etc/concordat, readOnly: true}
+  volumes:
+    - name: data
+      persistentVolumeClaim: {claimName: "data-{{ $node }}"}
+    - name: config
+      projected:
+        defaultMode: 0440
+        sources:
+          - secret: {name: {{ quote .Values.secret }}}
+{{- end }}

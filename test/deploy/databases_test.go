@@ -1,0 +1,118 @@
+package deploy
+
+import (
+	"context"
+	"database/sql"
+	"fmt"
+	"io"
+	"net"
+	"strings"
+	"testing"
+
+	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
+
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
+)
+
+// databases are the servers that all deployment files assume: PostgreSQL with seats and MariaDB with payments, each
+// with the user app. They are not set up for Concordat.
+type databases struct {
+	*strings.Replacer                   // puts their addresses and passwords in place of those in the examples
+	appDSNs           map[string]string // by driver
+}
+
+func startDatabases(t *testing.T) databases {
+	postgres, mariaDB := cluster.Databases(t)
+	password := postgres.Password()
+	execute(t, open(t, "pgx", postgres.AdminDSN("postgres")), "CREATE ROLE app LOGIN PASSWORD '"+password+"'", "CREATE DATABASE seats OWNER app")
+	execute(t, mariaDB.Admin(), "CREATE DATABASE payments", "CREATE USER app IDENTIFIED BY '"+password+"'", "GRANT ALL ON payments.* TO app")
+
+	administrator, _, _ := strings.Cut(postgres.AdminDSN(""), "@")
+	return databases{
+		strings.NewReplacer(
+			"postgres:5432", postgres.Address(), "10.0.0.4:5432", postgres.Address(),
+			"mariadb:3306", mariaDB.Address(), "10.0.0.5:3306", mariaDB.Address(),
+			"postgres://postgres:ADMIN_PASSWORD", administrator, "postgres://postgres:${ADMIN_PASSWORD:?}", administrator,
+			"root:ADMIN_PASSWORD", "root:"+mariaDB.Password(), "root:${ADMIN_PASSWORD:?}", "root:"+mariaDB.Password(),
+			"APP_PASSWORD", password,
+		),
+		map[string]string{"pgx": postgres.DSN("app", "seats"), "mysql": mariaDB.DSN("app", password, "payments")},
+	}
+}
+
+func open(t *testing.T, driver, dsn string) *sql.DB {
+	db, err := sql.Open(driver, dsn)
+	must(t, err)
+	t.Cleanup(func() { _ = db.Close() })
+	return db
+}
+
+func execute(t *testing.T, db *sql.DB, statements ...string) {
+	t.Helper()
+	for _, statement := range statements {
+		_, err := db.ExecContext(t.Context(), statement)
+		must(t, err)
+	}
+}
+
+// expectCommit waits until three nodes serve both databases, and commits an interactive transaction over them. dir
+// has the directory credentials, and node is the IP address of a node.
+func (d databases) expectCommit(t *testing.T, dir, node string) {
+	t.Helper()
+	await := func(command, text string, count int) {
+		eventually.NoError(t, func() error {
+			out, err := tryShell(t, dir, "concordat "+command+" --credentials credentials --nodes "+node+":7001")
+			if err == nil && strings.Count(out, text) < count {
+				err = fmt.Errorf("%s does not print %q %d times:\n%s", command, text, count, out)
+			}
+			return err
+		})
+	}
+	await("doctor --all", "is served", 6)
+
+	var pools []*sql.DB
+	for driver, dsn := range d.appDSNs {
+		db := open(t, driver, dsn)
+		execute(t, db, "CREATE TABLE greetings (message text)")
+		pools = append(pools, concordat.WrapDB(db))
+	}
+
+	client, err := concordat.NewClient(concordat.Config{
+		Nodes: []string{"https://" + forwardPort(t, node+":7201")}, Credentials: dir + "/credentials/operator-admin.pem",
+	})
+	must(t, err)
+	defer client.Close()
+	_, err = client.Transaction(t.Context(), func(ctx context.Context) error {
+		for _, db := range pools {
+			if _, err := db.ExecContext(ctx, "INSERT INTO greetings VALUES ('hello')"); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	must(t, err)
+	await("tx list", "COMMITTED", 1) // the agents have confirmed both branches
+}
+
+// forwardPort publishes a port on 127.0.0.1, which is in every node's certificate.
+func forwardPort(t *testing.T, target string) string {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	must(t, err)
+	t.Cleanup(func() { _ = listener.Close() })
+
+	pipe := func(to, from net.Conn) {
+		defer to.Close()
+		_, _ = io.Copy(to, from)
+	}
+	go func() {
+		for in, err := listener.Accept(); err == nil; in, err = listener.Accept() {
+			if out, err := net.Dial("tcp", target); err == nil {
+				go pipe(in, out)
+				go pipe(out, in)
+			}
+		}
+	}()
+	return listener.Addr().String()
+}
