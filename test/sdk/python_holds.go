@@ -94,6 +94,19 @@ var pythonHoldCases = []Case{
 		c.Transaction(app.Call(x.Add(1))).OK()
 		x.Is(101)
 	}},
+	{Name: "Python/a callback does not prepare a branch that only read, which may be on a replica", Run: func(c *C) {
+		x, y := c.Rows()
+		run := c.NewRun()
+		run.Call(x.Read(), y.Add(1), AfterCommit()).OK()
+		run.Commit(1)
+
+		run = c.NewHoldingRun()
+		run.Call(x.Read(), AfterCommit()).OK()
+		run.Call(y.Add(1)).OK()
+		run.End("prepare")
+		run.Commit(1)
+		y.Is(102)
+	}},
 	{Name: "Python/each call of a hold has the schema that its handler has chosen", On: []Engine{Postgres}, Run: func(c *C) {
 		call := func(schema string, more ...Step) Step {
 			return c.Call(append([]Step{chooseSchema(schema), chosenSchema}, more...)...)

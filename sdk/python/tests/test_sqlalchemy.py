@@ -3,7 +3,9 @@
 import asyncio
 import subprocess
 import sys
+import threading
 from pathlib import Path
+from typing import Any
 
 import pytest
 import sqlalchemy
@@ -106,3 +108,13 @@ def test_data_for_a_commit_listener_that_changes_after_the_commit_is_refused(tmp
         concordat.transaction(shop.order)(1, 2)
     assert shop.order(3) == [3]
     assert concordat.transaction(Shop(tmp_path, delay=False).order)(1, 2) == [1, 2]
+
+
+@pytest.mark.parametrize("by_thread", [True, False])
+@concordat.testing.enable()
+def test_a_commit_listener_whose_data_cannot_be_kept_is_refused(by_thread: bool, tmp_path: Path) -> None:
+    shop = Shop(tmp_path)
+    pending: Any = threading.local() if by_thread else {shop.session: ["mail"]}
+    sqlalchemy.event.listen(shop.session, "after_commit", lambda session: print(pending))
+    with pytest.raises(concordat.RollbackOnlyError, match="keep it in session"):
+        concordat.transaction(shop.order)(1)

@@ -70,6 +70,7 @@ class Branch(ABC):
         self._limits_own_waits = False
         self._looked_like_write = False  # a statement of this request
         self._failure: Failure | None = None  # that this database has caused
+        self.is_writer = False  # a statement of any call has looked like a write
         self.changed_session = False
 
         # For a branch that stays open over several calls.
@@ -313,6 +314,7 @@ class Branch(ABC):
     def executing(self, statement: Statement) -> Iterator[None]:
         """Surround a statement of the application."""
         self._looked_like_write |= "write" in statement.traits
+        self.is_writer |= self._looked_like_write
         self.changed_session |= "session" in statement.traits
         if "session" in statement.traits and statement.mentions_isolation:
             # The session's level may change now, but that of the branch cannot.

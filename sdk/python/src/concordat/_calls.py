@@ -210,7 +210,7 @@ class OutgoingCall:
             return Failure(
                 MissingReceiptError,
                 f"{delivery.target} has answered with status {answer.status} but without valid receipts, so its work "
-                "may have been committed alone: add the middleware to that service, or make the call in "
+                "may have committed outside the transaction: add the middleware to that service, or make the call in "
                 "concordat.local()",
             )
 

@@ -162,7 +162,8 @@ class IncomingRequest:
 
         if not request.callbacks():
             return None
-        if request.hold and request.hold.has_branches:  # the prepare will watch the branch of an earlier call
+        hold = request.hold if not request.header.end else None
+        if hold and (hold.has_branches or any(branch.begun for branch in used)):  # the prepare will choose among them
             return None
         if not used:
             request.forbid(
@@ -170,8 +171,11 @@ class IncomingRequest:
                 "background task to the caller"
             )
             return None
-        used[0].watched = True
-        return used[0]
+
+        # A watched branch is prepared, which a read replica would refuse.
+        watched = next((branch for branch in used if branch.is_writer), used[0])
+        watched.watched = True
+        return watched
 
     def _start_watching(self, branch: Branch) -> None:
         done = self.callbacks_done = Future()

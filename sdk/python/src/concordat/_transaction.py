@@ -213,7 +213,7 @@ class Transaction:
     async def run(self, function: Callable[[], Any]) -> Result[Any]:
         settings = getattr(sys.modules.get("django.conf"), "settings", None)
         if settings is not None and settings.configured and "concordat.django" not in sys.modules:
-            raise Error('Django\'s ORM would commit alone: add "concordat.django" to INSTALLED_APPS')
+            raise Error('Django\'s ORM would commit at once: add "concordat.django" to INSTALLED_APPS')
 
         span, failed = Span("concordat.transaction"), True
         with span.current():

@@ -9,8 +9,12 @@ from __future__ import annotations
 
 import copy
 import functools
+import threading
 from collections.abc import Callable, Iterable
+from contextlib import suppress
+from inspect import getclosurevars, isfunction, ismethod
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import inspect, util
 from sqlalchemy.orm import Session
@@ -19,6 +23,7 @@ from sqlalchemy.orm.attributes import set_committed_value
 from .._request import Request
 
 _BUILT_IN = {*vars(Session()), *dir(Session)} - {"info"}
+_REMEDY = "let them give their effects to concordat.after_commit, and pass delay_commit_listeners=False to wrap"
 
 
 def _snapshot(value: Any, depth: int = 3) -> Any:
@@ -35,6 +40,20 @@ def _collected(session: Session) -> dict[str, Any]:
     """Return what the application keeps on a session."""
     attributes = {"info": session.info, **vars(session)}
     return {name: _snapshot(value) for name, value in attributes.items() if name not in _BUILT_IN}
+
+
+def _collects_elsewhere(listener: object, session: Session) -> bool:
+    """Return whether a listener refers to data of this thread, or to a table with an entry for this session."""
+    values = list(getattr(getattr(listener, "__self__", listener), "__dict__", {}).values())
+    if isfunction(listener) or ismethod(listener):
+        with suppress(ValueError):  # one of its variables has no value yet
+            variables = getclosurevars(listener)
+            values += [*variables.nonlocals.values(), *variables.globals.values()]
+
+    # isinstance would evaluate proxies such as Flask's g.
+    tables = [value for value in values if issubclass(type(value), dict | WeakKeyDictionary)]
+    has_entry = any(session in table or id(session) in table for table in tables)
+    return has_entry or any(issubclass(type(value), threading.local) for value in values)
 
 
 class CommitListeners:
@@ -71,6 +90,14 @@ class CommitListeners:
 
     def _delay(self, listeners: Iterable[Callable[[Session], object]], on_loop: bool) -> None:
         self._at_commits.append(_collected(self._session))
+        if any(_collects_elsewhere(listener, self._session) for listener in listeners):
+            self._request.forbid(
+                "the session's after_commit listeners must wait for the global commit, but by then their data would "
+                f"be lost or mixed with that of another transaction: keep it in session.info, or {_REMEDY}"
+            )
+        if self._request.failure:  # an exception here would leave the session in the middle of its commit
+            return
+
         loaded = [(instance, dict(inspect(instance).dict)) for instance in self._session]
 
         def call() -> None:
@@ -88,8 +115,7 @@ class CommitListeners:
         if any(collected != _collected(self._session) for collected in self._at_commits):
             self._request.forbid(
                 "the session's after_commit listeners must wait for the global commit, but session.info or an "
-                "attribute has changed since their local commit: commit once, or let them give their effects to "
-                "concordat.after_commit and pass delay_commit_listeners=False to wrap"
+                f"attribute has changed since their local commit: commit once, or {_REMEDY}"
             )
 
     def detach(self) -> None:
