@@ -168,7 +168,7 @@ func (b *bookings) audit() {
 	slices.Sort(b.booked)
 	want := strings.Join(b.booked, ",")
 	for store, found := range map[string]string{
-		"seats":    queryValue(b.t, b.seats, `SELECT string_agg(booking, ',' ORDER BY booking COLLATE "C") FROM seats WHERE passenger IS NOT NULL`),
+		"seats":    queryValue(b.t, b.seats, `SELECT string_agg(CASE WHEN paid THEN booking ELSE 'unpaid' END, ',' ORDER BY booking COLLATE "C") FROM seats WHERE passenger IS NOT NULL`),
 		"payments": queryValue(b.t, b.payments, "SELECT GROUP_CONCAT(booking ORDER BY booking) FROM payment"),
 		"profiles": strings.Join(profiles, ","),
 	} {

@@ -15,6 +15,7 @@ type audit struct {
 	outcomes  map[string]outcome
 	databases []contents
 	spent     int // miles that have left the accounts
+	unpaid    int // seats that the first call to seats has reserved, without the second
 }
 
 // contents is what one database holds.
@@ -45,6 +46,9 @@ func (s *system) audit(ctx context.Context, outcomes map[string]outcome) (a audi
 			return a, err
 		}
 		a.databases = append(a.databases, contents{v.name, v.stack, bookings, len(prepared)})
+	}
+	if err := s.seats.db.QueryRowContext(ctx, "SELECT count(*) FROM seats WHERE booking IS NOT NULL AND NOT paid").Scan(&a.unpaid); err != nil {
+		return a, err
 	}
 	err = s.miles.db.QueryRowContext(ctx, "SELECT $1 - sum(miles) FROM account", (passengers-1)*initialMiles).Scan(&a.spent)
 	return a, err
@@ -89,6 +93,9 @@ func (a audit) report(out io.Writer) error {
 	fmt.Fprintf(out, "The accounts have paid %d miles for %d seats at %d.\n", a.spent, confirmed, price)
 	if a.spent != confirmed*price {
 		problems = append(problems, fmt.Errorf("the accounts have paid %d miles, want %d", a.spent, confirmed*price))
+	}
+	if a.unpaid > 0 {
+		problems = append(problems, fmt.Errorf("%d seats are reserved but not confirmed", a.unpaid))
 	}
 	if count(a.outcomes, declined) == 0 {
 		problems = append(problems, errors.New("no booking was declined, although one passenger has no miles"))

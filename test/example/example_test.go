@@ -18,6 +18,7 @@ func TestAuditFindsEachFault(t *testing.T) {
 		"extra [stranger]": func(_ *audit, d *contents) { d.bookings = []string{"a", "stranger"} },
 		"1 prepared":       func(_ *audit, d *contents) { d.prepared = 1 },
 		"paid 240 miles":   func(a *audit, _ *contents) { a.spent += price },
+		"not confirmed":    func(a *audit, _ *contents) { a.unpaid = 1 },
 		"was declined":     func(a *audit, _ *contents) { delete(a.outcomes, "declined") },
 	} {
 		a := audit{

@@ -84,7 +84,7 @@ func (s *system) killUnderLoad(ctx context.Context, l *load) error {
 		fmt.Printf("%d booked and %d failed in %.1f s", l.count(booked)-before, l.count(failed)-failedBefore, time.Since(began).Seconds())
 		return err
 	}
-	fmt.Printf("\n%d clients book flights. trips calls seats and tickets, and tickets calls miles.\n", clients)
+	fmt.Printf("\n%d clients book flights. trips calls seats, tickets and seats again, and tickets calls miles.\n", clients)
 	if err := step("Everything runs.", func() error { return nil }); err != nil {
 		return err
 	}

@@ -41,6 +41,11 @@ func book(ctx context.Context) error {
 	if err := post(ctx, *payments+"/charge", object{"booking": *id, "payer": *passenger, "amount": seat.Price}, &balance); err != nil {
 		return err // frees the seat
 	}
+	// This second call to seats reads what the first has written, so the transaction needs WithHold.
+	if err := post(ctx, *seats+"/confirm", object{"booking": *id}, &seat); err != nil {
+		return err
+	}
+
 	trip := object{"op": "append", "key": *passenger + "/bookings", "value": *id}
 	if err := concordat.AddBranch(ctx, concordat.Branch{Participant: "profiles", Payload: object{"ops": []object{trip}}}); err != nil {
 		return err
@@ -79,7 +84,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(2)
 	}
-	switch _, err := client.Transaction(context.Background(), book, concordat.WithID(*id)); {
+	switch _, err := client.Transaction(context.Background(), book, concordat.WithID(*id), concordat.WithHold()); {
 	case errors.Is(err, concordat.ErrAlreadyCommitted):
 		fmt.Println("booked before")
 	case errors.Is(err, concordat.ErrUnknownOutcome):

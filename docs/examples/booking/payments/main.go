@@ -79,7 +79,7 @@ func main() {
 	}
 
 	// A charge outside a transaction would commit without its seat.
-	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Require}})
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "payments", Default: concordat.Route{Incoming: concordat.Require}})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -1,4 +1,4 @@
-// Command seats reserves seats, with GORM and PostgreSQL. Only main knows of Concordat.
+// Command seats reserves and confirms seats, with GORM and PostgreSQL. Only main knows of Concordat.
 package main
 
 import (
@@ -23,6 +23,7 @@ type Seat struct {
 	Name               string `gorm:"primaryKey"`
 	Passenger, Booking *string
 	Price              int64
+	Paid               bool
 }
 
 // reserve assigns the first free seat of a flight, and returns it.
@@ -52,6 +53,28 @@ func reserve(db *gorm.DB) http.HandlerFunc {
 	}
 }
 
+// confirm marks the seat of a booking as paid, and returns it. It must see what reserve has written.
+func confirm(db *gorm.DB) http.HandlerFunc {
+	return func(w http.ResponseWriter, r *http.Request) {
+		var req struct{ Booking string }
+		if json.NewDecoder(r.Body).Decode(&req) != nil {
+			http.Error(w, "send a booking", http.StatusBadRequest)
+			return
+		}
+
+		var seat Seat
+		result := db.WithContext(r.Context()).Model(&seat).Clauses(clause.Returning{}).Where("booking = ?", req.Booking).Update("paid", true)
+		switch {
+		case result.Error != nil:
+			http.Error(w, result.Error.Error(), http.StatusInternalServerError)
+		case result.RowsAffected == 0:
+			http.Error(w, "booking "+req.Booking+" has no seat", http.StatusNotFound)
+		default:
+			_ = json.NewEncoder(w).Encode(seat)
+		}
+	}
+}
+
 func main() {
 	listen := flag.String("listen", "127.0.0.1:7501", "address to serve HTTP on")
 	flag.Parse()
@@ -64,6 +87,12 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "seats"})
+	if err != nil {
+		log.Fatal(err)
+	}
+
 	http.Handle("POST /reserve", reserve(db))
-	log.Fatal(http.ListenAndServe(*listen, concordat.Middleware(http.DefaultServeMux)))
+	http.Handle("POST /confirm", confirm(db))
+	log.Fatal(http.ListenAndServe(*listen, service.Middleware(http.DefaultServeMux)))
 }

@@ -4,5 +4,6 @@ CREATE TABLE seats (
   passenger text,          -- NULL: the seat is free
   booking   text UNIQUE,
   price     bigint NOT NULL DEFAULT 120,
+  paid      boolean NOT NULL DEFAULT false,
   PRIMARY KEY (flight, name)
 );

@@ -27,11 +27,12 @@ async function book({ booking, flight, passenger }) {
   const seat = await post(`${SEATS_URL}/reserve`, { booking, flight, passenger });
   await pool.query("INSERT INTO trip VALUES ($1, $2, $3)", [booking, passenger, seat.Name]);
   await post(`${TICKETS_URL}/tickets`, { booking, passenger, price: seat.Price });
+  await post(`${SEATS_URL}/confirm`, { booking });
 }
 
 app.post("/trips", express.json(), async (req, res) => {
   try {
-    await concordat.transaction(() => book(req.body), { id: req.body.booking });
+    await concordat.transaction(() => book(req.body), { id: req.body.booking, hold: true });
     res.sendStatus(201);
   } catch (error) {
     if (error.kind === "already-committed") return res.sendStatus(201);
