@@ -362,3 +362,20 @@ func TestLostContextOnTheGoroutineOfARun(t *testing.T) {
 	must(t, err)
 	equal(t, "work", w.matching("called|UPDATE"), "called | UPDATE")
 }
+
+func TestCallbackWatchesABranchThatHasWritten(t *testing.T) {
+	w := newWorld(t)
+	replica, replicaDB := openDatabase(t, &journal{}, "replica")
+	replica.decide("absent")
+	w.database.decide("committed")
+
+	_, _, err := fetch(background, serve(t, Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		ctx := req.Context()
+		_, err := replicaDB.ExecContext(ctx, "SELECT 1")
+		is(t, errors.Join(err, w.write(ctx), AfterCommit(ctx, func() { w.add("called") })), nil)
+	}))), newHeader())
+	must(t, errors.Join(err, WaitForCallbacks(background)))
+
+	equal(t, "the replica's branch", replica.matching(`name_branch\(.*`), "name_branch(false)")
+	equal(t, "callback", w.matching("called"), "called")
+}

@@ -262,7 +262,7 @@ func (r *Request) prepare() error {
 
 	// A service learns the outcome for its callbacks from one of its branches, which must therefore leave a marker.
 	if r.inService() && len(r.Callbacks()) > 0 {
-		r.branches[0].watched = true
+		r.branchToWatch().watched = true
 	}
 	if err := r.each(max(r.Remaining(), stepTimeout), (*Branch).prepare); err != nil {
 		return err

@@ -97,7 +97,7 @@ func (r *Request) prepareAndWatch() error {
 		return err
 	}
 	if callbacks := r.Callbacks(); len(callbacks) > 0 {
-		r.branches[0].watch(callbacks)
+		r.branchToWatch().watch(callbacks)
 	}
 	return nil
 }

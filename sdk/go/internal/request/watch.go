@@ -24,6 +24,16 @@ func WaitForCallbacks(ctx context.Context) error {
 	return nil
 }
 
+// branchToWatch prefers a branch that has written, because any other may be on a read replica, which cannot prepare.
+func (r *Request) branchToWatch() *Branch {
+	for _, b := range r.branches {
+		if b.mayHaveWritten {
+			return b
+		}
+	}
+	return r.branches[0]
+}
+
 // watch runs the callbacks of a service in the background, once its prepared branch has committed.
 func (b *Branch) watch(callbacks []func()) {
 	finished := make(chan struct{})
