@@ -104,8 +104,8 @@ END
 $$;
 
 -- Identifies the data as SERVER.DATABASE.SCHEMA/TIMELINE. A failover changes the timeline, and a copy or a restored dump
--- one of the others, even on the same server. No cached plan survives any of those,
--- so the function is declared IMMUTABLE: a session then reads the control file once, and not in every branch.
+-- one of the others, even on the same server. No cached plan survives any of those, so the function is declared
+-- IMMUTABLE: a session then reads the control file once, and not in every branch.
 CREATE OR REPLACE FUNCTION concordat.instance()
 RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
 	SELECT concat_ws('.', (pg_control_system()).system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), 'concordat'::regnamespace::oid)
@@ -387,8 +387,9 @@ $$;
 
 -- Lists what the application's functions do that the text of a calling statement does not show, as the words
 -- session-lock:FUNCTION, must-prepare:FUNCTION, unknown-scope:FUNCTION, local-setting:NAME and session-setting:NAME.
--- It reads their source, because PostgreSQL can list
--- neither a session's custom settings nor its pending notifications. Libraries cache the result for some seconds.
+-- It reads their source, because PostgreSQL can list neither a session's custom settings nor its pending notifications.
+-- Libraries cache the result for some seconds.
+-- Most patterns follow a strpos, which is much faster and rules out most functions.
 CREATE OR REPLACE FUNCTION concordat.function_traits()
 RETURNS text STABLE SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = '5s' SET standard_conforming_strings = on
 LANGUAGE sql AS $$
@@ -415,6 +416,7 @@ LANGUAGE sql AS $$
 		UNION
 		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
 		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
+		WHERE strpos(source, 'local') > 0
 	),
 
 	-- The same for the session. Of the targets of SET, only these cannot be the column of an UPDATE, or are harmless then.
@@ -426,10 +428,11 @@ LANGUAGE sql AS $$
 	),
 
 	traits (trait, name) AS (
-		SELECT 'session-lock', name FROM functions WHERE source ~ '\mpg_(try_)?advisory_lock(_shared)?\s*\('
+		SELECT 'session-lock', name FROM functions WHERE strpos(source, 'advisory_lock') > 0 AND source ~ '\mpg_(try_)?advisory_lock(_shared)?\s*\('
 		UNION
 		-- A branch that has only notified or taken an advisory lock would otherwise count as a read, and end early.
-		SELECT 'must-prepare', name FROM functions WHERE source ~ '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)'
+		SELECT 'must-prepare', name FROM functions WHERE CASE WHEN strpos(source, 'notify') > 0 OR strpos(source, 'listen') > 0
+			THEN source ~ '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)' END
 		UNION
 		SELECT 'must-prepare', unnest(ARRAY['pg_advisory_xact_lock', 'pg_advisory_xact_lock_shared', 'pg_try_advisory_xact_lock', 'pg_try_advisory_xact_lock_shared'])
 		UNION
