@@ -31,7 +31,7 @@ var javaHoldCases = []Case{
 	}},
 	{Name: "Spring/holds: a router chooses again for each call", Run: func(c *C) {
 		x, y := c.Rows()
-		first, second := c.Call(asTenant("b", Add("routed", y.ID, 1))), c.Call(Add("routed", x.ID, 10))
+		first, second := c.Call(asTenant("b", y.Exec(1).With("db", "routed"))), c.Call(x.Exec(10).With("db", "routed"))
 		c.Script(Op("annotated_hold", first, second, first, c.Call(x.Read(), y.Read()))).OK("110", "102")
 		x.Is(110)
 		y.Is(102)

@@ -44,7 +44,7 @@ final class Branch {
     /** The application has set a lock timeout itself, and so expects its errors. */
     private boolean ownLockTimeout;
 
-    private boolean lookedLikeWrite;
+    private volatile boolean lookedLikeWrite;
     /** The first failure of the run that happened in this database, or null. */
     private Failure ownFailure;
     /** The statements that the application has not closed. */
@@ -71,6 +71,10 @@ final class Branch {
 
     boolean hasBegun() {
         return begun;
+    }
+
+    boolean looksLikeWriter() {
+        return lookedLikeWrite;
     }
 
     boolean beganInThisRequest() {
@@ -414,6 +418,7 @@ final class Branch {
             successor.initialAutoCommit = initialAutoCommit;
             successor.isolation = isolation;
             successor.connectionIsolation = connectionIsolation;
+            successor.lookedLikeWrite = lookedLikeWrite;
             successor.begun = true;
             successor.continued = true;
             successor.turns.continueAfter(turns);

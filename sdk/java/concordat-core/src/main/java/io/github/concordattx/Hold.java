@@ -44,8 +44,9 @@ final class Hold {
         return Math.max(1, deadline - Timers.now());
     }
 
-    synchronized boolean hasIssued(Terms terms, Ticket ticket) {
-        return run.equals(terms.name()) && issued.contains(ticket);
+    /** After its timeout a hold is lost, even if the timer has not dropped it yet. */
+    synchronized boolean answersTo(Terms terms, Ticket ticket) {
+        return Timers.now() < deadline && run.equals(terms.name()) && issued.contains(ticket);
     }
 
     /** Returns the number of steps, which is also the index of the one that is running. */

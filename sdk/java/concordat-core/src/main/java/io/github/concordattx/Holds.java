@@ -59,7 +59,7 @@ final class Holds {
     }
 
     Optional<Hold> find(Terms terms, Ticket ticket) {
-        return open.stream().filter(hold -> hold.hasIssued(terms, ticket)).findAny();
+        return open.stream().filter(hold -> hold.answersTo(terms, ticket)).findAny();
     }
 
     /**

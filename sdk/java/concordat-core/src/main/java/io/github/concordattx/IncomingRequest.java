@@ -172,8 +172,8 @@ public final class IncomingRequest {
     }
 
     /**
-     * Returns the branch from which the service learns the outcome, or null if no callback needs that. One that is
-     * prepared anyway costs nothing more.
+     * Returns the branch from which the service learns the outcome, or null if no callback needs that. A writer is
+     * prepared anyway, while a reader may be on a read replica, which cannot prepare.
      */
     private Branch branchToWatch() {
         if (!request.effects.awaitOutcome()) {
@@ -181,7 +181,7 @@ public final class IncomingRequest {
         }
         return request.branches().stream()
                 .filter(Branch::isUsable)
-                .max(Comparator.comparing(Branch::hasBegun))
+                .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
                 .orElseThrow(
                         () -> request.refuse(
                                 "a service learns the outcome from its database, and this request used none. Move the"

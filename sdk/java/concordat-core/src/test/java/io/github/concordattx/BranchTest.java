@@ -112,6 +112,20 @@ class BranchTest {
     }
 
     @Test
+    void aCallbackWatchesTheWriterAndNotAnEarlierReader() throws Exception {
+        FakePostgres replica = new FakePostgres();
+        serve(() -> {
+            execute(new ConcordatDataSource(replica.pool).withPlainPool(true).getConnection(), "SELECT 1");
+            execute(source.getConnection(), "UPDATE 1");
+            Concordat.afterCommit(() -> {});
+        });
+
+        OutcomeWatcher.awaitAll();
+        assertThat(database.trips).contains("branch_outcome");
+        assertThat(replica.trips).doesNotContain("branch_outcome");
+    }
+
+    @Test
     void aCallbackNeedsABranchThatGotAConnection() throws Exception {
         DataSource down = new ConcordatDataSource(FakePostgres.fake(DataSource.class, (method, args) -> {
                     throw new IllegalStateException("the database is down");

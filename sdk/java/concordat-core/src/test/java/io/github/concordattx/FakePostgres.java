@@ -48,7 +48,12 @@ final class FakePostgres {
                 yield sql.contains("SELECT concordat.");
             }
             case "getResultSet" ->
-                result(trips.get(trips.size() - 1).equals("protected_reads") ? "" : "shop=id:Run45678:q");
+                result(
+                        switch (trips.get(trips.size() - 1)) {
+                            case "protected_reads" -> "";
+                            case "branch_outcome" -> "committed";
+                            default -> "shop=id:Run45678:q";
+                        });
             case "getUpdateCount" -> -1;
             default -> false;
         });
