@@ -240,6 +240,20 @@ var turnCases = []Case{
 		c.Holding(Try(Call(route, x.Read(), Fail(404))), c.Then(func() { c.A.Do(c, x.Update(1)) }), Call(route, x.Read())).OK("100").Ran(1)
 		x.Is(101)
 	}},
+	{Name: "H2/a failed request is not read-only if its call wrote before a redirect to a 404", Run: func(c *C) {
+		service := c.Listen(func(request *Message) *Message {
+			switch {
+			case request.HasParameter("end"):
+				return Reply(200, "none")
+			case request.Path == "/items/7":
+				return Reply(404, "none;hold=stock@"+foreignHolder+".Later67890123456;read-only")
+			}
+			created := Reply(303, "none;hold="+foreignTicket("stock"))
+			created.Header.Set("Location", "/items/7")
+			return created
+		})
+		c.NewHoldingRun().Call(Try(Call(service+"/items")), Fail(404)).Fails("other").holdsNothing()
+	}},
 	{Name: "H2/the ticket of a write does not count with an error status", Run: func(c *C) {
 		x := c.Row("a")
 		gateway := c.Listen(func(request *Message) *Message {
