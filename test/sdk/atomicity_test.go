@@ -484,6 +484,9 @@ func (w *workload) transact() {
 	}
 	p.traits["by a caller in "+caller.language] = true
 	transaction := Transaction(steps...).With("timeout", longestTimeout-upTo(2*time.Second)).With("hold", p.hold)
+	if p.diamond { // it makes the most requests, and on a busy machine few would commit in less time
+		transaction = transaction.With("timeout", longestTimeout)
+	}
 	if oneIn(3) {
 		p.id, p.traits["with a chosen id"] = IDPrefix+p.name, true
 		transaction = transaction.With("id", p.id)

@@ -33,7 +33,7 @@ func newPlan(members []*member) *plan {
 
 	hold := oneIn(2)
 	return &plan{
-		name: Unique("t"), members: members, hold: hold, independent: !hold && oneIn(6), diamond: hold && len(members) >= 3 && oneIn(3),
+		name: Unique("t"), members: members, hold: hold, independent: !hold && oneIn(6), diamond: hold && len(members) >= 3 && oneIn(2),
 		users: map[*Database]*member{}, senders: map[*member][]*member{}, traits: map[string]bool{},
 	}
 }
