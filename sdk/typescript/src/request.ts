@@ -365,12 +365,21 @@ export class Request {
       throw this.fail("rollback-only", `the request has more than ${MAX_RECEIPTS} branches; merge its calls`);
     }
 
-    // A service learns the outcome for its callbacks from one branch, which must be prepared even if it only read.
-    const watched = this.role === "service" && this.callbacks.length > 0;
-    await this.#each((branch, i) => branch.prepare(watched && i === 0), this.remaining);
+    await this.#each((branch) => branch.prepare(branch === this.#watched), this.remaining);
     if (this.failure) throw this.failure;
 
     this.checkProtectedReads();
+  }
+
+  /**
+   * The branch from which a service learns the outcome for its callbacks. It is prepared even if it only read, which a
+   * read replica would refuse. So a writer is preferred.
+   */
+  get #watched(): Branch | undefined {
+    if (this.role !== "service" || this.callbacks.length === 0) return undefined;
+
+    const branches = [...this.branches.values()];
+    return branches.find((branch) => branch.sawWriteStatement) ?? branches[0];
   }
 
   async #prepareRemoteHolds(): Promise<void> {
@@ -478,9 +487,9 @@ export class Request {
   }
 
   /** Runs a step that no cancellation interrupts in all branches at once. It closes a connection that hangs. */
-  #each(step: (branch: Branch, i: number) => Promise<void>, timeout = 0): Promise<void> {
+  #each(step: (branch: Branch) => Promise<void>, timeout = 0): Promise<void> {
     return this.inTurn(async () => {
-      const steps = [...this.branches.values()].map((branch, i) => branch.limit(timeout, () => step(branch, i)));
+      const steps = [...this.branches.values()].map((branch) => branch.limit(timeout, () => step(branch)));
       for (const result of await Promise.allSettled(steps)) if (result.status === "rejected") throw result.reason;
     });
   }
@@ -502,8 +511,8 @@ export class Request {
 
   /** Runs the callbacks of a service in the background, if and when its watched branch commits. */
   watchForCommit(): void {
-    const [watched] = this.branches.values();
-    if (!watched || this.callbacks.length === 0) return;
+    const watched = this.#watched;
+    if (!watched) return;
 
     const pending: Promise<void> = outside(async () => {
       if (await watched.commits()) await this.runCallbacks();

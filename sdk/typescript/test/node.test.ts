@@ -90,6 +90,21 @@ test("an unhandled rejection in a run that has not failed still ends the process
   await assert.rejects(promisify(execFile)(process.execPath, ["-e", program]), { code: 1, stderr: /Error: a bug/ });
 });
 
+test("a callback watches the branch that has written, not an earlier one on a read replica", async (t) => {
+  const [replica, primary] = [database(), database()];
+  const call = await serve(t, async (_req, res) => {
+    await replica.pool.query("SELECT 1");
+    await primary.pool.query("UPDATE t");
+    await concordat.afterCommit(() => {});
+    res.end();
+  });
+
+  await call();
+  await concordat.waitForCallbacks();
+  assert.match(replica.log.join(), /name_branch\(false\)/);
+  assert.match(primary.log.join(), /name_branch\(true\).*branch_outcome/);
+});
+
 test("a local rollback drops its own callbacks, but never silently those of another task", async (t) => {
   const { pool } = database();
   const register = () => concordat.afterCommit(() => assert.fail());

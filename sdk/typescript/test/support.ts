@@ -40,6 +40,7 @@ export function database(onStatement = () => {}) {
       onStatement();
       const run = /.*begin_branch\('(.*?)'/.exec(log.join())?.[1];
       const result = { rows: text.includes("name_branch") ? [[`shop=${run}:q`]] : [] };
+      if (text.includes("branch_outcome")) result.rows.push(["committed"]);
       return new Promise((resolve) => this.answer(() => (callback ? callback(null, result) : resolve(result))));
     }
   }

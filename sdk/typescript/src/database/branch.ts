@@ -87,6 +87,8 @@ export class Branch {
   qualifier = "";
   /** An INSERT, UPDATE or DELETE has succeeded. */
   modifiedRows = false;
+  /** A statement of any of its requests has looked like a write. */
+  sawWriteStatement = false;
   /** Why the branch cannot go on. */
   lost?: Error;
   /** It stays open between calls. */
@@ -107,7 +109,6 @@ export class Branch {
   #ownLockTimeout = false;
   /** A statement has changed the session in a way that the end of its call cannot undo. */
   #irreversibleChange = false;
-  #sawWriteStatement = false;
   /** An earlier call has used it, whose work cannot be repeated without a retry of the run. */
   #continued = false;
   #causedFailure = false;
@@ -402,7 +403,7 @@ export class Branch {
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.#irreversibleChange ||= this.source.dialect === "postgres" ? hasUnknownSetting : traits.has("session");
-    this.#sawWriteStatement ||= traits.has("write");
+    this.sawWriteStatement ||= traits.has("write");
     this.seemsWritten ||= traits.has("write");
     this.#dirtySession ||= traits.has("session");
     this.#ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
@@ -498,7 +499,7 @@ export class Branch {
       this.#deferred = [];
       await this.protocol.rollBack().then(() => this.#cleanUp(), this.#sever);
 
-      if (!this.#sawWriteStatement && !this.lost) await this.#noteProtectedReads();
+      if (!this.sawWriteStatement && !this.lost) await this.#noteProtectedReads();
       if (this.#causedFailure) await this.#noteFailedParticipant();
     }
     this.#release();
