@@ -41,6 +41,7 @@ func (s *testbed) startCluster(ctx context.Context, cfg local.Config) *cluster {
 	defer cancel()
 	certs.CopyCA(local.CredentialsIn(s.dir))
 	cfg.Binary, cfg.Dir, cfg.Nodes, cfg.Insecure = s.Binary, s.dir, nodes, s.insecure
+	cfg.AgentsInNodes = s.agentsInNodes
 	c := &cluster{Cluster: must(local.Start(ctx, cfg)), bed: s}
 	s.atEnd(c.Close)
 	for _, p := range c.Participants {

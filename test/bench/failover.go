@@ -78,19 +78,24 @@ func (b *bench) kill(ctx context.Context, v victim, callers int, rate float64, a
 // after the kill.
 func (b *bench) killUnderLoad(ctx context.Context, v victim) {
 	b.kill(ctx, v, connections*callersPerConnection, killRate, func(l *load, killed time.Time) {
-		at, took := killed.Sub(l.began), time.Duration(0)
-		until(ctx, v.name+" answers after the kill", func(context.Context) (bool, error) {
-			l.mu.Lock()
-			defer l.mu.Unlock()
-			for _, a := range l.answers {
-				if a.due >= at && (took == 0 || a.ended-at < took) {
-					took = a.ended - at
-				}
-			}
-			return took > 0, nil
-		})
-		b.addTime(v.name, afterKill, untilAnswer, took)
+		b.addTime(v.name, afterKill, untilAnswer, l.pauseAfter(ctx, killed))
 	})
+}
+
+// pauseAfter returns the time from a fault to the first response to a request that was due after it.
+func (l *load) pauseAfter(ctx context.Context, fault time.Time) (took time.Duration) {
+	at := fault.Sub(l.began)
+	until(ctx, "the system answers after the fault", func(context.Context) (bool, error) {
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		for _, a := range l.answers {
+			if a.due >= at && (took == 0 || a.ended-at < took) {
+				took = a.ended - at
+			}
+		}
+		return took > 0, nil
+	})
+	return took
 }
 
 // killInFlight measures the time from the kill until every waiting caller is answered and

@@ -43,6 +43,8 @@ var experiments = []experiment{
 	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
 	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
 	{"holds", holds, false},
+	{agentsName + "postgres", func(ctx context.Context, b *bench) { agents(ctx, b, b.postgres) }, false},
+	{agentsName + "mariadb", func(ctx context.Context, b *bench) { agents(ctx, b, func() *server { return b.mariaDB(ctx) }) }, false},
 	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
 	{"retention", retention, false}, // only by name
 }

@@ -47,6 +47,10 @@ func (r *results) quotients() []quotient {
 			quotient{"interactive on " + db + " / by hand, 64 clients", r.rates(db+ownDatabases, db+inSteps, 64)},
 			quotient{"submitted on " + db + " / by hand, 64 clients", r.rates(db+"-submitted", db+"-by-hand", 64)})
 
+		for _, system := range []string{db + ownDatabases, db + "-submitted"} {
+			list = append(list, quotient{system + agentsInNodes + " / separate agents, 64 clients", r.rates(system+agentsInNodes, system+separateAgents, 64)})
+		}
+
 		for _, load := range []string{"hot", "shared"} {
 			toByHand := func(name string) []float64 {
 				return ratio(r.values(db+ownDatabases, load, name), r.values(db+byHandInOrder, load, name))
@@ -82,7 +86,7 @@ func (r *results) loops() string {
 
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU), r.table(untilAnswer), r.table(untilSettled), r.table(untilDrained),
+	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU), r.table(untilAnswer), r.table(untilCommit), r.table(untilSettled), r.table(untilDrained),
 		r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }

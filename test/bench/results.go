@@ -27,6 +27,7 @@ const (
 	idleCPU        = "% of a core, three nodes"
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
+	untilCommit    = "ms until a commit"
 	untilAnswer    = "ms until an answer"
 	untilSettled   = "ms until all is settled"
 	untilDrained   = "ms until the backlog is finished"
@@ -44,6 +45,7 @@ const (
 	failedTransactions = "failed"
 
 	apart                = "1 ms apart"
+	afterPartition       = "leader cut off"
 	afterKill            = "leader killed"
 	callersWait          = "256 callers wait at the kill"
 	afterApplicationKill = "application killed"

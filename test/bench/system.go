@@ -80,8 +80,9 @@ func try(f func()) (err error) {
 // testbed is a directory for the processes of one cluster.
 type testbed struct {
 	*bench
-	dir      string
-	insecure bool // Concordat runs without TLS and access control
+	dir           string
+	insecure      bool // Concordat runs without TLS and access control
+	agentsInNodes bool
 }
 
 func (b *bench) newTestbed(name string) *testbed {

@@ -84,7 +84,7 @@ func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r r
 			continue
 		}
 		w := &worker{settings: o.settings, cmd: exec.CommandContext(ctx, t.bench, workerRole)}
-		if e.name == deployedName {
+		if e.name == deployedName || strings.HasPrefix(e.name, agentsName) {
 			w.cmd = exec.CommandContext(ctx, "unshare", "--net", t.bench, workerRole)
 		}
 		w.Experiment, w.Tree, w.Binary, w.Dir, w.Brief = e.name, t.name, t.concordat, filepath.Join(o.Dir, e.name+"-"+t.name), o.Brief || t.name != here

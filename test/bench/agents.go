@@ -1,0 +1,125 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os/exec"
+	"syscall"
+	"time"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/test/support/skip"
+)
+
+const (
+	// agentsName begins the names of the experiments of agents. Their workers have a network namespace of their own.
+	agentsName = "agents-"
+	// These end the names of their systems.
+	separateAgents, agentsInNodes = ", separate agents", ", agents in the nodes"
+
+	// transferRate is the number of transfers a second while a leader is lost. It is far below what the databases can do.
+	transferRate = 100
+	// firstGroup is the group id of the first node's process. Each node has its own, by which iptables knows its packets.
+	firstGroup = 61000
+)
+
+// agents compares agents inside the nodes with one separate agent for each database: first the throughput, then the
+// pause after the leader is killed, and after it is cut off.
+func agents(ctx context.Context, b *bench, start func() *server) {
+	check(errors.Join(skip.NeedsProgram("ip", "iproute2"), skip.NeedsProgram("iptables", "iptables")))
+	must(output(ctx, "/", "sh", "-ec", `
+		test "$(ip -o link show up)" = "" # the namespace is new
+		ip link set lo up`))
+
+	var rows []row
+	var losses []func()
+	for i, shape := range []string{separateAgents, agentsInNodes} {
+		db, bed := start(), b.newTestbed(fmt.Sprint("agents-", i))
+		bed.agentsInNodes = shape == agentsInNodes
+		c, dsns := bed.startLedgers(ctx, db)
+		c.assignGroups(ctx)
+
+		clients := bed.connect(c.Addresses())
+		pools, interactive, _ := c.interactive(db, dsns)
+		submitted := c.system(db.name+"-submitted", func() []*client.Client { return clients }, nil, db.transfer)
+		for _, s := range []*system{interactive, submitted} {
+			s.name += shape
+			s.others = func() []int { return append(db.processes(), pids(c.others...)()...) }
+			rows = append(rows, row{s, 64, false})
+			losses = append(losses, func() {
+				c.loseLeader(ctx, s, afterKill, c.killLeader)
+				c.loseLeader(ctx, s, afterPartition, c.cutOffLeader)
+				transferred(ctx, pools)
+			})
+		}
+	}
+
+	b.measureRows(ctx, rows...)
+	for range b.Rounds {
+		for _, measure := range losses {
+			measure()
+		}
+	}
+}
+
+// assignGroups restarts each node in a group of its own.
+func (c *cluster) assignGroups(ctx context.Context) {
+	for i, n := range c.Nodes {
+		n.Configure = func(cmd *exec.Cmd) { cmd.SysProcAttr.Credential = &syscall.Credential{Gid: uint32(firstGroup + i)} }
+		check(errors.Join(n.Kill(), n.Start()))
+	}
+	c.awaitHealthy(ctx)
+}
+
+// awaitHealthy waits until all nodes have caught up, and the leader can use every agent.
+func (c *cluster) awaitHealthy(ctx context.Context) {
+	c.findLeader(ctx)
+	c.awaitCaughtUp(ctx)
+	until(ctx, "all agents answer", func(ctx context.Context) (bool, error) {
+		list, err := c.atLeader()[0].ListParticipants(ctx)
+		for _, p := range list {
+			for _, e := range p.GetEndpointStates() {
+				if e.GetProblem() != "" {
+					return false, errors.New(e.GetProblem())
+				}
+			}
+		}
+		return true, err
+	})
+}
+
+// loseLeader measures the time from a fault to the first commit of a transfer that was due after it.
+func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, fault func(context.Context, *local.Node) (began time.Time, repair func())) {
+	c.findLeader(ctx)
+	l := startLoad(ctx, s, sessions, transferRate)
+	defer l.stop()
+	sleep(ctx, 2*c.bed.Warmup)
+
+	began, repair := fault(ctx, c.Nodes[c.leader])
+	c.bed.addTime(s.name, condition, untilCommit, l.pauseAfter(ctx, began))
+
+	repair()
+	l.stop()
+	c.awaitHealthy(ctx)
+	s.drain(ctx)
+}
+
+func (c *cluster) killLeader(_ context.Context, leader *local.Node) (time.Time, func()) {
+	began := time.Now()
+	check(leader.Kill())
+	return began, func() { check(leader.Start()) }
+}
+
+// cutOffLeader drops the packets that the leader sends, also to the databases, and those for its ports.
+func (c *cluster) cutOffLeader(ctx context.Context, leader *local.Node) (time.Time, func()) {
+	rules := fmt.Sprintf("*filter\n-A OUTPUT -m owner --gid-owner %d -j DROP\n", firstGroup+c.leader)
+	for _, address := range []string{leader.RPC, leader.Raft, leader.HTTP} {
+		_, port, _ := net.SplitHostPort(address)
+		rules += "-A INPUT -p tcp --dport " + port + " -j DROP\n"
+	}
+	must(output(ctx, "/", "sh", "-c", `echo "$0" | iptables-restore`, rules+"COMMIT"))
+	return time.Now(), func() { must(output(ctx, "/", "iptables", "--flush")) }
+}
