@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -13,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/server"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -58,7 +60,8 @@ type openStore struct {
 	server      *Server
 	incarnation string
 	methods     methods
-	users       sync.WaitGroup // the calls in flight and the background tasks
+	settledAt   atomic.Pointer[time.Time] // when a Commit or Rollback last succeeded
+	users       sync.WaitGroup            // the calls in flight and the background tasks
 }
 
 // run serves the database until ctx ends. No error is final: an administrator may still start the database, set it
@@ -78,6 +81,9 @@ func (a *hosted) openAndServe(ctx context.Context) error {
 		return err
 	}
 	defer store.Close()
+	if db, ok := store.(sqldb.SessionKeeper); ok {
+		db.ExpectTakeovers()
+	}
 
 	// Read this before the Server does. If it changes in between, the first ping notices that.
 	identity, err := store.Identity(opening)
@@ -250,10 +256,20 @@ func (a *hosted) call(ctx context.Context, method string, req any) (any, error) 
 	if o.ctx.Err() != nil { // a Prepare that was cancelled must not abort its transaction: another node repeats it
 		return nil, rpc.Errorf(rpc.ReasonConnectionLost, "the agent of %s stopped during the call", a.name)
 	}
-	if d, ok := resp.(*pb.DescribeResponse); ok && err == nil {
-		d.DatabaseUnreachable = unreachable
+	if err != nil {
+		return nil, err
 	}
-	return resp, err
+
+	switch r := resp.(type) {
+	case *pb.SettleResponse:
+		o.settledAt.Store(new(time.Now()))
+	case *pb.DescribeResponse:
+		// Under load a ping waits for a connection. A switch to another agent would only add to that load.
+		settledAt := o.settledAt.Load()
+		onlyBusy := settledAt != nil && time.Since(*settledAt) < pingTimeout
+		r.DatabaseUnreachable = unreachable && !onlyBusy
+	}
+	return resp, nil
 }
 
 // methods has the handlers of an agent's services, by full method name. They take a request that is already decoded.

@@ -25,6 +25,12 @@ const (
 	keptPerBranch      = 2  // most sessions of prepared branches, as a multiple of MaxBranches; see sessions
 	openTimeout        = 30 * time.Second
 	dialTimeout        = 5 * time.Second // if the DSN has none
+
+	// controlWaitTimeout is the wait_timeout of control connections, in seconds. If this process is cut off in a
+	// transaction, the server would otherwise keep its locks for eight hours, and no other agent could store a new term.
+	// The pool closes an idle connection before the server does.
+	controlWaitTimeout = "5"
+	controlIdleTime    = 2 * time.Second
 )
 
 // Work executes one branch on conn and returns its result. A returned error or any failed statement, even an
@@ -59,10 +65,11 @@ type Options struct {
 
 // manager is a resource.Manager over a MariaDB or MySQL database. It is safe for concurrent use.
 type manager struct {
-	options   Options
-	allowsSQL bool // branches execute their callers' statements
-	server    server
-	owner     atomic.Pointer[sqlbranch.Owner]
+	options     Options
+	detachesAll bool // see ExpectTakeovers
+	allowsSQL   bool // branches execute their callers' statements
+	server      server
+	owner       atomic.Pointer[sqlbranch.Owner]
 
 	incarnation string // as Open read it
 
@@ -157,7 +164,9 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 		db.SetMaxIdleConns(size)
 		return db
 	}
+	control.Params["wait_timeout"] = controlWaitTimeout
 	m.control = pool(control, controlConnections, false)
+	m.control.SetConnMaxIdleTime(controlIdleTime)
 	m.branches = pool(branches, m.branchConnections(), true)
 	if err != nil {
 		return myschema.ErrDSN

@@ -69,9 +69,14 @@ func rawConn(c *sql.Conn) (raw *conn) {
 	return raw
 }
 
+// ExpectTakeovers implements sqldb.SessionKeeper. To settle a branch that has kept its session, another process must
+// kill that session, and MariaDB can then lose the branch until it restarts (I2). So every branch is detached.
+func (m *manager) ExpectTakeovers() { m.detachesAll = m.server.MariaDB }
+
 // prepare runs XA END and XA PREPARE. After an error with sent set, the branch may be or become prepared.
 func (s *session) prepare(ctx context.Context) (sent bool, err error) {
-	if s.detach = s.m.sessions.count() >= s.m.options.MaxBranches; s.detach && s.m.server.MariaDB {
+	s.detach = s.m.detachesAll || s.m.sessions.count() >= s.m.options.MaxBranches
+	if s.detach && s.m.server.MariaDB {
 		if err := execOn(ctx, s.conn, "SET SESSION pseudo_slave_mode = 1"); err != nil {
 			return false, err
 		}

@@ -23,7 +23,7 @@ const (
 
 const sqlServerSettings = `SELECT current_setting('server_version'), current_setting('max_prepared_transactions')::int, current_setting('max_connections')::int,
 	(SELECT reset_val FROM pg_catalog.pg_settings WHERE name = 'synchronous_commit'), current_setting('fsync') = 'on', current_setting('full_page_writes') = 'on', pg_is_in_recovery(),
-	extract(epoch FROM current_setting('idle_in_transaction_session_timeout')::interval)::float8,
+	(SELECT reset_val::float8 / 1000 FROM pg_catalog.pg_settings WHERE name = 'idle_in_transaction_session_timeout'),
 	(SELECT rolsuper FROM pg_catalog.pg_roles WHERE rolname = current_user),
 	session_user = current_user OR pg_has_role('pg_signal_backend', 'USAGE')`
 

@@ -25,10 +25,11 @@ const (
 	set_config('lock_timeout', '2s', false)`
 	// journalSettings is for sessions that run no branch. The journal tables change size faster than they are analyzed,
 	// so index scans are forced. A query that needs another scan then seems so expensive that JIT would compile it.
-	// Keepalives release the session's locks if this machine disappears.
+	// Keepalives release the session's locks if this machine disappears. A transaction may hold the participant's row,
+	// which every other agent needs after an election, so the server ends an idle one sooner.
 	journalSettings = textSettings + `,
 	set_config('default_transaction_read_only', 'off', false), set_config('default_transaction_isolation', 'read committed', false),
-	set_config('jit', 'off', false),
+	set_config('jit', 'off', false), set_config('idle_in_transaction_session_timeout', '5s', false), set_config('tcp_user_timeout', '25s', false),
 	set_config('enable_seqscan', 'off', false), set_config('enable_bitmapscan', 'off', false), set_config('plan_cache_mode', 'force_generic_plan', false),
 	set_config('tcp_keepalives_idle', '10', false), set_config('tcp_keepalives_interval', '5', false), set_config('tcp_keepalives_count', '3', false)`
 )

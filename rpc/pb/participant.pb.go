@@ -1629,7 +1629,9 @@ type DescribeRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The gRPC addresses of the members, by node id, if a leader calls. A participant may ignore them.
-	Nodes         map[string]string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	Nodes map[string]string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The leader uses another endpoint of this participant, and repeats this twice a second. A participant may ignore it.
+	Standby       bool `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1676,6 +1678,13 @@ func (x *DescribeRequest) GetNodes() map[string]string {
 		return x.Nodes
 	}
 	return nil
+}
+
+func (x *DescribeRequest) GetStandby() bool {
+	if x != nil {
+		return x.Standby
+	}
+	return false
 }
 
 type DescribeResponse struct {
@@ -2085,10 +2094,11 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12:\n" +
 	"\tdecisions\x18\x02 \x03(\v2\x1c.concordat.v1.BranchDecisionR\tdecisions\")\n" +
 	"\x13SettleBatchResponse\x12\x12\n" +
-	"\x04done\x18\x01 \x03(\bR\x04done\"\xb6\x01\n" +
+	"\x04done\x18\x01 \x03(\bR\x04done\"\xd0\x01\n" +
 	"\x0fDescribeRequest\x12)\n" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12>\n" +
-	"\x05nodes\x18\x02 \x03(\v2(.concordat.v1.DescribeRequest.NodesEntryR\x05nodes\x1a8\n" +
+	"\x05nodes\x18\x02 \x03(\v2(.concordat.v1.DescribeRequest.NodesEntryR\x05nodes\x12\x18\n" +
+	"\astandby\x18\x03 \x01(\bR\astandby\x1a8\n" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +

@@ -3,6 +3,7 @@ package databases
 import (
 	"context"
 	"net"
+	"regexp"
 	"sync/atomic"
 	"testing"
 
@@ -11,10 +12,14 @@ import (
 
 // The states of a link.
 const (
-	linkUp        = iota
-	linkBlackHole // connections stay open, and no data passes
-	linkReset     // a connection is closed as soon as it carries data
+	linkUp            = iota
+	linkBlackHole     // connections stay open, and no data passes
+	linkReset         // a connection is closed as soon as it carries data
+	linkUpUntilCommit // becomes linkBlackHole at the next COMMIT, which the server does not receive
 )
+
+// commitStatement matches the end of that message in the protocols of PostgreSQL and MariaDB.
+var commitStatement = regexp.MustCompile(`commit\x00$|\x03COMMIT$`)
 
 // link is the network between one node and one database server: a TCP proxy that a test can break.
 type link struct {
@@ -53,6 +58,10 @@ func (l *link) forward(from, to net.Conn) {
 	defer to.Close()
 	for buffer := make([]byte, 32<<10); ; {
 		n, err := from.Read(buffer)
+		if commitStatement.Match(buffer[:n]) {
+			l.state.CompareAndSwap(linkUpUntilCommit, linkBlackHole)
+		}
+
 		// A black hole also swallows the end of a connection.
 		_ = local.Poll(context.Background(), func() bool { return l.state.Load() != linkBlackHole })
 		if err != nil || l.state.Load() == linkReset {

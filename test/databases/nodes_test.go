@@ -217,6 +217,25 @@ func TestNodesWithBrokenLinks(t *testing.T) {
 	}
 }
 
+// A node is cut off while it stores a new term, so its session keeps the lock on the participant's row. The server
+// must end that session: until then, no other agent can store the next term and serve its leader.
+func TestNodeCutOffWithALock(t *testing.T) {
+	h := startHosting(t)
+	changeTerm := func() {
+		_, err := h.Client.TransferLeadership(within(t), "")
+		must(t, err)
+	}
+
+	h.setLinks(linkUpUntilCommit, h.Nodes[0])
+	changeTerm()
+	for kind, l := range h.links[h.Nodes[0]] {
+		eventually.True(t, "the link to "+kind+" breaks", func() bool { return l.state.Load() == linkBlackHole })
+	}
+
+	changeTerm()
+	h.commitBothKinds()
+}
+
 // The other nodes settle what was prepared when the leader died, and the endpoints of a removed node go away.
 func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 	h := startHosting(t)
@@ -231,6 +250,28 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 	_, err := h.Client.RemoveMember(within(t), &pb.RemoveMemberRequest{Node: leader.ID})
 	must(t, err)
 	h.awaitEndpoints(pg, 2, 2)
+}
+
+// A submitted branch keeps no session in MariaDB. Another node would have to kill it, which can lose the branch.
+func TestNodesDetachTheirBranches(t *testing.T) {
+	h := startHosting(t)
+	dbs[maria].SetMaxIdleConns(0)
+	setPostgres := func(state int32) {
+		for _, links := range h.links {
+			links[pg].state.Store(state)
+		}
+	}
+
+	setPostgres(linkBlackHole) // keeps the transaction undecided
+	s := h.submit(h.Client, "detached", sqlBranch(pg, marking(pg, "detached")), sqlBranch(maria, marking(maria, "detached")))
+	eventually.True(t, "the branch is prepared and has no session", func() bool {
+		prepared, _ := xaRecover(within(t))
+		others, err := dbs[maria].number(within(t), "SELECT COUNT(*) - 1 FROM information_schema.processlist WHERE db = DATABASE()")
+		return err == nil && len(prepared) == 1 && (others == 0 || mariaDB.IsMySQL())
+	})
+
+	setPostgres(linkUp)
+	h.wantCommitted(s.wait(t))
 }
 
 // A database is added and removed while the cluster runs, and doctor reports each difference between the lists.
@@ -359,7 +400,7 @@ func TestNodesFollowARestoredDatabase(t *testing.T) {
 		defer resp.Body.Close()
 		page, err := io.ReadAll(resp.Body)
 		must(t, err)
-		return len(regexp.MustCompile(`concordat_database_up\S* 1`).FindAll(page, -1)) == 2
+		return len(regexp.MustCompile(`(?m)^concordat_database_up\S* 1$`).FindAll(page, -1)) == 2
 	})
 }
 

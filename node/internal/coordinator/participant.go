@@ -220,6 +220,7 @@ func (p *participantClient) probeAll(ctx context.Context) {
 func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 	address, start := e.address, time.Now()
 	p.mu.Lock()
+	standby := e.inNode() && p.inUse != "" && p.inUse != address
 	conn, shared := p.conn, p.conn != nil && address == p.inUse
 	if !shared {
 		conn, err = p.dial(address)
@@ -231,7 +232,7 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 	connecting := conn.GetState() != connectivity.Ready
 	ctx, cancel := context.WithTimeout(ctx, e.timeout)
 	defer cancel()
-	d, err := p.l.describe(ctx, conn)
+	d, err := p.l.describe(ctx, conn, standby)
 	if err == nil || e.problem != nil && conn.GetState() == connectivity.Ready {
 		p.adaptTimeout(address, time.Since(start))
 	}

@@ -56,8 +56,8 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 }
 
 // describe calls Describe. If the endpoint has the wrong certificate, the error says whose it is.
-func (l *Leadership) describe(ctx context.Context, conn *rpc.Conn) (*pb.DescribeResponse, error) {
-	req := &pb.DescribeRequest{Nodes: map[string]string{}}
+func (l *Leadership) describe(ctx context.Context, conn *rpc.Conn, standby bool) (*pb.DescribeResponse, error) {
+	req := &pb.DescribeRequest{Nodes: map[string]string{}, Standby: standby}
 	for _, id := range l.Replica.MemberNodes() {
 		if address := AddressOf(l.Replica, id); address != "" {
 			req.Nodes[id] = address
@@ -160,7 +160,7 @@ func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (d 
 	defer cancel()
 	conn, err := l.Dial(endpoint, auth.Participant.Named(name))
 	if err == nil {
-		d, err = l.describe(ctx, conn)
+		d, err = l.describe(ctx, conn, false)
 		closeConn(conn)
 	}
 	if err == nil || access.CallerOf(ctx).Role != auth.Participant {

@@ -35,10 +35,32 @@ func (s *Server) inquireLoop(ctx context.Context) {
 			next = time.Now().Add(rescanEvery)
 			s.rescan(ctx)
 		}
+		if s.standsBy() {
+			continue
+		}
 		s.inquire(ctx)
 		for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.isSettling) {
 			s.alerts.raiseIfPrepared(alertInDoubt, ref, logInDoubt, "elapsed", age)
 		}
+	}
+}
+
+// standbyLease is how long a leader's word that it uses another endpoint lasts. It exceeds the longest round of probes.
+const standbyLease = 5 * time.Second
+
+// standsBy reports whether this process leaves the submitted branches to the endpoint that the leader uses. Settling them
+// too would be safe, but it would add to the load exactly when that endpoint is late with
+// them. Without a leader the lease ends, and every process asks (P7).
+func (s *Server) standsBy() bool {
+	until := s.standbyUntil.Load()
+	return until != nil && time.Now().Before(*until)
+}
+
+func (s *Server) setStandby(standby bool) {
+	if standby {
+		s.standbyUntil.Store(new(time.Now().Add(standbyLease)))
+	} else if s.standbyUntil.Swap(nil) != nil {
+		s.doubt.stale.Store(true) // look for the branches that the previous endpoint has left
 	}
 }
 

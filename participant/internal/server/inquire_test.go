@@ -338,3 +338,22 @@ func TestListPreparedInPages(t *testing.T) {
 		}
 	})
 }
+
+// An agent does not compete with the endpoint that the leader uses, but asks as soon as the leader falls silent.
+func TestStandby(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.open()
+		f.answer(nth(1), answerCommit)
+		f.mustPrepare(nth(1))
+
+		for range 20 {
+			_, err := f.server.Describe(f.Context(), &pb.DescribeRequest{Nodes: map[string]string{"n1": "n1:7001"}, Standby: true})
+			f.must(err)
+			advance(500 * time.Millisecond)
+		}
+		f.wantKey(1, 0, true)
+
+		advance(6 * time.Second)
+		f.wantKey(1, 1, false)
+	})
+}

@@ -42,6 +42,7 @@ type Server struct {
 	metrics *metrics
 
 	offer        atomic.Pointer[map[string]string] // the node addresses in a leader's latest probe, until followOffers takes them
+	standbyUntil atomic.Pointer[time.Time]         // see standsBy
 	nextNode     atomic.Uint64                     // see askLeader
 	settledSince atomic.Int64                      // branches settled since the last round of forgetLoop
 	forgetNow    chan struct{}                     // capacity 1; starts a round early
@@ -165,6 +166,7 @@ func (s *Server) Close() {
 func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
 	if caller := access.CallerOf(ctx); len(req.GetNodes()) > 0 && (caller.Role == auth.Node || caller.Anonymous()) {
 		s.offer.Store(new(req.GetNodes()))
+		s.setStandby(req.GetStandby())
 	}
 	b := s.fence.binding.Load()
 	prepared, oldest := s.oldest()

@@ -81,6 +81,12 @@ type SessionEnder interface {
 	EndExpired(ctx context.Context) (sessions []uint64, err error)
 }
 
+// SessionKeeper is an optional interface for a Database whose prepared branches stay attached to their sessions.
+type SessionKeeper interface {
+	// ExpectTakeovers says that other processes will routinely settle this one's branches. Call it before the first Prepare.
+	ExpectTakeovers()
+}
+
 // ApplicationDecision is the decision of an application branch.
 type ApplicationDecision struct {
 	receipt.Branch
