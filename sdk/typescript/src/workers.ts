@@ -19,7 +19,7 @@ const PEER = ["remoteAddress", "remoteFamily", "remotePort", "localAddress", "lo
 
 const listening = new Set<string>();
 const relayed = new WeakSet<IncomingMessage>();
-let directory: string | undefined;
+let warned = false;
 
 const serverOf = (req: IncomingMessage) => (req.socket as { server?: Server }).server;
 
@@ -38,6 +38,9 @@ function privateDirectory(): string {
 }
 
 function warn(cause: unknown): void {
+  if (warned) return;
+  warned = true;
+
   const message = `workers cannot pass requests to each other, so calls to a hold need more tries; set TMPDIR to a short, writable path: ${cause}`;
   process.emitWarning(message, "ConcordatWarning");
 }
@@ -47,7 +50,8 @@ function socketPath(req: IncomingMessage, holder: string): string | undefined {
   const address = cluster.isWorker && !relayed.has(req) && serverOf(req)?.address();
   if (!address) return undefined;
 
-  directory ??= privateDirectory();
+  // Each time, because a cleanup may have removed the directory, and another user may have created it since.
+  const directory = privateDirectory();
   const hash = createHash("sha256").update(JSON.stringify([process.ppid, address, holder]));
   return directory && join(directory, hash.digest("hex").slice(0, 20));
 }

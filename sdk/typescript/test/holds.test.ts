@@ -3,7 +3,9 @@
 import assert from "node:assert/strict";
 import cluster from "node:cluster";
 import { once } from "node:events";
+import { chmodSync, mkdtempSync, rmSync } from "node:fs";
 import { Agent, type IncomingMessage, type RequestListener, request } from "node:http";
+import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Readable } from "node:stream";
 import { text } from "node:stream/consumers";
@@ -204,7 +206,9 @@ test("a graceful stop takes no new hold, and lets an open one commit", async (t)
 
 test("workers on one port pass a call to its holder, but not one to another address", async (t) => {
   cluster.setupPrimary({ exec: join(__dirname, "worker.js"), execArgv: [] });
-  const workers = [cluster.fork(), cluster.fork()];
+  const TMPDIR = mkdtempSync(join(tmpdir(), "w"));
+  t.after(() => rmSync(TMPDIR, { recursive: true }));
+  const workers = [cluster.fork({ TMPDIR }), cluster.fork({ TMPDIR })];
   t.after(() => cluster.disconnect());
   const [[port, otherPort]] = (await Promise.all(workers.map((worker) => once(worker, "message"))))[0] ?? [];
 
@@ -233,4 +237,8 @@ test("workers on one port pass a call to its holder, but not one to another addr
 
   assert.equal((await send(other, otherPort, { tickets })).words?.[0], "elsewhere");
   assert.deepEqual((await send(other, port, { tickets, end: "prepare" })).words, ["1", RECEIPT]);
+
+  // The directory of the sockets is no longer private.
+  chmodSync(join(TMPDIR, `concordat-node-${process.getuid?.()}`), 0o777);
+  assert.equal((await send(other, port, { tickets })).words?.[0], "elsewhere");
 });
