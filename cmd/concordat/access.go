@@ -59,7 +59,7 @@ A client without a grant can use no participant and sees no transaction.
 
 A client that may use a SQL participant can run any statement that the participant allows.
 The ids of the transactions of client/NAME begin with NAME-, unless you choose another prefix.
-No prefix may begin another one.`,
+One client's prefix must not be the start of another's.`,
 		Example: `  concordat access grant client/shop --participant seats,payments --read seats
   concordat access grant operator/bob --role viewer
   concordat access grant client/shop --remove`,

@@ -33,10 +33,9 @@ const (
 	backupHelp  = "To make a backup, stop the participant and copy the whole --data-dir.\n"
 	restoreHelp = `After restoring a backup, start the participant once with --new-incarnation, then run
 'concordat participants add NAME --accept-incarnation'. Until then it does not vote.`
-	allowSQLHelp = `The participant executes statements only with --allow-sql. Every client whose grant names the
+	allowSQLHelp = `The agent executes statements only with --allow-sql. Every client whose grant names the
 participant can then do whatever the database user can. Run one participant with its own
-user for each party that you trust separately. Without the flag, it only settles the
-branches that are already prepared.
+user for each party that you trust separately. Interactive transactions do not need the flag.
 
 `
 )
@@ -260,13 +259,17 @@ func (f *agentFlags) readPassword(context.Context) (string, error) {
 func newAgentPostgresCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "postgres --name NAME --dsn URL --listen host:port",
-		Short: "Run a participant for a PostgreSQL database",
-		Long: `Run a participant for a PostgreSQL database (14 or newer, with max_prepared_transactions
-above 0). The payload of a branch lists SQL statements. "rows" is the number of rows that
+		Short: "Run an agent for a PostgreSQL database",
+		Long: `Run an agent for a PostgreSQL database (14 or newer, with max_prepared_transactions
+above 0). It commits or rolls back prepared branches, as the cluster has decided.
+You need this command only for an agent in a separate process: the nodes can run agents
+themselves, with 'concordat server --databases-file'.
+
+In a submitted transaction, a payload lists SQL statements. "rows" is the number of rows that
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - $1 WHERE id = $2", "args": [30, "ann"], "rows": 1}]}
 
-` + allowSQLHelp + `Run 'concordat database setup' first. All endpoints of a participant must use the same role.
+` + allowSQLHelp + `Run 'concordat database setup' first. All agents of a participant must use the same role.
 Connect to PostgreSQL directly, or through a pooler in session mode.
 
 ` + restoreHelp,
@@ -289,13 +292,17 @@ func openPostgres(ctx context.Context, f *agentFlags) (agent.Store, error) {
 func newAgentMySQLCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "mysql --name NAME --dsn DSN --listen host:port",
-		Short: "Run a participant for a MariaDB or MySQL database",
-		Long: `Run a participant for a MariaDB (10.5 or newer, without Galera) or MySQL (8.0.30 or newer)
-database. The payload of a branch lists SQL statements. "rows" is the number of rows that
+		Short: "Run an agent for a MariaDB or MySQL database",
+		Long: `Run an agent for a MariaDB (10.5 or newer, without Galera) or MySQL (8.0.30 or newer)
+database. It commits or rolls back prepared branches, as the cluster has decided.
+You need this command only for an agent in a separate process: the nodes can run agents
+themselves, with 'concordat server --databases-file'.
+
+In a submitted transaction, a payload lists SQL statements. "rows" is the number of rows that
 a statement must affect or return. Returned rows are the result of the branch.
   {"statements": [{"sql": "UPDATE acct SET balance = balance - ? WHERE id = ?", "args": [30, "ann"], "rows": 1}]}
 
-` + allowSQLHelp + `Run 'concordat database setup' first. All endpoints of a participant must use the same user.
+` + allowSQLHelp + `Run 'concordat database setup' first. All agents of a participant must use the same user.
 Do not connect through a pooler: a prepared branch keeps its connection until it is settled.
 Branches cannot use non-transactional engines like MyISAM.
 

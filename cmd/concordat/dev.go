@@ -50,7 +50,7 @@ access control are on; the application is client/dev, which may use all particip
 The data directory keeps the log, the certificates and the signing key, so a restart
 settles what was prepared, and applications keep their variables.
 
-Name other participants or databases as you like: dev accepts a database that
+You can change the participants between starts: dev accepts a database that
 was recreated, restored or renamed, and removes a participant that is no longer named,
 once no transaction waits for it. If the user of a DSN has the rights, dev runs
 'concordat database setup' itself. It refuses a database that another cluster uses.

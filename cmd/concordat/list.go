@@ -37,7 +37,7 @@ transactions that rolled back or were retried, for example after a deadlock. The
 keeps those in memory, so a failover empties that list. In JSON they appear only with
 --failed or --interactive; jsonl then prints one Interactive per line.
 
-The list of the log needs no leader, and may lag behind it. A
+Any node can list its log, even without a leader, so that list may be out of date. A
 transaction must match all filters, and any one of the given states. The state
 "unfinished" means preparing, committing or aborting. "heuristic" selects transactions
 with a branch that was settled manually, whether acknowledged by an operator or not.

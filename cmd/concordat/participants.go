@@ -134,7 +134,7 @@ func newParticipantsAcknowledgeCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "acknowledge NAME",
 		Short: "End the alert history_lost or quarantined of a participant",
-		Long: `A participant that has recorded more than the nodes' logs have claims that the cluster
+		Long: `If a participant knows of log entries that the nodes lack, it claims that the cluster
 has lost history. Its first claim starts a new generation and raises the alert
 history_lost. Once you know the cause, end that alert with this command.
 

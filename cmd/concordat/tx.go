@@ -220,7 +220,7 @@ func newTxExplainCommand(a *app) *cobra.Command {
 participants it is waiting for, and why calls to them failed. The output ends with
 commands that an operator can run.
 
-For a recent interactive transaction, it also says why that rolled back or was retried,
+For a recent interactive transaction, it also says why it rolled back or was retried,
 and how to avoid it. 'concordat tx list --failed' shows the ids.
 
 Exit status: 1 if the id is unknown or may have committed in a lost history.`,
