@@ -217,7 +217,7 @@ func TestSecondCall(t *testing.T) {
 	must(t, err)
 	mustExec(t, first, rollbackSteps(b)...)
 	_, err = begin(first, run, false)
-	mustSignal(t, err, "YC001", "merge the calls")
+	mustSignal(t, err, "YC001", "use a hold")
 }
 
 func TestConcurrentCallsOfOneRun(t *testing.T) {

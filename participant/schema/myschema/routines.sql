@@ -179,7 +179,7 @@ BEGIN
     -- On a replica, a marker is that of a branch on the primary, whose writes a reader does not expect to see.
     IF running IS NOT FALSE OR (marked AND accepted) THEN
       SET problem = LEFT(CONCAT('concordat: second call to participant ', chosen, ': ',
-        IF(slot = 64, 'the run has 64 independent calls in progress', 'merge the calls, or declare them independent')), /*M! 255 */ /*!80000 128 */);
+        IF(slot = 64, 'the run has 64 independent calls in progress', 'use a hold, or declare the calls independent')), /*M! 255 */ /*!80000 128 */);
       SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
     END IF;
 

@@ -69,7 +69,7 @@ BEGIN
 		admitted := pg_try_advisory_xact_lock(run_lock);
 	END IF;
 	IF NOT admitted THEN
-		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Merge the calls, or declare that they are independent',
+		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent',
 			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
 	END IF;
 
