@@ -12,7 +12,7 @@
 // code imports it:
 //
 //	go mod edit -replace github.com/concordat-tx/concordat=CLONE
-//	go mod edit -require github.com/concordat-tx/concordat@v0.0.0
+//	go mod edit -require github.com/concordat-tx/concordat@v0.1.0
 //
 // Choose the kind that holds your data: package postgres, mysql (also for MariaDB), kv (an embedded key-value store)
 // or tcc (an HTTP service with try, confirm and cancel). Then write the work of one branch:

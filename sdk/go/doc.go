@@ -7,7 +7,7 @@
 // Add it to yours from a clone of the repository:
 //
 //	go mod edit -replace github.com/concordat-tx/concordat/sdk/go=CLONE/sdk/go
-//	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.0.0
+//	go mod edit -require github.com/concordat-tx/concordat/sdk/go@v0.1.0
 //
 // This command runs a cluster and an agent for each database, and prints the variables that callers and services read:
 //

@@ -5,7 +5,7 @@
 
   <groupId>io.github.concordat-tx</groupId>
   <artifactId>concordat-parent</artifactId>
-  <version>0.1.0-SNAPSHOT</version>
+  <version>0.1.0</version>
   <packaging>pom</packaging>
   <description>Transactions across services and databases with Concordat</description>
   <licenses>

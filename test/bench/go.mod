@@ -4,7 +4,7 @@ go 1.26.0
 
 require (
 	github.com/concordat-tx/concordat v0.0.0
-	github.com/concordat-tx/concordat/sdk/go v0.0.0
+	github.com/concordat-tx/concordat/sdk/go v0.1.0
 	github.com/hashicorp/go-hclog v1.6.3
 	github.com/hashicorp/raft v1.7.3
 	github.com/hashicorp/raft-boltdb/v2 v2.3.1

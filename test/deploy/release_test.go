@@ -140,12 +140,14 @@ func TestVersion(t *testing.T) {
 	must(t, exec.CommandContext(t.Context(), script).Run()) // the libraries of this tree agree
 	files := map[string]string{
 		"sdk/python/pyproject.toml": `version = "1.2.3"`, "sdk/typescript/package.json": `"version": "1.2.3"`,
-		"sdk/java/pom.xml": "<version>1.2.3-SNAPSHOT</version>", "sdk/java/core/pom.xml": "<version>1.2.3-SNAPSHOT</version>",
+		"sdk/java/pom.xml": "<version>1.2.3</version>", "sdk/java/core/pom.xml": "<version>1.2.3</version>",
 		"sdk/go/grpc/go.mod": "require example/sdk/go v1.2.3", "CHANGELOG.md": "## [1.2.3]",
 	}
 	type trial struct{ outdated, then, want string }
 	trials := []trial{
-		{"", "true", "1.2.3-SNAPSHOT\n"},
+		{"", "true", "1.2.3\n"},
+		{"CHANGELOG.md", "sed -i.old s/1.2.3/1.2.3-SNAPSHOT/ sdk/java/pom.xml sdk/java/core/pom.xml", "1.2.3-SNAPSHOT\n"},
+		{"", "git tag v1.2.3 && git -c user.name=test -c user.email= commit -qm later --allow-empty", "differs from v1.2.3"},
 		{"", "git tag v1.2.3 && git tag sdk/go/v1.2.3", "1.2.3\n"},
 		{"", "git tag v1.2.4", "has the tag v1.2.4"},
 		{"", "git tag v1.2.3 && touch new", "differs from v1.2.3"},

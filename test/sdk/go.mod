@@ -68,7 +68,7 @@ require (
 require (
 	filippo.io/edwards25519 v1.2.0 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
-	github.com/concordat-tx/concordat/sdk/go v0.0.0
+	github.com/concordat-tx/concordat/sdk/go v0.1.0
 	github.com/concordat-tx/concordat/sdk/go/concordatgrpc v0.0.0
 	github.com/concordat-tx/concordat/sdk/go/concordatotel v0.0.0
 	github.com/concordat-tx/concordat/sdk/go/concordatpgx v0.0.0

@@ -6,7 +6,7 @@
   <parent>
     <groupId>io.github.concordat-tx</groupId>
     <artifactId>concordat-parent</artifactId>
-    <version>0.1.0-SNAPSHOT</version>
+    <version>0.1.0</version>
   </parent>
   <artifactId>concordat-core</artifactId>
   <description>Concordat for JDBC, servlets and java.net.http</description>

@@ -6,7 +6,7 @@
   <parent>
     <groupId>io.github.concordat-tx</groupId>
     <artifactId>concordat-parent</artifactId>
-    <version>0.1.0-SNAPSHOT</version>
+    <version>0.1.0</version>
   </parent>
   <artifactId>concordat-spring-boot-starter</artifactId>
   <description>Concordat for Spring Boot</description>

@@ -63,7 +63,7 @@
     <dependency>
       <groupId>io.github.concordat-tx</groupId>
       <artifactId>concordat-spring-boot-starter</artifactId>
-      <version>0.1.0-SNAPSHOT</version>
+      <version>0.1.0</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>
