@@ -296,7 +296,8 @@ func shortLog(node string, last uint64, by string, committed uint64) *refusal {
 
 // dialHandshake performs the dialer's side of the handshake.
 func (l *streamLayer) dialHandshake(conn *peerConn, expected, address string, probe bool) error {
-	if err := writeHello(conn, l.hello(expected, probe)); err != nil {
+	ours := l.hello(expected, probe)
+	if err := writeHello(conn, ours); err != nil {
 		return err
 	}
 	theirs, err := conn.readPeerHello()
@@ -311,7 +312,7 @@ func (l *streamLayer) dialHandshake(conn *peerConn, expected, address string, pr
 		if expected == l.self && theirs.memberID() == l.self && theirs.Refusal.Code == AlreadyRunning {
 			l.OnRefused(refusedBy(theirs, address)) // this node has started at the address of its twin
 		}
-		return l.reportRefusal(theirs, address)
+		return l.reportRefusal(ours, theirs, address)
 	}
 	theirs.Probe = probe
 	verdict := hello{Refusal: l.check(theirs, expected)}
@@ -349,7 +350,7 @@ func (l *streamLayer) acceptHandshake(conn *peerConn) (hello, error) {
 	}
 	if verdict.Refusal != nil {
 		theirs.Refusal = verdict.Refusal
-		return hello{}, l.reportRefusal(theirs, conn.RemoteAddr().String())
+		return hello{}, l.reportRefusal(ours, theirs, conn.RemoteAddr().String())
 	}
 	l.accept(conn, theirs)
 	return theirs, conn.SetDeadline(time.Time{})
@@ -375,9 +376,10 @@ func (l *streamLayer) refuse(r *refusal, peer hello, address string) error {
 }
 
 // reportRefusal returns the error of a handshake in which a peer has refused this node.
-func (l *streamLayer) reportRefusal(by hello, address string) error {
+func (l *streamLayer) reportRefusal(ours, by hello, address string) error {
 	e := refusedBy(by, address)
-	if l.believes(by) {
+	// The bootstrap may have completed since this node said that it was empty. That refusal must not stop the new member.
+	if !ours.Waits && l.believes(by) {
 		l.OnRefused(e)
 	}
 	return l.noteRefusal(e, by, address)

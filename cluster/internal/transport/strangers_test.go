@@ -173,3 +173,34 @@ func TestRefusalsAreBoundedAndPrintable(t *testing.T) {
 		}
 	}
 }
+
+// The bootstrap can overtake the hello of a waiting node. The peer then takes that hello for one of a wiped member.
+func TestRefusalOfAnOutdatedHello(t *testing.T) {
+	e := newWaitingEndpoint(t, "n1")
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	defer listener.Close()
+	newest.Store(t, listener.Addr().String())
+
+	probed := make(chan error, 1)
+	go func() { probed <- e.Probe("n2", timeout) }()
+	conn, err := listener.Accept()
+	check(t, err)
+	defer conn.Close()
+	if sent, err := readHello(conn); !sent.Waits {
+		t.Fatalf("the hello is %+v: %v", sent, err)
+	}
+
+	check(t, e.dir.SetBootstrapped())
+	check(t, e.dir.SetClusterID("c"))
+	answer := helloOf("n2", 0)
+	answer.Refusal = lostData("n1", "n2")
+	check(t, writeHello(conn, answer))
+
+	if receive(t, probed) == nil {
+		t.Error("the probe has succeeded")
+	}
+	if len(e.refused) > 0 {
+		t.Errorf("the node stops: %v", <-e.refused)
+	}
+}

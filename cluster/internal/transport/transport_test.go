@@ -44,9 +44,15 @@ var newest sync.Map
 // newEndpoint returns a node that finds every member at the address of the newest endpoint.
 func newEndpoint(t *testing.T, id string) *endpoint {
 	t.Helper()
+	e := newWaitingEndpoint(t, id)
+	check(t, e.dir.SetBootstrapped())
+	return e
+}
+
+func newWaitingEndpoint(t *testing.T, id string) *endpoint {
+	t.Helper()
 	dir, err := datadir.Open(t.TempDir(), id)
 	check(t, err)
-	check(t, dir.SetBootstrapped())
 	ln, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
 	newest.Store(t, ln.Addr().String())
