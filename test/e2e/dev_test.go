@@ -217,12 +217,13 @@ func TestDev(t *testing.T) {
 		t.Helper()
 		got := queryValue(t, pg, "SELECT string_agg(name, ',' ORDER BY name) FROM concordat.participant") + " " +
 			queryValue(t, my, "SELECT GROUP_CONCAT(participant ORDER BY participant) FROM concordat_"+queryValue(t, my, "SELECT DATABASE()")+".concordat_owner")
-		if must(t, d.Kill()); got != want {
+		if got != want {
 			t.Errorf("applications see the participants %s, want %s", got, want)
 		}
 	}
 	d.awaitFinished()
 	expectNames("pg my")
+	must(t, d.Kill())
 	d = startDev(t, dir, "--postgres", "pg2="+pgDSN, "--mysql", "my2="+myDSN)
 
 	t.Log("a second cluster is pointed at the databases of a running one")
@@ -236,12 +237,13 @@ func TestDev(t *testing.T) {
 	expectNames("pg2 my2")
 
 	t.Log("that cluster has stopped")
+	must(t, d.Kill())
 	dir = t.TempDir()
 	for flags := range slices.Chunk(all[:4], 2) {
 		launchDev(t, dir, flags...).expectExit("belongs to cluster", "--take-over")
 	}
 	expectNames("pg2 my2")
-	d = startDev(t, dir, append(all, "--take-over")...)
+	startDev(t, dir, append(all, "--take-over")...)
 	expectNames("pg my")
 }
 

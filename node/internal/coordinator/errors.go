@@ -57,7 +57,7 @@ func idReused(id string, rec *fsm.Txn) error {
 		state = rec.State
 	}
 	e := txnErrorf(id, rpc.ReasonIDReused, "id %s was already used by a transaction with different content, which is %s; this request was not run. "+
-		"An id is an idempotency key: if both requests mean the same work, use the outcome of the first; otherwise choose a new id", id, state)
+		"An id is an idempotency key: if both requests mean the same work, use the outcome of the first", id, state)
 	e.Details = map[string]string{"state": pb.State(state).String(), "outcome": OutcomeOf(state).String()}
 	return e
 }
