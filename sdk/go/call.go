@@ -30,7 +30,7 @@ type Call struct {
 	// Redirects has the values of [ReceiptsHeader] of the redirects that have led to this call. If the call fails, their
 	// work does not commit either.
 	Redirects []string
-	// CrossOrigin says that a redirect has led to a host to which the client would not forward credentials. In a
+	// CrossOrigin says that a redirect has led to another scheme, host or port than that of the first request. In a
 	// transaction, the call then fails instead of revealing the signed header.
 	CrossOrigin bool
 }

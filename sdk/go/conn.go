@@ -19,6 +19,7 @@ type conn struct {
 
 	held        *session
 	usedOutside bool    // a statement has run on held
+	usedLocally bool    // one of them had a Local context
 	tx          *sql.Tx // on held
 	txLocal     bool    // tx was begun with a Local context
 
@@ -48,6 +49,12 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 			return nil, c.request.Fail(request.RollbackOnly(advice, nil))
 		}
 		return c.request, nil // a deferred reset often has another context, and must still reach this session
+	}
+
+	// The same holds for local work. Refusing its reset as a lost context would leave a tenant or a lock in the pool.
+	c.usedLocally = c.usedLocally || request.IsLocal(ctx)
+	if c.usedLocally && !c.pool.Strict && request.From(ctx) == nil {
+		return nil, nil
 	}
 
 	r, err := c.pool.Request(ctx)
@@ -114,7 +121,7 @@ func (c *conn) Close() error {
 func (c *conn) putBack(discard bool) {
 	c.loans++
 	c.giveBack(discard)
-	c.usedOutside = false
+	c.usedOutside, c.usedLocally = false, false
 
 	if c.request != nil {
 		c.handle.Release()

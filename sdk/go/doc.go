@@ -26,6 +26,8 @@
 // The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
 // GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit outside the transaction, so it
 // fails with [ErrNoTransaction]. Only a [Strict] pool also notices that in goroutines that the handler has started.
+// The check costs ordinary requests and [Local] work nothing. A statement or call with any other context, as in a
+// background job, takes a stack trace while the process is in a transaction; mark it as Local to save that.
 //
 // If the handler answers with a status below 400, its work is prepared: stored, and ready for the caller's commit.
 // Otherwise it is rolled back. A request that is not part of a transaction works as before.

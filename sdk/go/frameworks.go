@@ -44,7 +44,7 @@ func EchoErrors[Handler ~func(Context) error, Context interface{ Request() *http
 }
 
 // handlerOutcome is what an adapter has seen of a handler.
-type handlerOutcome struct{ watched, failed atomic.Bool }
+type handlerOutcome struct{ watched, ended, failed atomic.Bool }
 
 type handlerOutcomeKey struct{}
 
@@ -52,7 +52,10 @@ func watchHandler(req *http.Request, handler func() (failed bool)) {
 	failed := true // also after a panic
 	if outcome, ok := req.Context().Value(handlerOutcomeKey{}).(*handlerOutcome); ok {
 		outcome.watched.Store(true)
-		defer func() { outcome.failed.CompareAndSwap(false, failed) }()
+		defer func() {
+			outcome.failed.CompareAndSwap(false, failed)
+			outcome.ended.Store(true)
+		}()
 	}
 	failed = handler()
 }
@@ -68,6 +71,10 @@ var (
 // couldMissFailure is called while a handler writes its status. It reports whether gin or Echo is between the middleware
 // and that handler, without an adapter in the right place. Only the call stack shows that.
 func (o *handlerOutcome) couldMissFailure() bool {
+	if o.ended.Load() { // a middleware further out has kept the status back, as one for compression does
+		return false
+	}
+
 	var callers [64]uintptr
 	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers[:])])
 

@@ -353,15 +353,19 @@ func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.Name
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	for statement, err := range c.faults {
+	return driver.RowsAffected(1), c.takeFault(text)
+}
+
+func (d *database) takeFault(text string) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	for statement, err := range d.faults {
 		if strings.HasPrefix(text, statement) {
-			delete(c.faults, statement)
-			return nil, err
+			delete(d.faults, statement)
+			return err
 		}
 	}
-	return driver.RowsAffected(1), nil
+	return nil
 }
 
 func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.NamedValue) (driver.Rows, error) {
@@ -369,7 +373,7 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 		return &fakeRows{"PostgreSQL 18"}, nil
 	}
 	if strings.Contains(text, "function_traits") || strings.Contains(text, "protected_reads") {
-		return &fakeRows{""}, nil
+		return &fakeRows{""}, c.takeFault(text)
 	}
 	if strings.Contains(text, "concordat.participant") {
 		return &fakeRows{c.participant}, nil

@@ -343,6 +343,68 @@ func TestRedirectAfterAWrite(t *testing.T) {
 	equal(t, "after the successful call", w.matching("^submit|^host"), "host | submit")
 }
 
+// inProcess is a transport that calls a handler, and does not set Response.Request.
+type inProcess struct{ http.Handler }
+
+func (t inProcess) RoundTrip(req *http.Request) (*http.Response, error) {
+	recorder := httptest.NewRecorder()
+	t.ServeHTTP(recorder, req)
+	return recorder.Result(), nil
+}
+
+func TestSignedHeaderStaysInItsOrigin(t *testing.T) {
+	w := newWorld(t)
+	otherPort := serve(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) { t.Error("another port got the header") }))
+	_, err := w.Transaction(background, fetchAll(serve(t, http.RedirectHandler(otherPort, http.StatusTemporaryRedirect))))
+	mentions(t, err, "another origin")
+
+	for target, want := range map[string]error{
+		"https://SHOP:443/next":   nil,
+		"https://files.shop/next": ErrRollbackOnly,
+		"http://shop/next":        ErrRollbackOnly,
+		"https://other/next":      ErrRollbackOnly,
+	} {
+		mux := http.NewServeMux()
+		mux.Handle("/first", http.RedirectHandler(target, http.StatusTemporaryRedirect))
+		client := &http.Client{Transport: Transport(inProcess{mux})}
+
+		_, err := w.Transaction(background, func(ctx context.Context) error {
+			req, _ := http.NewRequestWithContext(ctx, http.MethodGet, "https://shop/first", nil)
+			_, err := client.Do(req)
+			return err
+		})
+		is(t, err, want)
+	}
+}
+
+func TestNotFoundWhoseIsolationLevelIsUnknown(t *testing.T) {
+	w := newWorld(t)
+	w.database.fail("SELECT concordat.protected_reads", postgresError("57014"))
+
+	_, err := w.Transaction(background, fetchAll(serve(t, Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		_, err := w.db.ExecContext(req.Context(), "SELECT 1")
+		is(t, err, nil)
+		http.NotFound(rw, req)
+	})))))
+	is(t, err, ErrRollbackOnly)
+}
+
+func TestResetOfALocalConnectionIsNoLostContext(t *testing.T) {
+	w := newWorld(t)
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		conn, err := w.db.Conn(Local(ctx))
+		must(t, err)
+		_, err = conn.ExecContext(Local(ctx), "SET app.tenant = 1")
+		must(t, err)
+		_, err = conn.ExecContext(background, "RESET app.tenant")
+		must(t, errors.Join(err, conn.Close()))
+
+		is(t, w.write(background), ErrNoTransaction) // the connection's next user is checked again
+		return nil
+	})
+	must(t, err)
+}
+
 func TestLostContextOnTheGoroutineOfARun(t *testing.T) {
 	w := newWorld(t)
 	url := serve(t, Middleware(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {

@@ -2,9 +2,11 @@ package concordat
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"io"
 	"net/http"
+	"net/url"
 	"strings"
 )
 
@@ -16,7 +18,8 @@ import (
 // with a [Local] context.
 //
 // In a transaction [WithHold], it keeps each request body in memory, because it may have to try several replicas.
-// A redirect to another host, other than a subdomain, fails the run.
+// A redirect to another origin (scheme, host or port) fails the run. The transport does not learn whether CheckRedirect
+// has rejected a redirect, so the work before it still counts: return that error from the transaction's function.
 func Transport(base http.RoundTripper) http.RoundTripper { return &transport{base} }
 
 type transport struct{ base http.RoundTripper }
@@ -41,7 +44,7 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {
 		call.Redirects = append(call.Redirects, first.Response.Header[ReceiptsHeader]...)
 	}
-	call.CrossOrigin = first != req && !forwardsCredentials(first, req)
+	call.CrossOrigin = first != req && origin(first.URL) != origin(req.URL)
 
 	if err := call.Do(req.Context()); err != nil {
 		if c.resp != nil {
@@ -55,11 +58,11 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	return c.resp, c.err
 }
 
-// forwardsCredentials reports whether an [http.Client] keeps the header Authorization in a redirect.
-func forwardsCredentials(from, to *http.Request) bool {
-	origin, target := strings.ToLower(from.URL.Hostname()), strings.ToLower(to.URL.Hostname())
-	isIPv6 := strings.ContainsAny(target, ":%")
-	return target == origin || !isIPv6 && strings.HasSuffix(target, "."+origin)
+var defaultPorts = map[string]string{"http": "80", "https": "443"}
+
+// origin returns the scheme, host and port of a URL, for a comparison.
+func origin(u *url.URL) [3]string {
+	return [3]string{u.Scheme, strings.ToLower(u.Hostname()), cmp.Or(u.Port(), defaultPorts[u.Scheme])}
 }
 
 func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != http.NoBody }
@@ -92,6 +95,12 @@ func (c *httpCall) send(ctx context.Context, try Try) Reply {
 	}
 
 	c.resp, c.err = c.next.RoundTrip(req)
+
+	// The request after a redirect finds the earlier ones through this field. The base transport may have left it empty,
+	// or may have replaced the URL, as service discovery does.
+	if redirects := c.resp != nil && c.resp.StatusCode/100 == 3; redirects && InTransaction(ctx) {
+		c.resp.Request = req
+	}
 	return reply(req, c.resp, c.err)
 }
 

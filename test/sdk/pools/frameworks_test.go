@@ -118,6 +118,16 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	}, concordat.WithHold()))
 	same(t, "held", names(t, d), "created silent")
 
+	// Gzip writes the status of an empty response only after the handler has returned.
+	compressing := echo.New()
+	compressing.Use(echo.WrapMiddleware(concordat.Middleware), middleware.Recover(), middleware.Gzip(), concordat.EchoErrors)
+	compressing.POST("/", func(c echo.Context) error {
+		_, err := db.ExecContext(c.Request().Context(), insertItem, "compressed")
+		return errors.Join(err, c.NoContent(http.StatusCreated))
+	})
+	must(t, run(t, func(ctx context.Context) { post(ctx, serve(t, compressing)) }))
+	same(t, "behind Gzip", names(t, d), "compressed")
+
 	bare := echo.New()
 	bare.Use(echo.WrapMiddleware(concordat.Middleware))
 	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })

@@ -338,7 +338,10 @@ func (b *Branch) rollback(ctx context.Context) {
 	if b.begun && !failed {
 		b.learnParticipant(ctx)
 		if !b.mayHaveWritten { // a 404 is the result of a read too
-			failed = b.reportReads(ctx) != nil
+			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update
+				failed = true
+				_ = b.r.Fail(RollbackOnly("the isolation level of the request's reads is unknown", final(err)))
+			}
 		}
 	}
 

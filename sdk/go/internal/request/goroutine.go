@@ -40,6 +40,7 @@ func (r *Request) ClaimGoroutine() (release func()) {
 }
 
 // CheckLostContext returns an error if ctx has no run although its goroutine works for one. The work would commit alone.
+// Finding the goroutine takes a stack trace, so that is left to unmarked contexts while the process is in a transaction.
 func CheckLostContext(ctx context.Context) error {
 	if claimCount.Load() == 0 || IsLocal(ctx) {
 		return nil
@@ -50,7 +51,8 @@ func CheckLostContext(ctx context.Context) error {
 
 	if r, claimed := claims.Load(goroutineID()); claimed && r.(*Request).Active() {
 		return fmt.Errorf("%w: this statement or call lacks the context of transaction %s, and would commit outside it; pass the context that the handler or "+
-			"the transaction's function receives (with gin: c.Request.Context()), or mark the work with concordat.Local", ErrNoTransaction, r.(*Request).ID)
+			"the transaction's function receives (with gin: c.Request.Context()), or mark the work with concordat.Local. "+
+			"Give code that takes no context, such as a session store, the pool or client that is not wrapped", ErrNoTransaction, r.(*Request).ID)
 	}
 	return nil
 }
