@@ -154,7 +154,7 @@ func TestSecondClaimQuarantines(t *testing.T) {
 
 		_, err = env.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "liar"})
 		env.must(err)
-		env.wantError(l.register(), rpc.ReasonParticipantDraining, "only an operator")
+		env.wantError(l.register(), rpc.ReasonParticipantDraining, "only an operator", "NODE@HOST:PORT")
 		env.expel()
 		_, err = env.client.AcknowledgeClaim(env.ctx(), acknowledge)
 		env.must(err)

@@ -148,7 +148,8 @@ func (l *Leadership) mayRegister(c *fsmpb.RegisterParticipant) error {
 		return rpc.QuarantinedError(old.Name)
 	case old.State == fsm.ParticipantRemoved && c.GetByParticipant():
 		return participantErrorf(old.Name, rpc.ReasonParticipantDraining,
-			"participant %s was removed; only an operator can add it again, with 'concordat participants add %[1]s --endpoint HOST:PORT'", old.Name)
+			"participant %s was removed; only an operator can add it again, with 'concordat participants add %[1]s --endpoint HOST:PORT' "+
+				"(for the agent inside a node, NODE@HOST:PORT)", old.Name)
 	}
 	return nil
 }

@@ -23,8 +23,8 @@ import (
 var (
 	errDSN = errors.New("cannot parse the DSN (not shown because it may contain a password): " +
 		"write postgres://USER:PASSWORD@HOST:PORT/DATABASE, with special characters percent-encoded, or host=… user=… dbname=…")
-	errAt = errors.New("the DSN contains more than one @: write %40 for @ and %2F for / in the user name and the password, " +
-		"or keep the password in a file (--password-file)")
+	errAt = errors.New("the DSN has an @ after another @ or a /: percent-encode the user name and the password, " +
+		"with %40 for @ and %2F for /")
 )
 
 // ParseDSN returns a configuration whose sessions begin with SafePath.
@@ -93,6 +93,8 @@ func WithAdvice(err error, c *pgx.ConnConfig) error {
 	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
 		advice = "; check the DSN, or start the server, as with 'sudo systemctl start postgresql'"
 	case e == nil:
+	case e.Code == "28000" && strings.Contains(e.Message, "pg_hba.conf"): // a missing role has the same code
+		advice = "; after a change to that file, reload the server, as with 'sudo systemctl reload postgresql'"
 	case e.Code == "28P01", e.Code == "28000":
 		advice = "; an agent gets its role from " + schema.SetupCommand + ". If another role is missing, put its password in place of *** and, as an administrator, run: CREATE ROLE " + role + " LOGIN PASSWORD '***';"
 	case e.Code == "3D000":
