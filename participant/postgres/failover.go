@@ -19,6 +19,7 @@ import (
 // history is what this process has seen of its database. Unlike the journal, a restore does not take it back.
 type history struct {
 	instance string // the last one that the data was bound to
+	epoch    int    // of the participant on instance; it rises when an operator accepts another one
 	position uint64 // the WAL position just before the last PREPARE TRANSACTION on instance
 	alone    bool   // that PREPARE TRANSACTION had no synchronous standby to wait for
 }
@@ -41,6 +42,15 @@ func (w *witness) bound(instance string) {
 	defer w.mu.Unlock()
 	if w.seen.instance != instance {
 		w.seen = history{instance: instance}
+	}
+}
+
+// inEpoch records the epoch that the participant has on instance.
+func (w *witness) inEpoch(instance string, epoch int) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.seen.instance == instance {
+		w.seen.epoch = epoch
 	}
 }
 
@@ -70,7 +80,8 @@ func (s *store) rejectOutdated(ctx context.Context, conn *pgconn.PgConn) error {
 	}
 	found := string(results[0].Rows[0][0])
 	position, err := strconv.ParseUint(string(results[0].Rows[0][1]), 10, 64)
-	const advice = "Stop that server. If it has the only data that is left, restart this participant with --new-incarnation"
+	const advice = "Stop that server. If it has the only data that is left, restart this participant with --new-incarnation; " +
+		"for an agent inside a node, run 'concordat participants new-incarnation' and restart that node"
 	switch {
 	case err != nil:
 		return err
@@ -90,6 +101,8 @@ const sqlRecovery = `SELECT pg_last_wal_receive_lsn() IS NOT NULL, coalesce(pg_l
 // doubted is put before the bound instance once its successor has been refused. Other endpoints, and this one after
 // a restart, have not seen the same history and could accept it.
 const doubted = "doubted/"
+
+const lacksBranch = "it lacks a branch that this participant has prepared"
 
 // acceptPromotion binds the data to the instance found, unless there is a sign that it was not a synchronous standby of
 // the instance known. It returns the bound instance and, for the case that this is not found, the reason.
@@ -113,18 +126,52 @@ func (s *store) acceptPromotion(ctx context.Context, conn *pgx.Conn, seen histor
 	case seen.alone:
 		doubt = "synchronous_standby_names was empty on the last primary"
 	case replayed <= seen.position:
-		doubt = "it lacks a branch that this participant has prepared"
+		doubt = lacksBranch
 	}
 	wanted := found
 	if doubt != "" {
 		wanted = doubted + known
 	}
+	bound, err = s.rebind(ctx, conn, known, wanted)
+	return bound, cmp.Or(doubt, "another endpoint has refused it"), err
+}
+
+// reviewPromotion takes back another agent's acceptance of the instance found, if that lacks a branch. Only the agent
+// that the leader has called knows the last branch, and an idle one may reach the new server first. It returns the bound instance.
+func (s *store) reviewPromotion(ctx context.Context, conn *pgx.Conn, seen history, found string) (bound string, err error) {
+	var streamed bool
+	var replayed uint64
+	if err := conn.QueryRow(ctx, sqlRecovery).Scan(&streamed, &replayed, nil); err != nil {
+		return "", err
+	}
+	if restartedSince := !streamed; restartedSince || replayed > seen.position {
+		return found, nil
+	}
+	return s.rebind(ctx, conn, found, doubted+seen.instance)
+}
+
+// followDoubt notices that another agent has taken back the acceptance of the current instance.
+func (s *store) followDoubt(ctx context.Context, conn *pgx.Conn) error {
+	if now, bound := s.Instance(); now != bound || !s.options.SynchronousReplication {
+		return nil
+	}
+
+	var known string
+	err := conn.QueryRow(ctx, `SELECT instance FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&known)
+	if err != nil || !strings.HasPrefix(known, doubted) {
+		return wrap("read the bound instance", err)
+	}
+	return s.readInstance(ctx, conn)
+}
+
+// rebind replaces the bound instance by wanted, if it still is known. It returns the one that is bound afterwards.
+func (s *store) rebind(ctx context.Context, conn *pgx.Conn, known, wanted string) (bound string, err error) {
 	// conn may be a branch's session, with the application's settings. The new primary may have no standby yet.
 	err = pgx.BeginTxFunc(ctx, conn, pgx.TxOptions{IsoLevel: pgx.ReadCommitted, AccessMode: pgx.ReadWrite}, func(tx pgx.Tx) error {
 		return tx.QueryRow(ctx, `UPDATE concordat.participant SET instance = CASE instance WHEN $2 THEN $3 ELSE instance END
 WHERE name = $1 RETURNING instance, set_config('synchronous_commit', 'local', true)`, s.options.Name, known, wanted).Scan(&bound, nil)
 	})
-	return bound, cmp.Or(doubt, "another endpoint has refused it"), err
+	return bound, err
 }
 
 // unreplicated is the level of synchronous_commit that the Store raises to on, in addition to off.

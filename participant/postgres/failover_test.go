@@ -158,17 +158,18 @@ func TestSynchronousReplication(t *testing.T) {
 	}
 	branchtest.Bind(t, asynchronous)
 	run(asynchronous)
-	complete, lagging, archived, copied := copyNow(), copyNow(), copyNow(), copyNow()
+	complete, lagging, overlooked, archived, copied := copyNow(), copyNow(), copyNow(), copyNow(), copyNow()
 	recovered := newStandby(t, primary)
 	do(t, connect(t, recovered.AdminDSN("postgres")), "ALTER SYSTEM SET recovery_target_name = 'monday'", "ALTER SYSTEM SET recovery_target_action = 'promote'")
 	must(t, recovered.Stop())
 	must(t, os.Rename(filepath.Join(archived.Dir(), "standby.signal"), filepath.Join(archived.Dir(), "recovery.signal")))
 	must(t, os.Remove(filepath.Join(copied.Dir(), "standby.signal")))
-	for _, p := range []*dbserver.Postgres{complete, lagging, archived, copied, recovered} {
+	for _, p := range []*dbserver.Postgres{complete, lagging, overlooked, archived, copied, recovered} {
 		must(t, p.Restart(within(t)))
 	}
 	promote(complete)
 	promote(lagging)
+	promote(overlooked)
 	do(t, connect(t, primary.AdminDSN("postgres")), "SELECT pg_create_restore_point('monday')", "CHECKPOINT")
 	recovering := connect(t, recovered.AdminDSN("postgres"))
 	eventually.NoError(t, func() error { // until it has ended its recovery
@@ -188,6 +189,8 @@ func TestSynchronousReplication(t *testing.T) {
 	mustPrepare(t, s, doomed)
 	a, confirming := app{t, connect(t, dsn)}, open()
 	mustDecide(t, confirming, commitOf(a.begin("application").prepare()), done)
+	busy := open()
+	mustDecide(t, busy, commitOf(a.begin("busy").prepare()), done)
 	orphan := a.begin("orphan").prepare()
 	refused(other, copied, "its WAL ends before")
 	refused(confirming, copied, "its WAL ends before") // it has prepared nothing itself
@@ -198,6 +201,22 @@ func TestSynchronousReplication(t *testing.T) {
 		t.Error("a restart has made the Store accept a standby that it had refused")
 	}
 
+	// An idle agent reaches a lagging standby first. The busy one overrules it, and an operator overrules both.
+	route.to(overlooked)
+	idle := open()
+	awaitVerdict := func(s *store, what string, accepts bool) {
+		t.Helper()
+		eventually.True(t, what, func() bool {
+			_, err := s.Identity(within(t))
+			return err == nil && (s.checkInstance() == nil) == accepts
+		})
+	}
+	awaitVerdict(idle, "the idle agent accepts the standby", true)
+	awaitVerdict(busy, "the busy agent refuses the standby", false)
+	awaitVerdict(idle, "the idle agent follows the busy one", false)
+	branchtest.Accept(t, idle)
+	awaitVerdict(busy, "the busy agent follows the operator", true)
+
 	must(t, primary.Kill())
 	promote(standby)
 	route.to(standby)
@@ -207,8 +226,8 @@ func TestSynchronousReplication(t *testing.T) {
 	mustDecide(t, s, abortOf(orphan, true), done) // the epoch is the same
 	a = app{t, connect(t, standby.DSN(name, name))}
 	mustDecide(t, s, commitOf(a.begin("orphan").prepare()), done)
-	if n := number(t, a.conn, "SELECT sum(n) FROM counts"); n != 7 {
-		t.Errorf("the new primary has %d commits, want 7", n)
+	if n := number(t, a.conn, "SELECT sum(n) FROM counts"); n != 8 {
+		t.Errorf("the new primary has %d commits, want 8", n)
 	}
 
 	must(t, primary.Restart(within(t)))

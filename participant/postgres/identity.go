@@ -21,8 +21,10 @@ const sqlIdentity = `SELECT incarnation, cluster_id, generation, term, floor FRO
 // Identity returns the stored incarnation and binding.
 func (s *store) Identity(ctx context.Context) (id resource.Identity, err error) {
 	err = s.withControl(ctx, func(conn *pgx.Conn) (err error) {
-		id, err = s.readIdentity(ctx, conn, "")
-		return err
+		if id, err = s.readIdentity(ctx, conn, ""); err != nil {
+			return err
+		}
+		return s.followDoubt(ctx, conn) // an agent inside a node reads its identity several times a second
 	})
 	if c := id.Binding.ClusterID; err == nil && c != "" {
 		s.cluster.Store(&c)
@@ -121,7 +123,8 @@ func (s *store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 
 	seen := s.witness.load() // before the query, so that the row is at least as new
 	var known, found string
-	err := conn.QueryRow(ctx, `SELECT instance, `+sqlInstance+` FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&known, &found)
+	var epoch int
+	err := conn.QueryRow(ctx, `SELECT epoch, instance, `+sqlInstance+` FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&epoch, &known, &found)
 	if err != nil {
 		return fmt.Errorf("identify the database instance: %w", err)
 	}
@@ -131,7 +134,18 @@ func (s *store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 			return fmt.Errorf("accept a promoted standby: %w", err)
 		}
 	}
-	switch changed := s.setInstances(found, bound); {
+
+	acceptedWithoutOperator := known == found && precedes(seen.instance, found) && epoch == seen.epoch
+	if acceptedWithoutOperator && s.options.SynchronousReplication {
+		doubt = lacksBranch
+		if bound, err = s.reviewPromotion(ctx, conn, seen, found); err != nil {
+			return fmt.Errorf("check a promoted standby: %w", err)
+		}
+	}
+
+	changed := s.setInstances(found, bound)
+	s.witness.inEpoch(found, epoch)
+	switch {
 	case bound != found && (changed || bound != known):
 		s.options.Logger.Error("the database instance changed (restore or failover): prepared branches can be committed, "+
 			"but new branches and rollbacks are rejected until an operator accepts the instance",
