@@ -25,6 +25,9 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 		return rejected
 	}
 	m.attempts.add(attempt)
+	if c.GetRun() != "" {
+		m.noteRun(id, c.GetRun())
+	}
 	t := &Txn{
 		ID: id, Run: c.GetRun(), Submitter: c.GetSubmitter(), Attempt: attempt, State: to,
 		TimeoutMS: c.GetTimeoutMs(), BeginIndex: index, BegunMS: m.entryMS, Branches: branches,

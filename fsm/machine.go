@@ -36,6 +36,8 @@ type Machine struct {
 	// Counts of the transactions in txns.
 	unfinished, preparing, needOperator int
 	entryMS                             int64 // Unix time of the entry being applied, or 0
+
+	latestRuns []RunName // see LatestRuns
 }
 
 // Result is the result of one command. Txn and Participant are the affected records after the command. They may

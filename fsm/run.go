@@ -60,9 +60,27 @@ func (m *Machine) applyRefuseRuns(index uint64, c *fsmpb.RefuseRuns) Result {
 		}
 		if t, old := m.Run(id, run); t == nil && old < refusal {
 			m.addOutcome(refusals, newOutcome(&Txn{ID: refusal.key(id, run), State: Aborted, Refused: true, FinishIndex: index}))
+			m.noteRun(id, run)
 		}
 	}
 	return Result{}
+}
+
+// RunName identifies a run.
+type RunName struct{ ID, Run string }
+
+// keptRuns is the maximum length of LatestRuns.
+const keptRuns = 8192
+
+// LatestRuns returns the runs that have most recently begun or been refused, oldest first. The state has only a hash of
+// a refused run. These names are no part of it: a snapshot lacks them, so replicas differ, and no command may read them.
+func (m *Machine) LatestRuns() []RunName { return slices.Clone(m.latestRuns) }
+
+func (m *Machine) noteRun(id, run string) {
+	if len(m.latestRuns) == keptRuns {
+		m.latestRuns = m.latestRuns[1:]
+	}
+	m.latestRuns = append(m.latestRuns, RunName{id, run})
 }
 
 // checkRun returns a rejection unless the run of a Begin, if it has one, may begin (A6).

@@ -39,7 +39,7 @@ func (db *holdingDB) EndRuns(_ context.Context, runs []string) ([]uint64, error)
 func TestLostHolds(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {
-		env := newApplicationEnv(t, options{})
+		env := newApplicationEnv(t, options{nodes: 3})
 		db := &holdingDB{DB: appdb.New("orders")}
 		env.addParticipant("orders", func(c *agent.Config) { c.ResourceManager = db })
 
@@ -102,6 +102,18 @@ func TestLostHolds(t *testing.T) {
 			if want := []string{"greedy-1:" + sameTag, r.id + ":" + r.run}; !slices.Equal(resp.GetEndedRuns(), want) {
 				t.Errorf("%v, %v; want %v", resp, err, want)
 			}
+		})
+		env.step("after a failover", func() {
+			released, committed, alive := env.begin("released-before"), env.begin("committed-before", "bank"), hold(env.begin("alive"))
+			env.must(release(env.coordinator(0), released.id, released.run))
+			req := committed.request()
+			req.Held = true
+			env.mustCommit(req)
+
+			env.crashLeader()
+			wantEnded(hold(released), true)
+			wantEnded(hold(committed), true)
+			wantEnded(alive, false)
 		})
 	})
 }

@@ -119,6 +119,7 @@ func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership
 		c.metrics.leading.Set(1)
 		c.Leading(true)
 		l.wg.Go(func() { l.startResumed(resumed) })
+		l.wg.Go(l.inheritRuns)
 		l.housekeep()
 		c.Leading(false)
 		c.current.Store(nil)

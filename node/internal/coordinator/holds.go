@@ -37,6 +37,13 @@ func (l *Leadership) rememberHeldRun(ctx context.Context, id, run string) {
 	l.heldRuns.add(access.CallerOf(ctx).String(), heldRun{id: id, run: run, tag: receipt.RunTag(id + ":" + run), at: l.now()})
 }
 
+// inheritRuns remembers the runs that ended under earlier leaders. The log does not say which of them were holding.
+func (l *Leadership) inheritRuns() {
+	for _, r := range read(l, (*fsm.Machine).LatestRuns) {
+		l.heldRuns.add("earlier leaders", heldRun{id: r.ID, run: r.Run, tag: receipt.RunTag(r.ID + ":" + r.Run)})
+	}
+}
+
 // endedRuns returns ID:RUN of the remembered runs that have one of the tags, and to which no branch can be added.
 func (l *Leadership) endedRuns(tags []uint32) (ended []string) {
 	if len(tags) == 0 {
