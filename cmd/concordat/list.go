@@ -96,6 +96,9 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 		if onlyInteractive {
 			return listInteractive(ctx, c, &pb.ListReportsRequest{Failed: *failed, Participant: req.GetParticipant(), Limit: req.GetLimit()})
 		}
+		if req.GetNeedsOperator() {
+			defer a.warnOfSplits(cmd.Context(), c, req.GetParticipant())
+		}
 		if *all {
 			return a.allPages(cmd.Context(), c, req)
 		}
@@ -109,6 +112,22 @@ A ! after the state marks a transaction that needs an operator: see 'concordat t
 		}
 		return out, err
 	})
+}
+
+// warnOfSplits names the transactions of the alert split. They need an operator too, but most have no record to list.
+// It gives up silently, because the list must work without a leader.
+func (a *app) warnOfSplits(ctx context.Context, c *client.Client, participant string) {
+	ctx, cancel := context.WithTimeout(ctx, min(a.deadline, 5*time.Second))
+	defer cancel()
+
+	list, _ := c.ListAlerts(ctx)
+	for _, alert := range list.GetAlerts() {
+		wanted := participant == "" || participant == alert.GetParticipant()
+		if alert.GetName() == "split" && wanted && len(alert.GetTransactions()) > 0 {
+			fmt.Fprint(a.stderr, line("concordat: warning: split transactions at %s need an operator too, such as %s: see 'concordat alerts list'",
+				alert.GetParticipant(), strings.Join(alert.GetTransactions(), ", ")))
+		}
+	}
 }
 
 func listInteractive(ctx context.Context, c *client.Client, req *pb.ListReportsRequest) (*output, error) {
