@@ -139,6 +139,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	}
 	control, branches := cfg.Clone(), cfg.Clone()
 	control.ClientFoundRows, control.InterpolateParams = true, true
+	control.Params["sql_safe_updates"] = "0"                            // it would refuse the statement that deletes markers
 	if err := control.Apply(mysql.Charset("utf8mb4", "")); err != nil { // interpolation is unsafe in some others
 		return err
 	}

@@ -166,7 +166,8 @@ func Remove(ctx context.Context, admin Admin, wait time.Duration, force bool) er
 		case err != nil:
 			return err
 		case live:
-			return errors.New("an agent is connected, and will settle the open branches as the cluster has decided: repeat this command without --force")
+			return errors.New("an agent is connected, and will settle the open branches as the cluster has decided: repeat this command without --force. " +
+				"If the cluster is gone for good, stop its agents and nodes first")
 		}
 	}
 

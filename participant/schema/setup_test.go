@@ -107,6 +107,7 @@ func TestPrintedSQLDoesTheSetup(t *testing.T) {
 			d.Error("the script has the password")
 		}
 
+		d.mentions(script, either(d, "SET LOCAL lock_timeout = '5s';", "lock_wait_timeout = 5"))
 		d.runClient(script)
 		a := d.serve()
 		d.commit(a, d.prepare())
@@ -139,6 +140,33 @@ func TestOnlySetupRepairsARoutine(t *testing.T) {
 	must(d, d.setup())
 	d.mentions(d.finding(a, "schema"), "FINE")
 	d.commit(a, d.prepare())
+}
+
+// pg_restore --no-acl leaves the grants out, and pg_dump --schema-only the version.
+func TestSetupAfterAPartialDump(t *testing.T) {
+	d := newPostgres(t)
+	must(d, d.setup())
+
+	d.do(d.root, "TRUNCATE $.migration")
+	const advice = "DROP SCHEMA concordat CASCADE"
+	d.mentions(d.setup(), advice)
+	d.mentions(d.remove(0, true), advice)
+	d.do(d.root, advice)
+	must(d, d.setup())
+
+	d.do(d.root, "REVOKE ALL ON SCHEMA concordat FROM PUBLIC", "REVOKE ALL ON $.participant FROM PUBLIC", "REVOKE ALL ON ALL ROUTINES IN SCHEMA concordat FROM PUBLIC")
+	d.commit(d.setUpAndServe(), d.prepare())
+}
+
+// With sql_safe_updates, the server refuses an UPDATE or DELETE that uses no key.
+func TestServerWithSafeUpdates(t *testing.T) {
+	d := newMySQL(t)
+	d.do(d.root, "SET GLOBAL sql_safe_updates = 1")
+	defer d.do(d.root, "SET GLOBAL sql_safe_updates = 0")
+
+	a := d.setUpAndServe()
+	d.commit(a, d.prepare())
+	must(d, d.remove(time.Minute, false))
 }
 
 // A subscriber that lacks a published table stops replicating all tables.

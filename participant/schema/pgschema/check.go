@@ -75,6 +75,11 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 
 	err = conn.QueryRow(ctx, `SELECT coalesce(max(version), 0), coalesce(max(oldest_agent), 0) FROM concordat.migration`, pgx.QueryExecModeExec).
 		Scan(&installed.Version, &installed.OldestAgent)
+	if err == nil && installed.Version == 0 {
+		return installed, fmt.Errorf("the schema concordat has no version, as after the restore of a dump without data. "+
+			"If no cluster has used this database, run DROP SCHEMA concordat CASCADE; and then %s", schema.SetupCommand)
+	}
+
 	switch codeOf(err) {
 	case insufficientPrivilege:
 		err = fmt.Errorf("%w and --agent-user %s", schema.ErrNotSetUp, user)

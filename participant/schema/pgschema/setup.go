@@ -112,7 +112,8 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	p.Add("BEGIN")
 	p.Add("SET LOCAL search_path = pg_catalog, pg_temp")
 	p.Add("SET LOCAL standard_conforming_strings = on")
-	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.checkServer} {
+	p.Add("SET LOCAL lock_timeout = '5s'") // as in Connect, for a script that runs in another session
+	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planAccess, p.checkServer} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
@@ -246,6 +247,26 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
 	p.Add("UPDATE concordat.participant SET closed = false WHERE closed")
 	return nil
+}
+
+// planAccess lets the applications call the routines of an existing schema. The first setup allows that to every role,
+// but an administrator may have revoked it, and pg_restore --no-acl leaves it out.
+func (p *planner) planAccess(ctx context.Context) error {
+	if p.From == 0 {
+		return nil
+	}
+
+	var lacking []string
+	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r WHERE rolname = ANY ($1) AND NOT (
+	has_schema_privilege(r.oid, 'concordat', 'USAGE') AND has_column_privilege(r.oid, 'concordat.participant', 'name', 'SELECT')
+	AND (SELECT bool_and(has_function_privilege(r.oid, f.oid, 'EXECUTE')) FROM pg_proc f WHERE pronamespace = 'concordat'::regnamespace)) ORDER BY 1)`,
+		append([]string{p.agent.name}, p.options.AppUsers...)).Scan(&lacking)
+	for _, name := range lacking {
+		p.Add("GRANT USAGE ON SCHEMA concordat TO %s", quoteName(name))
+		p.Add("GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %s", quoteName(name))
+		p.Add("GRANT SELECT (name) ON concordat.participant TO %s", quoteName(name))
+	}
+	return err
 }
 
 func (p *planner) checkServer(ctx context.Context) error {
