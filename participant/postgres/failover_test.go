@@ -201,21 +201,8 @@ func TestSynchronousReplication(t *testing.T) {
 		t.Error("a restart has made the Store accept a standby that it had refused")
 	}
 
-	// An idle agent reaches a lagging standby first. The busy one overrules it, and an operator overrules both.
 	route.to(overlooked)
-	idle := open()
-	awaitVerdict := func(s *store, what string, accepts bool) {
-		t.Helper()
-		eventually.True(t, what, func() bool {
-			_, err := s.Identity(within(t))
-			return err == nil && (s.checkInstance() == nil) == accepts
-		})
-	}
-	awaitVerdict(idle, "the idle agent accepts the standby", true)
-	awaitVerdict(busy, "the busy agent refuses the standby", false)
-	awaitVerdict(idle, "the idle agent follows the busy one", false)
-	branchtest.Accept(t, idle)
-	awaitVerdict(busy, "the busy agent follows the operator", true)
+	checkOverruling(t, open(), busy)
 
 	must(t, primary.Kill())
 	promote(standby)
@@ -232,6 +219,23 @@ func TestSynchronousReplication(t *testing.T) {
 
 	must(t, primary.Restart(within(t)))
 	refused(s, primary, "a former primary")
+}
+
+// checkOverruling begins when an idle agent has reached a lagging standby first. The busy one overrules it, and an
+// operator overrules both.
+func checkOverruling(t *testing.T, idle, busy *store) {
+	awaitVerdict := func(s *store, what string, accepts bool) {
+		t.Helper()
+		eventually.True(t, what, func() bool {
+			_, err := s.Identity(within(t))
+			return err == nil && (s.checkInstance() == nil) == accepts
+		})
+	}
+	awaitVerdict(idle, "the idle agent accepts the standby", true)
+	awaitVerdict(busy, "the busy agent refuses the standby", false)
+	awaitVerdict(idle, "the idle agent follows the busy one", false)
+	branchtest.Accept(t, idle)
+	awaitVerdict(busy, "the busy agent follows the operator", true)
 }
 
 // lockedBuffer is a log that a test reads while it is written.

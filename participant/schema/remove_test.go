@@ -46,7 +46,15 @@ func TestForcedRemoval(t *testing.T) {
 		d.Parallel()
 		other := newDatabase(d.T, d.isPostgres)
 		a, otherAgent := d.setUpAndServe(), other.setUpAndServe()
-		d.mentions(d.remove(time.Minute, true), "an agent is connected")
+
+		// Poll as a running agent does, because the store closes idle connections.
+		refused := make(chan error, 1)
+		go func() { refused <- d.remove(time.Minute, true) }()
+		eventually.True(d, "the removal has ended", func() bool {
+			_, _ = a.Identity(d.Context())
+			return len(refused) > 0
+		})
+		d.mentions(<-refused, "an agent is connected")
 
 		must(d, a.Close())
 		d.prepare()
