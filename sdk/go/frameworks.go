@@ -64,8 +64,9 @@ var (
 	errHiddenFailures = errors.New("concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; " +
 		"add Use(concordat.GinErrors) or Use(concordat.EchoErrors) after the recovery middleware and before the routes")
 
-	frameworkFunction = regexp.MustCompile(`^github\.com/(gin-gonic/gin\.|labstack/echo[./])`)
-	ownPackage        = reflect.TypeFor[handlerOutcome]().PkgPath()
+	// A closure is named after the function into which it was inlined, so its file must be matched too.
+	frameworkCode = regexp.MustCompile(`github\.com/(gin-gonic/gin|labstack/echo)[./@]`)
+	ownPackage    = reflect.TypeFor[handlerOutcome]().PkgPath()
 )
 
 // couldMissFailure is called while a handler writes its status. It reports whether gin or Echo is between the middleware
@@ -83,7 +84,7 @@ func (o *handlerOutcome) couldMissFailure() bool {
 		switch name := frame.Function; {
 		case !more, name == ownPackage+".serveWith", name == ownPackage+".watchHandler":
 			return false
-		case frameworkFunction.MatchString(name) && (!o.watched.Load() || strings.Contains(name, "Recover")):
+		case frameworkCode.MatchString(name+" "+frame.File) && (!o.watched.Load() || strings.Contains(name, "Recover")):
 			return true
 		}
 	}

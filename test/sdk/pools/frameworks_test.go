@@ -128,6 +128,12 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	must(t, run(t, func(ctx context.Context) { post(ctx, serve(t, compressing)) }))
 	same(t, "behind Gzip", names(t, d), "compressed")
 
+	// Here the recovery would hide a panic from the adapter.
+	misordered := echo.New()
+	misordered.Use(echo.WrapMiddleware(concordat.Middleware), concordat.EchoErrors, middleware.Recover())
+	misordered.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, misordered)) }), "after the recovery")
+
 	bare := echo.New()
 	bare.Use(echo.WrapMiddleware(concordat.Middleware))
 	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
