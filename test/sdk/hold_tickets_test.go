@@ -67,6 +67,20 @@ var ticketCases = []Case{
 		run.Post("/repeatable-read", y.Read(), x.Read()).OK("100", "100")
 		run.End("drop").OK()
 	}},
+	{Name: "H3/a write fails after a locking read that is rolled back", On: onPostgres, Run: func(c *C) {
+		if c.Language == "java" {
+			c.Skip("the Java library does not notice this; see docs/guides/isolation.md")
+		}
+		x := c.Row("a")
+		released := rolledBack("a", x.Read().With("lock", true))
+		c.Holding(c.Call(released), c.Call(x.Add(1))).Fails("rollback-only", "could lose an update")
+
+		// Both remedies work, and the caller relies on no lock of a failed call.
+		c.Holding(c.Call(forUpdate(x)), c.Call(x.Add(1))).OK()
+		c.Holding(Call(c.App.URL+"/repeatable-read", released), c.Call(x.Add(1))).OK()
+		c.Holding(c.Call(x.Read()), Try(c.Call(released, Fail(422))), c.Call(x.Add(1))).OK()
+		x.Is(103)
+	}},
 	{Name: "H3/a call that a proxy repeats counts once", Run: func(c *C) {
 		x := c.Row("a")
 		newer := c.Listen(func(request *Message) *Message { c.Forward(request); return c.Forward(request) })

@@ -81,6 +81,7 @@ type callState struct {
 	counters        []string // the write counters of MariaDB or MySQL before the first statement, if that looked like a read
 	ownWait         bool     // the application has set a lock timeout
 	savedSettings   bool     // PostgreSQL has settings to restore at the end of a held call
+	releasedLocks   bool     // PostgreSQL has rolled back a local transaction that had only read with locks
 
 	open    []*Tx      // the local transactions that the application has begun and not ended
 	current *Tx        // the local transaction that has the savepoint, or nil

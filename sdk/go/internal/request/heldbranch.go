@@ -16,6 +16,7 @@ type heldCall struct {
 
 	// These are set when the call ends.
 	ended, wrote, watched bool
+	lostLocks             bool // it has returned rows that the caller believes to be locked, and nothing protects them
 }
 
 func callSavepoint(depth int) string { return "SAVEPOINT concordat_call_" + strconv.Itoa(depth) }
@@ -116,6 +117,33 @@ func (b *Branch) endCall() error {
 
 	call := &b.calls[b.depth()]
 	call.ended, call.wrote, call.watched = true, b.mayHaveWritten, b.watched
+
+	if b.releasedLocks { // the stricter levels prevent a lost update without the lock
+		if b.learnIsolation() != nil {
+			return b.r.Fail(b.lost)
+		}
+		call.lostLocks = strictest(b.isolation, "READ COMMITTED") == "READ COMMITTED"
+	}
+	return nil
+}
+
+// checkReleasedLocks refuses a write that may rely on the row locks of an earlier call, if PostgreSQL has released them.
+// It does that when a local transaction rolls back, which is a common way to end one that has only read.
+func (s *Statement) checkReleasedLocks() error {
+	b := s.Branch
+	if !b.postgres || !b.isHeld() || !s.traits.Write {
+		return nil
+	}
+	if s.traits.Read && !s.traits.ContainsDML {
+		s.tx.lockingRead = true
+		return nil
+	}
+
+	s.tx.changedRows = true
+	if slices.ContainsFunc(b.calls, func(c heldCall) bool { return c.lostLocks }) {
+		return b.r.Fail(RollbackOnly("this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; "+
+			"call Commit in that handler, or set ServiceConfig.Default.Isolation to REPEATABLE READ", nil))
+	}
 	return nil
 }
 

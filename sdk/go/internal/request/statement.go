@@ -160,6 +160,9 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 		return err
 	}
 
+	if err := s.checkReleasedLocks(); err != nil {
+		return err
+	}
 	if err := s.checkSnapshot(); err != nil {
 		return err
 	}

@@ -46,6 +46,7 @@ type Tx struct {
 
 	oldSnapshot bool // it needed a snapshot of its own, and has that of an earlier transaction
 	lockingRead bool // it has run SELECT … FOR UPDATE or the like
+	changedRows bool // in a held branch of PostgreSQL, another statement has looked like a write
 
 	stale       bool // another transaction has committed a write since this one has read
 	stalled     bool // it has kept another one waiting while it was idle
@@ -166,6 +167,9 @@ func (tx *Tx) checkReadOnly() error {
 func (tx *Tx) rollback() error {
 	b := tx.Branch
 	defer tx.leave()
+
+	onlyLocked := b.postgres && tx.lockingRead && !tx.changedRows && !tx.aborted
+	b.releasedLocks = b.releasedLocks || onlyLocked
 
 	tx.rewind(tx.start)
 	if b.session.unknownSetter == tx {

@@ -23,6 +23,7 @@ type Traits struct {
 	Read        bool // is a query
 	Write       bool // may write or lock
 	DML         bool // starts with INSERT, UPDATE, DELETE or REPLACE
+	ContainsDML bool // has INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
 	Session     bool // changes the state of the session
 	OwnWait     bool // limits its own wait for locks
 
@@ -172,8 +173,10 @@ func (a *analysis) clauses(ts tokens) {
 		}
 
 		switch {
-		case t.is("insert", "update", "delete"), t.is("merge") && after.is("into"), t.is("share") && before.is("for", "key", "in"):
+		case t.is("update", "share") && before.is("for", "key", "in"):
 			a.Write = true
+		case t.is("insert", "update", "delete"), t.is("merge") && after.is("into"):
+			a.Write, a.ContainsDML = true, true
 		case t.is("nowait"):
 			a.OwnWait = true
 		case a.postgres:

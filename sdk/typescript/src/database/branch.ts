@@ -111,6 +111,8 @@ export class Branch {
   #irreversibleChange = false;
   /** An earlier call has used it, whose work cannot be repeated without a retry of the run. */
   #continued = false;
+  /** The depth of the first call whose rows the caller believes to be locked, although nothing protects them. */
+  #lostLocksAt?: number;
   #causedFailure = false;
   #deferred: string[] = [];
   #rejectQuery?: (error: unknown) => void;
@@ -158,10 +160,16 @@ export class Branch {
     await this.ensureRunning(); // the next call's savepoint needs a transaction
     this.protocol.endCall?.();
     this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
+
+    // The stricter levels prevent a lost update without the lock.
+    const lostLocks = this.scheduler.releasedLocks && !isStricter(await this.isolation(), "read committed");
+    if (lostLocks) this.#lostLocksAt ??= this.depth;
   }
 
   /** Undoes the latest call after the first. If that fails, the branch is lost. */
   async undoCall(): Promise<void> {
+    if (this.#lostLocksAt === this.depth) this.#lostLocksAt = undefined;
+
     const savepoint = `SAVEPOINT concordat_call_${this.depth--}`;
     await this.sql(`ROLLBACK TO ${savepoint}`, `RELEASE ${savepoint}`).catch(this.#sever);
   }
@@ -399,6 +407,13 @@ export class Branch {
   /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
   async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
     const { traits, localSettings, sessionSettings } = statement;
+    if (this.#lostLocksAt !== undefined && traits.has("write") && !statement.isLockingRead) {
+      throw this.request.fail(
+        "rollback-only",
+        "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; " +
+          'commit in that handler, or give the whole service the option isolation: "repeatable read"',
+      );
+    }
     await this.step();
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);

@@ -5,6 +5,8 @@ export class LocalTransaction {
   readonly root: Scope = new Scope(this);
   /** It is known to have written or locked. Otherwise only the database can tell. */
   written = false;
+  /** All its statements that looked like writes were locking reads. It is undefined if there were none. */
+  onlyLocked?: boolean;
   /** In MariaDB and MySQL, the write counters before its statements. */
   counters?: string;
   /** When its first and its latest statement ran, counted in statements of the branch. */

@@ -50,6 +50,9 @@ export interface Job<T = unknown> {
 }
 
 export class Scheduler {
+  /** PostgreSQL has rolled back a transaction that had only read with locks. */
+  releasedLocks = false;
+
   #current?: LocalTransaction;
   /** The scopes of the current transaction that have a savepoint. Each is named after its index. */
   #savepoints: Scope[] = [];
@@ -194,6 +197,9 @@ export class Scheduler {
     transaction.written ||= statement.traits.has("write") && !mode.readOnly;
 
     if (this.#postgres) {
+      if (statement.traits.has("write")) {
+        transaction.onlyLocked = statement.isLockingRead && transaction.onlyLocked !== false;
+      }
       transaction.changedSession ||= statement.traits.has("session");
       if (mode.readOnly) branch.defer("SET LOCAL transaction_read_only = on");
       await this.#saveSettings(transaction, statement);
@@ -369,6 +375,7 @@ export class Scheduler {
   /** Ends a scope and undoes its work. It needs the request's turn. */
   async rollBack(scope: Scope): Promise<void> {
     scope.rolledBack = true;
+    if (!scope.parent && !scope.failed && scope.transaction.onlyLocked) this.releasedLocks = true;
     await this.#undo(scope);
   }
 

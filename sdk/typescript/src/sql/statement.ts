@@ -34,6 +34,8 @@ export class Statement {
   readonly modifiesRows: boolean;
   /** It starts with SELECT or WITH. */
   readonly isQuery: boolean;
+  /** It is one SELECT that takes locks, as with FOR UPDATE. */
+  readonly isLockingRead: boolean;
   /** The names before an opening parenthesis, which include the functions that it calls. */
   readonly functions = new Set<string>();
   /** The PostgreSQL settings that it changes until the end of the transaction. */
@@ -66,6 +68,7 @@ export class Statement {
       else this.#readMysql(words);
     }
 
+    this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
 
