@@ -113,6 +113,11 @@ final class Hold {
 
         Ticket ticket = null;
         synchronized (this) {
+            // The drop may not have failed the request yet. A success without a ticket would commit without its work.
+            if (ended) {
+                request.checkTimeoutOf(deadline);
+                throw request.fail(lost());
+            }
             if (steps.size() == MAX_STEPS) {
                 throw request.refuse("a transaction can call one service at most " + MAX_STEPS + " times");
             }
@@ -120,7 +125,7 @@ final class Hold {
             boolean hasSomethingToHold = !open.isEmpty()
                     || !steps.isEmpty()
                     || !request.tickets.begun().isEmpty();
-            if (hasSomethingToHold && !ended) {
+            if (hasSomethingToHold) {
                 ticket = owner.newTicket();
                 issued.add(ticket);
                 steps.add(new Step(ticket, request));

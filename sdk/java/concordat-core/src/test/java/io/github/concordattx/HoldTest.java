@@ -74,6 +74,23 @@ class HoldTest {
     }
 
     @Test
+    void aCallThatEndsWhileItsHoldIsBeingDroppedFails() throws Exception {
+        IncomingRequest incoming = service.join(Route.DEFAULT, "GET", Fixtures.headers(tickets));
+        incoming.run(() -> update(source));
+        Thread drop = new Thread(incoming.request.hold::drop);
+
+        // The monitor stops the drop after it has ended the hold, and before it tells the request.
+        synchronized (incoming.request) {
+            drop.start();
+            while (drop.isAlive() && drop.getState() != Thread.State.BLOCKED) {
+                Thread.onSpinWait();
+            }
+            assertThat(incoming.finish(200).receipts()).startsWith("failed conflict lost-hold");
+        }
+        drop.join();
+    }
+
+    @Test
     void aSingleThreadCannotHold() throws Exception {
         assertThat(call(orders().threads(1).build(), () -> {}).text()).contains("cannot hold", "threads");
     }
