@@ -104,6 +104,27 @@ def test_a_client_repeats_a_streamed_body_and_ends_the_hold_after_it_is_closed(c
     assert stock.seen == [("POST", "secret", b"order"), ("POST", "secret", b"order"), ("OPTIONS", "secret", b"")]
 
 
+@pytest.mark.parametrize(("parameter", "fails"), [("", True), (";read-only", False)])
+def test_a_write_cannot_commit_if_its_call_fails_in_the_body(parameter: str, fails: bool) -> None:
+    def body() -> Iterator[bytes]:
+        yield b"{"
+        raise httpx.ReadTimeout("the rest is missing")
+
+    def service(request: httpx.Request) -> httpx.Response:
+        headers = answer(request.headers["Concordat-Transaction"], f"none;hold=stock@{TICKET}{parameter}")
+        return httpx.Response(200, headers=headers, content=body())
+
+    orders = Service(service_name="orders")
+    incoming = orders.begin("GET", "/", arrival(tickets={}))
+    assert isinstance(incoming, IncomingRequest)
+    with incoming.context(), pytest.raises(httpx.ReadTimeout):
+        concordat.httpx.wrap(httpx.Client(transport=httpx.MockTransport(service))).post("http://stock")
+
+    incoming.end(200)
+    asyncio.run(orders.astop())
+    assert incoming.receipts.startswith("failed rollback-only") == fails
+
+
 def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
     incoming = Service(service_name="orders").begin("GET", "/", arrival(tickets={}))
     assert isinstance(incoming, IncomingRequest)

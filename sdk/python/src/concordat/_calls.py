@@ -50,6 +50,7 @@ class OutgoingCall:
         self._work = _Work()
         self._turn: Future[None] | None = None
         self._redirected_by: str | None = None
+        self._kept_writes = False
 
         # A session may pass between threads and tasks, as that of a FastAPI dependency does. So the call counts as
         # inside every local transaction that is open.
@@ -65,6 +66,14 @@ class OutgoingCall:
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         _current.reset(self._token)
         self._finish(succeeded=kind is None)
+
+        # The application takes the call as not done. If it repeats it, the hold would commit the write twice.
+        if kind and self._kept_writes and self.holding:
+            self._request.forbid(
+                f"a service has written and answered with a success, but the call then raised {kind.__name__}, perhaps "
+                "while it read the body. That write cannot be undone alone: repeat the whole transaction"
+            )
+
         with self._request.mutex:
             self._request.calls_in_progress -= 1
             self._request.last_call_ended = time.monotonic()
@@ -238,6 +247,7 @@ class OutgoingCall:
                 request.begun_holds += work.holds
                 if work.wrote:
                     request.note_branches(self._scopes)
+                    self._kept_writes = True
 
         if self._turn:
             request.call_queue.leave(self._turn)
