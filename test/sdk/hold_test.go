@@ -118,6 +118,18 @@ var choiceCases = []Case{
 		c.Holding(read, c.Then(func() { c.A.Do(c, x.Update(1)) }), read).OK("100", "100").Ran(1)
 		x.Is(101)
 	}},
+	{Name: "H1/a read that is rolled back keeps its snapshot", Run: func(c *C) {
+		x := c.Row("a")
+		read := Call(c.App.URL+"/repeatable-read", Begin("a", x.Read()).With("end", "rollback"))
+		c.Holding(read, c.Then(func() { c.A.Do(c, x.Update(1)) }), read).OK("100", "100").Ran(1)
+		x.Is(101)
+	}},
+	{Name: "H1/a read that is rolled back keeps its lock under SERIALIZABLE", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+		x, run := c.Row("a"), c.NewHoldingRun()
+		run.Post("/serializable", Begin("a", x.Read()).With("end", "rollback")).OK("100")
+		c.Check(x.Locked(), "the row is unlocked, so the next call could lose an update")
+		run.End("drop").OK()
+	}},
 	{Name: "H1/without the option a transaction makes one request for each call, and one Submit", Run: func(c *C) {
 		x, nodes := c.Row("a"), proxy(c, nil)
 		service, requests := recording(c, c.Forward)

@@ -227,6 +227,16 @@ BEGIN
   END;
 END//
 
+-- Called after XA START if the branch will stay open over several calls. InnoDB joins a transaction at the first use
+-- of a table. A rollback to a savepoint from before that ends InnoDB's whole transaction, with the locks and the
+-- snapshot that protect a call's reads. So this uses a table first. It reads no row, and so takes no snapshot.
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_hold_branch()
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE unused INT;
+  SELECT COUNT(*) INTO unused FROM concordat_owner WHERE participant IS NULL LIMIT 1;
+END//
+
 -- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
 -- The agent keeps the marker of a watched branch for longer, because the application will ask for its outcome.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_mark_branch(watched BOOLEAN)

@@ -52,10 +52,17 @@ func (p *mysqlProtocol) begin(ctx context.Context) error {
 
 func (p *mysqlProtocol) start(ctx context.Context) error {
 	b := p.b
+	var statements []string
 	if b.isolation != "" {
-		return b.exec(ctx, "SET TRANSACTION ISOLATION LEVEL "+b.isolation, "XA START "+p.xid)
+		statements = append(statements, "SET TRANSACTION ISOLATION LEVEL "+b.isolation)
 	}
-	return b.exec(ctx, "XA START "+p.xid)
+	statements = append(statements, "XA START "+p.xid)
+
+	if b.r.hold != nil {
+		// Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+		statements = append(statements, p.call("hold_branch()"))
+	}
+	return b.exec(ctx, statements...)
 }
 
 func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {

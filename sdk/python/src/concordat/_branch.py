@@ -247,7 +247,7 @@ class Branch(ABC):
                     return False
 
                 with self.fragile():
-                    self._end_call()
+                    self._end_call(succeeded)
                     self.flush()
                     return self._looked_like_write or self._call_has_written()
         except Exception:
@@ -393,7 +393,7 @@ class Branch(ABC):
         """Make the connection fit for its next user, and return whether that was possible."""
         return True
 
-    def _end_call(self) -> None:
+    def _end_call(self, succeeded: bool) -> None:
         """Keep a call's settings from reaching the next call."""
         return None
 

@@ -110,7 +110,7 @@ class MySQLBranch(Branch):
     def _call_has_written(self) -> bool:
         return self._first_counters is not None and self.has_written(self._first_counters)
 
-    def _end_call(self) -> None:
+    def _end_call(self, succeeded: bool) -> None:
         self._earlier_call_wrote = not self._only_read()
 
     def hand_over(self, request: Request) -> Branch:
@@ -126,6 +126,11 @@ class MySQLBranch(Branch):
                 self.query(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
             self.query(f"XA START {self._xid}")
         self._open = True
+
+        if self.request.hold:
+            # Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+            with self.fragile():
+                self.query(self._call("hold_branch()"))
 
     def _prepare(self) -> None:
         self._deferred.clear()  # they only release savepoints

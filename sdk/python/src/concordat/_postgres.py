@@ -41,6 +41,7 @@ class PostgresBranch(Branch):
     _hidden_session_settings: Sequence[str] = ()
     _initial_values: object = None
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
+    _lost_locks = False  # an earlier call has returned rows that the caller believes to be locked
 
     def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
         # The statement would commit by itself.
@@ -48,6 +49,15 @@ class PostgresBranch(Branch):
             raise self.request.forbid(
                 "the application has ended the transaction on the driver's own connection, as with "
                 "cursor.connection.rollback(): end local transactions through the ORM"
+            )
+
+        transaction.locked_rows |= statement.is_locking_read
+        transaction.changed_rows |= "write" in statement.traits and not statement.is_locking_read
+        if transaction.changed_rows and self._lost_locks:
+            raise self.request.forbid(
+                "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then "
+                "released it by a rollback or by closing its session. Commit in that handler, or give the service the "
+                'option isolation="REPEATABLE READ"'
             )
 
         traits = self.database.function_traits
@@ -77,7 +87,11 @@ class PostgresBranch(Branch):
     def _savepoint_has_written(self, depth: int) -> bool:
         return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
 
-    def _end_call(self) -> None:
+    def _end_call(self, succeeded: bool) -> None:
+        if succeeded and self.scheduler.rolled_back_locking_read:
+            # The stricter levels prevent a lost update without the lock.
+            self._lost_locks = (self._isolation or self._session_level()) in ("READ UNCOMMITTED", "READ COMMITTED")
+
         if self.changed_session or self._hidden_session_settings:
             self.defer("CALL concordat.end_call()")
 

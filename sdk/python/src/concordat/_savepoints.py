@@ -71,6 +71,7 @@ class LocalTransaction:
 
     old_snapshot: bool = False  # in MariaDB and MySQL, it is left with that of an earlier transaction
     locked_rows: bool = False  # with a SELECT
+    changed_rows: bool = False  # in PostgreSQL, another kind of statement has looked like a write
 
     worker: object = None  # the thread or task of its last statement
     idle_since: float = 0.0
@@ -97,6 +98,7 @@ class Scheduler:
         self._numbers = itertools.count(1)
         self._unknown_settings = False  # a committed transaction has left one behind
         self._finished = False
+        self.rolled_back_locking_read = False  # with nothing else to undo, as when a session is closed after it
 
     @contextmanager
     def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
@@ -320,6 +322,9 @@ class Scheduler:
         if transaction.scope and transaction.scope.has_branches:
             with suppress(Exception):  # the branch is then broken
                 self._has_written(transaction)  # closing a session that only read does not affect its calls
+
+        only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
+        self.rolled_back_locking_read |= only_locked
         self._undo(transaction, 0)
         self._branch.defer("RELEASE SAVEPOINT concordat_0")
 

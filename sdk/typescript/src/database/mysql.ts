@@ -42,6 +42,10 @@ export class MysqlProtocol implements Protocol {
   async #start(isolation?: IsolationLevel): Promise<void> {
     if (isolation) await this.branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
     await this.branch.step(`XA START ${this.#xid}`);
+    if (this.branch.held) {
+      // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+      await this.branch.step(this.#call("hold_branch()"));
+    }
     this.#hasRead = false;
   }
 

@@ -62,6 +62,10 @@ final class Mysql extends Database {
             run("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
         }
         run("XA START " + xid());
+        if (request.hold != null) {
+            // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+            run(call("hold_branch", ""));
+        }
     }
 
     private String call(String routine, Object arguments) {
