@@ -68,9 +68,6 @@ var ticketCases = []Case{
 		run.End("drop").OK()
 	}},
 	{Name: "H3/a write fails after a locking read that is rolled back", On: onPostgres, Run: func(c *C) {
-		if c.Language == "java" {
-			c.Skip("the Java library does not notice this; see docs/guides/isolation.md")
-		}
 		x := c.Row("a")
 		released := rolledBack("a", x.Read().With("lock", true))
 		c.Holding(c.Call(released), c.Call(x.Add(1))).Fails("rollback-only", "could lose an update")

@@ -270,7 +270,15 @@ final class Branch {
     void beforeStatement(SqlText text) {
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
         if (calls != null) {
+            calls.checkLostLocks(request, text);
             ownRun(() -> calls.beforeStatement(database, text));
+        }
+    }
+
+    /** PostgreSQL releases row locks at a rollback to a savepoint. The stricter levels prevent a lost update anyway. */
+    void lockingReadRolledBack() {
+        if (calls != null && database.isPostgres() && actualIsolation().level <= Isolation.READ_COMMITTED.level) {
+            calls.locksWereLost();
         }
     }
 

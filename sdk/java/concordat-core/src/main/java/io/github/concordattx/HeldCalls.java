@@ -21,6 +21,9 @@ final class HeldCalls {
     /** Whether any call has changed the session. The pool must not get such a connection back. */
     boolean changedSession;
 
+    /** The steps whose rows the caller believes to be locked, although a rollback has released them. */
+    private final List<Integer> stepsWithLostLocks = new ArrayList<>();
+
     // The running call
     private int step;
     private boolean hasStatement;
@@ -96,6 +99,18 @@ final class HeldCalls {
         wrote = true;
     }
 
+    void locksWereLost() {
+        stepsWithLostLocks.add(step);
+    }
+
+    void checkLostLocks(Request request, SqlText text) {
+        if (text.mayChangeRows() && stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step)) {
+            throw request.refuse("this write could lose an update: an earlier call has read with a lock, such as"
+                    + " FOR UPDATE, and then released it by a rollback. Commit in that handler, or set the"
+                    + " isolation of the whole service to REPEATABLE READ");
+        }
+    }
+
     void cannotRestoreSession() {
         leavesSession = true;
     }
@@ -110,6 +125,7 @@ final class HeldCalls {
             return false;
         }
 
+        stepsWithLostLocks.removeIf(later -> later >= steps);
         List<Integer> undone =
                 laterSteps.stream().filter(later -> later >= steps).toList();
         if (!undone.isEmpty()) {

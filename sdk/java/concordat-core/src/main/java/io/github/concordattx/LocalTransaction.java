@@ -55,6 +55,7 @@ final class LocalTransaction {
     private final String start;
     private boolean written;
     private boolean hasLockingRead;
+    private boolean changedRows;
     private boolean changedSession;
     private boolean changedSettingsAfterMark;
     private boolean mayBeAborted;
@@ -141,6 +142,7 @@ final class LocalTransaction {
         }
 
         written |= text.has(SqlText.Trait.WRITE);
+        changedRows |= text.mayChangeRows();
         changedSession |= text.has(SqlText.Trait.SESSION) && branch.database.isPostgres();
         changedSettingsAfterMark |= !text.localSettings.isEmpty() && !marks.isEmpty();
         hasUnknownSetting |= text.localSettings.contains(SqlText.UNKNOWN);
@@ -190,6 +192,11 @@ final class LocalTransaction {
         if (needsSavepoint()) {
             branch.database.rollbackTo(start);
             branch.database.releaseSavepoint(start);
+        }
+
+        boolean onlyLocked = hasLockingRead && !changedRows && !mayBeAborted;
+        if (onlyLocked) {
+            branch.lockingReadRolledBack();
         }
     }
 }

@@ -57,6 +57,9 @@ final class SqlText {
     /** Whether a statement starts with SELECT or WITH. */
     boolean queries;
 
+    /** Whether it has INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause. */
+    private boolean containsDml;
+
     boolean setsIsolation;
 
     private final boolean mysql;
@@ -102,6 +105,11 @@ final class SqlText {
 
     boolean changesSettings() {
         return has(Trait.SESSION) || !localSettings.isEmpty();
+    }
+
+    /** Returns whether it looks like a write, and is more than a query that locks. */
+    boolean mayChangeRows() {
+        return has(Trait.WRITE) && (!queries || containsDml);
     }
 
     boolean onlyChangesSettings() {
@@ -183,7 +191,10 @@ final class SqlText {
     private void examineWords() {
         for (int i = 0; i < tokens.size(); i++) {
             switch (token(i).syntax()) {
-                case "insert", "update", "delete", "merge" -> traits.add(Trait.WRITE);
+                case "insert", "update", "delete", "merge" -> {
+                    traits.add(Trait.WRITE);
+                    containsDml |= !is(i - 1, "for", "key");
+                }
                 case "share" -> addIf(Trait.WRITE, is(i - 1, "for", "key", "in"));
                 case "nowait" -> traits.add(Trait.OWN_WAIT);
                 case "wait" -> addIf(Trait.OWN_WAIT, mysql && is(i - 1, "update", "share", "mode"));
