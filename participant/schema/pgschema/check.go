@@ -168,7 +168,7 @@ func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems
 	}
 	problems = checkSettings(version, prepared, standby)
 
-	const needed = "Concordat needs %s to notice a restore or failover, and the server withholds that, as some managed services do"
+	const needed = "the agent needs %s to notice a restore or failover, and the server withholds that, as some managed services do"
 	if len(withheld) > 0 {
 		return append(problems, fmt.Errorf(needed+"; if yours allows it, as an administrator, run: GRANT EXECUTE ON FUNCTION %[1]s TO PUBLIC;",
 			strings.Join(withheld, ", "))), nil
