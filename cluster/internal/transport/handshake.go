@@ -296,8 +296,8 @@ func shortLog(node string, last uint64, by string, committed uint64) *refusal {
 
 // dialHandshake performs the dialer's side of the handshake.
 func (l *streamLayer) dialHandshake(conn *peerConn, expected, address string, probe bool) error {
-	ours := l.hello(expected, probe)
-	if err := writeHello(conn, ours); err != nil {
+	sent := l.hello(expected, probe)
+	if err := writeHello(conn, sent); err != nil {
 		return err
 	}
 	theirs, err := conn.readPeerHello()
@@ -312,7 +312,7 @@ func (l *streamLayer) dialHandshake(conn *peerConn, expected, address string, pr
 		if expected == l.self && theirs.memberID() == l.self && theirs.Refusal.Code == AlreadyRunning {
 			l.OnRefused(refusedBy(theirs, address)) // this node has started at the address of its twin
 		}
-		return l.reportRefusal(ours, theirs, address)
+		return l.reportRefusal(sent, theirs, address)
 	}
 	theirs.Probe = probe
 	verdict := hello{Refusal: l.check(theirs, expected)}

@@ -24,7 +24,7 @@ var messages = []overlay.Edit{
 	overlay.Replace("cluster/internal/transport/transport.go", `raft.NewNetworkTransportWithConfig(`, `failpoint.NewNetworkTransport(`),
 	overlay.Before("cluster/internal/transport/heartbeat.go", "t.deliver(rpc)\n\t\tcase", `failpoint.Received(rpc)`),
 	overlay.Before("cluster/internal/transport/heartbeat.go", `timeout := time.After(heartbeatTimeout)`, `failpoint.Received(rpc)`),
-	around(Hello.At(SendBefore), Hello.At(SendAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, l.hello(`),
+	around(Hello.At(SendBefore), Hello.At(SendAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, sent)`),
 	around(Hello.At(ReturnBefore), Hello.At(ReturnAfter), "cluster/internal/transport/handshake.go", `verdict := hello{`),
 	around(Verdict.At(SendBefore), Verdict.At(SendAfter), "cluster/internal/transport/handshake.go", `if err := writeHello(conn, verdict)`),
 	around(Hello.At(ReceiveBefore), Hello.At(ReceiveAfter), "cluster/internal/transport/handshake.go", `ours.Refusal = l.check(`),
