@@ -38,6 +38,26 @@ var protectedReadCases = []Case{
 		x := c.Row("a")
 		c.Request(protectedCall(c, x.Read()), x.Add(1)).Fails("second-call").Ran(1)
 	}},
+	{Name: "L3/reads: a write fails after a 404 that followed FOR UPDATE or CALL", Run: func(c *C) {
+		x, missing, procedure := c.Row("a"), c.AbsentRow("a"), Unique("look_up")
+		c.A.Define(c, "CREATE PROCEDURE "+procedure+"() "+c.Dialect("LANGUAGE sql AS 'SELECT 1'", "DO 1"))
+
+		lock := Query("a", missing.Select()+" FOR UPDATE")
+		for _, lookUp := range []Step{Begin("a", lock), rolledBack("a", lock), Exec("a", "CALL "+procedure+"()")} {
+			get, put := Try(protectedCall(c, lookUp, Fail(404))), c.Call(x.Add(1))
+			for _, transaction := range []Step{Transaction(get, put), Holding(get, put)} {
+				c.Script(transaction).Fails("second-call", "plain reads", "below 400").Ran(1)
+				x.Unlocked()
+			}
+		}
+	}},
+	{Name: "L3/reads: a held write may follow a plain 404, a locking read that succeeds, or a failed write", Run: func(c *C) {
+		x := c.Row("a")
+		for _, first := range [][]Step{{x.Read(), Fail(404)}, {forUpdate(x)}, {forUpdate(x), x.Add(10), Fail(503)}} {
+			c.Holding(Try(protectedCall(c, first...)), protectedCall(c, x.Add(1))).OK()
+		}
+		x.Is(103)
+	}},
 	{Name: "L3/reads: a response lists the protected reads, and no others", Run: func(c *C) {
 		x, y := c.Rows()
 		run, protected := c.NewRun(), "/"+protectedLevel(c)

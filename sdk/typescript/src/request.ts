@@ -230,7 +230,13 @@ export class Request {
 
     const written = [...this.receipts, ...this.ownReceipts].map(participantOf);
     const both = written.find((participant) => this.protectedReads.has(participant));
-    if (both) throw this.failSecondCall(both, "one has read and the other has written, which could lose an update");
+    if (!both) return;
+
+    throw this.failSecondCall(
+      both,
+      "one has read and the other has written, which could lose an update; if the reading call failed, as with a 404 after " +
+        "FOR UPDATE or CALL, it cannot be held: let it make only plain reads, or answer with a status below 400",
+    );
   }
 
   checkTickets(): void {

@@ -77,6 +77,7 @@ type callState struct {
 	lost    *Failure // why it cannot go on; the request has that failure only if it tries to prepare
 
 	mayHaveWritten  bool // a statement has looked like a write
+	triedDML        bool // one was an INSERT, UPDATE or DELETE
 	statementFailed bool
 	counters        []string // the write counters of MariaDB or MySQL before the first statement, if that looked like a read
 	ownWait         bool     // the application has set a lock timeout
@@ -338,7 +339,7 @@ func (b *Branch) rollback(ctx context.Context) {
 	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil
 	if b.begun && !failed {
 		b.learnParticipant(ctx)
-		if !b.mayHaveWritten { // a 404 is the result of a read too
+		if !b.triedDML { // a 404 is the result of a read too, also after FOR UPDATE or CALL
 			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update
 				failed = true
 				_ = b.r.Fail(RollbackOnly("the isolation level of the request's reads is unknown", final(err)))

@@ -17,6 +17,9 @@ const (
 	adviceCallBack     = "This is a call-back to a service that is waiting for its own call. Pass the data with that call, or call after its response"
 	adviceSameDatabase = "If two services, or a service and the caller, use the same database, let one of them do the work"
 
+	adviceFailedRead = "If the reading call failed, as with a 404 after FOR UPDATE or CALL, it cannot be held: " +
+		"let it make only plain reads, or answer with a status below 400"
+
 	adviceIndependent = ". Or call concordat.Independent in both, but independent calls do not see each other's writes, " +
 		"wait for each other's locks, and can lose updates"
 )
@@ -30,7 +33,7 @@ func (r *Request) writeAfterProtectedRead() *Failure {
 	for _, participant := range r.sum.Reads {
 		wroteThere := func(receipt string) bool { return strings.HasPrefix(receipt, participant+"=") }
 		if slices.ContainsFunc(r.sum.Receipts, wroteThere) || slices.ContainsFunc(r.sum.Own, wroteThere) {
-			return r.secondCall(participant, "was read in one call and written in another, so its isolation level could not prevent a lost update")
+			return r.secondCall(participant, "was read in one call and written in another, so its isolation level could not prevent a lost update. "+adviceFailedRead)
 		}
 	}
 	return nil

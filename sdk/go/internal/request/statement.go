@@ -257,6 +257,7 @@ func (s *Statement) record() error {
 			}
 		}
 		tx.wrote, b.mayHaveWritten = true, true
+		b.triedDML = b.triedDML || traits.DML
 		return nil
 	}
 	if alone := tx.implicit && len(b.open) == 0; alone { // no rule will ask whether it has written

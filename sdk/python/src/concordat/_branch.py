@@ -69,6 +69,7 @@ class Branch(ABC):
         self._isolation: Isolation | None = None  # None is the session's level
         self._limits_own_waits = False
         self._looked_like_write = False  # a statement of this request
+        self._tried_dml = False
         self._failure: Failure | None = None  # that this database has caused
         self.is_writer = False  # a statement of any call has looked like a write
         self.changed_session = False
@@ -161,7 +162,7 @@ class Branch(ABC):
                 with suppress(Exception):
                     if self._open:
                         self._abort()
-                        if not self._looked_like_write:  # a 404 is the result of a read too
+                        if not self._tried_dml:  # a 404 is the result of a read too, also after FOR UPDATE or CALL
                             self._note_protected_reads()
                     elif self.receipt and commit is not None:
                         settled = self._settle(commit)
@@ -315,6 +316,7 @@ class Branch(ABC):
         """Surround a statement of the application."""
         self._looked_like_write |= "write" in statement.traits
         self.is_writer |= self._looked_like_write
+        self._tried_dml |= statement.is_dml
         self.changed_session |= "session" in statement.traits
         if "session" in statement.traits and statement.mentions_isolation:
             # The session's level may change now, but that of the branch cannot.

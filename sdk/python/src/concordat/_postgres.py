@@ -76,7 +76,7 @@ class PostgresBranch(Branch):
     def executing(self, statement: Statement) -> Iterator[None]:
         with super().executing(statement):
             yield
-        self._changed_rows |= statement.outline.startswith(("insert ", "update ", "delete "))
+        self._changed_rows |= statement.is_dml
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._later_steps) + 1)

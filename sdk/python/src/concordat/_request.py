@@ -277,7 +277,9 @@ class Request:
 
         message = (
             f"second call to participant {min(participants)}: one call has read there and another has written, so the "
-            f"isolation level cannot prevent a lost update: {self.second_call_advice}"
+            "isolation level cannot prevent a lost update. If the reading call failed, as with a 404 after FOR UPDATE "
+            "or CALL, it cannot be held: let it make only plain reads, or answer with a status below 400. "
+            f"Otherwise: {self.second_call_advice}"
         )
         failure = Failure(SecondCallError, message, participant=min(participants))
         self.fail(failure)

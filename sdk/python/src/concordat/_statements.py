@@ -55,6 +55,10 @@ class Statement:
     savepoint: tuple[str, str] | None = None  # the verb (savepoint, release or rollback) and the name
 
     @property
+    def is_dml(self) -> bool:
+        return self.outline.startswith(("insert ", "update ", "delete ", "replace "))
+
+    @property
     def is_locking_read(self) -> bool:
         return "write" in self.traits and self.outline.lstrip("( ").startswith("select ")
 

@@ -113,6 +113,8 @@ export class Branch {
   #continued = false;
   /** The depth of the first call whose rows the caller believes to be locked, although nothing protects them. */
   #lostLocksAt?: number;
+  /** An INSERT, UPDATE or DELETE was sent. */
+  #triedDml = false;
   #causedFailure = false;
   #deferred: string[] = [];
   #rejectQuery?: (error: unknown) => void;
@@ -418,6 +420,7 @@ export class Branch {
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.#irreversibleChange ||= this.source.dialect === "postgres" ? hasUnknownSetting : traits.has("session");
+    this.#triedDml ||= statement.modifiesRows;
     this.sawWriteStatement ||= traits.has("write");
     this.seemsWritten ||= traits.has("write");
     this.#dirtySession ||= traits.has("session");
@@ -490,7 +493,8 @@ export class Branch {
     const { request } = this;
     const level = this.#isolation;
     const mayBeProtected = !level || isStricter(level, "read committed");
-    const writeMayFollow = request.role === "service" && !this.held && !request.failure;
+    const outlivedItsCall = this.held && !request.hold?.isServing(request);
+    const writeMayFollow = request.role === "service" && !outlivedItsCall && !request.failure;
     if (!mayBeProtected || !writeMayFollow || request.independent) return;
 
     try {
@@ -514,7 +518,8 @@ export class Branch {
       this.#deferred = [];
       await this.protocol.rollBack().then(() => this.#cleanUp(), this.#sever);
 
-      if (!this.sawWriteStatement && !this.lost) await this.#noteProtectedReads();
+      // A 404 is the result of a read too, also after FOR UPDATE or CALL.
+      if (!this.#triedDml && !this.lost) await this.#noteProtectedReads();
       if (this.#causedFailure) await this.#noteFailedParticipant();
     }
     this.#release();

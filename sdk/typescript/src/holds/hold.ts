@@ -56,6 +56,10 @@ export class Hold {
     return this.#deadline - performance.now();
   }
 
+  isServing(request: Request): boolean {
+    return this.#current?.request === request;
+  }
+
   get #isBroken(): boolean {
     return [...this.branches.values()].some((branch) => branch.lost);
   }

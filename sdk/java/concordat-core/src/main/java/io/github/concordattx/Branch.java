@@ -45,6 +45,8 @@ final class Branch {
     private boolean ownLockTimeout;
 
     private volatile boolean lookedLikeWrite;
+    /** An INSERT, UPDATE or DELETE was sent. */
+    private boolean triedDml;
     /** The first failure of the run that happened in this database, or null. */
     private Failure ownFailure;
     /** The statements that the application has not closed. */
@@ -269,6 +271,7 @@ final class Branch {
     /** Precedes each statement of the application, before its local transaction takes its turn. */
     void beforeStatement(SqlText text) {
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+        triedDml |= text.changesRows;
         if (calls != null) {
             calls.checkLostLocks(request, text);
             ownRun(() -> calls.beforeStatement(database, text));
@@ -609,14 +612,15 @@ final class Branch {
     }
 
     /**
-     * The caller may write in a later call because of what this one has read, even if that was a 404. It must learn that
-     * the isolation level no longer protects the read (L3).
+     * The caller may write in a later call because of what this one has read, even if that was a 404 after FOR UPDATE
+     * or CALL. It must learn that the isolation level no longer protects the read (L3).
      */
     private boolean mayHaveProtectedRead() {
-        boolean onlyRead = begun && receipt == null && (finished || !lookedLikeWrite);
+        boolean onlyRead = begun && receipt == null && (finished || !triedDml);
         boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
         boolean runGoesOn = request.role == Request.Role.SERVICE && request.failure == null;
-        return onlyRead && levelMayProtect && runGoesOn && !request.independent && calls == null;
+        boolean outlivedItsCall = parked || continued;
+        return onlyRead && levelMayProtect && runGoesOn && !request.independent && !outlivedItsCall;
     }
 
     /**

@@ -8,7 +8,7 @@ enum Holding {
             + " (in Spring, concordat.service.max-holds)"),
     CALL_BACK("This request is a call-back to a service that is still waiting for its own call. Pass the data with"
             + " that call, or call this service after it has responded"),
-    ON("Two services, or a service and the caller, use the same database. Let one of them do the work");
+    ON("If two services, or a service and the caller, use the same database, let one of them do the work");
 
     /** Every library has these words in its advice. */
     static final String RISK = "can lose updates";

@@ -371,7 +371,9 @@ final class Request {
             throw fail(Failure.secondCall(
                     readAndWritten.get(),
                     "one call has read there and another has written, in separate database transactions, so the"
-                            + " isolation level cannot prevent a lost update. "
+                            + " isolation level cannot prevent a lost update. If the reading call failed, as with a 404"
+                            + " after FOR UPDATE or CALL, it cannot be held: let it make only plain reads, or answer"
+                            + " with a status below 400. "
                             + tickets.holding.adviceForSecondCall()));
         }
     }

@@ -51,7 +51,7 @@ final class SqlText {
     final Set<String> sessionSettings = new LinkedHashSet<>();
     final Set<String> functions = new HashSet<>();
     final List<SavepointCommand> savepoints = new ArrayList<>();
-    /** Whether a statement starts with INSERT, UPDATE or DELETE. */
+    /** Whether a statement starts with INSERT, UPDATE, DELETE or REPLACE. */
     boolean changesRows;
 
     /** Whether a statement starts with SELECT or WITH. */
@@ -154,7 +154,10 @@ final class SqlText {
         switch (command) {
             case "select", "with" -> queries = true;
             case "", "show", "values", "table" -> {}
-            case "insert", "update", "delete" -> changesRows = true;
+            case "insert", "update", "delete", "replace" -> {
+                changesRows = true;
+                traits.add(Trait.WRITE);
+            }
             case "commit", "abort", "xa" -> traits.add(Trait.CONTROL);
             case "end" -> controlIf(!mysql);
             case "begin" -> controlIf(!is(second, "not"));
