@@ -21,6 +21,9 @@ func (n *Node) startAgents() {
 		Endpoint: rpc.NodeEndpoint(n.cfg.Cluster.NodeID, n.cfg.Cluster.RPCAddress),
 		Address:  n.cfg.RPCListener.Addr().String(),
 		Dial:     append(slices.Clip(n.cfg.Dial), rpc.WithCredentials(n.cfg.Credentials)),
+
+		// The data directory has the id before the log is replayed, so a restarted node connects without waiting for a leader.
+		ClusterID: func() string { return n.replica.Status().ClusterID },
 		Registry: func(name string) (p *fsm.Participant) {
 			n.replica.View(func(m *fsm.Machine) { p = m.Participant(name) })
 			return p

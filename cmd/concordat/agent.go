@@ -60,6 +60,7 @@ type agentFlags struct {
 
 	// For SQL databases.
 	dsn          string
+	clusterID    string // known only inside a node
 	otlp         string
 	passwordFile string
 	password     func(context.Context) (string, error) // nil without a password file
@@ -285,7 +286,7 @@ Connect to PostgreSQL directly, or through a pooler in session mode.
 func openPostgres(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return postgres.Open(ctx, postgres.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
-		Work: sqlWork(f, postgres.Statements), SynchronousReplication: f.synchronous,
+		Work: sqlWork(f, postgres.Statements), SynchronousReplication: f.synchronous, ClusterID: f.clusterID,
 	})
 }
 
@@ -326,7 +327,7 @@ Branches cannot use non-transactional engines like MyISAM.
 func openMySQL(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return mysql.Open(ctx, mysql.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
-		Work: sqlWork(f, mysql.Statements),
+		Work: sqlWork(f, mysql.Statements), ClusterID: f.clusterID,
 	})
 }
 

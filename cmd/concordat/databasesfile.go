@@ -48,8 +48,9 @@ type nodeAgent struct {
 	allowSQL, synchronous, newIncarnation bool
 }
 
-func (n nodeAgent) Open(ctx context.Context) (agent.Store, error) {
+func (n nodeAgent) Open(ctx context.Context, clusterID string) (agent.Store, error) {
 	f := n.flags()
+	f.clusterID = clusterID
 	return f.open(ctx, f)
 }
 
@@ -214,7 +215,7 @@ The database then takes part in no transaction until you have checked its data a
 		}
 
 		database.newIncarnation = true
-		store, err := database.Open(cmd.Context())
+		store, err := database.Open(cmd.Context(), "")
 		if err != nil {
 			return err
 		}

@@ -27,8 +27,8 @@ type Store interface {
 // its Spec has changed.
 type Spec interface {
 	// Open connects to the data. The Host retries after any error. It logs the error and shows it to operators, so the
-	// error must not contain a password.
-	Open(ctx context.Context) (Store, error)
+	// error must not contain a password. Open must not write to a database of another cluster than clusterID.
+	Open(ctx context.Context, clusterID string) (Store, error)
 	// Summary lists the settings that should be equal on all nodes. It must not contain a password.
 	Summary() string
 }
@@ -41,6 +41,8 @@ type Node struct {
 	Endpoint, Address string
 	// Dial has the node's credentials.
 	Dial []rpc.DialOption
+	// ClusterID returns the id of the node's cluster, or "" until the node has been bootstrapped or has joined.
+	ClusterID func() string
 	// Registry returns a participant's record in the node's replica, or nil.
 	Registry func(name string) *fsm.Participant
 }

@@ -35,6 +35,7 @@ const (
 
 var (
 	errStarting       = errors.New("the agent is connecting to the database")
+	errNoCluster      = errors.New("the agent connects to the database once the node belongs to a cluster")
 	errNotRegistered  = errors.New("the agent is not registered yet")
 	errNewIncarnation = errors.New("the database has a new incarnation")
 )
@@ -67,6 +68,13 @@ type openStore struct {
 // run serves the database until ctx ends. No error is final: an administrator may still start the database, set it
 // up or correct a password, and none of that should need a restart of the node.
 func (a *hosted) run(ctx context.Context) {
+	// Without the cluster's id, the agent could not tell whether a wrong DSN has led it to another cluster's database.
+	for a.node.ClusterID() == "" && ctx.Err() == nil {
+		a.setProblem(errNoCluster)
+		_ = retry.Sleep(ctx, pingEvery)
+	}
+	a.setProblem(errStarting)
+
 	for ; ctx.Err() == nil; retry.Sleep(ctx, reopenPause) {
 		a.report(ctx, &a.problem, a.openAndServe(ctx))
 	}
@@ -76,7 +84,7 @@ func (a *hosted) run(ctx context.Context) {
 func (a *hosted) openAndServe(ctx context.Context) error {
 	opening, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
-	store, err := a.spec.Open(opening)
+	store, err := a.spec.Open(opening, a.node.ClusterID())
 	if err != nil {
 		return err
 	}
@@ -191,6 +199,13 @@ func (a *hosted) stayRegistered(ctx context.Context, cluster *client.Client, inc
 		}
 		a.report(ctx, &a.unregistered, nil)
 	}
+}
+
+// setProblem records a step of a normal start, which deserves neither a warning nor an alert.
+func (a *hosted) setProblem(step error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.problem, a.problemSince = step, time.Now()
 }
 
 // report stores err in one of the agent's two problems, and logs a change. It ignores the errors of a shutdown.

@@ -36,6 +36,15 @@ func (m *manager) enroll(ctx context.Context) error {
 	return err
 }
 
+// checkCluster applies Options.ClusterID.
+func (m *manager) checkCluster(ctx context.Context) error {
+	clusters, err := pairs(ctx, m.control, "SELECT name, cluster_id FROM concordat_participant")
+	if err != nil {
+		return err
+	}
+	return sqlbranch.CheckCluster(m.options.Name, m.options.ClusterID, clusters)
+}
+
 // branchesOfOthers maps the prepared branches of the database's other participants to their participant's name.
 func (m *manager) branchesOfOthers(ctx context.Context) (map[string]string, error) {
 	branches := map[string]string{}

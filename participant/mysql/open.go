@@ -48,6 +48,8 @@ type Options struct {
 	// DSN is the address: user:password@tcp(host:port)/database. The journal is in the database concordat_<database>,
 	// and the user must have the role of that name. 'concordat database setup' creates both.
 	DSN string
+	// ClusterID, if set, makes Open refuse a database that another cluster uses, before it writes anything.
+	ClusterID string
 	// Password is called for each new connection. If nil, the password in the DSN is used.
 	Password func(context.Context) (string, error)
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
@@ -175,7 +177,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	if err := m.server.Verify(ctx, m.control); err != nil {
 		return err
 	}
-	for _, step := range []func(context.Context) error{m.checkServer, m.enroll, m.bindInstance, m.publishAtStart} {
+	for _, step := range []func(context.Context) error{m.checkServer, m.checkCluster, m.enroll, m.bindInstance, m.publishAtStart} {
 		if err := step(ctx); err != nil {
 			return err
 		}

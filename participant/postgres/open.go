@@ -138,7 +138,20 @@ func (s *store) check(ctx context.Context, config *pgx.ConnConfig) (err error) {
 	if err := pgschema.Verify(ctx, conn); err != nil {
 		return err
 	}
+	if err := s.checkCluster(ctx, conn); err != nil {
+		return err
+	}
 	return s.enroll(ctx, conn)
+}
+
+// checkCluster applies Options.ClusterID.
+func (s *store) checkCluster(ctx context.Context, conn *pgx.Conn) error {
+	rows, _ := conn.Query(ctx, `SELECT name, cluster_id FROM concordat.participant`)
+	clusters := map[string]string{}
+	if err := collectMap(clusters)(rows); err != nil {
+		return wrap("list the participants", err)
+	}
+	return sqlbranch.CheckCluster(s.options.Name, s.options.ClusterID, clusters)
 }
 
 // enroll creates the participant's row if it is missing, records the role and the replication, and applies Options.NewIncarnation.

@@ -30,6 +30,8 @@ type Options struct {
 	Name string
 	// DSN is the database's address, as postgres://… or key=value. It never appears in errors or logs.
 	DSN string
+	// ClusterID, if set, makes Open refuse a database that another cluster uses, before it writes anything.
+	ClusterID string
 	// Password is called for each new connection. If nil, the DSN or the libpq password file supplies it.
 	Password func(context.Context) (string, error)
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).

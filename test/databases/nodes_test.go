@@ -439,6 +439,27 @@ func TestNodesOfARestoredCopy(t *testing.T) {
 	restored.commitBothKinds()
 }
 
+// Nodes that list another cluster's databases by mistake write nothing there, before or after their bootstrap.
+func TestNodesRefuseDatabasesOfAnotherCluster(t *testing.T) {
+	owner, stranger := startHosting(t), planNodes(t)
+	owner.commitBothKinds()
+	for _, n := range stranger.Nodes {
+		sameName := stranger.entry(n, pg) + "  synchronous-replication: true\n"
+		stranger.list(n, sameName+"other-"+stranger.entry(n, pg)+"other-"+stranger.entry(n, maria))
+	}
+	stranger.StartAll()
+	for _, name := range []string{pg, "other-" + pg, "other-" + maria} {
+		stranger.awaitOutput("doctor", "database "+name+": .*belongs to another cluster.*Nothing was changed")
+	}
+
+	rows, err := dbs[pg].text(within(t), "SELECT name || ' ' || synchronous FROM concordat.participant")
+	must(t, err)
+	if want := []string{pg + " false"}; !slices.Equal(rows, want) {
+		t.Errorf("the participants are %q, want %q", rows, want)
+	}
+	owner.commitBothKinds()
+}
+
 // All nodes return with older copies of their disks. No agent has survived, so only the databases can reveal that.
 func TestNodesWithOlderDisks(t *testing.T) {
 	h := startHosting(t)

@@ -15,6 +15,24 @@ import (
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
+// CheckCluster fails if participant name of cluster own is about to enroll in another cluster's database. That would
+// break the applications there: with a second participant they must name theirs, and another agent's role may be unable
+// to settle their branches. clusters has the cluster id of each participant in the database. An empty id is unknown.
+func CheckCluster(name, own string, clusters map[string]string) error {
+	// A participant that the cluster has accepted must settle its branches, even if another cluster has arrived since.
+	if own == "" || clusters[name] == own {
+		return nil
+	}
+
+	for _, other := range slices.Sorted(maps.Keys(clusters)) {
+		if cluster := clusters[other]; cluster != "" && cluster != own {
+			return fmt.Errorf("the database belongs to another cluster, %s, as its participant %s. Nothing was changed: check the DSN. "+
+				"If that cluster is gone for good, or the database is a copy, run 'concordat database remove --force' and then 'concordat database setup'", cluster, other)
+		}
+	}
+	return nil
+}
+
 // CheckNewName polls this often, so that a running participant in the same database can settle its branches.
 const (
 	renameChecks = 10
