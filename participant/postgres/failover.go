@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 
 	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 )
 
 // history is what this process has seen of its database. Unlike the journal, a restore does not take it back.
@@ -22,6 +23,7 @@ type history struct {
 	epoch    int    // of the participant on instance; it rises when an operator accepts another one
 	position uint64 // the WAL position just before the last PREPARE TRANSACTION on instance
 	alone    bool   // that PREPARE TRANSACTION had no synchronous standby to wait for
+	reported bool   // an older copy of instance was found, and has been marked as doubted
 }
 
 // witness holds a history for concurrent use.
@@ -63,6 +65,15 @@ func (w *witness) reached(position uint64, alone bool) {
 	}
 }
 
+// reportedCopy records that an older copy of instance has been marked as doubted.
+func (w *witness) reportedCopy(instance string) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.seen.instance == instance {
+		w.seen.reported = true
+	}
+}
+
 // precedes reports whether instance a is an earlier timeline of the same system as instance b. See sqlInstance.
 func precedes(a, b string) bool {
 	systemA, timelineA, _ := strings.Cut(a, "/")
@@ -80,25 +91,49 @@ func (s *store) rejectOutdated(ctx context.Context, conn *pgconn.PgConn) error {
 	}
 	found := string(results[0].Rows[0][0])
 	position, err := strconv.ParseUint(string(results[0].Rows[0][1]), 10, 64)
-	const advice = "Stop that server. If it has the only data that is left, restart this participant with --new-incarnation; " +
-		"for an agent inside a node, run 'concordat participants new-incarnation' and restart that node"
 	switch {
 	case err != nil:
 		return err
 	case precedes(found, seen.instance):
-		return fmt.Errorf("the server is a former primary or an older copy: it is instance %s, and the data has moved on to %s. %s", found, seen.instance, advice)
+		return fmt.Errorf("the server is a former primary or an older copy: it is instance %s, and the data has moved on to %s. %s", found, seen.instance, outdatedAdvice)
 	case found == seen.instance && position < seen.position:
 		s.witness.reached(math.MaxUint64, false) // other programs' writes would soon hide the gap
-		return fmt.Errorf("the server is an older copy: its WAL ends before a branch that this participant has prepared. %s", advice)
+		if seen.reported {
+			return errOlderCopy
+		}
+		conn.CustomData()[olderCopyKey] = found // readInstance rejects the connection, after it has used it for reportOlderCopy
 	}
 	return nil
+}
+
+const outdatedAdvice = "Stop that server. If it has the only data that is left, restart this participant with --new-incarnation; " +
+	"for an agent inside a node, run 'concordat participants new-incarnation' and restart that node"
+
+var errOlderCopy = errors.New("the server is an older copy: its WAL ends before a branch that this participant has prepared. " + outdatedAdvice)
+
+// olderCopyKey is set in the custom data of a connection to an older copy. Its value is the instance.
+const olderCopyKey = "concordat.olderCopy"
+
+// reportOlderCopy marks the copy that conn has reached as doubted, and always returns an error. Only this process knows
+// the missing branch. Without the mark, the leader would switch to another agent and continue on the copy.
+func (s *store) reportOlderCopy(ctx context.Context, conn *pgx.Conn, instance string) error {
+	err := pgschema.Verify(ctx, conn)
+	if err == nil {
+		_, err = s.rebind(ctx, conn, instance, doubted+instance)
+	}
+	if err == nil {
+		s.witness.reportedCopy(instance) // a second mark could undo an operator's acceptance
+	}
+
+	// After a permanent error, a node would open a new Store, which has no history.
+	return participant.Transient(errors.Join(errOlderCopy, err))
 }
 
 // sqlRecovery describes the recovery that ended with the server's promotion. The server forgets it at a restart.
 const sqlRecovery = `SELECT pg_last_wal_receive_lsn() IS NOT NULL, coalesce(pg_last_wal_replay_lsn() - '0/0', 0)::bigint,
 	EXISTS (SELECT FROM unnest(ARRAY['', '_lsn', '_name', '_time', '_xid']) kind WHERE current_setting('recovery_target' || kind) <> '')`
 
-// doubted is put before the bound instance once its successor has been refused. Other endpoints, and this one after
+// doubted is put before the bound instance once its successor or a copy has been refused. Other endpoints, and this one after
 // a restart, have not seen the same history and could accept it.
 const doubted = "doubted/"
 
@@ -113,8 +148,6 @@ func (s *store) acceptPromotion(ctx context.Context, conn *pgx.Conn, seen histor
 		return "", "", err
 	}
 	switch {
-	case strings.HasPrefix(known, doubted):
-		return known, "an endpoint has refused it before", nil
 	case !precedes(known, found):
 		return known, "it is not a later timeline of the last primary", nil
 	case precedes(known, seen.instance):
@@ -152,7 +185,7 @@ func (s *store) reviewPromotion(ctx context.Context, conn *pgx.Conn, seen histor
 
 // followDoubt notices that another agent has taken back the acceptance of the current instance.
 func (s *store) followDoubt(ctx context.Context, conn *pgx.Conn) error {
-	if now, bound := s.Instance(); now != bound || !s.options.SynchronousReplication {
+	if now, bound := s.Instance(); now != bound {
 		return nil
 	}
 

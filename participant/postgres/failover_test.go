@@ -238,6 +238,58 @@ func checkOverruling(t *testing.T, idle, busy *store) {
 	awaitVerdict(busy, "the busy agent follows the operator", true)
 }
 
+// A file-level copy has the instance of its original. The one agent that knows a missing branch stops the others too.
+func TestOlderCopyStopsAllAgents(t *testing.T) {
+	t.Parallel()
+	primary, err := dbserver.StartPostgres(fast)
+	must(t, err)
+	t.Cleanup(func() { must(t, primary.Close()) })
+	_, dsn := newDatabase(t, primary)
+	do(t, connect(t, dsn), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
+	var route router
+	route.to(primary)
+	options := Options{DSN: dsn, dial: route.dial}
+	busy, idle := mustOpen(t, options), mustOpen(t, options)
+	branchtest.Bind(t, busy)
+
+	copied := newStandby(t, primary)
+	must(t, copied.Stop())
+	must(t, os.Remove(filepath.Join(copied.Dir(), "standby.signal")))
+	must(t, copied.Restart(within(t)))
+	do(t, connect(t, primary.AdminDSN("postgres")), "CHECKPOINT", "SELECT pg_switch_wal()") // beyond what the copy writes itself
+	lost := next(addOne("a"))
+	mustPrepare(t, busy, lost)
+	mustSettle(t, busy.Commit, lost, done)
+
+	awaitIdle := func(what string, accepts bool) {
+		t.Helper()
+		eventually.True(t, what, func() bool {
+			_, err := idle.Identity(within(t))
+			return err == nil && (idle.checkInstance() == nil) == accepts
+		})
+	}
+	awaitRefusal := func() {
+		t.Helper()
+		eventually.True(t, "the busy agent refuses the copy", func() bool {
+			_, err := busy.Identity(within(t))
+			return participant.IsTransient(err) && strings.Contains(err.Error(), "its WAL ends before")
+		})
+	}
+	route.to(copied)
+	awaitIdle("the idle agent cannot tell the copy from the original", true)
+	awaitRefusal()
+	awaitIdle("the idle agent follows the busy one", false)
+	mustAbort(t, idle, next(addOne("b")), pb.Reason_FAILED)
+	if mustOpen(t, options).checkInstance() == nil {
+		t.Error("a restarted agent accepts the copy")
+	}
+
+	options.NewIncarnation = true
+	mustOpen(t, options)
+	awaitRefusal()
+	awaitIdle("the busy agent does not overrule the operator", true)
+}
+
 // lockedBuffer is a log that a test reads while it is written.
 type lockedBuffer struct {
 	mu   sync.Mutex

@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
@@ -116,6 +117,10 @@ func (s *store) storeOwner(ctx context.Context, tx pgx.Tx, accepted string) erro
 // readInstance records which instance conn reached. If that is not the bound one and cannot be accepted without an
 // operator, it logs an error.
 func (s *store) readInstance(ctx context.Context, conn *pgx.Conn) error {
+	if instance, isOlderCopy := conn.PgConn().CustomData()[olderCopyKey].(string); isOlderCopy {
+		return s.reportOlderCopy(ctx, conn, instance)
+	}
+
 	// The schema may have been upgraded or replaced since Open.
 	if err := pgschema.Verify(ctx, conn); err != nil {
 		return err
@@ -129,7 +134,9 @@ func (s *store) readInstance(ctx context.Context, conn *pgx.Conn) error {
 		return fmt.Errorf("identify the database instance: %w", err)
 	}
 	bound, doubt := known, "replication is not declared synchronous"
-	if known != found && s.options.SynchronousReplication {
+	if strings.HasPrefix(known, doubted) {
+		doubt = "an endpoint has refused it before"
+	} else if known != found && s.options.SynchronousReplication {
 		if bound, doubt, err = s.acceptPromotion(ctx, conn, seen, known, found); err != nil {
 			return fmt.Errorf("accept a promoted standby: %w", err)
 		}
