@@ -68,6 +68,20 @@ func TestSchemaOfAWeakerRoleIsRefused(t *testing.T) {
 	})
 }
 
+func TestFirstSetupChecksTheMembersOfTheOwner(t *testing.T) {
+	other, d := newPostgres(t), newPostgres(t)
+	must(t, other.setup()) // creates concordat_owner
+	d.do(d.root, "GRANT concordat_owner TO $DB")
+
+	for _, agent := range []string{other.options.AgentUser, d.options.AgentUser} { // an existing role and a new one
+		d.options.AgentUser = agent
+		d.mentions(d.setup(), d.name+" can act as its owner")
+	}
+
+	d.do(d.root, "REVOKE concordat_owner FROM $DB")
+	d.setUpAndServe()
+}
+
 func TestApplicationCannotChangeWhatTheAgentUses(t *testing.T) {
 	onBoth(t, func(d *database) {
 		d.setUpAndServe()

@@ -113,7 +113,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	p.Add("SET LOCAL search_path = pg_catalog, pg_temp")
 	p.Add("SET LOCAL standard_conforming_strings = on")
 	p.Add("SET LOCAL lock_timeout = '5s'") // as in Connect, for a script that runs in another session
-	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planAccess, p.checkServer} {
+	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.checkOwner, p.planAccess, p.checkServer} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}
@@ -247,6 +247,27 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
 	p.Add("UPDATE concordat.participant SET closed = false WHERE closed")
 	return nil
+}
+
+// checkOwner applies the rule of sqlWeakerOwners to a schema that does not exist yet. Roles belong to the server, so its
+// owner may already have members.
+func (p *planner) checkOwner(ctx context.Context) error {
+	if p.From > 0 || !p.owner.exists {
+		return nil
+	}
+
+	trusted, name := sqlCanBecome("$2::name"), p.agent.name
+	if !p.agent.exists { // since PostgreSQL 16, a creator that is no superuser becomes a member of the new role
+		trusted, name = `(r.rolsuper OR CASE WHEN current_setting('server_version_num')::int < 160000 THEN r.rolcreaterole
+	ELSE pg_has_role(r.oid, $2::name, 'MEMBER') AND NOT current_setting('is_superuser')::boolean END)`, p.self.name
+	}
+
+	var weaker []string
+	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT r.rolname::text FROM pg_roles r
+WHERE pg_has_role(r.oid, $1::name, 'MEMBER') AND (r.rolcanlogin OR r.rolname <> '`+ownerRole+`') AND NOT `+trusted+` ORDER BY 1)`, p.owner.name, name).Scan(&weaker)
+	p.Require(len(weaker) == 0, "the agent would refuse the schema, because %s can act as its owner %s, and could so run code as %s: "+
+		"revoke that membership, and make sure that the owner is NOLOGIN", strings.Join(weaker, ", "), p.owner, p.agent)
+	return err
 }
 
 // planAccess lets the applications call the routines of an existing schema. The first setup allows that to every role,
