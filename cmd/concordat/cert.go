@@ -56,6 +56,7 @@ A cluster on one machine needs no init.`,
 		for _, n := range nodes {
 			fmt.Fprintf(a.stdout, "Copy node-%[1]s.pem and node-%[1]s.yaml to %[2]s and run there:\n  concordat server --config node-%[1]s.yaml --data-dir DIR\n", n.Name, n.Hosts[0])
 		}
+		fmt.Fprintln(a.stdout, "\nTo run the agents of your databases in the nodes, add --databases-file FILE to each command; see 'concordat server --help'.")
 		fmt.Fprintf(a.stdout, "\nThen create the cluster, once, on this machine:\n  export CONCORDAT_CONFIG=%q\n  concordat cluster bootstrap\n  concordat cluster status\n", filepath.Join(path, "admin.yaml"))
 		_, err = fmt.Fprintf(a.stdout, "\nGive this secret to the applications that call each other inside transactions:\n  export %s=\"$(cat %s)\"\n",
 			signingKeysVariable, shellQuote(auth.Directory(path).SigningKeysFile()))
@@ -215,6 +216,7 @@ A new node with --hosts also gets a configuration file, which advertises the fir
 		if err == nil && config != "" {
 			fmt.Fprintf(a.stderr, "Copy %s and %s to %s and run there, with the address of a member:\n  concordat cluster join ADDRESS --config %s --data-dir DIR\n",
 				c.Path(), config, r.Hosts[0], filepath.Base(config))
+			fmt.Fprintln(a.stderr, "If the other nodes have a --databases-file, copy it and its password files too, and add that flag.")
 		}
 		return []*auth.Credentials{c}, err
 	})

@@ -183,7 +183,8 @@ nodes' list, and run 'concordat participants remove NAME'.`,
 		if err := schema.Remove(ctx, admin, *wait, *force); err != nil {
 			return err
 		}
-		_, err := fmt.Fprintln(a.stdout, "Concordat is removed from the database. Stop its agent, and run 'concordat participants remove NAME'.")
+		_, err := fmt.Fprintln(a.stdout, "Concordat is removed from the database. Delete its entry from each node's --databases-file and reload the nodes (SIGHUP), "+
+			"or stop its separate agents. Then run 'concordat participants remove NAME'.")
 		return err
 	})
 }
