@@ -1,6 +1,8 @@
 package app;
 
 import feign.FeignException;
+import feign.RequestTemplate;
+import feign.codec.Encoder;
 import io.github.concordattx.OutgoingCall;
 import java.io.IOException;
 import java.net.URI;
@@ -9,6 +11,7 @@ import java.time.Duration;
 import java.util.Map;
 import java.util.concurrent.ConcurrentHashMap;
 import org.springframework.cloud.openfeign.FeignClient;
+import org.springframework.cloud.openfeign.FeignClientFactory;
 import org.springframework.context.ApplicationContext;
 import org.springframework.http.HttpMethod;
 import org.springframework.http.client.ClientHttpResponse;
@@ -82,6 +85,12 @@ final class Clients {
 
     private Variant.Http feign() {
         Scripts http = context.getBean(Scripts.class);
+
+        // Spring Cloud OpenFeign 5 fills its list of converters at the first use, without a lock. A concurrent
+        // call could find it empty.
+        Encoder encoder = context.getBean(FeignClientFactory.class).getInstance("scripts", Encoder.class);
+        encoder.encode("first", String.class, new RequestTemplate().header("Content-Type", "text/plain"));
+
         return (url, headers, body) -> {
             try {
                 return new Variant.Response(200, http.post(URI.create(url), headers, body));
