@@ -65,3 +65,27 @@ func TestReadOnAReplica(t *testing.T) {
 	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()", "CALL $.refuse_session_locks()")
 	d.want(session, d.protectedReads("'serializable'"), "")
 }
+
+func TestUserVariablesEndWithTheirCall(t *testing.T) {
+	d := newMySQL(t)
+	d.setUpAndServe()
+	session := d.connect(d.name)
+	d.do(session, "SET @Region = 'west', @`odd``näme` = 1.50, sql_mode = 'ANSI_QUOTES'")
+
+	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:12345678', 60000, 5000, false, NULL, 1)"))
+	must(d, err)
+	d.do(session, "XA START "+xid(branch), "CALL $.hold_branch()")
+
+	// By this counter, libraries tell whether a call has written.
+	const writes = "SELECT variable_value FROM /*M! information_schema.session_status */ /*!80000 performance_schema.session_status */ WHERE variable_name = 'Handler_write'"
+	before := d.text(session, writes)
+	for range 2 {
+		d.do(session, "SET @region = 'east', @tenant = 'alice', @`odd``näme` = NULL", "CALL $.end_call()")
+		d.want(session, "SELECT CONCAT_WS(' ', @region, @tenant, @`odd``näme`)", "west 1.50")
+	}
+	d.want(session, writes, before)
+
+	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()")
+	d.do(session, "SET @region = 'north'", "CALL $.end_call()")
+	d.want(session, "SELECT @region", "north")
+}

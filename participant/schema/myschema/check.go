@@ -36,13 +36,20 @@ type procedure struct {
 
 // outdatedProcedures returns the procedures of source that the database lacks, or has in another form.
 func (s Server) outdatedProcedures(ctx context.Context, db Querier, source schema.Source) (list []procedure, err error) {
-	installed, err := column(ctx, db, "SELECT CONCAT(routine_name, ' ', routine_comment) FROM information_schema.routines"+
-		" WHERE routine_schema = ? AND security_type = 'INVOKER'", s.Journal())
+	installed, err := column(ctx, db, "SELECT CONCAT_WS(' ', routine_name, routine_comment, security_type) FROM information_schema.routines"+
+		" WHERE routine_schema = ?", s.Journal())
 
 	for _, match := range createProcedure.FindAllStringSubmatch(source.Routines, -1) {
 		comment, head, name, body := match[1], match[2], match[3], match[4]
 		digest := fmt.Sprintf("Concordat %.8x", sha256.Sum256([]byte(head+body)))
-		if !slices.Contains(installed, name+" "+digest) {
+
+		// ALTER PROCEDURE can change whose privileges apply, and keep the digest.
+		security := "INVOKER"
+		if !s.MariaDB && strings.Contains(head, "DEFINER") {
+			security = "DEFINER"
+		}
+
+		if !slices.Contains(installed, name+" "+digest+" "+security) {
 			list = append(list, procedure{name, comment + head + "COMMENT '" + digest + "'\n" + body})
 		}
 	}

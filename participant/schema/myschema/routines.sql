@@ -15,12 +15,56 @@
 --
 -- For the database bank, 'concordat database setup' installs the procedures in the database concordat_bank.
 -- The procedures run with their caller's privileges, and use only the tables concordat_owner and concordat_marker.
+-- The one exception is concordat_next_variable.
 -- They keep the state of a branch in the user variables @concordat_*.
 --
 -- Only MariaDB executes a comment that begins with M!, and only MySQL one that begins with !80000. "LIMIT 1" and
 -- "AND NO CHAIN NO RELEASE" override the session's sql_select_limit and completion_type.
 
 DELIMITER //
+
+-- Replaces name by that of the session's next user variable, or by NULL after the last. It skips Concordat's own.
+-- MySQL lists variables only in a table that shows those of all sessions, so applications get no access to it.
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_next_variable(INOUT name VARBINARY(256))
+SQL SECURITY /*M! INVOKER */ /*!80000 DEFINER */
+BEGIN
+  /*!80000 DECLARE thread BIGINT UNSIGNED;
+  IF @@performance_schema THEN
+    SET thread = PS_CURRENT_THREAD_ID();
+  END IF; */
+
+  SELECT MIN(CAST(variable_name AS BINARY)) INTO name
+    FROM /*M! information_schema.user_variables */ /*!80000 performance_schema.user_variables_by_thread */
+    WHERE CAST(variable_name AS BINARY) > name AND LEFT(variable_name, 10) <> 'concordat_'
+      /*!80000 AND thread_id = thread */ LIMIT 1;
+END//
+
+-- For each user variable of the application: saves a copy, restores the variable from its copy, or forgets the copy.
+-- A variable that had no copy is restored to NULL, as in a new session.
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_copy_variables(step ENUM('save', 'restore', 'forget'))
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE name VARBINARY(256) DEFAULT '';
+  DECLARE original, copy VARCHAR(255) CHARACTER SET utf8mb4;
+
+  CALL concordat_next_variable(name);
+  WHILE name IS NOT NULL DO
+    SET original = CONCAT('@`', REPLACE(CONVERT(name USING utf8mb4), '`', '``'), '`'),
+      copy = CONCAT('@concordat_copy_', LEFT(SHA2(name, 256), 32));
+    SET @concordat_assignment = CASE step
+      WHEN 'save' THEN CONCAT('SET ', copy, ' = ', original)
+      WHEN 'restore' THEN CONCAT('SET ', original, ' = ', copy)
+      WHEN 'forget' THEN CONCAT('SET ', copy, ' = NULL')
+    END;
+
+    PREPARE concordat_assignment FROM @concordat_assignment;
+    EXECUTE concordat_assignment;
+    DEALLOCATE PREPARE concordat_assignment;
+    SET @concordat_assignment = NULL;
+
+    CALL concordat_next_variable(name);
+  END WHILE;
+END//
 
 -- Releases the user-level locks of the session's branch, and restores the settings that the branch has changed.
 -- It does nothing if the session has no branch.
@@ -50,6 +94,10 @@ BEGIN
     END IF;
 
     -- Leave nothing for the next user of a pooled connection.
+    IF @concordat_held THEN
+      CALL concordat_copy_variables('forget');
+      SET @concordat_held = NULL;
+    END IF;
     SET @concordat_lock = NULL, @concordat_branch = NULL, @concordat_participant = NULL, @concordat_independent = NULL,
       @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL, @concordat_accepted = NULL,
       @concordat_start_lock = NULL, @concordat_tag_lock_1 = NULL, @concordat_tag_lock_2 = NULL,
@@ -235,6 +283,22 @@ SQL SECURITY INVOKER
 BEGIN
   DECLARE unused INT;
   SELECT COUNT(*) INTO unused FROM concordat_owner WHERE participant IS NULL LIMIT 1;
+
+  -- A branch that starts again for a new snapshot has saved its variables already.
+  IF @concordat_held IS NULL THEN
+    CALL concordat_copy_variables('save');
+    SET @concordat_held = TRUE;
+  END IF;
+END//
+
+-- Ends one call of a held branch. The next call may be for another tenant, so it gets the user variables with which the
+-- branch began, whatever a stored routine or trigger has set since.
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_end_call()
+SQL SECURITY INVOKER
+BEGIN
+  IF @concordat_held THEN
+    CALL concordat_copy_variables('restore');
+  END IF;
 END//
 
 -- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
