@@ -82,6 +82,27 @@ var aloneCases = []Case{
 			r.Fails(Any, strings.TrimPrefix(proxy, "http://")+"/orders", "200")
 		}
 	}},
+	{Name: "L4/a call whose response breaks off in the body does not commit", Run: func(c *C) {
+		x := c.Row("b")
+		gateway := c.Listen(func(request *Message) *Message {
+			response := c.Forward(request)
+			response.BreaksOff = true
+			return response
+		})
+
+		// The application sees an error, and repeats the call. Its library may have counted the first try.
+		r := c.Holding(c.Call(x.Read()), Try(Call(gateway, x.Add(10))), c.Call(x.Add(1)))
+		if r.Error.Kind != "" {
+			r.Fails("rollback-only")
+		} else {
+			x.Is(101)
+		}
+		x.Unlocked()
+
+		if r := c.Transaction(Try(Call(gateway, x.Add(10)))); r.Error.Kind != "" {
+			r.Fails("rollback-only")
+		}
+	}},
 	{Name: "L4/a request cannot succeed while its call is in progress", BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		arrived, ended, done := c.Event("the call has arrived"), c.Event("the request has ended"), c.Event("the call has ended")

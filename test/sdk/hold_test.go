@@ -243,13 +243,35 @@ var turnCases = []Case{
 		run.Call(x.Add(1)).OK().holds(false)
 		run.Call(x.Read(), Fail(404)).Answers(404, "none").holds(true)
 		run.Call(x.Read(), AfterCommit(c.Never("the callback of a dropped hold runs"))).OK().holds(false)
-		run.Call(credit(x, 1), Fail(404)).Answers(404, "none").holdsNothing()
+		run.Call(credit(x, 1), Fail(404)).Answers(404, "none").holds(true)
 		run.Call(x.Read()).OK("102")
 		run.End("drop").Answers(200, "none")
 	}},
 	{Name: "H2/a read that answers 404 is held", Run: func(c *C) {
 		x, route := c.Row("a"), c.App.URL+"/repeatable-read"
 		c.Holding(Try(Call(route, x.Read(), Fail(404))), c.Then(func() { c.A.Do(c, x.Update(1)) }), Call(route, x.Read())).OK("100").Ran(1)
+		x.Is(101)
+	}},
+	{Name: "H2/a first call that writes and fails keeps its snapshot, but not its writes or callbacks", Run: func(c *C) {
+		x, token, other, route := c.Row("a"), c.Row("a"), c.Row("b"), c.App.URL+"/repeatable-read"
+		get := Call(route, token.Add(1), other.Add(1), x.Read(), AfterCommit(c.Never("the callback of a failed call runs")), Fail(404))
+		change := c.Then(func() { c.A.Do(c, x.Update(1)) })
+
+		c.Holding(Try(get), change, Call(route, token.Read(), x.Read())).OK("100", "100").Ran(1)
+		x.Is(101)
+		c.Holding(Try(get)).OK("other").Ran(1)
+	}},
+	{Name: "H2/a first call that starts its branch again and then fails leaves nothing", On: onInnoDB, Run: func(c *C) {
+		x := c.Row("a")
+		failing := Call(c.App.URL+"/repeatable-read", x.Read(), Begin("a", x.Exec(10)), Fail(500))
+		c.Holding(Try(failing), c.Call(x.Add(1))).OK("other").Ran(1)
+		x.Is(101)
+	}},
+	{Name: "H2/a failed call passes on the tickets of calls that only read", Once: true, Run: func(c *C) {
+		x, token := c.Rows()
+		read := Call(c.App.URL+"/repeatable-read", x.Read())
+		get := stock(c).Call(token.Add(1), read, Fail(404))
+		c.Holding(Try(get), c.Then(func() { c.A.Do(c, x.Update(1)) }), read).OK("100").Ran(1)
 		x.Is(101)
 	}},
 	{Name: "H2/a failed request is not read-only if its call wrote before a redirect to a 404", Run: func(c *C) {

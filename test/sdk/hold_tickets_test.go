@@ -71,12 +71,25 @@ var ticketCases = []Case{
 		x := c.Row("a")
 		released := rolledBack("a", x.Read().With("lock", true))
 		c.Holding(c.Call(released), c.Call(x.Add(1))).Fails("rollback-only", "could lose an update")
+		c.Holding(c.Call(released), c.Call(credit(x, 1))).Fails("rollback-only", "could lose an update")
 
 		// Both remedies work, and the caller relies on no lock of a failed call.
 		c.Holding(c.Call(forUpdate(x)), c.Call(x.Add(1))).OK()
 		c.Holding(Call(c.App.URL+"/repeatable-read", released), c.Call(x.Add(1))).OK()
 		c.Holding(c.Call(x.Read()), Try(c.Call(released, Fail(422))), c.Call(x.Add(1))).OK()
 		x.Is(103)
+	}},
+	{Name: "H3/under snapshot isolation, a first call keeps the snapshot of its first read", On: []Engine{MariaDB}, Alone: true, Run: func(c *C) {
+		x, token, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
+		snapshotIsolation := Unique("snapshot_isolation") // in a function, so that the library keeps the session
+		c.A.Define(c, "CREATE FUNCTION "+snapshotIsolation+"(wanted int) RETURNS int NO SQL BEGIN SET SESSION innodb_snapshot_isolation = wanted; RETURN 1; END")
+		set := func(value string) Step { return Query("a", "SELECT "+snapshotIsolation+"("+value+")") }
+
+		change := c.Then(func() { c.A.Do(c, x.Update(1)) })
+		run.Post("/repeatable-read", set("1"), x.Read(), change, Begin("a", token.Exec(1)), set("@@GLOBAL.innodb_snapshot_isolation")).OK()
+		run.Post("/repeatable-read", x.Read()).OK("100")
+		run.End("drop").OK()
+		x.Is(101)
 	}},
 	{Name: "H3/a call that a proxy repeats counts once", Run: func(c *C) {
 		x := c.Row("a")
@@ -254,6 +267,14 @@ var leakCases = []Case{
 		for range poolSize {
 			c.Script(tenant).OK("")
 		}
+	}},
+	{Name: "H3/leaks: a user variable that a routine sets does not reach the next call", On: onInnoDB, Run: func(c *C) {
+		logIn := Unique("log_in")
+		c.A.Define(c, "CREATE PROCEDURE "+logIn+"() SELECT 'alice' INTO @customer")
+		asAlice, customer := Exec("a", "CALL "+logIn+"()"), Query("a", "SELECT COALESCE(CAST(@customer AS CHAR), 'nobody')")
+
+		c.Holding(c.Call(asAlice, customer), c.Call(customer)).OK("alice", "nobody")
+		c.Holding(Try(c.Call(asAlice, Fail(403))), c.Call(customer)).OK("nobody")
 	}},
 	{Name: "H3/leaks: ordinary requests between two calls take no part", Run: func(c *C) { ordinaryBetweenCalls(c, c.App) }},
 	{Name: "H3/leaks: nor do they on a server with four threads", Once: true, Alone: true, Run: func(c *C) { ordinaryBetweenCalls(c, smallReplica(c)) }},

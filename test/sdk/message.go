@@ -24,6 +24,7 @@ type Message struct {
 	Status       int    // of a response
 	Header       http.Header
 	Body         []byte
+	BreaksOff    bool // a Handler closes the connection in the middle of this response's body
 
 	toSign []string // receipts that a Handler signs for the request that this message answers
 }
@@ -130,5 +131,11 @@ func (h Handler) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	w.Header().Del("Content-Length")
 	w.WriteHeader(response.Status)
+
+	if response.BreaksOff {
+		_, _ = w.Write(response.Body[:len(response.Body)/2])
+		_ = http.NewResponseController(w).Flush()
+		panic(http.ErrAbortHandler)
+	}
 	_, _ = w.Write(response.Body)
 }

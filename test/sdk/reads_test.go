@@ -38,18 +38,29 @@ var protectedReadCases = []Case{
 		x := c.Row("a")
 		c.Request(protectedCall(c, x.Read()), x.Add(1)).Fails("second-call").Ran(1)
 	}},
-	{Name: "L3/reads: a write fails after a 404 that followed FOR UPDATE or CALL", Run: func(c *C) {
-		x, missing, procedure := c.Row("a"), c.AbsentRow("a"), Unique("look_up")
+	{Name: "L3/reads: after a 404 that has locked, called or written, a write needs the option", Run: func(c *C) {
+		x, token, missing, procedure := c.Row("a"), c.Row("a"), c.AbsentRow("a"), Unique("look_up")
 		c.A.Define(c, "CREATE PROCEDURE "+procedure+"() "+c.Dialect("LANGUAGE sql AS 'SELECT 1'", "DO 1"))
 
 		lock := Query("a", missing.Select()+" FOR UPDATE")
-		for _, lookUp := range []Step{Begin("a", lock), rolledBack("a", lock), Exec("a", "CALL "+procedure+"()")} {
+		for i, lookUp := range []Step{
+			Begin("a", lock),
+			rolledBack("a", lock),
+			Exec("a", "CALL "+procedure+"()"),
+			Begin("a", token.Add(1), x.Read()),
+		} {
 			get, put := Try(protectedCall(c, lookUp, Fail(404))), c.Call(x.Add(1))
-			for _, transaction := range []Step{Transaction(get, put), Holding(get, put)} {
-				c.Script(transaction).Fails("second-call", "plain reads", "below 400").Ran(1)
-				x.Unlocked()
-			}
+			c.Transaction(get, put).Fails("second-call", "option hold").Ran(1)
+			x.Unlocked()
+
+			c.Holding(get, put).OK()
+			x.Is(int64(101 + i))
 		}
+	}},
+	{Name: "L3/reads: a failed call reports the reads of the holds that it drops", Once: true, Run: func(c *C) {
+		x, token := c.Row("a"), c.Row("a")
+		get := stock(c).Call(protectedCall(c, token.Add(1), x.Read()), Fail(404))
+		c.Holding(Try(get), c.Call(x.Add(1))).Fails("second-call", "failed call").Ran(1)
 	}},
 	{Name: "L3/reads: a held write may follow a plain 404, a locking read that succeeds, or a failed write", Run: func(c *C) {
 		x := c.Row("a")
@@ -66,7 +77,7 @@ var protectedReadCases = []Case{
 
 		run.Post("/read-committed", y.Read()).OK().reads()
 		run.Post(protected, independent, y.Read()).OK().reads()
-		run.Post(protected, y.Add(1), Fail(503)).Answers(503, "none").reads()
+		run.Post(protected, y.Exec(1), Fail(503)).Answers(503, "none").reads()
 	}},
 	{Name: "L3/reads: repeated and READ ONLY reads work, but share no snapshot and keep no locks", Run: func(c *C) {
 		x, y := c.Rows()
