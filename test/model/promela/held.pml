@@ -156,12 +156,17 @@ inline issueTicket(e) {
 	response[e].ticket[service] = stepName[e]
 }
 
-/* A 404 after a read: the sender counts on that read, and on nothing else of the call. */
+/* A 404: the service undoes its own writes, and passes on no ticket of its call. The sender counts on its reads only. */
 inline failReadOnly(e) {
+#ifndef BUG_H2_READ_ONLY_IGNORES_CALLS
+	response[e].ticket[BACK] = 0;
+	beganBack = beganBack & ~BIT(e);
+#endif
 	response[e].known = request[cause[e]].known | BIT(e);
 	issueTicket(e)
 }
 
+/* A failure without a ticket, as after a cancellation. */
 inline fail(e) {
 	EV("EV fail execution=%d\n", e)
 	service = response[e].to;
@@ -240,12 +245,6 @@ inline commit() {
 #define usable(e) (status[e] == counts)
 #endif
 
-#ifdef BUG_H2_READ_ONLY_IGNORES_CALLS
-#define readOnly(e) true
-#else
-#define readOnly(e) (!hasAnswer(e))
-#endif
-
 #ifdef BUG_H2_PARALLEL_CALLS
 #define mayCall true
 #else
@@ -268,7 +267,7 @@ inline commit() {
 #define EXECUTION(e) \
 	REQUEST(CALLS + e) \
 	STEP(status[e] == working, issueTicket(e)) \
-	STEP(status[e] == working && readOnly(e), failReadOnly(e)) \
+	STEP(status[e] == working, failReadOnly(e)) \
 	STEP(status[e] == working, fail(e)) \
 	STEP(usable(e) && awaited(e), receive(e))
 #define SERVICE(s) \
