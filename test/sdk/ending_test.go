@@ -100,8 +100,15 @@ var afterCommitCases = []Case{
 		}})
 		first := c.Go(func() { p.transaction(x.Add(1)).OK() })
 		repeated.Wait()
-		second := c.Go(func() { p.transaction(c.Then(func() { c.Check(back.IsSet(), "a run has started") }), y.Add(1)).OK() })
-		linger()
+
+		arrived := c.Event("the application is about to begin the second transaction")
+		tooEarly := c.Then(func() { c.Check(back.IsSet(), "a run has started") })
+		second := c.Go(func() { c.Script(c.Then(arrived.Set), p.with(Transaction(tooEarly, y.Add(1)))).OK() })
+		arrived.Wait()
+
+		// Further tries show that the application had the time to start a run, however busy the machine is.
+		tries := len(p.sent(submit))
+		c.Eventually("the Submit is repeated five more times", func() bool { return len(p.sent(submit)) >= tries+5 })
 		back.Set()
 		first()
 		second()
