@@ -3,6 +3,7 @@ import { buffer } from "node:stream/consumers";
 import { urlToHttpOptions } from "node:url";
 import type { AxiosError, AxiosInstance, AxiosRequestConfig, AxiosResponse, InternalAxiosRequestConfig } from "axios";
 import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
+import { watchBody } from "./response-body.js";
 
 /**
  * Makes the requests of an axios instance, or of `axios` itself, take part in transactions, and returns it. The rules
@@ -160,6 +161,7 @@ function responseOf(value: Result): CallResponse<Result> {
     status,
     header: (name) => headers[name]?.toString(),
     text: () => (typeof data === "string" || Buffer.isBuffer(data) ? data.toString() : ""),
+    bodyFailed: watchBody(data),
     discard() {
       if (data instanceof Readable) data.destroy();
       if (data instanceof ReadableStream) data.cancel().catch(() => {});

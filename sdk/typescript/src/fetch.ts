@@ -1,6 +1,7 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { hasSubscribers } from "node:diagnostics_channel";
 import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
+import { watchBody } from "./response-body.js";
 
 type Input = string | URL | Request;
 
@@ -13,6 +14,7 @@ const REQUEST = Symbol("request");
  *
  * A call without a response, or with a status of 400 or more, leaves nothing, and the run may continue. Any other
  * response must have receipts, or the call fails with `missing-receipt`. So call servers that take no part in `local`.
+ * If the service has written, and the body of its response breaks off while you read it, the run is `rollback-only`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
   const inRun = makeCall(() => callOf(new Request(input, init), init));
@@ -92,6 +94,7 @@ function responseOf(value: Response): CallResponse<Response> {
       reader = value.body?.getReader();
       return new TextDecoder().decode((await reader?.read())?.value);
     },
+    bodyFailed: watchBody(value),
     discard: () => void (reader ?? value.body)?.cancel().catch(() => {}),
   };
 }

@@ -178,7 +178,7 @@ export class JoinedRequest implements IncomingRequest {
     await request.endWork();
 
     if (!request.hold) return this.#prepare();
-    return this.#keep(request.hold, await request.endCall());
+    return this.#keep(request.hold, { readOnly: await request.endCall(), failed: false });
   }
 
   /** A 404 is the result of a read too, on which the caller may base a write. So that read is held, or reported. */
@@ -186,9 +186,9 @@ export class JoinedRequest implements IncomingRequest {
     const { request } = this;
     await request.drainBriefly();
 
-    if (request.hold && request.seemsReadOnly) {
-      await request.endLocalTransactions();
-      if (await request.endCall()) return this.#keep(request.hold, true);
+    if (request.hold && !request.lostBranch) {
+      await request.rollBackCall();
+      return this.#keep(request.hold, { readOnly: true, failed: true });
     }
 
     await this.#close(true);
@@ -203,10 +203,9 @@ export class JoinedRequest implements IncomingRequest {
     return this.#headers({ ticket });
   }
 
-  async #keep(hold: Hold, readOnly: boolean): Promise<Reply["headers"]> {
-    this.request.checkAlive();
+  async #keep(hold: Hold, { readOnly, failed }: { readOnly: boolean; failed: boolean }): Promise<Reply["headers"]> {
     const ticket = hold.keep(this.request);
-    await this.#close(false);
+    await this.#close(failed);
 
     if (this.request.failure) throw this.request.failure;
     return this.#headers({ ticket, readOnly });

@@ -1,6 +1,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
+import type { CallResponse } from "./calls/outgoing.js";
 import type { RemoteHold } from "./calls/remote-hold.js";
 import { local, outside, type Payload } from "./context.js";
 import { Branch, type Source } from "./database/branch.js";
@@ -47,6 +48,13 @@ interface Callback {
   scopes: Scope[];
   /** The transactions that it is known to be inside. The others may belong to concurrent tasks. */
   inside: readonly LocalTransaction[];
+}
+
+/** A call that has written, or a payload. */
+interface RemoteWrite {
+  /** The local transactions and savepoints that were open. */
+  scopes: Scope[];
+  response?: CallResponse<unknown>;
 }
 
 /** The work of one handler, or of one run of the caller's function. It must be closed. */
@@ -104,8 +112,7 @@ export class Request {
   /** The application's database operations that have begun and not ended. */
   readonly #operations = new Set<Promise<unknown>>();
   readonly #givenTickets?: Tickets;
-  /** For each call that has written and each payload, the local transactions and savepoints that were open. */
-  readonly #remoteWrites: Scope[][] = [];
+  readonly #remoteWrites: RemoteWrite[] = [];
   #forbidden?: string;
   #wasUsedTooLate = false;
   #leftHold?: Promise<void>;
@@ -153,14 +160,9 @@ export class Request {
     return Boolean(this.failure) || this.signal.aborted || this.#wasUsedTooLate;
   }
 
-  get #isWorking(): boolean {
-    return this.calls + this.#operations.size > 0;
-  }
-
-  /** Nothing shows that it has written, or still may. A stored function can hide a write, so `endCall` asks too. */
-  get seemsReadOnly(): boolean {
-    const hasWritten = [...this.branches.values()].some((branch) => branch.seemsWritten || branch.lost);
-    return !hasWritten && !this.#isWorking && this.callbacks.length + this.#remoteWrites.length === 0;
+  /** Why one of its branches cannot go on. */
+  get lostBranch(): Error | undefined {
+    return [...this.branches.values()].find((branch) => branch.lost)?.lost;
   }
 
   /** The receipts of its prepared branches. */
@@ -232,11 +234,10 @@ export class Request {
     const both = written.find((participant) => this.protectedReads.has(participant));
     if (!both) return;
 
-    throw this.failSecondCall(
-      both,
-      "one has read and the other has written, which could lose an update; if the reading call failed, as with a 404 after " +
-        "FOR UPDATE or CALL, it cannot be held: let it make only plain reads, or answer with a status below 400",
-    );
+    const advice = this.tickets
+      ? "; a failed call may have ended the hold of a service behind it, so run the whole transaction again instead of continuing"
+      : "";
+    throw this.failSecondCall(both, `one has read and the other has written, which could lose an update${advice}`);
   }
 
   checkTickets(): void {
@@ -245,8 +246,8 @@ export class Request {
   }
 
   /** Records a call that has written, or a payload. The rollback of one of these scopes could not undo it. */
-  noteRemoteWrite(scopes: Scope[]): void {
-    this.#remoteWrites.push(scopes);
+  noteRemoteWrite(scopes: Scope[], response?: CallResponse<unknown>): void {
+    this.#remoteWrites.push({ scopes, response });
   }
 
   failSessionLock(): ConcordatError {
@@ -330,8 +331,8 @@ export class Request {
     if (!this.failure) await within(GRACE_PERIOD, this.signal, (signal) => this.drain(signal));
   }
 
-  /** Refuses further work, and rolls back the local transactions that are still open. */
-  async endLocalTransactions(): Promise<void> {
+  /** Ends the work of a request that has succeeded, and throws unless that may commit. Call `drain` first. */
+  async endWork(): Promise<void> {
     if (this.remaining <= 0) this.cancel(this.#timedOut());
     this.checkAlive();
 
@@ -343,11 +344,6 @@ export class Request {
     this.ended = true;
     await this.#each((branch) => branch.endWork());
     this.checkAlive();
-  }
-
-  /** Ends the work of a request that has succeeded, and throws unless that may commit. Call `drain` first. */
-  async endWork(): Promise<void> {
-    await this.endLocalTransactions();
     this.#dropUndoneCallbacks();
 
     const obstacle = this.#forbidden ?? this.#obstacle();
@@ -358,7 +354,28 @@ export class Request {
   async endCall(): Promise<boolean> {
     this.checkAlive();
     await this.#each((branch) => branch.endCall());
-    return this.seemsReadOnly;
+    this.checkAlive();
+
+    const hasWritten = [...this.branches.values()].some((branch) => branch.seemsWritten);
+    return !hasWritten && this.callbacks.length + this.#remoteWrites.length === 0;
+  }
+
+  /** Undoes all that a failed call of a hold would commit, so that it can be held like one that only read. */
+  async rollBackCall(): Promise<void> {
+    this.checkAlive();
+    this.#stopWork();
+    this.callbacks = [];
+    await this.#each((branch) => branch.rollBackCall());
+
+    // The latest ticket of a service stands for all its earlier steps, so reads cannot be passed on without the writes.
+    if (this.#remoteWrites.length > 0) {
+      this.receipts.clear();
+      this.changedTickets.clear();
+      await this.dropRemoteHolds();
+    }
+
+    if (this.#leftHold) throw this.signal.reason; // it was cancelled meanwhile
+    if (this.lostBranch) throw this.failure ?? this.failConflict("lost-hold", this.lostBranch);
   }
 
   /** Prepares the holds that it began, and then its own branches. Call `endWork` first. */
@@ -434,7 +451,13 @@ export class Request {
 
   /** Returns why the work of a request that has no failure must not commit. */
   #obstacle(): string | undefined {
-    if (this.#remoteWrites.flat().some((scope) => scope.undone)) {
+    if (this.#remoteWrites.some(({ response }) => response?.bodyFailed?.())) {
+      return (
+        "the body of a response broke off, so its call seemed to fail, but the call's writes would commit; " +
+        "let the request fail, and run the whole transaction again instead of that call"
+      );
+    }
+    if (this.#remoteWrites.some(({ scopes }) => scopes.some((scope) => scope.undone))) {
       return (
         "a local transaction or savepoint was rolled back, but a call or payload from the time when it was open would commit; " +
         "let the request fail, or make the call when no such transaction is open"
@@ -482,7 +505,7 @@ export class Request {
   }
 
   #stopWork(): void {
-    const wasWorking = !this.ended && this.#isWorking;
+    const wasWorking = !this.ended && this.calls + this.#operations.size > 0;
     this.ended = true;
     this.ownership.close();
     clearTimeout(this.#timer);

@@ -1,6 +1,7 @@
 import type { HoldMode } from "./errors.js";
 import {
   type CallSignature,
+  formatReceipts,
   loadSigningKeys,
   RECEIPTS_HEADER,
   type RunParameters,
@@ -134,8 +135,9 @@ export class Service {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, {}, hold).prepareHold(hold, verified.ticket);
 
-    await hold?.drop();
-    return reply(200, "dropped", signed(verified.call, "none"));
+    const reads = (await hold?.drop()) ?? [];
+    const value = formatReceipts({ words: ["none"], tickets: new Map(), readOnly: false, reads });
+    return reply(200, "dropped", signed(verified.call, value));
   }
 
   /** Begins or continues a hold. */

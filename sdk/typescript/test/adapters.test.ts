@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { PassThrough } from "node:stream";
+import { text } from "node:stream/consumers";
 import { test } from "node:test";
 import * as concordat from "concordat";
 import { Service } from "concordat/adapter";
@@ -15,7 +16,7 @@ import fastify from "fastify";
 import { Hono } from "hono";
 import Koa from "koa";
 import { middleware as honoMiddleware } from "./hono.js";
-import { database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
+import { coordinator, database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
 
 type Send = (init: RequestInit) => Response | Promise<Response>;
 
@@ -165,6 +166,58 @@ for (const adapter of ["http", "fetch"]) {
     assert.deepEqual(await call({}), [200, null, "200"]);
   });
 }
+
+for (const name of ["fetch", "axios with http", "axios with fetch"]) {
+  test(`${name} does not commit a call whose body breaks off, but one whose body is closed or ignored`, async (t) => {
+    const { pool } = database();
+    let response: express.Response;
+    const url = await listenAsService(t, async (_req, res) => {
+      await pool.query("CALL p()");
+      response = res;
+      res.write("the start");
+      res.flushHeaders();
+    });
+
+    const { default: axios } = await import("axios");
+    const http = wrapAxios(axios.create({ adapter: name.split(" ").at(-1), proxy: false, responseType: "stream" }));
+    const open = async (signal?: AbortSignal) =>
+      name === "fetch" ? (await concordat.fetch(url, { signal })).body : (await http.get(url, { signal })).data;
+    const { client } = await coordinator(t);
+
+    for (const cause of ["network", "timeout"]) {
+      const hidesError = client.transaction(async () => {
+        const timeout = new AbortController();
+        const read = text(await open(timeout.signal));
+        if (cause === "network") response.destroy();
+        else timeout.abort();
+        await assert.rejects(read);
+      });
+      await assert.rejects(hidesError, { kind: "rollback-only", message: /broke off/ }, cause);
+    }
+
+    await client.transaction(async () => {
+      for await (const _chunk of await open()) {
+        response.write("more"); // axios with fetch closes a body only after its pending read
+        break;
+      }
+      await open();
+    });
+  });
+}
+
+test("fetch does not commit a call whose timeout came before its body was read", async (t) => {
+  const { pool } = database();
+  const url = await listenAsService(t, (_req, res) => pool.query("CALL p()", () => res.json("done")));
+  const { client } = await coordinator(t);
+  const callAndTimeOut = async () => {
+    const timeout = new AbortController();
+    return concordat.fetch(url, { signal: timeout.signal }).finally(() => timeout.abort());
+  };
+
+  await client.transaction(callAndTimeOut);
+  const hidesError = client.transaction(async () => assert.rejects((await callAndTimeOut()).json()));
+  await assert.rejects(hidesError, /broke off/);
+});
 
 test("axios lets the application's beforeRedirect change or refuse a redirect", async (t) => {
   const { default: axios } = await import("axios");

@@ -75,7 +75,14 @@ export type Inputs = [
   Accepts<adapter.RequestHead, { method: string; header: Header }>,
   Accepts<
     adapter.CallResponse<Date>,
-    { value: Date; status: number; header: Header; text: () => string | Promise<string>; discard: () => void }
+    {
+      value: Date;
+      status: number;
+      header: Header;
+      text: () => string | Promise<string>;
+      discard: () => void;
+      bodyFailed?: () => boolean;
+    }
   >,
   Accepts<
     adapter.OutgoingCall<Date>,

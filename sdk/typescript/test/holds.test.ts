@@ -171,6 +171,25 @@ test("a hold that a redirect has begun is dropped if the next request fails", as
   assert.deepEqual([log.at(-1), requests[0]?.receipts], ["ROLLBACK", []]);
 });
 
+test("a call that fails while its own call is in progress is held without its writes", async (t) => {
+  const { pool, log } = database();
+  const silent = await listen(t, () => {});
+  const url = await listen(
+    t,
+    serviceOf(async (_req, res) => {
+      await pool.query("UPDATE t");
+      post(silent).catch(() => {});
+      res.sendStatus(404);
+    }),
+  );
+
+  const { client } = await coordinator(t);
+  await client.transaction(async () => {
+    assert.match((await post(url)).headers.get("concordat-receipts") ?? "", /^none;hold=orders@.*;read-only/);
+    assert.match(log.join(), /ROLLBACK TO SAVEPOINT concordat_call_1$/);
+  }, HOLD);
+});
+
 test("closing a pool rolls back its holds instead of waiting for them", async (t) => {
   const { pool, log } = database();
   const url = await listen(

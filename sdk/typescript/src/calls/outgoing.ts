@@ -51,6 +51,11 @@ export interface CallResponse<T> {
   text(): string | Promise<string>;
   /** Frees the connection of such a response. It may be called twice. */
   discard(): void;
+  /**
+   * Reports whether the application has got an error while it read the body. It may then have repeated the call, so the
+   * call's writes must not commit. The library asks at the end of the request. Omit it if `send` reads the whole body.
+   */
+  bodyFailed?(): boolean;
 }
 
 /**
@@ -106,7 +111,7 @@ class Call<T> {
 
       // Reads stay held even after a failure: in "GET gives 404, so POST", the write depends on them.
       if (response.status < 400 || !this.#wrote) this.#keep();
-      if (response.status < 400 && this.#wrote) request.noteRemoteWrite(scopes);
+      if (response.status < 400 && this.#wrote) request.noteRemoteWrite(scopes, response);
 
       request.checkTickets();
       request.checkProtectedReads();

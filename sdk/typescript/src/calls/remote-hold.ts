@@ -52,13 +52,15 @@ export class RemoteHold {
     for (const [name, ticket] of receipts.tickets) if (ticket === DONE) request.changedTickets.set(name, DONE);
   }
 
-  /** Rolls the hold back. If that fails, the agents end it when the run has ended. */
+  /** Rolls the hold back, and records its protected reads. If that fails, the agents end it after the run. */
   async drop(request: Request): Promise<void> {
     const tickets = new Map([this.firstTicket]);
 
     await within(1000, undefined, async (signal) => {
       const exchange = new Exchange(request, this.call, { ...this.#target, signal }, { tickets, end: "drop" });
-      await quote((await exchange.send()).response);
+      const { response, receipts } = await exchange.send();
+      for (const participant of receipts?.reads ?? []) request.protectedReads.add(participant);
+      await quote(response);
     }).catch(() => {});
   }
 }

@@ -46,7 +46,7 @@ export interface Protocol {
   /** Returns "prepared", "committed" or "absent". */
   outcome?(): Promise<string>;
   /** Ends one call of a held branch, so that the next does not inherit its settings. */
-  endCall?(): void;
+  endCall?(): Promise<void>;
   /** Reports whether that call has written, although all its statements looked like reads. */
   callHasWritten?(): Promise<boolean>;
   /** Returns the participants, separated by "+", if a level protects reads. The level is a literal or NULL. */
@@ -93,8 +93,8 @@ export class Branch {
   lost?: Error;
   /** It stays open between calls. */
   readonly held: boolean;
-  /** The number of calls after its first. Each has a savepoint, which stays open. */
-  depth = 0;
+  /** The number of calls in a held branch, and otherwise 0. Each has a savepoint, which stays open. */
+  depth: number;
   /** A statement of the current request has failed, has written, or has looked like a write. */
   seemsWritten = false;
   /** Is called once, when the connection has left the branch. */
@@ -113,8 +113,10 @@ export class Branch {
   #continued = false;
   /** The depth of the first call whose rows the caller believes to be locked, although nothing protects them. */
   #lostLocksAt?: number;
-  /** An INSERT, UPDATE or DELETE was sent. */
-  #triedDml = false;
+  /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
+  #mayHaveRead = false;
+  /** The request that began it has declared it independent. */
+  #independent = false;
   #causedFailure = false;
   #deferred: string[] = [];
   #rejectQuery?: (error: unknown) => void;
@@ -126,6 +128,7 @@ export class Branch {
     protocol: new (branch: Branch) => Protocol,
   ) {
     this.held = request.hold !== undefined;
+    this.depth = this.held ? 1 : 0;
     this.scheduler = new Scheduler(this, request);
     this.protocol = new protocol(this);
   }
@@ -154,13 +157,26 @@ export class Branch {
     }
 
     this.passTo(request);
-    this.defer(`SAVEPOINT concordat_call_${++this.depth}`);
+    this.depth++;
+    this.setCallSavepoint();
   }
 
-  /** Ends a call of a held branch. Afterwards `seemsWritten` also covers hidden writes. */
+  get #callSavepoint(): string {
+    return `SAVEPOINT concordat_call_${this.depth}`;
+  }
+
+  /** Marks where the current call begins in a held branch. */
+  setCallSavepoint(): void {
+    this.defer(this.#callSavepoint);
+  }
+
+  /** Ends a successful call of a held branch. Afterwards `seemsWritten` also covers hidden writes. */
   async endCall(): Promise<void> {
     await this.ensureRunning(); // the next call's savepoint needs a transaction
-    this.protocol.endCall?.();
+    await this.protocol.endCall?.();
+
+    // `execute` has refused the visible writes, but a stored function may have written too.
+    if (this.#lostLocksAt !== undefined && (await this.protocol.callHasWritten?.())) throw this.#failLostLocks();
     this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
 
     // The stricter levels prevent a lost update without the lock.
@@ -168,12 +184,32 @@ export class Branch {
     if (lostLocks) this.#lostLocksAt ??= this.depth;
   }
 
-  /** Undoes the latest call after the first. If that fails, the branch is lost. */
-  async undoCall(): Promise<void> {
+  #failLostLocks(): Error {
+    return this.request.fail(
+      "rollback-only",
+      "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; " +
+        'commit in that handler, or give the whole service the option isolation: "repeatable read"',
+    );
+  }
+
+  /** Undoes the writes and settings of the latest call, and keeps the snapshot. If that fails, the branch is lost. */
+  async rollBackCall(): Promise<void> {
     if (this.#lostLocksAt === this.depth) this.#lostLocksAt = undefined;
 
-    const savepoint = `SAVEPOINT concordat_call_${this.depth--}`;
-    await this.sql(`ROLLBACK TO ${savepoint}`, `RELEASE ${savepoint}`).catch(this.#sever);
+    try {
+      if (this.state === "new") await this.ensureRunning();
+      await this.step(`ROLLBACK TO ${this.#callSavepoint}`);
+      await this.protocol.endCall?.();
+    } catch (cause) {
+      this.#sever(cause);
+    }
+  }
+
+  /** Rolls back the latest call, which must not be the first, and removes its savepoint. */
+  async forgetCall(): Promise<void> {
+    await this.rollBackCall();
+    this.defer(`RELEASE ${this.#callSavepoint}`);
+    this.depth--;
   }
 
   /**
@@ -350,6 +386,7 @@ export class Branch {
 
     if (this.state === "new") {
       this.state = "running";
+      this.#independent = request.independent;
       return this.protocol.begin(this.chooseIsolation(level)).catch((error: Error) => {
         this.lost ??= error; // outside a transaction, later statements would commit by themselves
         throw error;
@@ -409,18 +446,12 @@ export class Branch {
   /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
   async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
     const { traits, localSettings, sessionSettings } = statement;
-    if (this.#lostLocksAt !== undefined && traits.has("write") && !statement.isLockingRead) {
-      throw this.request.fail(
-        "rollback-only",
-        "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; " +
-          'commit in that handler, or give the whole service the option isolation: "repeatable read"',
-      );
-    }
+    if (this.#lostLocksAt !== undefined && traits.has("write") && !statement.isLockingRead) throw this.#failLostLocks();
     await this.step();
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.#irreversibleChange ||= this.source.dialect === "postgres" ? hasUnknownSetting : traits.has("session");
-    this.#triedDml ||= statement.modifiesRows;
+    this.#mayHaveRead ||= !statement.onlyModifiesRows;
     this.sawWriteStatement ||= traits.has("write");
     this.seemsWritten ||= traits.has("write");
     this.#dirtySession ||= traits.has("session");
@@ -473,7 +504,9 @@ export class Branch {
     // In a hold, the reset may have been part of a call that was undone.
     if (!this.held) this.#dirtySession = [...this.sessions].some((session) => session.changedState);
     await this.#cleanUp();
-    if (this.state === "ended") await this.#noteProtectedReads();
+
+    // No call follows the prepare of a hold.
+    if (this.state === "ended" && !this.held) await this.#noteProtectedReads();
 
     // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
     if (this.state === "ended") this.#release();
@@ -493,9 +526,8 @@ export class Branch {
     const { request } = this;
     const level = this.#isolation;
     const mayBeProtected = !level || isStricter(level, "read committed");
-    const outlivedItsCall = this.held && !request.hold?.isServing(request);
-    const writeMayFollow = request.role === "service" && !outlivedItsCall && !request.failure;
-    if (!mayBeProtected || !writeMayFollow || request.independent) return;
+    const writeMayFollow = request.role === "service" && !request.failure;
+    if (!mayBeProtected || !writeMayFollow || this.#independent) return;
 
     try {
       const list = (await this.protocol.protectedReads?.(level ? `'${level}'` : "NULL")) ?? "";
@@ -518,8 +550,8 @@ export class Branch {
       this.#deferred = [];
       await this.protocol.rollBack().then(() => this.#cleanUp(), this.#sever);
 
-      // A 404 is the result of a read too, also after FOR UPDATE or CALL.
-      if (!this.#triedDml && !this.lost) await this.#noteProtectedReads();
+      // A 404 is the result of a read too. But a failed write without a query may be repeated.
+      if (this.#mayHaveRead && !this.lost) await this.#noteProtectedReads();
       if (this.#causedFailure) await this.#noteFailedParticipant();
     }
     this.#release();

@@ -8,6 +8,9 @@ import type { LocalTransaction } from "./local-transaction.js";
 /** The name of each pool's database. */
 const databases = new WeakMap<Source, string>();
 
+/** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
+const SHOW_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
+
 /** A branch as an XA transaction of MariaDB or MySQL. */
 export class MysqlProtocol implements Protocol {
   #looksLikeWriter = false;
@@ -45,6 +48,7 @@ export class MysqlProtocol implements Protocol {
     if (this.branch.held) {
       // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
       await this.branch.step(this.#call("hold_branch()"));
+      this.branch.setCallSavepoint();
     }
     this.#hasRead = false;
   }
@@ -79,6 +83,10 @@ export class MysqlProtocol implements Protocol {
     this.#counters ??= counters;
   }
 
+  async endCall(): Promise<void> {
+    await this.branch.step(this.#call("end_call()"));
+  }
+
   async callHasWritten(): Promise<boolean> {
     const before = this.#callCounters.get(this.branch.request);
     return before !== undefined && before !== (await this.branch.writeCounters());
@@ -92,13 +100,19 @@ export class MysqlProtocol implements Protocol {
     const { branch } = this;
     if ((await branch.isolation()) !== "repeatable read") return;
 
-    // The reads of an earlier call must keep their snapshot: the caller relies on one transaction.
-    if (alone && branch.depth === 0 && (await this.#onlyRead())) {
+    if (alone && (await this.#onlyRead()) && !(await this.#mustKeepSnapshot())) {
       await branch.step(`XA END ${this.#xid}`, `XA ROLLBACK ${this.#xid}`);
       await this.#start(branch.chooseIsolation(transaction.mode.isolation));
     } else {
       this.#withOldSnapshot.set(transaction, { locked: false });
     }
+  }
+
+  /** The caller of a hold relies on the snapshot of earlier calls, and on one that protects against lost updates. */
+  async #mustKeepSnapshot(): Promise<boolean> {
+    const { branch } = this;
+    if (!branch.held) return false;
+    return branch.depth > 1 || (await branch.step(SHOW_SNAPSHOT_ISOLATION)) === "ON";
   }
 
   async #onlyRead(): Promise<boolean> {

@@ -49,6 +49,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     );
 
     if (watchesSession) await this.saveSettings([], this.#hiddenSessionSettings);
+    if (this.branch.held) this.branch.setCallSavepoint();
   }
 
   /** Learns what stored functions do that the text of a calling statement does not show. */
@@ -150,7 +151,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     return name;
   }
 
-  endCall(): void {
+  async endCall(): Promise<void> {
     if (this.#savedSettings) this.branch.defer("CALL concordat.end_call()");
   }
 

@@ -56,10 +56,6 @@ export class Hold {
     return this.#deadline - performance.now();
   }
 
-  isServing(request: Request): boolean {
-    return this.#current?.request === request;
-  }
-
   get #isBroken(): boolean {
     return [...this.branches.values()].some((branch) => branch.lost);
   }
@@ -157,11 +153,17 @@ export class Hold {
     this.#unlock();
   }
 
-  /** Interrupts the current call, and rolls everything back. */
-  drop(): Promise<void> {
+  /** Interrupts the current call, and rolls everything back. Returns the participants whose protected reads have ended. */
+  drop(): Promise<string[]> {
     const request = this.#current?.request;
     request?.cancel(request.failConflict("lost-hold"));
-    return this.#turn.run(() => this.#rollBack());
+
+    return this.#turn.run(async () => {
+      // A branch reports its reads to its latest request, and a remote hold to the step that began it.
+      const requests = [...this.branches.values(), ...this.#steps].map(({ request }) => request);
+      await this.#rollBack();
+      return [...new Set(requests.flatMap(({ protectedReads }) => [...protectedReads]))];
+    });
   }
 
   #unlock(): void {
@@ -172,8 +174,9 @@ export class Hold {
   /** Undoes the latest call. The branches and holds that it began end. */
   async #undo(request: Request): Promise<void> {
     const undone = [...request.branches.values()].map((branch) => {
-      if (branch.depth === 0) this.branches.delete(branch.source);
-      return branch.limit(0, () => (branch.depth === 0 ? branch.close() : branch.undoCall()));
+      const beganWithCall = branch.depth === 1;
+      if (beganWithCall) this.branches.delete(branch.source);
+      return branch.limit(0, () => (beganWithCall ? branch.close() : branch.forgetCall()));
     });
     await Promise.all([...undone, request.dropRemoteHolds()]);
   }

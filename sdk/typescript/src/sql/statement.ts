@@ -32,6 +32,8 @@ export class Statement {
   readonly control?: Control;
   /** It starts with INSERT, UPDATE, DELETE or REPLACE. */
   readonly modifiesRows: boolean;
+  /** All its commands do, so it makes no query. */
+  readonly onlyModifiesRows: boolean;
   /** It starts with SELECT or WITH. */
   readonly isQuery: boolean;
   /** It is one SELECT that takes locks, as with FOR UPDATE. */
@@ -54,7 +56,8 @@ export class Statement {
     const [first = []] = commands;
     this.control = commands.length === 1 ? parseControl(first) : undefined;
     this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
-    this.modifiesRows = ["insert", "update", "delete", "replace"].includes(keyword(first[0]));
+    this.modifiesRows = modifiesRows(first);
+    this.onlyModifiesRows = commands.every(modifiesRows);
 
     for (const command of commands) {
       const words = outline(command);
@@ -144,6 +147,10 @@ export class Statement {
     if (!isLocal) this.traits.add("session");
     if (name === "lock_timeout") this.traits.add("own-wait");
   }
+}
+
+function modifiesRows(command: Token[]): boolean {
+  return ["insert", "update", "delete", "replace"].includes(keyword(command[0]));
 }
 
 /** Returns the name at the start of the tokens, such as app.tenant. */

@@ -1,0 +1,43 @@
+// Notices a response body that breaks off, without reading or replacing the application's stream.
+
+import { errorMonitor } from "node:events";
+import { isErrored, Readable } from "node:stream";
+
+/** Returns a function that reports whether reading the body has failed. Closing it early is no failure. */
+export function watchBody(body: unknown): () => boolean {
+  if (body instanceof Response) return watchResponse(body);
+  if (body instanceof Readable) return watchReadable(body);
+  return () => body instanceof ReadableStream && isErrored(body as never) && Readable.isDisturbed(body as never);
+}
+
+function watchResponse(response: Response): () => boolean {
+  const { body } = response;
+  const streamFailed = watchBody(body);
+  let wasRead = false;
+
+  // After a timeout, these methods may reject without touching the stream.
+  for (const name of ["arrayBuffer", "blob", "bytes", "formData", "json", "text"].filter((name) => name in response)) {
+    const read = Reflect.get(response, name);
+    const value = () => {
+      wasRead = true;
+      return read.call(response);
+    };
+    Object.defineProperty(response, name, { value, configurable: true, writable: true });
+  }
+  return () => streamFailed() || (wasRead && isErrored(body as never));
+}
+
+function watchReadable(body: Readable & { req?: { aborted: boolean } }): () => boolean {
+  // axios reports a cancellation only as an event.
+  let emitted: Error | undefined;
+  body.once(errorMonitor, (error) => {
+    emitted = error;
+  });
+
+  return () => {
+    const error = emitted ?? body.errored;
+    // Leaving a `for await` loop early ends the stream with an error too, which the application does not get.
+    const closedEarly = error?.name === "AbortError" ? !error.cause : body.req?.aborted;
+    return Boolean(error) && !closedEarly;
+  };
+}
