@@ -62,6 +62,17 @@ var protectedReadCases = []Case{
 		get := stock(c).Call(protectedCall(c, token.Add(1), x.Read()), Fail(404))
 		c.Holding(Try(get), c.Call(x.Add(1))).Fails("second-call", "failed call").Ran(1)
 	}},
+	{Name: "L3/reads: a failed call cannot go on if the answer to its drop is lost", Once: true, Run: func(c *C) {
+		stock := c.Listen(func(request *Message) *Message {
+			if request.HasParameter("end") {
+				return Reply(502)
+			}
+			return Reply(200, "none;hold="+foreignTicket("stock"))
+		})
+
+		r := c.NewHoldingRun().Call(Call(stock), Fail(404))
+		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+	}},
 	{Name: "L3/reads: a held write may follow a plain 404, a locking read that succeeds, or a failed write", Run: func(c *C) {
 		x := c.Row("a")
 		for _, first := range [][]Step{{x.Read(), Fail(404)}, {forUpdate(x)}, {forUpdate(x), x.Add(10), Fail(503)}} {
