@@ -3,6 +3,7 @@ package concordat
 import (
 	"context"
 	"net/http"
+	"slices"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
@@ -77,6 +78,17 @@ func (c Call) Do(ctx context.Context) error {
 	}
 	c.Send(ctx, try)
 	return nil
+}
+
+// Undelivered reports that the application gets an error although [Call.Do] has accepted the response, as when the body
+// breaks off. receipts is that response's [Reply.Receipts], and cause must not be nil.
+//
+// The application thinks that the call has failed. So if the call or its Redirects have written, the request can no longer
+// succeed, and ends with [ErrRollbackOnly]. A call that follows the response as a redirect lifts that.
+func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
+	if r := request.From(ctx); r != nil {
+		r.SetUndelivered(slices.Concat(c.Redirects, receipts), cause)
+	}
 }
 
 func sendFunc(send func(context.Context, Try) Reply) request.SendFunc {

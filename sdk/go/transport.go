@@ -18,8 +18,11 @@ import (
 // with a [Local] context.
 //
 // In a transaction [WithHold], it keeps each request body in memory, because it may have to try several replicas.
-// A redirect to another origin (scheme, host or port) fails the run. The transport does not learn whether CheckRedirect
-// has rejected a redirect, so the work before it still counts: return that error from the transaction's function.
+// A redirect to another origin (scheme, host or port) fails the run.
+//
+// A call can also fail after its service has succeeded: the body breaks off, or CheckRedirect rejects the redirect.
+// If that service has written, return the error. Going on would commit those writes, so it ends in [ErrRollbackOnly].
+// It is fine to leave a body unread, and to stop at a redirect with [http.ErrUseLastResponse].
 func Transport(base http.RoundTripper) http.RoundTripper { return &transport{base} }
 
 type transport struct{ base http.RoundTripper }
@@ -54,6 +57,10 @@ func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 			req.Body.Close()
 		}
 		return nil, err
+	}
+
+	if c.err == nil && InTransaction(req.Context()) {
+		watchBody(req.Context(), call, c.resp)
 	}
 	return c.resp, c.err
 }

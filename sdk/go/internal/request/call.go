@@ -43,6 +43,7 @@ func (r *Request) Call(ctx context.Context, c Call) error {
 		return err
 	}
 
+	r.SetUndelivered(c.Redirects, nil) // this call follows them, so its result decides
 	status, err := r.send(ctx, c, e)
 	if !succeeded(status) {
 		r.failRedirects(c.Redirects)
@@ -184,6 +185,18 @@ func (r *Request) failRedirects(headers []string) {
 		if e.hasBranches && r.veto == nil { // other calls may have built on these tickets already
 			r.veto = RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
 				"return the error, or do not follow the redirect", nil)
+		}
+	}
+}
+
+// SetUndelivered records why the application has not got the responses with these receipts headers. nil takes that back.
+func (r *Request) SetUndelivered(headers []string, cause error) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	for _, e := range r.effects {
+		if e.result.header != "" && slices.Contains(headers, e.result.header) {
+			e.undelivered = cause
 		}
 	}
 }

@@ -11,13 +11,16 @@ type effect struct {
 	hasBranches bool // the run would commit something for it
 	rolledBack  bool // a local transaction or savepoint around it was rolled back
 
-	result callResult // of a call
+	result      callResult // of a call
+	undelivered error      // why the application has not got the response of that call, or nil
 
 	callback  func()
 	goroutine string // that has added the callback
 }
 
 func (e *effect) wouldCommitAlone() bool { return e.hasBranches && e.rolledBack }
+
+func (e *effect) wouldCommitUnnoticed() bool { return e.hasBranches && e.undelivered != nil }
 
 // addEffect needs mu. A context does not say which local transaction its code belongs to, and a transaction may span
 // goroutines. So an effect counts as inside all that are open, which at worst fails a run that could have committed.

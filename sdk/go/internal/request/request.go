@@ -294,6 +294,7 @@ func (r *Request) check() error {
 
 	r.mu.Lock()
 	defer r.mu.Unlock()
+	unnoticed := slices.IndexFunc(r.effects, (*effect).wouldCommitUnnoticed)
 	switch {
 	case r.failure != nil:
 	case !time.Now().Before(r.deadline):
@@ -307,6 +308,9 @@ func (r *Request) check() error {
 	case slices.ContainsFunc(r.effects, (*effect).wouldCommitAlone):
 		r.failure = RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
 			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
+	case unnoticed >= 0:
+		r.failure = RollbackOnly("a call has returned an error after its service had succeeded, so its writes would commit; "+
+			"return that error instead of going on or repeating the call", r.effects[unnoticed].undelivered)
 	case r.inService() && hasCallbacks && !hasBranch:
 		r.failure = RollbackOnly("AfterCommit needs a statement on a wrapped pool, because a service learns the outcome from its database", nil)
 	case r.inService() && len(r.sum.Receipts)+len(r.branches) > MaxReceipts:
