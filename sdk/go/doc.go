@@ -26,8 +26,9 @@
 // The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
 // GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit outside the transaction, so it
 // fails with [ErrNoTransaction]. Only a [Strict] pool also notices that in goroutines that the handler has started.
-// The check costs ordinary requests and [Local] work nothing. A statement or call with any other context, as in a
-// background job, takes a stack trace while the process is in a transaction; mark it as Local to save that.
+//
+// Mark background jobs with [Local]. That is required for a strict pool, and faster for any other: to tell an unmarked
+// context from a forgotten one, the library has to take a stack trace.
 //
 // If the handler answers with a status below 400, its work is prepared: stored, and ready for the caller's commit.
 // Otherwise it is rolled back. A request that is not part of a transaction works as before.
@@ -70,6 +71,8 @@
 //	}, concordat.WithHold())
 //
 // Also use it to read in one call and write in the next, because only then can the database prevent a lost update.
+// That also covers "GET gives 404, so POST": a failed call loses its writes, but the service keeps its snapshot.
+//
 // The service needs a [ServiceConfig.Name]. It needs no sticky sessions: a call is sent again until it reaches the right
 // replica. The caller ends the hold with an OPTIONS request, so put the middleware outside the router, CORS and
 // authentication, and let your API gateway pass that method.
@@ -92,15 +95,22 @@
 //
 // # Local transactions
 //
-// In a run, the application's own transactions are savepoints on one connection. Each keeps its own rollback and its own
-// SET LOCAL. Writers in different goroutines run one after the other, and a reader may run beside a writer, whose
-// uncommitted writes it then sees. What a savepoint cannot do fails the run with [ErrRollbackOnly] and advice:
+// Your code may still call BeginTx, Commit and Rollback. In a run, such a local transaction becomes a savepoint, because
+// its work must stay open until the global commit. Rollback and SET LOCAL work as before.
 //
-//   - a write through the pool or a second transaction, while the same goroutine has written in an open one;
-//   - overlap that could lose an update, or that has read a write which is then rolled back;
-//   - the rollback of a transaction that was open during a call, if that call has written;
+// All local transactions of a request share one connection. So if two goroutines write, the second waits until the first
+// has ended its transaction. A query on the pool may see the uncommitted writes of an open transaction.
+//
+// A savepoint cannot imitate everything. These fail the run with [ErrRollbackOnly], and the error says what to do:
+//
+//   - a write with db.ExecContext or a second transaction, while the goroutine's first transaction has uncommitted writes;
+//   - a transaction that reads and then writes, if another has written in between, which could lose an update;
+//   - a Rollback of writes that another transaction may have read;
+//   - a Rollback after the transaction has called a service that wrote, because that work would still commit;
 //   - a stricter isolation level after the first statement (see [Route] and [WithIsolation]);
 //   - a session lock, or NOTIFY.
+//
+// # Tenants
 //
 // A request takes one connection from each pool, with the context of its first statement. So a connector or driver hook
 // that chooses a database or tenant from the context is asked once, also for all calls of a hold. If a later statement

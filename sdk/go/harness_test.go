@@ -293,6 +293,8 @@ type database struct {
 	mu      sync.Mutex
 	faults  map[string]error // by the start of a statement; each strikes once
 	outcome string
+
+	protectedReads string // what the routine of that name returns
 }
 
 // markStatement starts the round trip that prepares a branch.
@@ -372,7 +374,10 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	if text == "SELECT version()" {
 		return &fakeRows{"PostgreSQL 18"}, nil
 	}
-	if strings.Contains(text, "function_traits") || strings.Contains(text, "protected_reads") {
+	if strings.Contains(text, "protected_reads") {
+		return &fakeRows{c.protectedReads}, c.takeFault(text)
+	}
+	if strings.Contains(text, "function_traits") {
 		return &fakeRows{""}, c.takeFault(text)
 	}
 	if strings.Contains(text, "concordat.participant") {

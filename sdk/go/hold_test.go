@@ -108,3 +108,46 @@ func TestAdapterThatCannotEndAHold(t *testing.T) {
 	_, err := newWorld(t).Transaction(background, call.Do, WithHold())
 	mentions(t, err, "cannot hold")
 }
+
+func TestFailedCallStaysInItsHold(t *testing.T) {
+	w := newWorld(t)
+	url := serve(t, newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		is(t, w.write(req.Context()), nil)
+		if req.URL.Path == "/missing" {
+			http.NotFound(rw, req)
+		}
+	})))
+
+	_, err := w.Transaction(background, fetchAll(url+"/missing", url), WithHold())
+	must(t, err)
+	equal(t, "statements", w.matching("BEGIN|UPDATE|ROLLBACK.*"), "BEGIN | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_1 | UPDATE")
+
+	w.database.fail("ROLLBACK TO", postgresError("3B001"))
+	_, err = w.Transaction(background, fetchAll(url+"/missing", url), WithHold(), WithMaxRetries(0))
+	is(t, err, ErrConflict)
+}
+
+// A framework may render a handler's error after the middleware has taken the empty response for a success.
+func TestLateErrorStatusReportsProtectedReads(t *testing.T) {
+	w := newWorld(t)
+	w.database.protectedReads = "bank"
+	service := newService(t, ServiceConfig{})
+	url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		service.Middleware(http.HandlerFunc(func(inner http.ResponseWriter, req *http.Request) {
+			_, err := w.db.ExecContext(req.Context(), "UPDATE tokens SET used = true; SELECT 1")
+			is(t, err, nil)
+			rw = inner
+		})).ServeHTTP(rw, req)
+		http.NotFound(rw, req)
+	}))
+
+	readThenWrite := func(ctx context.Context) error {
+		_, _, err := fetch(ctx, url)
+		is(t, err, nil)
+		return w.write(ctx)
+	}
+	_, err := w.Transaction(background, readThenWrite)
+	is(t, err, ErrSecondCall)
+	_, err = w.Transaction(background, readThenWrite, WithHold())
+	is(t, err, ErrSecondCall)
+}

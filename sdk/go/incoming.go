@@ -74,8 +74,8 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	case s.holder.IsElsewhere(run):
 		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), request.ErrElsewhere}
 	case run.End == header.Drop:
-		s.holder.Drop(run)
-		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse("none")}
+		response := header.Response{Value: header.ReceiptList(nil), Reads: s.holder.Drop(run)}
+		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse(response.String())}
 	}
 
 	traced, endSpan := s.tracer.Start(ctx, "concordat.request", headers)
@@ -142,7 +142,7 @@ type IncomingRequest struct {
 }
 
 // Finish ends the request's work. If status, an HTTP status, is below 400, the work is prepared or held for the commit.
-// Otherwise it is rolled back. If the framework has reported an error, pass 500; if the caller gets a success nevertheless,
+// Otherwise its writes are undone. If the framework has reported an error, pass 500; if the caller gets a success nevertheless,
 // call [SetRollbackOnly] first. Call Finish only once.
 func (in *IncomingRequest) Finish(status int) Answer {
 	in.failure = in.request.Failure()

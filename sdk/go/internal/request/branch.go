@@ -63,6 +63,7 @@ type Branch struct {
 	state     state
 	receipt   header.Receipt // once it is known
 	ranDML    bool           // an INSERT, UPDATE or DELETE has succeeded
+	queried   bool           // a statement of any other kind was sent
 	savepoint savepointState
 	session   sessionState
 
@@ -77,7 +78,6 @@ type callState struct {
 	lost    *Failure // why it cannot go on; the request has that failure only if it tries to prepare
 
 	mayHaveWritten  bool // a statement has looked like a write
-	triedDML        bool // one was an INSERT, UPDATE or DELETE
 	statementFailed bool
 	counters        []string // the write counters of MariaDB or MySQL before the first statement, if that looked like a read
 	ownWait         bool     // the application has set a lock timeout
@@ -339,7 +339,7 @@ func (b *Branch) rollback(ctx context.Context) {
 	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil
 	if b.begun && !failed {
 		b.learnParticipant(ctx)
-		if !b.triedDML { // a 404 is the result of a read too, also after FOR UPDATE or CALL
+		if b.queried { // a 404 is the result of a read too, but a failed write may be repeated
 			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update
 				failed = true
 				_ = b.r.Fail(RollbackOnly("the isolation level of the request's reads is unknown", final(err)))
@@ -369,12 +369,8 @@ func (b *Branch) settle(ctx context.Context, commit bool) (err error) {
 	}
 	b.state = done
 
-	if b.conn == nil {
-		limited, cancel := context.WithTimeout(ctx, time.Second)
-		defer cancel()
-		if b.conn, err = b.connectAgain(limited); err != nil {
-			return err
-		}
+	if err := b.reconnect(ctx); err != nil {
+		return err
 	}
 	defer b.release()
 
@@ -384,6 +380,30 @@ func (b *Branch) settle(ctx context.Context, commit bool) (err error) {
 		if outcome, _ := b.protocol.outcome(ctx, b.conn); outcome == "committed" {
 			return nil
 		}
+	}
+	return err
+}
+
+// withdraw rolls back a service's prepared branch, whose request has turned out to have failed.
+func (b *Branch) withdraw(ctx context.Context) error {
+	err := b.settle(ctx, false)
+	if !b.queried || !b.mustReportReads() {
+		return err
+	}
+
+	defer b.release()
+	if b.reconnect(ctx) != nil || b.reportReads(ctx) != nil { // assume the worst, or the caller could lose an update
+		b.r.addReads([]string{b.receipt.Participant})
+	}
+	return err
+}
+
+// reconnect takes a connection if the branch has released its own.
+func (b *Branch) reconnect(ctx context.Context) (err error) {
+	if b.conn == nil {
+		limited, cancel := context.WithTimeout(ctx, time.Second)
+		defer cancel()
+		b.conn, err = b.connectAgain(limited)
 	}
 	return err
 }

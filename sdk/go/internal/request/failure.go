@@ -105,6 +105,14 @@ func (r *Request) Failure() *Failure {
 	return r.failure
 }
 
+// runHasFailed reports whether the request has a failure that its caller is sure to get. One from after the handler has
+// returned may still be withdrawn.
+func (r *Request) runHasFailed() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.failure != nil && !r.handlerWasClean
+}
+
 // Fail records f unless the request has a failure that takes precedence, and returns f.
 func (r *Request) Fail(f *Failure) error {
 	r.mu.Lock()

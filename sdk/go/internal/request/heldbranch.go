@@ -10,7 +10,7 @@ import (
 	"strings"
 )
 
-// heldCall is the use of a held branch by one call. Each but the first begins with a savepoint that stays open.
+// heldCall is the use of a held branch by one call. It begins with a savepoint that stays open.
 type heldCall struct {
 	step int // its index in the hold
 
@@ -27,7 +27,7 @@ func (b *Branch) isHeld() bool { return len(b.calls) > 0 }
 func (b *Branch) hasEarlierCalls() bool { return b.isHeld() && b.calls[0].ended }
 
 // depth returns the number of the calls' savepoints.
-func (b *Branch) depth() int { return max(len(b.calls)-1, 0) }
+func (b *Branch) depth() int { return len(b.calls) }
 
 // beginCall lends the branch to a later request of its hold.
 func (b *Branch) beginCall(r *Request) error {
@@ -81,15 +81,23 @@ func (b *Branch) assessCall() (err error) {
 	return b.loseAfter(err)
 }
 
-// saveFunctionSettings returns the SQL that lets endCall undo what stored functions set for the session.
-func (b *Branch) saveFunctionSettings() []string {
-	if !b.isHeld() || len(b.functions.sessionSettings) == 0 {
+// beginFirstCall returns the SQL that follows the start of a held branch's transaction.
+func (b *Branch) beginFirstCall() (statements []string) {
+	if !b.isHeld() {
 		return nil
 	}
-	return []string{"CALL concordat.save_settings('', '" + strings.Join(b.functions.sessionSettings, " ") + "')"}
+
+	if p, ok := b.protocol.(*mysqlProtocol); ok {
+		// Otherwise a rollback to the first savepoint would end the locks and the snapshot of the branch's reads.
+		statements = append(statements, p.call("hold_branch()"))
+	} else if names := b.functions.sessionSettings; len(names) > 0 {
+		// This lets endCall undo what stored functions set for the session.
+		statements = append(statements, "CALL concordat.save_settings('', '"+strings.Join(names, " ")+"')")
+	}
+	return append(statements, callSavepoint(1))
 }
 
-// functionSettings returns the present values of those settings, as one text.
+// functionSettings returns the present values of the settings that stored functions change for the session, as one text.
 func (b *Branch) functionSettings(ctx context.Context) (string, error) {
 	if !b.isHeld() || len(b.functions.sessionSettings) == 0 {
 		return "", nil
@@ -107,15 +115,26 @@ func (b *Branch) discardChangedSession(ctx context.Context) {
 	}
 }
 
+// restoreVariables returns the SQL that gives MariaDB or MySQL the user variables with which the branch began.
+// A stored routine or trigger may have set one, and no rollback undoes that.
+func (b *Branch) restoreVariables() []string {
+	if p, ok := b.protocol.(*mysqlProtocol); ok {
+		return []string{p.call("end_call()")}
+	}
+	return nil
+}
+
 // endCall restores the settings with which the branch began, such as a tenant or a role.
 func (b *Branch) endCall() error {
+	restore := b.restoreVariables()
 	if b.savedSettings || len(b.functions.sessionSettings) > 0 {
-		if b.send(append(b.releaseTxSavepoint(), "CALL concordat.end_call()")...) != nil {
-			return b.r.Fail(b.lost)
-		}
+		restore = append(b.releaseTxSavepoint(), "CALL concordat.end_call()")
+	}
+	if b.send(restore...) != nil {
+		return b.r.Fail(b.lost)
 	}
 
-	call := &b.calls[b.depth()]
+	call := &b.calls[len(b.calls)-1]
 	call.ended, call.wrote, call.watched = true, b.mayHaveWritten, b.watched
 
 	if b.releasedLocks { // the stricter levels prevent a lost update without the lock
@@ -140,17 +159,53 @@ func (s *Statement) checkReleasedLocks() error {
 	}
 
 	s.tx.changedRows = true
-	if slices.ContainsFunc(b.calls, func(c heldCall) bool { return c.lostLocks }) {
-		return b.r.Fail(RollbackOnly("this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; "+
-			"call Commit in that handler, or set ServiceConfig.Default.Isolation to REPEATABLE READ", nil))
+	if b.hasLostLocks() {
+		return b.r.Fail(writeWithoutLock())
 	}
 	return nil
 }
 
+// checkHiddenWrite applies the same rule at the end of a call, to the writes of stored functions.
+func (b *Branch) checkHiddenWrite() error {
+	if !b.hasLostLocks() {
+		return nil
+	}
+
+	wrote, err := b.protocol.hasWritten(b.r.ctx, nil)
+	switch {
+	case b.loseAfter(err) != nil:
+		return b.r.Fail(b.lost)
+	case wrote:
+		return b.r.Fail(writeWithoutLock())
+	}
+	return nil
+}
+
+func (b *Branch) hasLostLocks() bool {
+	return slices.ContainsFunc(b.calls, func(c heldCall) bool { return c.lostLocks })
+}
+
+func writeWithoutLock() *Failure {
+	return RollbackOnly("this call could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; "+
+		"call Commit in that handler, or set ServiceConfig.Default.Isolation to REPEATABLE READ", nil)
+}
+
+// rollbackToCall undoes all work since a call's savepoint, also that of local transactions that are still open.
+// The branch keeps its snapshot. The statements of then run afterwards.
+func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) error {
+	b.closeRows()
+	b.forgetCall()
+	b.savepoint = absent
+	if b.postgres { // only there does a rollback undo settings
+		b.session.unrestorable = false
+	}
+	return b.exec(ctx, append([]string{"ROLLBACK TO " + callSavepoint(depth)}, then...)...)
+}
+
 // rewind undoes the calls after the first n steps of the hold. If that includes its first call, the branch ends.
 func (b *Branch) rewind(ctx context.Context, n int) error {
-	depth := slices.IndexFunc(b.calls, func(c heldCall) bool { return c.step >= n })
-	switch depth {
+	kept := slices.IndexFunc(b.calls, func(c heldCall) bool { return c.step >= n })
+	switch kept {
 	case -1:
 		return nil
 	case 0:
@@ -158,12 +213,9 @@ func (b *Branch) rewind(ctx context.Context, n int) error {
 		return nil
 	}
 
-	b.closeRows()
-	b.calls, b.savepoint = b.calls[:depth], absent
-	if b.postgres { // only there does a rollback undo settings
-		b.session.unrestorable = false
-	}
-	return b.exec(ctx, "ROLLBACK TO "+callSavepoint(depth), "RELEASE "+callSavepoint(depth))
+	// A call that has panicked or was cancelled has not restored its variables.
+	b.calls = b.calls[:kept]
+	return b.rollbackToCall(ctx, kept+1, append(b.restoreVariables(), "RELEASE "+callSavepoint(kept+1))...)
 }
 
 // joinCalls gives the branch to the request that prepares it, as if that had done the work of all calls.

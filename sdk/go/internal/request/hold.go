@@ -15,7 +15,7 @@ const (
 )
 
 // A hold keeps a service's branches open between the calls of one run. Each call is a Request of its own, which borrows
-// the branches that it uses, and adds a step when it succeeds.
+// the branches that it uses, and adds a step when it answers.
 //
 // The service cannot know whether a response has arrived. The next ticket tells it: all steps after that one are undone.
 type hold struct {
@@ -33,9 +33,10 @@ type hold struct {
 	timer    *time.Timer // for the deadline; nil before the first step
 	steps    []step
 	branches []*Branch
+	served   []*Request // they learn of the protected reads when their branches and remote holds end
 }
 
-// A step is one successful execution of a call.
+// A step is one execution of a call. That of a failed call has no writes.
 type step struct {
 	id          string
 	callbacks   []func()
@@ -61,6 +62,7 @@ func newHold(holder *Holder, r *Request) *hold {
 // serve passes the turn to r, which calls leaveHold.
 func (h *hold) serve(r *Request) {
 	r.hold, h.unlink = h, context.AfterFunc(h.ctx, r.cancel)
+	h.served = append(h.served, r)
 }
 
 func (r *Request) leaveHold() {
@@ -181,25 +183,60 @@ func (h *hold) withdraw(id string) {
 func (r *Request) undoCall() {
 	defer r.leaveHold()
 
-	r.mu.Lock()
-	// A failure from after the handler has returned may still be withdrawn. If not, the caller drops the hold.
-	runHasFailed := r.failure != nil && !r.handlerWasClean
-	r.mu.Unlock()
-
-	if runHasFailed {
+	if r.runHasFailed() {
 		r.hold.rewind(0)
 	} else if !r.hold.rewind(len(r.hold.steps)) {
 		_ = r.Fail(lostConnection(nil))
 	}
 }
 
-// keepCall makes the request's work a step of its hold, and sets the tickets for the response.
+// keepCall adds the work of a successful request to its hold.
 func (r *Request) keepCall() error {
-	h := r.hold
+	for _, b := range r.branches {
+		if err := b.checkHiddenWrite(); err != nil {
+			return err
+		}
+	}
+
 	readOnly, err := r.onlyRead()
 	if err != nil {
 		return err
 	}
+	return r.addStep(readOnly)
+}
+
+// keepFailedCall adds a failed request to its hold, without its writes and callbacks. In "GET gives 404, so POST", the
+// caller relies on what the request has read, so that must stay in the same database transaction as the write.
+func (r *Request) keepFailedCall() error {
+	for _, b := range r.branches {
+		b.closeRows() // may reveal a conflict
+	}
+	if f := r.Failure(); f != nil {
+		return f
+	}
+	if err := r.ctx.Err(); err != nil {
+		return err
+	}
+
+	if err := r.each(stepTimeout, func(b *Branch, ctx context.Context) error { return b.rollbackToCall(ctx, b.depth()) }); err != nil {
+		return r.Fail(lostConnection(final(err)))
+	}
+
+	// A ticket stands for all steps up to its own, so even a read-only one could bring back the writes of an earlier call.
+	if r.callsHaveWritten() {
+		r.newTickets = nil
+		dropAll(r.takeRemoteHolds())
+	}
+
+	r.mu.Lock()
+	r.effects, r.sum.Receipts = nil, nil
+	r.mu.Unlock()
+	return r.addStep(true)
+}
+
+// addStep ends the request's use of its hold, and sets the tickets for the response.
+func (r *Request) addStep(readOnly bool) error {
+	h := r.hold
 	for _, b := range r.branches {
 		if err := b.endCall(); err != nil {
 			return err
@@ -235,10 +272,13 @@ func (r *Request) onlyRead() (bool, error) {
 		}
 		wrote = wrote || b.mayHaveWritten || b.watched
 	}
+	return !wrote && !r.callsHaveWritten(), nil
+}
 
+func (r *Request) callsHaveWritten() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	return !wrote && !slices.ContainsFunc(r.effects, func(e *effect) bool { return e.hasBranches }), nil
+	return slices.ContainsFunc(r.effects, func(e *effect) bool { return e.hasBranches })
 }
 
 // takeOverHold makes the work of all steps that of the request with end=prepare, which then ends like any other.

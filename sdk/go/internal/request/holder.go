@@ -130,12 +130,20 @@ func (h *Holder) forget(ended *hold) {
 	maps.DeleteFunc(h.bySteps, func(_ string, other *hold) bool { return other == ended })
 }
 
-// Drop rolls back the hold of a request with end=drop, if it still exists.
-func (h *Holder) Drop(run header.Run) {
-	if found := h.find(run); found != nil {
-		found.cancel()
-		<-found.ended
+// Drop rolls back the hold of a request with end=drop, if it still exists. It returns the participants of the protected
+// reads that have ended with it.
+func (h *Holder) Drop(run header.Run) (reads []string) {
+	found := h.find(run)
+	if found == nil {
+		return nil
 	}
+
+	found.cancel()
+	<-found.ended
+	for _, r := range found.served {
+		reads = union(reads, r.Summary().Reads)
+	}
+	return reads
 }
 
 // Drain begins no more holds, and waits for the present ones. If ctx ends first, it rolls them back.

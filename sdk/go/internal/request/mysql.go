@@ -57,12 +57,7 @@ func (p *mysqlProtocol) start(ctx context.Context) error {
 		statements = append(statements, "SET TRANSACTION ISOLATION LEVEL "+b.isolation)
 	}
 	statements = append(statements, "XA START "+p.xid)
-
-	if b.r.hold != nil {
-		// Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
-		statements = append(statements, p.call("hold_branch()"))
-	}
-	return b.exec(ctx, statements...)
+	return b.exec(ctx, append(statements, b.beginFirstCall()...)...)
 }
 
 func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {

@@ -72,7 +72,7 @@ func (p postgresProtocol) begin(ctx context.Context) (err error) {
 	b.savepoint = unused // setting it now saves the first local transaction a round trip
 	return b.exec(ctx, slices.Concat(
 		[]string{begin, "CALL concordat.begin_branch" + b.beginArguments()},
-		b.saveFunctionSettings(),
+		b.beginFirstCall(),
 		[]string{"SAVEPOINT " + txSavepoint},
 	)...)
 }

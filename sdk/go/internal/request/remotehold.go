@@ -148,7 +148,10 @@ func dropAll(holds []*remoteHold) {
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.ctx), dropTimeout)
 			defer cancel()
 
-			_, _, _ = exchange{from: h.begunBy, send: h.send, header: h.header, repeatable: true, tickets: header.Tickets{h.ticket}, end: header.Drop}.run(ctx)
+			_, response, _ := exchange{from: h.begunBy, send: h.send, header: h.header, repeatable: true, tickets: header.Tickets{h.ticket}, end: header.Drop}.run(ctx)
+			if h.begunBy.writeMayFollow() {
+				h.begunBy.addReads(response.Reads)
+			}
 		}()
 	}
 	group.Wait()

@@ -17,8 +17,7 @@ const (
 	adviceCallBack     = "This is a call-back to a service that is waiting for its own call. Pass the data with that call, or call after its response"
 	adviceSameDatabase = "If two services, or a service and the caller, use the same database, let one of them do the work"
 
-	adviceFailedRead = "If the reading call failed, as with a 404 after FOR UPDATE or CALL, it cannot be held: " +
-		"let it make only plain reads, or answer with a status below 400"
+	adviceFailedCall = "A failed call may have ended the hold of a service behind it; in that case, run the whole transaction again"
 
 	adviceIndependent = ". Or call concordat.Independent in both, but independent calls do not see each other's writes, " +
 		"wait for each other's locks, and can lose updates"
@@ -33,7 +32,11 @@ func (r *Request) writeAfterProtectedRead() *Failure {
 	for _, participant := range r.sum.Reads {
 		wroteThere := func(receipt string) bool { return strings.HasPrefix(receipt, participant+"=") }
 		if slices.ContainsFunc(r.sum.Receipts, wroteThere) || slices.ContainsFunc(r.sum.Own, wroteThere) {
-			return r.secondCall(participant, "was read in one call and written in another, so its isolation level could not prevent a lost update. "+adviceFailedRead)
+			problem := "was read in one call and written in another, so its isolation level could not prevent a lost update"
+			if r.AskedToHold() {
+				problem += ". " + adviceFailedCall
+			}
+			return r.secondCall(participant, problem)
 		}
 	}
 	return nil
@@ -45,11 +48,19 @@ func (r *Request) addReads(participants []string) {
 	r.sum.Reads = union(r.sum.Reads, participants)
 }
 
+// writeMayFollow reports whether the request's caller can still base a write on what the request has read.
+func (r *Request) writeMayFollow() bool {
+	return r.inService() && r.config.Run.End == "" && !r.runHasFailed()
+}
+
+func (b *Branch) mustReportReads() bool {
+	weakLevel := b.isolation == "READ COMMITTED" || b.isolation == "READ UNCOMMITTED"
+	return !weakLevel && !b.independent && b.r.writeMayFollow()
+}
+
 // reportReads finds out whether the reads of a branch were protected. The branch has just ended without a receipt.
 func (b *Branch) reportReads(ctx context.Context) error {
-	weakLevel := b.isolation == "READ COMMITTED" || b.isolation == "READ UNCOMMITTED"
-	noWriteFollows := !b.r.inService() || b.hasEarlierCalls() || b.r.Failure() != nil
-	if weakLevel || noWriteFollows || b.independent {
+	if !b.mustReportReads() {
 		return nil
 	}
 

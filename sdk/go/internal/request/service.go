@@ -102,8 +102,7 @@ func (r *Request) prepareAndWatch() error {
 	return nil
 }
 
-// endFailed ends a request whose handler has failed. It is rolled back, unless it is held and has only read: in "GET gives
-// 404, so POST", the read must stay in the same database transaction as the write.
+// endFailed ends a request whose handler has failed. None of its writes remain.
 func (r *Request) endFailed() {
 	r.mu.Lock()
 	r.ending = true
@@ -116,30 +115,18 @@ func (r *Request) endFailed() {
 	r.end()
 	defer r.endTurn()
 
-	if r.hold == nil || !r.isHarmless() || r.keepCall() != nil {
+	if r.hold == nil || r.keepFailedCall() != nil {
 		r.rollback()
 	}
-}
-
-// isHarmless reports whether a failed request may stay in its hold.
-func (r *Request) isHarmless() bool {
-	for _, b := range r.branches {
-		if b.endWork(); b.lost != nil || len(b.open) > 0 {
-			return false
-		}
-	}
-	if r.Failure() != nil || r.ctx.Err() != nil {
-		return false
-	}
-
-	readOnly, _ := r.onlyRead() // false after an error
-	return readOnly
 }
 
 // Withdraw takes back a successful Respond whose header was not sent, and returns the header of a failed request.
 // f may be nil.
 func (r *Request) Withdraw(f *Failure) string {
-	_ = r.Settle(false) // if this fails, the agents roll back
+	r.end()
+	_ = r.each(stepTimeout, (*Branch).withdraw) // if this fails, the agents roll back
+	r.endTurn()
+
 	if r.kept.withdraw != nil && !r.kept.readOnly {
 		r.kept.withdraw()
 	}

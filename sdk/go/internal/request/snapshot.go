@@ -64,6 +64,13 @@ func (p *mysqlProtocol) renewSnapshot(tx *Tx) (renewed bool, err error) {
 		return false, err
 	}
 
+	// Under snapshot isolation, it is the snapshot that keeps a later call from overwriting a concurrent update.
+	if b.isHeld() && p.mariaDB {
+		if value, err := first(b.conn.Query(ctx, "SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")); err != nil || value == "ON" {
+			return false, err
+		}
+	}
+
 	// A transaction sets its savepoints again when it becomes current.
 	for _, open := range b.open {
 		open.counters = nil

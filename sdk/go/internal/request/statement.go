@@ -249,6 +249,7 @@ func (s *Statement) record() error {
 		tx.settings.changes++
 	}
 
+	b.queried = b.queried || traits.NonDML
 	tx.read = tx.read || traits.Read
 	if traits.Write {
 		if tx.needsReadOnlyCheck() {
@@ -257,7 +258,6 @@ func (s *Statement) record() error {
 			}
 		}
 		tx.wrote, b.mayHaveWritten = true, true
-		b.triedDML = b.triedDML || traits.DML
 		return nil
 	}
 	if alone := tx.implicit && len(b.open) == 0; alone { // no rule will ask whether it has written

@@ -23,6 +23,7 @@ type Traits struct {
 	Read        bool // is a query
 	Write       bool // may write or lock
 	DML         bool // starts with INSERT, UPDATE, DELETE or REPLACE
+	NonDML      bool // starts with anything else; several statements can have both traits
 	ContainsDML bool // has INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
 	Session     bool // changes the state of the session
 	OwnWait     bool // limits its own wait for locks
@@ -87,11 +88,14 @@ func (a *analysis) command(ts tokens) {
 		a.isolation(ts)
 	}
 
+	dml := verb.is("insert", "update", "delete", "replace")
+	a.NonDML = a.NonDML || len(ts) > 0 && !dml
+
 	switch {
 	case len(ts) == 0:
 	case verb.is("select", "with", "values", "table", "show"):
 		a.Read = true
-	case verb.is("insert", "update", "delete", "replace"):
+	case dml:
 		a.Write, a.DML = true, true
 	case verb.is("savepoint"):
 		a.savepoint(Set, ts)
