@@ -1,6 +1,7 @@
 package agent
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -38,6 +39,8 @@ var (
 	errNoCluster      = errors.New("the agent connects to the database once the node belongs to a cluster")
 	errNotRegistered  = errors.New("the agent is not registered yet")
 	errNewIncarnation = errors.New("the database has a new incarnation")
+	errCopy           = errors.New("the DSN leads to a copy of the database, or to an instance that no operator has accepted yet. " +
+		"If it is a copy, correct the DSN. If it replaces the original, point all nodes to it, and see 'concordat participants accept-instance --help'")
 )
 
 // hosted is one agent inside a node.
@@ -46,6 +49,8 @@ type hosted struct {
 	spec   Spec
 	node   *Node
 	cancel context.CancelFunc // stops run
+
+	reachedOriginal bool // the DSN has led to an accepted instance at some time; only run's goroutine uses this
 
 	mu           sync.Mutex // guards the fields below
 	open         *openStore // nil while the database is not open
@@ -131,8 +136,9 @@ func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client
 	ctx, cancel := context.WithCancel(ctx)
 	o.ctx = ctx
 	registerServices(o.methods, o.server, o.store)
+	problem := a.checkNotCopy(o.store)
 	a.mu.Lock()
-	a.open, a.problem, a.unregistered = o, nil, errNotRegistered
+	a.open, a.problem, a.unregistered = o, problem, errNotRegistered
 	a.mu.Unlock()
 
 	o.users.Go(func() { a.stayRegistered(ctx, cluster, o.incarnation) })
@@ -169,10 +175,28 @@ func (a *hosted) ping(ctx context.Context, o *openStore) error {
 		case err != nil && !server.IsTransient(err):
 			return err
 		default:
-			a.report(ctx, &a.problem, err)
+			a.report(ctx, &a.problem, cmp.Or(err, a.checkNotCopy(o.store)))
 		}
 	}
 	return ctx.Err()
+}
+
+// checkNotCopy returns errCopy if the DSN has never led to an accepted instance. The agent can prepare nothing there,
+// so the leader should prefer another node.
+//
+// An instance that changes under a running agent is different: that is how a failover looks. A node that still reaches
+// the accepted instance then reaches the former primary, and the leader must not be sent there.
+func (a *hosted) checkNotCopy(store Store) error {
+	db, ok := store.(Database)
+	if !ok || a.reachedOriginal {
+		return nil
+	}
+
+	if now, bound := db.Instance(); now != bound {
+		return errCopy
+	}
+	a.reachedOriginal = true
+	return nil
 }
 
 // stayRegistered adds the node's endpoint to the participant whenever the registry lacks it, until ctx ends. So it is
@@ -250,7 +274,7 @@ func (a *hosted) status() *pb.AgentStatus {
 // call runs one gRPC method of the agent.
 func (a *hosted) call(ctx context.Context, method string, req any) (any, error) {
 	a.mu.Lock()
-	o, unreachable := a.open, a.problem != nil
+	o, problem := a.open, a.problem
 	if o != nil {
 		o.users.Add(1)
 		defer o.users.Done()
@@ -282,7 +306,7 @@ func (a *hosted) call(ctx context.Context, method string, req any) (any, error) 
 		// Under load a ping waits for a connection. A switch to another agent would only add to that load.
 		settledAt := o.settledAt.Load()
 		onlyBusy := settledAt != nil && time.Since(*settledAt) < pingTimeout
-		r.DatabaseUnreachable = unreachable && !onlyBusy
+		r.DatabaseUnreachable = errors.Is(problem, errCopy) || problem != nil && !onlyBusy
 	}
 	return resp, nil
 }

@@ -379,7 +379,7 @@ func TestNodesFollowARestoredDatabase(t *testing.T) {
 	h.setLinks(linkReset, h.Nodes...)
 	h.awaitEndpoints(pg, 3, 0)
 	h.setLinks(linkUp, h.Nodes...)
-	h.awaitAll()
+	h.awaitAll() // they count as healthy, or else the leader would prefer a node that still reaches the former primary
 	h.awaitOutput("alerts list", "instance +participant/postgres")
 	h.awaitOutput("participants accept-instance postgres", "1-1")
 	h.awaitOutput("alerts list", "No alerts")
@@ -402,6 +402,55 @@ func TestNodesFollowARestoredDatabase(t *testing.T) {
 		must(t, err)
 		return len(regexp.MustCompile(`(?m)^concordat_database_up\S* 1$`).FindAll(page, -1)) == 2
 	})
+}
+
+// listOfCopies creates two databases that have the participants' rows of dbs, as restored dumps do. It returns a node's list for them.
+func listOfCopies(t *testing.T) string {
+	value := func(db *directDB, query string) string {
+		rows, err := db.text(within(t), query)
+		must(t, err)
+		return rows[0]
+	}
+	pgCopy, mariaCopy := newDirectDB(t, pg, 1), newDirectDB(t, maria, 1)
+
+	row := value(dbs[pg], "SELECT quote_literal(p) FROM concordat.participant p")
+	pgCopy.execute(t, "INSERT INTO concordat.participant SELECT ("+row+"::concordat.participant).*")
+
+	const table = "SELECT CONCAT('concordat_', DATABASE(), '.concordat_participant')"
+	_, err := mariaDB.Admin().ExecContext(within(t), "INSERT INTO "+value(mariaCopy, table)+" SELECT * FROM "+value(dbs[maria], table))
+	must(t, err)
+
+	return fmt.Sprintf("%s:\n  postgres: %s\n%s:\n  mysql: %s\n", pg, pgCopy.dsn, maria, mariaCopy.dsn)
+}
+
+// The DSNs of one node lead to copies, where nothing can commit. The leader must use the other nodes.
+func TestNodeThatListsACopyIsAvoided(t *testing.T) {
+	h := startHosting(t)
+	h.commitBothKinds()
+	copies := listOfCopies(t)
+
+	// For a while only the copies answer. The leader must not stay with them afterwards.
+	h.setLinks(linkReset, h.Nodes...)
+	h.list(h.Nodes[0], copies)
+	for _, kind := range databases {
+		h.awaitOutput("doctor", "node/n1, database "+kind+": the DSN leads to a copy")
+		h.awaitEndpoints(kind, 3, 0)
+	}
+	h.setLinks(linkUp, h.Nodes...)
+	for _, kind := range databases {
+		h.awaitEndpoints(kind, 3, 2)
+	}
+	h.commitBothKinds()
+
+	// If the copies are meant to replace the originals, the advice of doctor works.
+	for _, n := range h.Nodes[1:] {
+		h.list(n, copies)
+	}
+	for _, kind := range databases {
+		h.awaitOutput("doctor", "(?s)(database "+kind+": the DSN leads to a copy.*){3}")
+		h.awaitOutput("participants accept-instance "+kind, "FORMER")
+	}
+	h.awaitAll()
 }
 
 // A restored copy that lists the original's databases leaves them alone until an operator attaches them.
