@@ -360,7 +360,7 @@ previous-TIME. Start the node as before, then start the others: an empty node jo
 one with old data needs 'concordat cluster replace'.
 
 --config takes the node's file. If root runs the command, the new files get the owner of
-the directory.`,
+the directory. It refuses a node whose certificate (--credentials) the log has revoked.`,
 		Example: `  concordat cluster recover --data-dir data/n1 --dry-run
   concordat cluster recover --data-dir data/n1`,
 	})
@@ -368,6 +368,7 @@ the directory.`,
 	nodeSetting(cmd.Flags(), "data-dir")
 	dryRun := cmd.Flags().Bool("dry-run", false, "only show where the log ends and what may be lost")
 	generation := cmd.Flags().Uint32("generation", 0, "number of the new generation, if the alert history_lost names one (default: the next)")
+	a.tlsFlags(cmd)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if *dir == "" {
 			return usageErrorf("--data-dir: specify the data directory of the stopped node")
@@ -379,6 +380,10 @@ the directory.`,
 		describeLoss(a.stdout, stored)
 		if *dryRun {
 			return nil
+		}
+
+		if err := a.checkNotRevoked(stored.Machine.Policy(), stored.NodeID); err != nil {
+			return err
 		}
 		cluster.AuditOffline(stored.Machine, stored.NodeID, "Recover", a.reason)
 		if err := cluster.StartGeneration(*dir, stored.NodeID, stored.Machine, *generation); err != nil {

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
@@ -140,4 +141,27 @@ func TestRestoreRefusesARevokedCertificate(t *testing.T) {
 	_, err = c.Credentials.Issue(request)
 	must(t, err)
 	outputOf(t, restore(leaked.Path())...)
+}
+
+// The same holds for a node whose own log has revoked its certificate.
+func TestRecoverRefusesARevokedCertificate(t *testing.T) {
+	t.Parallel()
+	c := cluster.Start(t, local.Config{Nodes: 1})
+	n1 := c.Nodes[0]
+
+	// The running node must not load the certificate that is about to be revoked, so that goes into another directory.
+	credentials := auth.Directory(filepath.Join(t.TempDir(), "credentials"))
+	certs.CopyCA(credentials)
+	request := auth.Request{Identity: auth.Node.Named(n1.ID)}
+	leaked, err := credentials.Issue(request)
+	must(t, err)
+	outputOf(t, "access", "revoke", "--serial", leaked.Self().Serial(), "--nodes="+n1.RPC)
+	must(t, n1.Stop(cluster.Patience))
+
+	command := []string{"cluster", "recover", "--data-dir", filepath.Join(c.Dir, n1.ID), "--credentials", leaked.Path()}
+	expectFailure(t, 1, command, leaked.Self().Serial(), "is revoked", "concordat cert issue node n1")
+
+	_, err = credentials.Issue(request)
+	must(t, err)
+	expectAll(t, outputOf(t, command...), "n1 is now the only member of generation 2")
 }

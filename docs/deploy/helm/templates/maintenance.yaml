@@ -28,7 +28,7 @@ spec:
       stdin: true
       stdinOnce: true
       {{- else }}
-      args: [cluster, recover, --data-dir=/data/node, "--dry-run={{ eq $task "inspect" }}"]
+      args: [cluster, recover, --data-dir=/data/node, "--credentials=/etc/concordat/node-{{ $node }}.pem", "--dry-run={{ eq $task "inspect" }}"]
       {{- end }}
       volumeMounts:
         - {name: data, mountPath: /data}
