@@ -45,8 +45,10 @@ final class Branch {
     private boolean ownLockTimeout;
 
     private volatile boolean lookedLikeWrite;
-    /** An INSERT, UPDATE or DELETE was sent. */
-    private boolean triedDml;
+    /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
+    private boolean mayHaveQueried;
+    /** What the request that began the branch has declared. */
+    private boolean independent;
     /** The first failure of the run that happened in this database, or null. */
     private Failure ownFailure;
     /** The statements that the application has not closed. */
@@ -271,7 +273,7 @@ final class Branch {
     /** Precedes each statement of the application, before its local transaction takes its turn. */
     void beforeStatement(SqlText text) {
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
-        triedDml |= text.changesRows;
+        mayHaveQueried |= !text.onlyChangesRows();
         if (calls != null) {
             calls.checkLostLocks(request, text);
             ownRun(() -> calls.beforeStatement(database, text));
@@ -298,6 +300,7 @@ final class Branch {
             }
             begun = true;
             isolation = wanted;
+            independent = request.independent;
             ownRun(() -> database.begin(wanted));
             return;
         }
@@ -326,9 +329,16 @@ final class Branch {
         if (othersNeedIt || continued || own(mysql::hasWritten)) {
             return false;
         }
+        // It may also act on this call's reads, and with snapshot isolation their snapshot prevents a lost update.
+        if (calls != null && own(mysql::hasSnapshotIsolation)) {
+            return false;
+        }
 
         isolation = request.isolation.orStricter(ofLocalTransaction);
         ownRun(() -> mysql.restart(isolation));
+        if (calls != null) {
+            ownRun(() -> calls.setSavepoint(mysql));
+        }
         return true;
     }
 
@@ -370,18 +380,43 @@ final class Branch {
         }
     }
 
-    /** Returns whether this call of a hold has written. It stops a statement that a failed handler has left running. */
+    /** Returns whether this call of a hold has written. */
     boolean callHasWritten() {
-        cancelStatement();
         return locked(() -> isUsable() && own(calls::callHasWritten));
     }
 
-    /** Undoes all but the first steps of the hold. */
-    void rewind(int steps) {
+    /** Ends the work of a successful call of a hold. The arguments are those of {@link Request#prepare}. */
+    void keepCall(boolean watched, boolean early) {
+        lockedRun(() -> {
+            endWork(watched, early);
+            if (isUsable()) {
+                ownRun(() -> calls.checkLostLocksAfterCall(request));
+            }
+        });
+    }
+
+    /** Ends the work of a failed call of a hold, and undoes its writes. Its handler may have left a statement running. */
+    void undoCall() {
         cancelStatement();
         lockedRun(() -> {
+            if (!callHasWritten()) {
+                endWork(false, false);
+                return;
+            }
+
             turns.abandon();
             closeStatements();
+            try {
+                calls.rollBackCall(database);
+            } catch (SQLException e) {
+                throw fail(Failure.lostHold("it cannot roll back a failed call: " + e.getMessage(), e));
+            }
+        });
+    }
+
+    /** Undoes all but the first steps of the hold, before the next request begins its work. */
+    void rewind(int steps) {
+        lockedRun(() -> {
             if (database != null && !own(() -> calls.rewind(database, steps))) {
                 disconnect();
                 request.remove(this);
@@ -430,6 +465,8 @@ final class Branch {
             successor.isolation = isolation;
             successor.connectionIsolation = connectionIsolation;
             successor.lookedLikeWrite = lookedLikeWrite;
+            successor.mayHaveQueried = mayHaveQueried;
+            successor.independent = independent;
             successor.begun = true;
             successor.continued = true;
             successor.turns.continueAfter(turns);
@@ -453,7 +490,7 @@ final class Branch {
     }
 
     /** Ends the request's local transactions, before the branch is prepared or held. See {@link Request#prepare}. */
-    void endWork(boolean watched, boolean early) {
+    private void endWork(boolean watched, boolean early) {
         lockedRun(() -> {
             if (isUsable()) {
                 turns.endOpenTransactions(early);
@@ -616,11 +653,13 @@ final class Branch {
      * or CALL. It must learn that the isolation level no longer protects the read (L3).
      */
     private boolean mayHaveProtectedRead() {
-        boolean onlyRead = begun && receipt == null && (finished || !triedDml);
+        boolean leavesOnlyReads = begun && receipt == null && (finished || mayHaveQueried);
         boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
         boolean runGoesOn = request.role == Request.Role.SERVICE && request.failure == null;
-        boolean outlivedItsCall = parked || continued;
-        return onlyRead && levelMayProtect && runGoesOn && !request.independent && !outlivedItsCall;
+
+        // No call follows a hold's prepare, and the caller has never seen the reads of a call that is forgotten.
+        boolean callerMayActOnIt = calls == null || parked;
+        return leavesOnlyReads && levelMayProtect && runGoesOn && callerMayActOnIt && !independent;
     }
 
     /**

@@ -10,11 +10,15 @@ import java.util.concurrent.Semaphore;
  * follows the connection from one call's {@link Branch} to the next, and needs that branch's lock.
  */
 final class HeldCalls {
+    private static final String LOST_LOCKS = "this write could lose an update: an earlier call has read with a lock,"
+            + " such as FOR UPDATE, and then released it by a rollback. Commit in that handler, or set the"
+            + " isolation of the whole service to REPEATABLE READ";
+
     private final Hold hold;
     private final Semaphore place;
     private final int firstStep;
-    /** The later steps that have used the branch. Each has begun with a savepoint, which stays open. */
-    private final List<Integer> laterSteps = new ArrayList<>();
+    /** The steps that have used the branch. Each has begun with a savepoint, which stays open. */
+    private final List<Integer> usedBy = new ArrayList<>();
 
     /** Whether an earlier call has changed the session in a way that cannot be restored. */
     private boolean inheritsSession;
@@ -47,10 +51,6 @@ final class HeldCalls {
         writeProbe = null;
     }
 
-    boolean isFirstCall() {
-        return step == firstStep;
-    }
-
     boolean hasStatement() {
         return hasStatement;
     }
@@ -63,7 +63,7 @@ final class HeldCalls {
                             + " as a MySQL variable or a setting with a computed name, and this call would inherit that."
                             + " Pass such values as parameters of your statements");
         }
-        if (!isFirstCall() && source.mayChangeSessionAtCheckout()) {
+        if (step > firstStep && source.mayChangeSessionAtCheckout()) {
             throw request.refuse(
                     Holds.cannotHold("its pool has a hook that may prepare the session for each request, and that"
                             + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
@@ -83,15 +83,25 @@ final class HeldCalls {
         }
 
         hasStatement = true;
-        if (!isFirstCall()) {
-            // The probe asks about the next savepoint, so it comes first.
-            writeProbe = wrote ? null : database.watchWrites();
-            database.setSavepoint(savepoint(step));
-            laterSteps.add(step);
-            database.callDepth = laterSteps.size();
-        } else {
-            writeProbe = database::hasWritten;
-        }
+
+        // The probe asks about the next savepoint, so it comes first.
+        writeProbe = wrote && !followsLostLocks() ? null : database.watchWrites();
+        setSavepoint(database);
+        usedBy.add(step);
+        database.callDepth = usedBy.size();
+    }
+
+    /** Marks where the running call begins. */
+    void setSavepoint(Database database) throws SQLException {
+        database.setSavepoint(savepoint(step));
+    }
+
+    /** Undoes the running call. The branch keeps its snapshot, even if this call has begun it. */
+    void rollBackCall(Database database) throws SQLException {
+        database.rollbackTo(savepoint(step));
+
+        // The caller knows that this call has failed, so it does not count on its locks.
+        stepsWithLostLocks.removeIf(other -> other == step);
     }
 
     /** A failed statement may have taken locks, and PostgreSQL may answer no question after it. */
@@ -103,11 +113,20 @@ final class HeldCalls {
         stepsWithLostLocks.add(step);
     }
 
+    private boolean followsLostLocks() {
+        return stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step);
+    }
+
     void checkLostLocks(Request request, SqlText text) {
-        if (text.mayChangeRows() && stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step)) {
-            throw request.refuse("this write could lose an update: an earlier call has read with a lock, such as"
-                    + " FOR UPDATE, and then released it by a rollback. Commit in that handler, or set the"
-                    + " isolation of the whole service to REPEATABLE READ");
+        if (text.mayChangeRows() && followsLostLocks()) {
+            throw request.refuse(LOST_LOCKS);
+        }
+    }
+
+    /** A statement that looks like a read may have written in a function, which only the database can tell. */
+    void checkLostLocksAfterCall(Request request) throws SQLException {
+        if (hasStatement && followsLostLocks() && writeProbe.call()) {
+            throw request.refuse(LOST_LOCKS);
         }
     }
 
@@ -126,13 +145,12 @@ final class HeldCalls {
         }
 
         stepsWithLostLocks.removeIf(later -> later >= steps);
-        List<Integer> undone =
-                laterSteps.stream().filter(later -> later >= steps).toList();
+        List<Integer> undone = usedBy.stream().filter(later -> later >= steps).toList();
         if (!undone.isEmpty()) {
             database.rollbackTo(savepoint(undone.get(0)));
             database.releaseSavepoint(savepoint(undone.get(0)));
-            laterSteps.removeAll(undone);
-            database.callDepth = laterSteps.size();
+            usedBy.removeAll(undone);
+            database.callDepth = usedBy.size();
         }
         return true;
     }

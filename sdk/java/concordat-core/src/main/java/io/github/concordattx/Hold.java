@@ -10,7 +10,7 @@ import java.util.concurrent.Future;
  * The open branches of one run in one service, between its calls. Each call is a {@link Request} of its own, which takes
  * over the connections and gives them back. So a handler's context and JDBC objects end with its call.
  *
- * <p>A service cannot know whether its response has arrived. So each call that may count is a step with its own ticket,
+ * <p>A service cannot know whether its response has arrived. So each call is a step with its own ticket,
  * and the next request's ticket says up to which step the work counts (H3).
  */
 final class Hold {
@@ -107,7 +107,7 @@ final class Hold {
         return Failure.lostHold("it has ended by a rollback, its timeout or a broken connection", null);
     }
 
-    /** Ends a call whose work may count. Returns its ticket, or null if there is nothing to hold. */
+    /** Ends a call, and makes it a step. Returns its ticket, or null if there is nothing to hold. */
     Ticket keep(Request request) {
         List<Branch> open = request.branches().stream().filter(Branch::park).toList();
 
@@ -133,17 +133,6 @@ final class Hold {
         }
         leave(open);
         return ticket;
-    }
-
-    /** Ends a call that has failed. The earlier ones stay. */
-    void undo(Request request) {
-        request.branches().forEach(branch -> branch.rewind(stepCount()));
-        List<Branch> open = request.branches().stream().filter(Branch::park).toList();
-
-        // The next call may begin the same holds again, so these must be gone before it can enter.
-        request.dropHolds();
-        request.complete(Outcome.ABORT);
-        leave(open);
     }
 
     private void leave(List<Branch> open) {
@@ -174,8 +163,12 @@ final class Hold {
         active = null;
     }
 
-    /** Rolls back whatever the hold still has, and frees its places. Any thread may call it, also repeatedly. */
-    void drop() {
+    /**
+     * Rolls back whatever the hold still has, and frees its places. Any thread may call it, also repeatedly.
+     *
+     * @return the participants in which it, or a hold that it has begun, has made protected reads
+     */
+    List<String> drop() {
         Request running;
         List<Branch> held;
         List<Step> forgotten;
@@ -198,6 +191,11 @@ final class Hold {
         held.forEach(Branch::rollback);
         forget(forgotten);
         owner.remove(this);
+
+        return forgotten.stream()
+                .flatMap(step -> step.request.effects.protectedReads().stream())
+                .distinct()
+                .toList();
     }
 
     private synchronized List<Step> removeSteps(int first) {

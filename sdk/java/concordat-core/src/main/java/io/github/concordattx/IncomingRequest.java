@@ -55,7 +55,7 @@ public final class IncomingRequest {
     }
 
     /**
-     * Prepares or holds the request's work if its status is below 400, and otherwise rolls it back. Later statements and
+     * Prepares or holds the request's work if its status is below 400, and otherwise undoes its writes. Later statements and
      * calls of the handler fail. Call it exactly once.
      *
      * @param status the status of the handler's response, or 0 if it has thrown an exception and has no response
@@ -72,7 +72,7 @@ public final class IncomingRequest {
             request.throwFailure();
 
             if (request.hold != null) {
-                return hold(succeeded);
+                return succeeded ? hold() : holdWithoutWrites();
             }
             return succeeded ? response(prepare(), List.of(), false) : rollBack();
         });
@@ -146,29 +146,44 @@ public final class IncomingRequest {
     }
 
     /** Keeps the branches open for the caller's next call. */
-    private ReceiptsHeader hold(boolean succeeded) {
+    private ReceiptsHeader hold() {
         boolean readOnly = !request.effects.commitSomething()
                 && !request.effects.awaitOutcome()
                 && request.branches().stream().noneMatch(Branch::callHasWritten);
 
-        // A failed request that has only read is held too: the caller may decide on a write because of a 404.
-        if (!succeeded && !readOnly) {
-            request.hold.undo(request);
-            return response(List.of(), List.of(), false);
-        }
-
         Branch watched = branchToWatch();
         for (Branch branch : request.branches()) {
-            branch.endWork(branch.equals(watched), succeeded && handlerIsRunning());
+            branch.keepCall(branch.equals(watched), handlerIsRunning());
         }
         request.checkReceipts(List.of());
         request.end();
 
+        return response(request.effects.receipts(), withChangedTickets(keepStep()), readOnly);
+    }
+
+    /** A failed call is held too. In "GET gives 404, so POST", the caller relies on what it has read (H2). */
+    private ReceiptsHeader holdWithoutWrites() {
+        request.branches().forEach(Branch::undoCall);
+
+        // Writes of its own calls are undone by withholding their tickets and receipts. The next call may begin the
+        // same holds again, so these must be gone before it can enter.
+        boolean callsHaveWritten = request.effects.commitSomething();
+        if (callsHaveWritten) {
+            request.dropHolds();
+        }
+        request.complete(Outcome.ABORT);
+
+        Ticket own = keepStep();
+        return response(List.of(), callsHaveWritten ? Stream.ofNullable(own).toList() : withChangedTickets(own), true);
+    }
+
+    /** Returns the service's new ticket, or null if it holds nothing. */
+    private Ticket keepStep() {
         Ticket own = request.hold.keep(request);
         if (own != null) {
             request.checkTicketCount(request.tickets.latest().size());
         }
-        return response(request.effects.receipts(), withChangedTickets(own), readOnly);
+        return own;
     }
 
     /**

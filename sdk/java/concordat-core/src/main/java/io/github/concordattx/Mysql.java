@@ -57,6 +57,11 @@ final class Mysql extends Database {
         start(isolation);
     }
 
+    /** MySQL and older versions of MariaDB do not have this variable. */
+    boolean hasSnapshotIsolation() throws SQLException {
+        return run("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'").contains("ON");
+    }
+
     private void start(Isolation isolation) throws SQLException {
         if (isolation != Isolation.DEFAULT) {
             run("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
@@ -117,7 +122,9 @@ final class Mysql extends Database {
 
     @Override
     void endCall() throws SQLException {
+        run(call("end_call", ""));
         counters = null; // A rollback may have changed them.
+
         if (catalogToRestore != null) {
             // A driver skips setCatalog if it has missed the application's USE, and must still learn of this one.
             run("USE `" + catalogToRestore.replace("`", "``") + "`");

@@ -7,11 +7,13 @@ import java.util.Collection;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * One call to a service. The adapter of an HTTP client begins it on the application's thread, and gives it a {@link
  * Transport}. The library signs the request, follows redirects, finds held transactions and collects the receipts.
+ * If the client streams the body of a response, the adapter must also report errors to {@link #bodyFailed}.
  *
  * <pre>{@code
  * try (OutgoingCall call = OutgoingCall.begin()) {
@@ -37,6 +39,10 @@ public final class OutgoingCall implements AutoCloseable {
     private final Map<String, Ticket> tickets = new LinkedHashMap<>();
     private final List<RemoteHold> begun = new ArrayList<>();
     private boolean wrote;
+
+    // Guarded by the request. An asynchronous client may report the error before the call has ended.
+    private boolean writesCount;
+    private Throwable bodyError;
 
     private OutgoingCall(Request request) {
         this.request = request;
@@ -194,12 +200,35 @@ public final class OutgoingCall implements AutoCloseable {
                 request.effects.addCall(effect, receipts, wrote);
                 request.tickets.update(tickets.values());
                 request.tickets.addBegun(begun);
+                writesCount = wrote;
+                checkBody();
             }
             close();
         }
 
         if (!counts) {
             RemoteHold.dropAll(request, begun);
+        }
+    }
+
+    /**
+     * Reports a transport error in the body of the response that {@link #send} returns. If the call has written, the run
+     * becomes rollback-only: the application takes the call as not done and may retry it, but its writes would commit.
+     * Any thread may call this, also after {@link #close}. Closing a body early is no error.
+     */
+    public void bodyFailed(Throwable error) {
+        synchronized (request) {
+            bodyError = Objects.requireNonNull(error, "error");
+            checkBody();
+        }
+    }
+
+    private void checkBody() {
+        if (bodyError != null && writesCount && !request.ended) {
+            request.failUnlessFailed(
+                    "the body of a response broke off after its successful status, so the call seems to have failed,"
+                            + " but its writes would commit. Run the whole transaction again, instead of that call",
+                    bodyError);
         }
     }
 

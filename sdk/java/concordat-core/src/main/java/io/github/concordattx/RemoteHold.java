@@ -50,7 +50,7 @@ record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
-    /** Rolls holds back. This only frees their locks sooner: the agents and the timeout end a hold that it misses. */
+    /** Rolls holds back. The request learns their protected reads. The agents and the timeout end a hold that it misses. */
     @SuppressWarnings("FutureReturnValueIgnored")
     static void dropAll(Request request, List<RemoteHold> holds) {
         if (holds.isEmpty()) {
@@ -67,7 +67,13 @@ record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
 
     private void drop(Request request) {
         try {
-            send(request, List.of(ticket), SignedHeader.End.DROP, DROP_WAIT).discard();
+            Exchange.Answer<?> answer = send(request, List.of(ticket), SignedHeader.End.DROP, DROP_WAIT);
+
+            // After a failure no write can follow, and these reads would only be mistaken for its cause.
+            if (request.failure == null) {
+                request.effects.addProtectedReads(answer.header().reads());
+            }
+            answer.discard();
         } catch (Exception e) {
             Request.LOG.log(Level.DEBUG, "cannot drop the hold at " + target, e);
         }

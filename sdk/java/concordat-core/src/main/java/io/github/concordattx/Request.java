@@ -295,7 +295,6 @@ final class Request {
      * @return the receipts of its own branches
      */
     List<Receipt> prepare(Branch watched, boolean early) {
-
         prepareHolds();
 
         List<Receipt> own = new ArrayList<>();
@@ -367,15 +366,17 @@ final class Request {
                 .map(Receipt::participant)
                 .filter(reads::contains)
                 .findFirst();
-        if (readAndWritten.isPresent()) {
-            throw fail(Failure.secondCall(
-                    readAndWritten.get(),
-                    "one call has read there and another has written, in separate database transactions, so the"
-                            + " isolation level cannot prevent a lost update. If the reading call failed, as with a 404"
-                            + " after FOR UPDATE or CALL, it cannot be held: let it make only plain reads, or answer"
-                            + " with a status below 400. "
-                            + tickets.holding.adviceForSecondCall()));
+        if (readAndWritten.isEmpty()) {
+            return;
         }
+
+        String problem = "one call has read there and another has written, in separate database transactions, so the"
+                + " isolation level cannot prevent a lost update. ";
+        if (tickets.areUsed()) {
+            problem += "A failed call may have ended the hold of a service behind it; then run the whole transaction"
+                    + " again, instead of going on after that call. ";
+        }
+        throw fail(Failure.secondCall(readAndWritten.get(), problem + tickets.holding.adviceForSecondCall()));
     }
 
     /** Refuses further work. */

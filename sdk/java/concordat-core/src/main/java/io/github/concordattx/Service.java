@@ -100,8 +100,10 @@ public final class Service {
             throw new Answered(resumeHold(new Arrival(header, Route.DEFAULT, method, headers))
                     .prepareHold());
         }
-        findHold(header).ifPresent(Hold::drop);
-        throw answer(header, ReceiptsHeader.NONE, 200, "rolled back");
+
+        List<String> reads = findHold(header).map(Hold::drop).orElse(List.of());
+        ReceiptsHeader dropped = new ReceiptsHeader(ReceiptsHeader.NONE, reads, "", List.of(), false);
+        throw answer(header, dropped.toString(), 200, "rolled back");
     }
 
     /** A request whose header is verified. */

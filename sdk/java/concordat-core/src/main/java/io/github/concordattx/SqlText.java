@@ -54,6 +54,8 @@ final class SqlText {
     /** Whether a statement starts with INSERT, UPDATE, DELETE or REPLACE. */
     boolean changesRows;
 
+    private boolean hasOtherCommand;
+
     /** Whether a statement starts with SELECT or WITH. */
     boolean queries;
 
@@ -112,6 +114,11 @@ final class SqlText {
         return has(Trait.WRITE) && (!queries || containsDml);
     }
 
+    /** Returns whether every statement starts with INSERT, UPDATE, DELETE or REPLACE. */
+    boolean onlyChangesRows() {
+        return changesRows && !hasOtherCommand;
+    }
+
     boolean onlyChangesSettings() {
         return changesSettings() && !has(Trait.WRITE) && !readsTables;
     }
@@ -151,6 +158,7 @@ final class SqlText {
 
         int second = first + 1;
         String command = token(first).syntax();
+        hasOtherCommand |= !is(first, "", "insert", "update", "delete", "replace");
         switch (command) {
             case "select", "with" -> queries = true;
             case "", "show", "values", "table" -> {}

@@ -91,6 +91,21 @@ class HoldTest {
     }
 
     @Test
+    void aFailedFirstCallIsHeldWithoutItsWritesAndCallbacks() throws Exception {
+        List<Outcome> outcomes = new ArrayList<>();
+        IncomingRequest incoming = service.join(Route.DEFAULT, "GET", Fixtures.headers(tickets));
+        incoming.run(() -> {
+            update(source);
+            Concordat.afterCompletion(outcomes::add);
+        });
+
+        assertThat(incoming.finish(404).receipts()).contains(";hold=orders@", ";read-only");
+        assertThat(database.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_0");
+        assertThat(database.inUse).hasValue(1);
+        assertThat(outcomes).containsExactly(Outcome.ABORT);
+    }
+
+    @Test
     void aSingleThreadCannotHold() throws Exception {
         assertThat(call(orders().threads(1).build(), () -> {}).text()).contains("cannot hold", "threads");
     }

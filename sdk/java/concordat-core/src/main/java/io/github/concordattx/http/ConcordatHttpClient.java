@@ -102,7 +102,7 @@ public final class ConcordatHttpClient extends HttpClient {
                 request.uri(),
                 request.method(),
                 request.headers().map(),
-                new HttpClientTransport<>(this, request, body));
+                new HttpClientTransport<>(this, request, head -> new WatchedSubscriber<>(body.apply(head), call)));
     }
 
     synchronized HttpClient withoutRedirects(boolean newConnection) {

@@ -7,6 +7,7 @@ import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import java.util.Optional;
 import java.util.concurrent.Callable;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.UnaryOperator;
 import org.reactivestreams.Publisher;
 import org.springframework.http.client.reactive.ClientHttpConnector;
@@ -125,18 +126,26 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
         });
     }
 
+    /** WebClient subscribes again to release a body that was read, and expects an error then. So only the first counts. */
+    private static ClientResponse watch(ClientResponse response, OutgoingCall call) {
+        AtomicBoolean subscribed = new AtomicBoolean();
+        return response.mutate()
+                .body(body -> Flux.defer(() -> subscribed.getAndSet(true) ? body : body.doOnError(call::bodyFailed)))
+                .build();
+    }
+
     private static Mono<ClientResponse> send(
             Caller caller, OutgoingCall call, ClientRequest request, WebClientTransport transport) {
         return Mono.fromCallable(() -> call.send(
                         request.url(), request.method().name(), SpringHeaders.toMap(request.headers()), transport))
                 .subscribeOn(SENDERS)
                 .flatMap(response -> {
-                    // A response does not show whether a redirect came before it. A failed call leaves nothing either
-                    // way.
+                    // A response does not show whether a redirect came before it.
+                    // A failed call leaves nothing either way.
                     boolean mayHaveLostWork =
                             response.statusCode().value() < 400 && transport.policy.get() == RedirectPolicy.UNKNOWN;
                     if (!mayHaveLostWork) {
-                        return Mono.just(response);
+                        return Mono.just(watch(response, call));
                     }
 
                     caller.refuseConnector.run();

@@ -6,6 +6,7 @@ import feign.Request;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Transport;
 import java.io.IOException;
+import java.io.InputStream;
 import java.net.URI;
 import java.nio.charset.StandardCharsets;
 import java.util.Collection;
@@ -23,15 +24,40 @@ public final class ConcordatFeignCapability implements Capability {
     public Client enrich(Client client) {
         return (request, options) -> {
             try (OutgoingCall call = OutgoingCall.begin()) {
-                return call == null
-                        ? client.execute(local(request), options)
-                        : call.send(
-                                URI.create(request.url()),
-                                request.httpMethod().name(),
-                                request.headers(),
-                                new FeignTransport(client, request, options));
+                if (call == null) {
+                    return client.execute(local(request), options);
+                }
+
+                String method = request.httpMethod().name();
+                feign.Response response = call.send(
+                        URI.create(request.url()),
+                        method,
+                        request.headers(),
+                        new FeignTransport(client, request, options));
+                return watch(response, call, method);
             }
         };
+    }
+
+    private static feign.Response watch(feign.Response response, OutgoingCall call, String method) throws IOException {
+        feign.Response.Body body = response.body();
+        boolean hasArrived = body == null || body.isRepeatable();
+        if (hasArrived) {
+            return response;
+        }
+
+        try {
+            InputStream watched = new WatchedBody(body.asInputStream(), call, method, headers(response));
+            return response.toBuilder().body(watched, body.length()).build();
+        } catch (IOException e) {
+            call.bodyFailed(e);
+            response.close();
+            throw e;
+        }
+    }
+
+    private static Transport.Headers headers(feign.Response response) {
+        return name -> List.copyOf(response.headers().getOrDefault(name, List.of()));
     }
 
     private static Request local(Request request) {
@@ -76,12 +102,7 @@ public final class ConcordatFeignCapability implements Capability {
                     options.connectTimeout(), options.connectTimeoutUnit(), readTimeout, TimeUnit.MILLISECONDS, false);
 
             feign.Response response = client.execute(request, withoutRedirects);
-            return new Response<>(
-                    response,
-                    response.status(),
-                    name -> List.copyOf(response.headers().getOrDefault(name, List.of())),
-                    () -> start(response),
-                    response);
+            return new Response<>(response, response.status(), headers(response), () -> start(response), response);
         }
 
         private static String start(feign.Response response) throws IOException {

@@ -85,11 +85,12 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 SpringHeaders.removeCopiedTransaction(request.getHeaders());
                 return execution.execute(request, body);
             }
-            return call.send(
+            ClientHttpResponse response = call.send(
                     request.getURI(),
                     request.getMethod().name(),
                     SpringHeaders.toMap(request.getHeaders()),
                     new RestTransport(request, body, execution));
+            return new WatchedResponse(response, call, request.getMethod());
         }
     }
 

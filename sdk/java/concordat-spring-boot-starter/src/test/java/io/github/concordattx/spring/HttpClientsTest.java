@@ -5,20 +5,32 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.sun.net.httpserver.HttpExchange;
 import com.sun.net.httpserver.HttpServer;
+import feign.Client;
+import feign.Request;
+import io.github.concordattx.Action;
 import io.github.concordattx.Callers;
 import io.github.concordattx.IncomingRequest;
 import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.Route;
 import io.github.concordattx.Service;
+import io.github.concordattx.http.ConcordatHttpClient;
 import io.github.concordattx.servlet.ConcordatFilter;
 import jakarta.servlet.http.HttpServletRequest;
 import java.io.ByteArrayInputStream;
 import java.io.IOException;
+import java.io.InputStream;
 import java.net.InetSocketAddress;
+import java.net.URI;
 import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.nio.charset.StandardCharsets;
 import java.util.Collections;
 import java.util.List;
+import java.util.Map;
+import java.util.concurrent.Callable;
 import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.concurrent.Semaphore;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -27,7 +39,10 @@ import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
 import org.springframework.context.ApplicationContext;
 import org.springframework.context.annotation.Configuration;
 import org.springframework.core.io.InputStreamResource;
+import org.springframework.core.io.buffer.DataBuffer;
+import org.springframework.core.io.buffer.DataBufferUtils;
 import org.springframework.http.client.JdkClientHttpRequestFactory;
+import org.springframework.http.client.SimpleClientHttpRequestFactory;
 import org.springframework.http.client.reactive.JdkClientHttpConnector;
 import org.springframework.mock.web.MockHttpServletRequest;
 import org.springframework.mock.web.MockHttpServletResponse;
@@ -56,6 +71,7 @@ class HttpClientsTest {
     ApplicationContext context;
 
     private final List<Post> posts = new CopyOnWriteArrayList<>();
+    private final Semaphore breakOff = new Semaphore(0);
     private HttpServer server;
     private String url;
 
@@ -64,12 +80,14 @@ class HttpClientsTest {
     void start() throws IOException {
         server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
         server.createContext("/", this::serve);
+        server.createContext("/orders/half", this::serveHalf);
         server.start();
         url = "http://127.0.0.1:" + server.getAddress().getPort() + "/orders";
     }
 
     @AfterEach
     void stop() {
+        breakOff.release();
         server.stop(0);
     }
 
@@ -93,6 +111,96 @@ class HttpClientsTest {
         }
     }
 
+    /** Sends half of a body, and closes the connection when the test says so. A query makes it a call that only reads. */
+    private void serveHalf(HttpExchange exchange) throws IOException {
+        String header = exchange.getRequestHeaders().getFirst(OutgoingCall.TRANSACTION);
+        boolean writes = exchange.getRequestURI().getQuery() == null;
+        exchange.getResponseHeaders()
+                .set(
+                        OutgoingCall.RECEIPTS,
+                        writes
+                                ? Callers.receiptFor(header)
+                                : join(List.of(header)).finish(200).receipts());
+        exchange.sendResponseHeaders(200, 20);
+        exchange.getResponseBody().write(new byte[10]);
+        exchange.getResponseBody().flush();
+
+        breakOff.acquireUninterruptibly();
+        throw new IOException("the server closes the connection of a handler that throws");
+    }
+
+    /** Returns a call of each HTTP client that leaves the body to the application. */
+    private Map<String, Callable<InputStream>> streamingCalls(String target) {
+        RestClient simple = RestClient.builder()
+                .requestFactory(new SimpleClientHttpRequestFactory())
+                .requestInterceptor(ConcordatInterceptor.forFactoryWithoutRedirects())
+                .build();
+        WebClient web = WebClient.builder()
+                .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects())
+                .build();
+        Client feign = new ConcordatFeignCapability().enrich(new Client.Default(null, null));
+        Request get = Request.create(Request.HttpMethod.GET, target, Map.of(), null, StandardCharsets.UTF_8, null);
+
+        return Map.of(
+                "java.net.http",
+                        () -> new ConcordatHttpClient(FOLLOWS)
+                                .send(HttpRequest.newBuilder(URI.create(target)).build(), BodyHandlers.ofInputStream())
+                                .body(),
+                "RestClient",
+                        () -> builder.build()
+                                .get()
+                                .uri(target)
+                                .exchange((request, response) -> response.getBody(), false),
+                "HttpURLConnection",
+                        () -> simple.get().uri(target).exchange((request, response) -> response.getBody(), false),
+                "Feign", () -> feign.execute(get, new Request.Options()).body().asInputStream(),
+                "WebClient",
+                        () -> DataBufferUtils.subscriberInputStream(
+                                web.get()
+                                        .uri(target)
+                                        .retrieve()
+                                        .toEntityFlux(DataBuffer.class)
+                                        .block()
+                                        .getBody(),
+                                1));
+    }
+
+    private void readUntilItBreaks(Callable<InputStream> call) throws Exception {
+        try (InputStream body = call.call()) {
+            assertThat(body.read()).isZero();
+            breakOff.release();
+            try {
+                body.readAllBytes();
+            } catch (IOException | RuntimeException ignored) {
+                // The application takes the call as not done, and goes on.
+            }
+        }
+    }
+
+    @Test
+    void aBodyThatBreaksOffFailsTheRunIfTheCallHasWritten() throws Exception {
+        for (var call : streamingCalls(url + "/half").entrySet()) {
+            assertThat(failureOf(() -> readUntilItBreaks(call.getValue())))
+                    .as(call.getKey())
+                    .contains("broke off");
+        }
+        for (var call : streamingCalls(url + "/half?read").entrySet()) {
+            assertThat(failureOf(() -> readUntilItBreaks(call.getValue())))
+                    .as(call.getKey())
+                    .isNull();
+        }
+    }
+
+    @Test
+    void closingABodyEarlyIsHarmless() throws Exception {
+        for (var call : streamingCalls(url + "/half").entrySet()) {
+            assertThat(failureOf(() -> call.getValue().call().close()))
+                    .as(call.getKey())
+                    .isNull();
+            breakOff.release();
+        }
+    }
+
     private static IncomingRequest join(List<String> headers) {
         try {
             return Callers.SERVICE.join(Route.DEFAULT, "GET", name -> headers);
@@ -102,9 +210,9 @@ class HttpClientsTest {
     }
 
     /** Returns why the run cannot commit, or null. */
-    private static String failureOf(Runnable handler) {
+    private static <E extends Exception> String failureOf(Action<E> handler) throws E {
         IncomingRequest request = join(List.of(Callers.header()));
-        request.run(handler::run);
+        request.run(handler);
         return request.finish(200).text();
     }
 
@@ -170,7 +278,7 @@ class HttpClientsTest {
 
         web.clientConnector(new JdkClientHttpConnector())
                 .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects());
-        assertThat(failureOf(post)).isNull();
+        assertThat(failureOf(post::run)).isNull();
         assertThat(posts).extracting(Post::inRun).containsExactly(true, true);
     }
 

@@ -1,0 +1,60 @@
+package io.github.concordattx.http;
+
+import io.github.concordattx.OutgoingCall;
+import java.net.http.HttpResponse.BodySubscriber;
+import java.nio.ByteBuffer;
+import java.util.List;
+import java.util.concurrent.CompletionStage;
+import java.util.concurrent.Flow;
+
+/** Tells a call if its body breaks off. With a streaming body handler, the call has returned by then. */
+final class WatchedSubscriber<T> implements BodySubscriber<T> {
+    private final BodySubscriber<T> target;
+    private final OutgoingCall call;
+    private volatile boolean cancelled;
+
+    WatchedSubscriber(BodySubscriber<T> target, OutgoingCall call) {
+        this.target = target;
+        this.call = call;
+    }
+
+    @Override
+    public CompletionStage<T> getBody() {
+        return target.getBody();
+    }
+
+    @Override
+    public void onSubscribe(Flow.Subscription subscription) {
+        target.onSubscribe(new Flow.Subscription() {
+            @Override
+            public void request(long count) {
+                subscription.request(count);
+            }
+
+            @Override
+            public void cancel() {
+                cancelled = true;
+                subscription.cancel();
+            }
+        });
+    }
+
+    @Override
+    public void onNext(List<ByteBuffer> buffers) {
+        target.onNext(buffers);
+    }
+
+    @Override
+    public void onError(Throwable error) {
+        // The client also signals an error when the application closes the body early.
+        if (!cancelled) {
+            call.bodyFailed(error);
+        }
+        target.onError(error);
+    }
+
+    @Override
+    public void onComplete() {
+        target.onComplete();
+    }
+}

@@ -1,0 +1,73 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Transport;
+import io.github.concordattx.Work;
+import java.io.EOFException;
+import java.io.IOException;
+import java.io.InputStream;
+
+/** The body of a response, which tells its call if it breaks off. */
+final class WatchedBody extends InputStream {
+    private final InputStream body;
+    private final OutgoingCall call;
+    /** How many of the announced bytes have not arrived yet. It is not positive if the length is unknown. */
+    private long missing;
+
+    private volatile boolean closed;
+
+    WatchedBody(InputStream body, OutgoingCall call, String method, Transport.Headers headers) {
+        this.body = body;
+        this.call = call;
+
+        // The client may decompress the body, which changes its length.
+        String length = String.join(",", headers.values("Content-Length"));
+        boolean describesStream =
+                !method.equals("HEAD") && headers.values("Content-Encoding").isEmpty();
+        missing = describesStream && length.matches("[0-9]{1,18}") ? Long.parseLong(length) : 0;
+    }
+
+    @Override
+    public int read() throws IOException {
+        byte[] one = new byte[1];
+        return readNBytes(one, 0, 1) == 1 ? Byte.toUnsignedInt(one[0]) : -1;
+    }
+
+    @Override
+    public int read(byte[] buffer, int offset, int length) throws IOException {
+        int count = watch(() -> body.read(buffer, offset, length));
+        if (count >= 0) {
+            missing -= count;
+        } else if (missing > 0) {
+            // HttpURLConnection reports an ordinary end here, and the application then gets an error from its parser.
+            report(new EOFException("the last " + missing + " bytes are missing"));
+        }
+        return count;
+    }
+
+    @Override
+    public int available() throws IOException {
+        return watch(body::available);
+    }
+
+    @Override
+    public void close() throws IOException {
+        closed = true;
+        body.close();
+    }
+
+    private int watch(Work<Integer, IOException> method) throws IOException {
+        try {
+            return method.call();
+        } catch (IOException | RuntimeException e) {
+            report(e);
+            throw e;
+        }
+    }
+
+    private void report(Exception error) {
+        if (!closed) {
+            call.bodyFailed(error);
+        }
+    }
+}
