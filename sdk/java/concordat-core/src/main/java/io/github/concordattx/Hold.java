@@ -163,12 +163,31 @@ final class Hold {
         active = null;
     }
 
-    /**
-     * Rolls back whatever the hold still has, and frees its places. Any thread may call it, also repeatedly.
-     *
-     * @return the participants in which it, or a hold that it has begun, has made protected reads
-     */
-    List<String> drop() {
+    /** Rolls back whatever the hold still has, and frees its places. Any thread may call it, also repeatedly. */
+    void drop() {
+        forget(rollBack());
+        owner.remove(this);
+    }
+
+    /** Serves end=drop. Its run may go on, so the answer has the protected reads of this hold and those behind it. */
+    ReceiptsHeader dropAndReportReads() {
+        List<Step> dropped = rollBack();
+        dropped.forEach(step -> step.request.dropHoldsAndLearnReads());
+        forget(dropped);
+        owner.remove(this);
+
+        List<String> reads = dropped.stream()
+                .flatMap(step -> step.request.effects.protectedReads().stream())
+                .distinct()
+                .toList();
+        boolean areComplete = dropped.stream().allMatch(step -> step.request.failure == null);
+        return areComplete
+                ? new ReceiptsHeader(ReceiptsHeader.NONE, reads, "", List.of(), false)
+                : lost().header(reads);
+    }
+
+    /** Ends the hold and its own branches, and returns its steps. */
+    private List<Step> rollBack() {
         Request running;
         List<Branch> held;
         List<Step> forgotten;
@@ -189,13 +208,7 @@ final class Hold {
             running.branches().forEach(Branch::rollback);
         }
         held.forEach(Branch::rollback);
-        forget(forgotten);
-        owner.remove(this);
-
-        return forgotten.stream()
-                .flatMap(step -> step.request.effects.protectedReads().stream())
-                .distinct()
-                .toList();
+        return forgotten;
     }
 
     private synchronized List<Step> removeSteps(int first) {

@@ -169,7 +169,8 @@ public final class IncomingRequest {
         // same holds again, so these must be gone before it can enter.
         boolean callsHaveWritten = request.effects.commitSomething();
         if (callsHaveWritten) {
-            request.dropHolds();
+            request.dropHoldsAndLearnReads();
+            request.throwFailure();
         }
         request.complete(Outcome.ABORT);
 

@@ -50,7 +50,7 @@ record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
     }
 
-    /** Rolls holds back. The request learns their protected reads. The agents and the timeout end a hold that it misses. */
+    /** Rolls holds back, and ignores errors: the agents and the timeout end a hold that it misses. */
     @SuppressWarnings("FutureReturnValueIgnored")
     static void dropAll(Request request, List<RemoteHold> holds) {
         if (holds.isEmpty()) {
@@ -58,24 +58,36 @@ record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         }
 
         CompletableFuture<?>[] drops = holds.stream()
-                .map(hold -> CompletableFuture.runAsync(() -> hold.drop(request), task -> Timers.after(0, task)))
+                .map(hold ->
+                        CompletableFuture.runAsync(() -> hold.drop(request, DROP_WAIT), task -> Timers.after(0, task)))
                 .toArray(CompletableFuture<?>[]::new);
         CompletableFuture.allOf(drops)
                 .completeOnTimeout(null, DROP_WAIT, TimeUnit.MILLISECONDS)
                 .join();
     }
 
-    private void drop(Request request) {
+    /** Without the answer, a later write could commit although it depends on a read that has lost its protection. */
+    void dropAndLearnReads(Request request) {
+        long timeout = request.failure == null ? request.timeLeft() + 1 : DROP_WAIT;
+        if (!drop(request, timeout)) {
+            request.fail(Failure.lostHold(target + " did not confirm its rollback, so its reads are unknown", null));
+        }
+    }
+
+    /** Returns whether the holder has confirmed it. */
+    private boolean drop(Request request, long timeout) {
         try {
-            Exchange.Answer<?> answer = send(request, List.of(ticket), SignedHeader.End.DROP, DROP_WAIT);
+            Exchange.Answer<?> answer = send(request, List.of(ticket), SignedHeader.End.DROP, timeout);
 
             // After a failure no write can follow, and these reads would only be mistaken for its cause.
             if (request.failure == null) {
                 request.effects.addProtectedReads(answer.header().reads());
             }
             answer.discard();
+            return answer.header().value().equals(ReceiptsHeader.NONE);
         } catch (Exception e) {
             Request.LOG.log(Level.DEBUG, "cannot drop the hold at " + target, e);
+            return false;
         }
     }
 

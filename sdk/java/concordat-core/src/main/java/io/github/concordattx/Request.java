@@ -341,6 +341,11 @@ final class Request {
         RemoteHold.dropAll(this, tickets.takeOpenHolds());
     }
 
+    /** Like {@link #dropHolds}, in a run that goes on. If their protected reads stay unknown, the request has a failure. */
+    void dropHoldsAndLearnReads() {
+        tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));
+    }
+
     void checkTicketCount(int count) {
         if (count > Ticket.MAX_IN_RUN) {
             throw refuse("at most " + Ticket.MAX_IN_RUN + " services can hold one transaction");

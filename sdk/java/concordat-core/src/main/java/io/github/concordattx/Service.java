@@ -101,9 +101,9 @@ public final class Service {
                     .prepareHold());
         }
 
-        List<String> reads = findHold(header).map(Hold::drop).orElse(List.of());
-        ReceiptsHeader dropped = new ReceiptsHeader(ReceiptsHeader.NONE, reads, "", List.of(), false);
-        throw answer(header, dropped.toString(), 200, "rolled back");
+        ReceiptsHeader dropped =
+                findHold(header).map(Hold::dropAndReportReads).orElse(ReceiptsHeader.of(ReceiptsHeader.NONE));
+        throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
     /** A request whose header is verified. */
