@@ -74,8 +74,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	case s.holder.IsElsewhere(run):
 		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), request.ErrElsewhere}
 	case run.End == header.Drop:
-		response := header.Response{Value: header.ReceiptList(nil), Reads: s.holder.Drop(run)}
-		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse(response.String())}
+		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse(s.holder.Drop(run).String())}
 	}
 
 	traced, endSpan := s.tracer.Start(ctx, "concordat.request", headers)

@@ -342,6 +342,7 @@ func (b *Branch) rollback(ctx context.Context) {
 		if b.queried { // a 404 is the result of a read too, but a failed write may be repeated
 			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update
 				failed = true
+				b.r.readsUnknown.Store(true)
 				_ = b.r.Fail(RollbackOnly("the isolation level of the request's reads is unknown", final(err)))
 			}
 		}

@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
@@ -25,6 +26,8 @@ type hold struct {
 	ctx    context.Context // ends when the hold must end
 	cancel func()
 	ended  chan struct{}
+
+	dropPatience atomic.Int64 // how long a request with end=drop can wait for the remote holds, as a time.Duration
 
 	// turn belongs to the request that is being served, and guards the fields below. A request takes its own turn first.
 	turn     chan struct{}
@@ -161,7 +164,7 @@ func (h *hold) rewind(n int) bool {
 		begun = append(begun, undone.remoteHolds...)
 	}
 	h.steps = h.steps[:n]
-	dropAll(begun)
+	dropAll(begun, time.Duration(h.dropPatience.Load()))
 	return true
 }
 
@@ -225,7 +228,10 @@ func (r *Request) keepFailedCall() error {
 	// A ticket stands for all steps up to its own, so even a read-only one could bring back the writes of an earlier call.
 	if r.callsHaveWritten() {
 		r.newTickets = nil
-		dropAll(r.takeRemoteHolds())
+		dropAll(r.takeRemoteHolds(), r.Remaining())
+		if r.readsUnknown.Load() {
+			return r.Fail(unknownReads())
+		}
 	}
 
 	r.mu.Lock()

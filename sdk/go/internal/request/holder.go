@@ -130,20 +130,26 @@ func (h *Holder) forget(ended *hold) {
 	maps.DeleteFunc(h.bySteps, func(_ string, other *hold) bool { return other == ended })
 }
 
-// Drop rolls back the hold of a request with end=drop, if it still exists. It returns the participants of the protected
-// reads that have ended with it.
-func (h *Holder) Drop(run header.Run) (reads []string) {
+// Drop rolls back the hold of a request with end=drop, if it still exists. The response has the protected reads that
+// have ended with it.
+func (h *Holder) Drop(run header.Run) header.Response {
+	response := header.Response{Value: header.ReceiptList(nil)}
 	found := h.find(run)
 	if found == nil {
-		return nil
+		return response
 	}
 
+	found.dropPatience.Store(int64(run.Timeout))
 	found.cancel()
 	<-found.ended
+
 	for _, r := range found.served {
-		reads = union(reads, r.Summary().Reads)
+		if r.readsUnknown.Load() {
+			return unknownReads().response()
+		}
+		response.Reads = union(response.Reads, r.Summary().Reads)
 	}
-	return reads
+	return response
 }
 
 // Drain begins no more holds, and waits for the present ones. If ctx ends first, it rolls them back.

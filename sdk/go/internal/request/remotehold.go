@@ -73,7 +73,7 @@ func (r *Request) noteNewHold(callCtx context.Context, c Call, returned header.T
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if r.ended { // the response has come too late for the rollback
-		go dropAll([]*remoteHold{h})
+		go dropAll([]*remoteHold{h}, 0)
 	} else {
 		r.remoteHolds = append(r.remoteHolds, h)
 	}
@@ -94,7 +94,7 @@ func (r *Request) prepareRemoteHolds() error {
 	holds := r.takeRemoteHolds()
 	for i, h := range holds {
 		if err := r.prepareRemote(h); err != nil {
-			dropAll(holds[i:])
+			dropAll(holds[i:], 0)
 			return err
 		}
 	}
@@ -138,19 +138,24 @@ func (r *Request) prepareRemote(h *remoteHold) error {
 	return nil
 }
 
-// dropAll asks services to roll back their holds. It ignores errors, because the agents end what it cannot reach.
-func dropAll(holds []*remoteHold) {
+// dropAll asks services to roll back their holds. It waits for the longer of patience and dropTimeout, and the agents
+// end what it cannot reach. The request that has begun a hold learns of its protected reads.
+func dropAll(holds []*remoteHold, patience time.Duration) {
 	var group sync.WaitGroup
 	for _, h := range holds {
 		group.Add(1)
 		go func() {
 			defer group.Done()
-			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.ctx), dropTimeout)
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.ctx), max(patience, dropTimeout))
 			defer cancel()
 
 			_, response, _ := exchange{from: h.begunBy, send: h.send, header: h.header, repeatable: true, tickets: header.Tickets{h.ticket}, end: header.Drop}.run(ctx)
-			if h.begunBy.writeMayFollow() {
+			switch {
+			case !h.begunBy.writeMayFollow():
+			case response.Value == header.ReceiptList(nil) && !response.Malformed:
 				h.begunBy.addReads(response.Reads)
+			default:
+				h.begunBy.readsUnknown.Store(true)
 			}
 		}()
 	}

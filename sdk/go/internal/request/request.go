@@ -62,6 +62,8 @@ type Request struct {
 	admitted   sync.WaitGroup // the statements that have begun, including those that wait
 	statements atomic.Int32   // their number
 
+	readsUnknown atomic.Bool // a branch or remote hold has ended without telling its protected reads
+
 	mu          sync.Mutex
 	deadline    time.Time
 	isolation   string
@@ -333,7 +335,7 @@ func (r *Request) rollback() {
 		r.undoCall()
 	}
 	_ = r.each(stepTimeout, func(b *Branch, ctx context.Context) error { b.rollback(ctx); return nil })
-	dropAll(r.takeRemoteHolds())
+	dropAll(r.takeRemoteHolds(), 0)
 }
 
 // Settle commits or rolls back the prepared branches. The agents settle those for which it fails.

@@ -48,6 +48,11 @@ func (r *Request) addReads(participants []string) {
 	r.sum.Reads = union(r.sum.Reads, participants)
 }
 
+// unknownReads is the failure of a run that cannot go on, because any write could now lose an update unnoticed.
+func unknownReads() *Failure {
+	return lostHold("a call has failed, and a service behind it has not reported what it had read", nil)
+}
+
 // writeMayFollow reports whether the request's caller can still base a write on what the request has read.
 func (r *Request) writeMayFollow() bool {
 	return r.inService() && r.config.Run.End == "" && !r.runHasFailed()

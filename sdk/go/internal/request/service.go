@@ -143,6 +143,8 @@ func (r *Request) failedResponse(f *Failure) string {
 	switch {
 	case f != nil:
 		return r.sign(f.response())
+	case r.readsUnknown.Load():
+		return r.sign(unknownReads().response())
 	case r.kept.readOnly:
 		return r.successResponse()
 	}
