@@ -371,7 +371,7 @@ export class Request {
     if (this.#remoteWrites.length > 0) {
       this.receipts.clear();
       this.changedTickets.clear();
-      await this.dropRemoteHolds();
+      await this.dropRemoteHolds({ needsReads: true });
     }
 
     if (this.#leftHold) throw this.signal.reason; // it was cancelled meanwhile
@@ -422,8 +422,9 @@ export class Request {
     }
   }
 
-  async dropRemoteHolds(): Promise<void> {
-    await Promise.all(this.remoteHolds.splice(0).map((hold) => hold.drop(this)));
+  /** See RemoteHold.drop. */
+  async dropRemoteHolds({ needsReads = false } = {}): Promise<void> {
+    await Promise.all(this.remoteHolds.splice(0).map((hold) => hold.drop(this, needsReads)));
   }
 
   /** A cancellation rolls the branches back, after which they would look like ones that only read. */

@@ -135,7 +135,15 @@ export class Service {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, {}, hold).prepareHold(hold, verified.ticket);
 
-    const reads = (await hold?.drop()) ?? [];
+    const reads = hold ? await hold.drop({ needsReads: true }) : [];
+    if (!reads) {
+      return reply(
+        409,
+        "the hold is dropped, but its reads are unknown",
+        signed(verified.call, "failed conflict lost-hold"),
+      );
+    }
+
     const value = formatReceipts({ words: ["none"], tickets: new Map(), readOnly: false, reads });
     return reply(200, "dropped", signed(verified.call, value));
   }

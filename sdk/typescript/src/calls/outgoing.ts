@@ -120,7 +120,8 @@ class Call<T> {
       response?.discard();
       throw error;
     } finally {
-      await Promise.all(this.#holds.map((hold) => hold.drop(request)));
+      const runGoesOn = !request.failure && !request.ended;
+      await Promise.all(this.#holds.map((hold) => hold.drop(request, runGoesOn)));
       unlock?.();
       request.signal.removeEventListener("abort", interrupt);
       request.calls--;

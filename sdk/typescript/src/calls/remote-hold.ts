@@ -52,15 +52,22 @@ export class RemoteHold {
     for (const [name, ticket] of receipts.tickets) if (ticket === DONE) request.changedTickets.set(name, DONE);
   }
 
-  /** Rolls the hold back, and records its protected reads. If that fails, the agents end it after the run. */
-  async drop(request: Request): Promise<void> {
+  /**
+   * Rolls the hold back. If that fails, the agents end it when the run has ended.
+   *
+   * @param needsReads a later write of the run may rely on what the hold has read. Only the answer reports its
+   * protected reads, so the run fails without one.
+   */
+  async drop(request: Request, needsReads: boolean): Promise<void> {
     const tickets = new Map([this.firstTicket]);
 
-    await within(1000, undefined, async (signal) => {
+    await within(needsReads ? Math.max(request.remaining, 1) : 1000, undefined, async (signal) => {
       const exchange = new Exchange(request, this.call, { ...this.#target, signal }, { tickets, end: "drop" });
       const { response, receipts } = await exchange.send();
-      for (const participant of receipts?.reads ?? []) request.protectedReads.add(participant);
       await quote(response);
-    }).catch(() => {});
+
+      if (receipts?.words[0] !== "none") throw new Error(exchange.describe(response));
+      for (const participant of receipts.reads) request.protectedReads.add(participant);
+    }).catch((cause) => needsReads && request.failConflict("lost-hold", cause));
   }
 }

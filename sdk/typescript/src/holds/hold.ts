@@ -127,7 +127,7 @@ export class Hold {
   /** Ends the turn of the current request, and undoes its work unless that was kept. */
   async leave(request: Request): Promise<void> {
     const wasKept = this.#steps.at(-1)?.request === request;
-    if (!wasKept && !request.failure) await this.#undo(request);
+    if (!wasKept && !request.failure) await this.#undo(request, { needsReads: !request.signal.aborted });
 
     if (this.#isBroken && !request.signal.aborted) request.failConflict("lost-hold");
 
@@ -153,15 +153,21 @@ export class Hold {
     this.#unlock();
   }
 
-  /** Interrupts the current call, and rolls everything back. Returns the participants whose protected reads have ended. */
-  drop(): Promise<string[]> {
-    const request = this.#current?.request;
-    request?.cancel(request.failConflict("lost-hold"));
+  /**
+   * Interrupts the current call, and rolls everything back.
+   *
+   * @returns with `needsReads`, the participants whose protected reads have ended, or undefined if they are unknown
+   */
+  drop({ needsReads = false } = {}): Promise<string[] | undefined> {
+    const interrupted = this.#current?.request;
+    interrupted?.cancel(interrupted.failConflict("lost-hold"));
 
     return this.#turn.run(async () => {
       // A branch reports its reads to its latest request, and a remote hold to the step that began it.
       const requests = [...this.branches.values(), ...this.#steps].map(({ request }) => request);
-      await this.#rollBack();
+      await this.#rollBack({ needsReads });
+
+      if (interrupted || requests.some(({ failure }) => failure)) return undefined;
       return [...new Set(requests.flatMap(({ protectedReads }) => [...protectedReads]))];
     });
   }
@@ -172,18 +178,18 @@ export class Hold {
   }
 
   /** Undoes the latest call. The branches and holds that it began end. */
-  async #undo(request: Request): Promise<void> {
+  async #undo(request: Request, { needsReads = false } = {}): Promise<void> {
     const undone = [...request.branches.values()].map((branch) => {
       const beganWithCall = branch.depth === 1;
       if (beganWithCall) this.branches.delete(branch.source);
       return branch.limit(0, () => (beganWithCall ? branch.close() : branch.forgetCall()));
     });
-    await Promise.all([...undone, request.dropRemoteHolds()]);
+    await Promise.all([...undone, request.dropRemoteHolds({ needsReads })]);
   }
 
-  async #rollBack(): Promise<void> {
+  async #rollBack({ needsReads = false } = {}): Promise<void> {
     const closed = [...this.branches.values()].map((branch) => outside(() => branch.limit(0, () => branch.close())));
-    const dropped = this.#steps.splice(0).map((step) => step.request.dropRemoteHolds());
+    const dropped = this.#steps.splice(0).map((step) => step.request.dropRemoteHolds({ needsReads }));
     this.branches.clear();
 
     await Promise.all([...closed, ...dropped]);
