@@ -168,7 +168,10 @@ const callbacks: Open = async (config, options) => {
       new Promise((resolve, reject) => {
         const query = (sql: string, values: unknown, done: Done) => Object(target).query(sql, values, done);
         const run = () => query(sql, values, (error, result) => (error ? reject(error) : resolve(result)));
-        if (target === pool) query("SELECT 1", undefined, (error) => (error ? reject(error) : run()));
+
+        // A statement from a callback must keep its context. The cases expect no query beside their own UPDATE.
+        const nests = target === pool && (values !== undefined || !sql.startsWith("UPDATE"));
+        if (nests) query("SELECT 1", undefined, (error) => (error ? reject(error) : run()));
         else run();
       });
   const take: Take = () =>
