@@ -126,7 +126,7 @@ var pythonHoldCases = []Case{
 	}},
 	{Name: "SQLAlchemy/the pool's listeners set a variable for each call of a hold", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		call := func(name string) Step { return c.Call(withTenant(name, tenantVariable)) }
-		c.Holding(call("alice"), call("bob"), call(""), call("bob")).OK("<alice>", "<bob>", "<>", "<bob>")
+		c.Holding(call("alice"), call("bob"), call(""), call(""), call("bob")).OK("<alice>", "<bob>", "<>", "<>", "<bob>")
 		c.Script(tenantVariable).OK("<>")
 	}},
 	{Name: "Django/a call whose connection would get another variable is refused", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
@@ -148,6 +148,14 @@ var pythonHoldCases = []Case{
 		c.Holding(direct, c.Call(x.Read())).Fails("rollback-only", "session", "the last call")
 		c.Holding(c.Call(x.Add(1)), direct).OK()
 		x.Is(102)
+	}},
+	{Name: "Django/a SET through cursor.connection ends with its call", On: []Engine{Postgres, Pgbouncer}, Run: func(c *C) {
+		set := Exec("a", "SET app.customer = 'alice'").With("op", "driver")
+		customer := Query("a", "SELECT concat('<', current_setting('app.customer', true), '>')")
+		c.Holding(c.Call(set, customer), c.Call(customer)).OK("<alice>", "<>")
+
+		// Django itself passes cursor.connection to the driver.
+		c.Holding(c.Call(Op("compose").With("db", "a"))).OK("SELECT 'it''s'")
 	}},
 	{Name: "Django/WSGI: an ordinary request on the thread of a held call has another connection", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()

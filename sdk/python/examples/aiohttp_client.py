@@ -6,9 +6,19 @@ Put the middleware last, so that it sees each retry of another. A request with i
 With the option hold, the session must stay open until the transaction ends.
 """
 
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable
 from types import SimpleNamespace
+from typing import Any, cast
 
-from aiohttp import ClientHandlerType, ClientRequest, ClientResponse, ClientSession, ClientTimeout, TraceConfig
+from aiohttp import (
+    ClientHandlerType,
+    ClientRequest,
+    ClientResponse,
+    ClientSession,
+    ClientTimeout,
+    StreamReader,
+    TraceConfig,
+)
 
 import concordat
 from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
@@ -51,9 +61,39 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
         receipts = ",".join(response.headers.getall(RECEIPTS_HEADER, []))
         return Answer(response, response.status, receipts, response.read, response.release)
 
-    return await call.asend(
+    response = await call.asend(
         str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body
     )
+    response.content = cast(StreamReader, _WatchedBody(response.content, call))
+    return response
+
+
+class _WatchedBody:
+    """Tells the call if its body breaks off. aiohttp returns a response before it has read the body."""
+
+    def __init__(self, body: StreamReader, call: OutgoingCall) -> None:
+        self._body = body
+        self._call = call
+
+    def __getattr__(self, name: str) -> Any:
+        attribute = getattr(self._body, name)
+        if name.startswith("read") and name != "read_nowait":
+            return lambda *args, **options: self._read(attribute(*args, **options))
+        if name.startswith("iter_"):
+            return lambda *args, **options: self._iterate(attribute(*args, **options))
+        return attribute
+
+    def __aiter__(self) -> AsyncIterator[Any]:
+        return self._iterate(self._body)
+
+    async def _read(self, part: Awaitable[Any]) -> Any:
+        with self._call.reading_body():
+            return await part
+
+    async def _iterate(self, parts: AsyncIterable[Any]) -> AsyncIterator[Any]:
+        with self._call.reading_body():
+            async for part in parts:
+                yield part
 
 
 async def _send_options(request: ClientRequest, transmission: Transmission) -> ClientResponse:

@@ -24,6 +24,7 @@ from support import answer, application, receipts, signed, wsgi_client
 import concordat.asgi
 import concordat.httpx
 import concordat.requests
+import concordat.wsgi
 from concordat._relay import _private_directory
 from concordat.adapters import Arrival, IncomingRequest, OutgoingCall, Reply, Service
 
@@ -102,6 +103,26 @@ def test_a_client_repeats_a_streamed_body_and_ends_the_hold_after_it_is_closed(c
     assert isinstance(reply, Reply)
     assert dict(reply.headers)["Concordat-Receipts"].startswith(f"1 {RECEIPT};hold=orders@done+stock@done;")
     assert stock.seen == [("POST", "secret", b"order"), ("POST", "secret", b"order"), ("OPTIONS", "secret", b"")]
+
+
+def test_an_exception_that_reaches_the_server_drops_the_holds_of_its_request() -> None:
+    sent = []
+
+    def stock(request: httpx.Request) -> httpx.Response:
+        sent.append(request.headers["Concordat-Transaction"])
+        return httpx.Response(200, headers=answer(sent[-1], f"none;hold=stock@{TICKET};read-only"))
+
+    def handler() -> None:
+        concordat.httpx.wrap(httpx.Client(transport=httpx.MockTransport(stock))).get("http://stock")
+        raise EOFError
+
+    def threaded_server(environ: dict[str, Any], start: Any) -> Any:
+        middleware = concordat.wsgi.Middleware(application(handler), service_name="orders", threads=8)
+        return middleware(environ | {"wsgi.multithread": True}, start)
+
+    with pytest.raises(EOFError):
+        httpx.Client(transport=httpx.WSGITransport(threaded_server)).get("http://orders", headers=signed(tickets={}))
+    assert ";end=drop" in sent[-1]
 
 
 @pytest.mark.parametrize(("parameter", "fails"), [("", True), (";read-only", False)])

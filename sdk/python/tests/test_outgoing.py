@@ -3,7 +3,7 @@
 import asyncio
 import io
 import re
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -102,6 +102,55 @@ def test_the_example_for_aiohttp(path: str, reported: str, text: str) -> None:
     response = handle(lambda: asyncio.run(call()))
     assert receipts(response) == reported
     assert text in response.text
+
+
+@pytest.mark.parametrize("kind", ["httpx", "httpx2", "async httpx", "async httpx2", "requests", "aiohttp"])
+@pytest.mark.parametrize("chunked", [False, True])
+@pytest.mark.parametrize(
+    ("work", "reads_all", "reported"),
+    [(f"1 {RECEIPT}", True, "failed rollback-only"), (f"1 {RECEIPT}", False, f"1 {RECEIPT}"), ("none", True, "none")],
+)
+def test_a_streamed_body_that_breaks_off_fails_the_run_if_the_application_has_seen_a_write_fail(
+    kind: str, chunked: bool, work: str, reads_all: bool, reported: str
+) -> None:
+    package: Any = httpx2 if kind.endswith("2") else httpx
+    read_errors = package.TransportError, requests.RequestException, aiohttp.ClientPayloadError
+
+    async def service(request: web.BaseRequest) -> web.StreamResponse:
+        response = web.StreamResponse(headers=answer(request.headers["Concordat-Transaction"], work))
+        response.content_length = None if chunked else 100
+        await response.prepare(request)
+        await response.write(b"half")
+        if reads_all and request.transport:
+            request.transport.close()
+        return response
+
+    def blocking(url: str) -> None:
+        read = list if reads_all else next
+        if kind == "requests":
+            with concordat.requests.wrap(requests.Session()) as session, session.post(url, stream=True) as response:
+                read(response.iter_content())
+        else:
+            with concordat.httpx.wrap(package.Client(verify=False)) as client, client.stream("POST", url) as stream:
+                read(stream.iter_bytes())
+
+    async def asynchronous(url: str) -> None:
+        if kind == "aiohttp":
+            session = aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls])
+            async with session, session.post(url) as response:
+                await (response.read() if reads_all else anext(response.content.iter_any()))
+        else:
+            client = concordat.httpx.wrap(package.AsyncClient(verify=False))
+            async with client, client.stream("POST", url) as stream:
+                await (stream.aread() if reads_all else anext(stream.aiter_bytes()))
+
+    async def call() -> None:
+        async with test_utils.RawTestServer(service) as server:
+            url = str(server.make_url("/"))
+            with pytest.raises(read_errors) if reads_all else nullcontext():
+                await (asynchronous(url) if kind.startswith(("async", "aio")) else asyncio.to_thread(blocking, url))
+
+    assert receipts(handle(lambda: asyncio.run(call()))) == reported
 
 
 def redirecting_client(kind: str, location: str, seen: list[str]) -> Any:

@@ -69,7 +69,8 @@ class Branch(ABC):
         self._isolation: Isolation | None = None  # None is the session's level
         self._limits_own_waits = False
         self._looked_like_write = False  # a statement of this request
-        self._tried_dml = False
+        self._made_query = False  # a statement of any call was not INSERT, UPDATE, DELETE or REPLACE
+        self._independent = False
         self._failure: Failure | None = None  # that this database has caused
         self.is_writer = False  # a statement of any call has looked like a write
         self.changed_session = False
@@ -78,8 +79,8 @@ class Branch(ABC):
         self.held = False  # it has outlived the call that began it
         self.first_step = request.hold.next_step if request.hold else 0
         self.unrestorable_session = ""  # how a call has changed the session for good
-        self._later_steps: list[int] = []  # each has an open savepoint
-        self._resumed = False  # this call has its savepoint
+        self._steps: list[int] = []  # each has an open savepoint
+        self._in_call = False  # this call has its savepoint
         self._place: Future[None] | None = None  # among the pool's held branches
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
@@ -91,7 +92,7 @@ class Branch(ABC):
         request = self.request
         with self.lock:
             request.check()
-            if self.held and not self._resumed:
+            if self.held and not self._in_call:
                 self._resume()
             if self.connected:
                 return
@@ -162,7 +163,7 @@ class Branch(ABC):
                 with suppress(Exception):
                     if self._open:
                         self._abort()
-                        if not self._tried_dml:  # a 404 is the result of a read too, also after FOR UPDATE or CALL
+                        if self._made_query:  # a 404 is the result of a read too, but a failed write may be repeated
                             self._note_protected_reads()
                     elif self.receipt and commit is not None:
                         settled = self._settle(commit)
@@ -219,50 +220,57 @@ class Branch(ABC):
         self.connected = self._open = False
 
         successor.request, successor.held, successor._deferred = request, True, []
-        successor._resumed = successor._looked_like_write = successor._limits_own_waits = False
+        successor._in_call = successor._looked_like_write = successor._limits_own_waits = False
         successor.scheduler = Scheduler(successor)
         return successor
 
     def _resume(self) -> None:
-        """Begin a later call with the savepoint that can undo it."""
+        """Begin a later call."""
         if self.unrestorable_session:
             raise self.request.forbid(
                 "this call would inherit the database session of an earlier call, perhaps with another tenant, "
                 f"because {self.unrestorable_session}"
             )
 
-        assert self.request.hold
-        step = self.request.hold.next_step
-        if not self._try(f"SAVEPOINT concordat_call_{step}"):
+        self._set_call_savepoint()
+        if not self._try():
             raise self._lost()
-        self._later_steps.append(step)
-        self._resumed = True
+
+    def _set_call_savepoint(self) -> None:
+        """A call of a hold must be undone alone if it fails, or if its response is lost."""
+        if hold := self.request.hold:
+            self.defer(f"SAVEPOINT concordat_call_{hold.next_step}")
+            self._steps.append(hold.next_step)
+            self._in_call = True
 
     def end_call(self, succeeded: bool) -> bool:
-        """Make the branch fit for the next call, or record a failure. Return whether this call has written."""
+        """Make the branch fit for the next call, or record a failure. Return whether this call leaves writes."""
         try:
             with self.scheduler.last_turn(succeeded):
                 if succeeded and self.connected and self.watched and not self._open:
                     self.begin(None)
-                if not self._open:
+                if not (self._open and self._in_call):
                     return False
 
                 with self.fragile():
-                    self._end_call(succeeded)
+                    if not succeeded:  # the snapshot stays, because the caller may rely on what the call has read
+                        self.defer(f"ROLLBACK TO SAVEPOINT concordat_call_{self._steps[-1]}")
+                    wrote = succeeded and (self._looked_like_write or self._call_has_written())
+                    self._end_call(wrote)
                     self.flush()
-                    return self._looked_like_write or self._call_has_written()
+                    return wrote
         except Exception:
             self._lost()
             return True
 
     def has_steps_from(self, step: int) -> bool:
-        return any(later >= step for later in self._later_steps)
+        return any(later >= step for later in self._steps)
 
     def rewind(self, step: int) -> bool:
         """Undo that step and all later ones. Return whether the branch is still open."""
         with self.lock:
-            savepoint = f"SAVEPOINT concordat_call_{min(later for later in self._later_steps if later >= step)}"
-            self._later_steps = [later for later in self._later_steps if later < step]
+            savepoint = f"SAVEPOINT concordat_call_{min(later for later in self._steps if later >= step)}"
+            self._steps = [later for later in self._steps if later < step]
             return self._try(f"ROLLBACK TO {savepoint}", f"RELEASE {savepoint}")
 
     def ping(self) -> bool:
@@ -270,9 +278,11 @@ class Branch(ABC):
             return self._try("SELECT 1")
 
     def _try(self, *statements: str) -> bool:
+        """Send the deferred statements and these. Return whether the branch is still open."""
         if self.connected:
-            with suppress(Exception), self.fragile():
-                self._batch(*statements)
+            with suppress(Exception):
+                self.defer(*statements)
+                self.flush()
         return self.connected and not self._broken
 
     # What the scheduler calls.
@@ -308,15 +318,17 @@ class Branch(ABC):
                 raise self.request.forbid(f"the database is not set up for this user: {advice}", error) from error
             self.notice(error)
             raise
+
         self.begun = True
-        self._isolation = isolation
+        self._isolation, self._independent = isolation, self.request.independent
+        self._set_call_savepoint()
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
         """Surround a statement of the application."""
         self._looked_like_write |= "write" in statement.traits
         self.is_writer |= self._looked_like_write
-        self._tried_dml |= statement.is_dml
+        self._made_query |= not statement.is_dml
         self.changed_session |= "session" in statement.traits
         if "session" in statement.traits and statement.mentions_isolation:
             # The session's level may change now, but that of the branch cannot.
@@ -395,7 +407,7 @@ class Branch(ABC):
         """Make the connection fit for its next user, and return whether that was possible."""
         return True
 
-    def _end_call(self, succeeded: bool) -> None:
+    def _end_call(self, wrote: bool) -> None:
         """Keep a call's settings from reaching the next call."""
         return None
 
@@ -453,7 +465,8 @@ class Branch(ABC):
     def _note_protected_reads(self) -> None:
         """Ask whether the isolation level promised to protect the reads of this branch, which has just ended (L3)."""
         request = self.request
-        is_exempt = request.is_caller or request.independent or request.failure or self.held or self.receipt
+        was_held_to_the_end = request.header.end == "prepare"
+        is_exempt = request.is_caller or request.failure or self._independent or self.receipt or was_held_to_the_end
         level = self._isolation or parse_level(self.lease.setting("isolation_level"))
         if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
             return

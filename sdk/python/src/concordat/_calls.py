@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
@@ -66,17 +67,34 @@ class OutgoingCall:
     def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
         _current.reset(self._token)
         self._finish(succeeded=kind is None)
-
-        # The application takes the call as not done. If it repeats it, the hold would commit the write twice.
-        if kind and self._kept_writes and self.holding:
-            self._request.forbid(
-                f"a service has written and answered with a success, but the call then raised {kind.__name__}, perhaps "
-                "while it read the body. That write cannot be undone alone: repeat the whole transaction"
-            )
+        if kind:
+            self._note_error(kind)
 
         with self._request.mutex:
             self._request.calls_in_progress -= 1
             self._request.last_call_ended = time.monotonic()
+
+    @contextmanager
+    def reading_body(self) -> Iterator[None]:
+        """Surround each read of a streamed response, which the application makes after the call's block.
+
+        If the read raises an exception and the service has written, the transaction can no longer commit.
+        """
+        try:
+            yield
+        except GeneratorExit:  # the application has stopped reading
+            raise
+        except BaseException as error:
+            self._note_error(type(error))
+            raise
+
+    def _note_error(self, kind: type[BaseException]) -> None:
+        """The application takes the call as not done. It may go on without the write, or repeat it."""
+        if self._kept_writes:
+            self._request.forbid(
+                f"a service has written and answered with a success, but the call then raised {kind.__name__}, perhaps "
+                "while it read the body. That write cannot be undone alone: repeat the whole transaction"
+            )
 
     @staticmethod
     def current() -> OutgoingCall | None:
@@ -185,7 +203,8 @@ class OutgoingCall:
             await delivery.runtime.until(self._turn, request.remaining())
             request.check()
 
-        await request.drop_holds(request.unwanted_holds, delivery.runtime)  # this call may need their locks
+        # This call may need their locks.
+        request.protected_reads.update(await request.drop_holds(request.unwanted_holds, delivery.runtime))
         return request.tickets | self._work.tickets
 
     def _reported_failure(

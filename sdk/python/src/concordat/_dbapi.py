@@ -14,6 +14,8 @@ from ._request import Scope, context
 from ._savepoints import Checkout, LocalTransaction
 from ._statements import Statement, Trait, analyze
 
+CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
+
 _UNBUFFERED = ("SSCursor", "CursorUseResultMixIn")  # of PyMySQL and mysqlclient
 _SET_TRANSACTION = re.compile(
     r"set transaction (isolation level (?P<level>serializable|\w+ \w+) |read (?P<access>only|write) |, )+"
@@ -42,6 +44,7 @@ class Connection:
         self._transaction: LocalTransaction | None = None
         self._checkout = Checkout()
         branch.scheduler.checkouts.add(self._checkout)
+        self.on_statement: Callable[[Statement, CursorCall], None] | None = None  # told of each that has succeeded
 
         # As in psycopg, these apply to the next transaction.
         self.autocommit = autocommit
@@ -187,6 +190,8 @@ class Cursor:
         attribute = getattr(self._cursor, name)
         if name == "connection" and not self._last:  # after a statement, the ORM itself looks there for notices
             self._connection.lend()
+        if name == "connection" and self._connection.branch.request.hold:
+            return self._connection  # a SET on the driver's own connection would reach the next call unseen
         if name in ("copy_expert", "copy_from", "copy_to"):
             return lambda *args, **options: self._run(_UNSEEN, attribute, *args, **options)
         if name == "callproc":
@@ -248,4 +253,7 @@ class Cursor:
         vars(self)["_last"] = statement
         with self._connection.statement(statement):
             result = method(*args, **options)
+
+        if self._connection.on_statement:
+            self._connection.on_statement(statement, (method.__name__, args, options))
         return self if result is self._cursor else result

@@ -74,7 +74,7 @@ class Hold:
         self._turn, self._request, request.hold = turn, request, self
         names = [each.name for each in self._steps]
         if step in names:
-            await self.rewind(request, names.index(step) + 1)
+            await self._rewind(request, names.index(step) + 1)
         else:
             request.fail(lost_hold(_ENDED if self._ended else "a repeated call has replaced the work of this ticket"))
 
@@ -104,16 +104,15 @@ class Hold:
     def has_branches(self) -> bool:
         return bool(self._branches)
 
-    def add_step(self, request: Request, succeeded: bool) -> str | None:
+    def add_step(self, request: Request, callbacks: list[BoundCallback], begun_holds: list[RemoteHold]) -> str | None:
         """Keep the work of a request. Return the name of its step, or None if there is nothing to hold."""
-        self._take_back(request, lambda branch: branch.begun)
-        if not (self._steps or self._branches or request.begun_holds or self._ended):
+        self._take_back(request)
+        if not (self._steps or self._branches or begun_holds or self._ended):
             return None
         if len(self._steps) >= _MAX_STEPS:
             request.forbid(f"a transaction can call one service at most {_MAX_STEPS} times: merge some calls")
 
-        step = _Step(random_name(16), request.callbacks() if succeeded else [], request.begun_holds)
-        request.begun_holds = []
+        step = _Step(random_name(16), callbacks, begun_holds)
         with self._mutex:
             ended = self._ended
             self._steps.append(step)
@@ -122,32 +121,27 @@ class Hold:
             request.fail(lost_hold(_ENDED))
         return step.name
 
-    async def undo(self, request: Request) -> None:
-        """Roll back a failed call in the branches of earlier calls. The request closes those that it has begun."""
-        self._take_back(request, lambda branch: branch.held)
-        await self.rewind(request, len(self._steps))
-
-    def _take_back(self, request: Request, wanted: Callable[[Branch], bool]) -> None:
+    def _take_back(self, request: Request) -> None:
         with request.mutex:
             if request.failure:  # its timer may be closing them
                 return
             for database, branch in list(request.branches.items()):
-                if wanted(branch):
+                if branch.begun:
                     del request.branches[database]
                     with self._mutex:
                         self._branches[database] = branch.hand_over(request)
 
-    async def rewind(self, request: Request, count: int) -> None:
-        """Keep only that many steps."""
-        await self._forget(count)
+    async def _rewind(self, request: Request, count: int) -> None:
+        """Undo all but that many steps."""
+        await self.forget(count)
         for branch in list(self._branches.values()):
             if branch.has_steps_from(count) and not await branch.run(branch.rewind, count):
                 request.fail(lost_hold(_ENDED))
         if self._ended:
             request.fail(lost_hold(_ENDED))
 
-    async def _forget(self, count: int) -> None:
-        """End the branches and the holds that later steps have begun."""
+    async def forget(self, count: int) -> set[str]:
+        """Keep that many steps. End the branches and holds that later ones began, and return their protected reads."""
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
             databases = [database for database, branch in self._branches.items() if branch.first_step >= count]
@@ -155,7 +149,8 @@ class Hold:
 
         for branch in branches:
             await branch.run(branch.close, False)
-        await self.first.drop_holds([hold for step in forgotten for hold in step.begun_holds])
+        reads = await self.first.drop_holds([hold for step in forgotten for hold in step.begun_holds])
+        return reads.union(*(branch.request.protected_reads for branch in branches))
 
     async def leave(self, request: Request) -> None:
         """Let the next request in."""
@@ -166,8 +161,11 @@ class Hold:
         finally:
             self._queue.leave(self._turn)
 
-    async def end(self) -> None:
-        """Roll back whatever is not prepared. This does not wait for a handler, which may be stuck."""
+    async def end(self) -> set[str]:
+        """Roll back whatever is not prepared, and return the participants where that ends a protected read.
+
+        This does not wait for a handler, which may be stuck.
+        """
         with self._mutex:
             self._ended = True
         self._timer.cancel()
@@ -176,7 +174,7 @@ class Hold:
             await request.abandon(lost_hold(_ENDED))
         else:
             self._on_end(self)  # a running handler keeps its thread, and comes here again through leave
-        await self._forget(0)
+        return await self.forget(0)
 
     def _schedule_check(self) -> None:
         self._timer = self.first.runtime.later(min(_CHECK_INTERVAL, self.first.remaining()), self._check)

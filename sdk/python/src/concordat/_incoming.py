@@ -67,29 +67,35 @@ class IncomingRequest:
         failure = Failure(RollbackOnlyError, "the caller has closed the connection")
         self._request.runtime.spawn(self._request.abandon(failure))
 
-    def end(self, status: int | None, headers: Headers = ()) -> Reply | None:
+    def end(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
         """Prepare or roll back, and return what replaces the response, if anything does.
 
         Args:
             status: That of the response, or None if the handler has raised. There is always a Reply then.
             headers: Its headers and trailers, among which a grpc-status may report a failure.
+            responds: False if the adapter passes an exception on to the server, and so sends no header.
         """
         if isinstance(self._request.runtime, Asyncio):
             raise TypeError("the request is asynchronous: use aend")
-        return drive(self.aend(status, headers))
+        return drive(self.aend(status, headers, responds=responds))
 
-    async def aend(self, status: int | None, headers: Headers = ()) -> Reply | None:
+    async def aend(self, status: int | None, headers: Headers = (), *, responds: bool = True) -> Reply | None:
         """Like ``end``, for an asynchronous request. It finishes even if the task is cancelled."""
-        return await self._request.runtime.shield(self._end(status, headers))
+        return await self._request.runtime.shield(self._end(status, headers, responds))
 
-    async def _end(self, status: int | None, headers: Headers) -> Reply | None:
+    async def _end(self, status: int | None, headers: Headers, responds: bool) -> Reply | None:
         request = self._request
         grpc_failed = any(name.lower() == "grpc-status" and value != "0" for name, value in headers)
         succeeded = status is not None and status < 400 and not grpc_failed
 
+        earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
                 outcome = await self._settle(succeeded, self._check_success(status) if succeeded else None)
+
+            # Without its ticket, the caller could not reach the branches of this call, which would block a repetition.
+            if request.hold and not responds:
+                await request.hold.forget(earlier_steps)
         finally:
             if request.hold:
                 await request.hold.leave(request)
@@ -116,10 +122,10 @@ class IncomingRequest:
         """Prepare, hold or roll back, and return what the caller must know."""
         request, holder = self._request, self._holder
         own_ticket: Tickets = {}
-        read_only = False
+        tickets, read_only = request.changed_tickets, False
 
         if request.hold and not request.header.end:
-            step, read_only = await request.suspend(request.hold, succeeded)
+            step, tickets, read_only = await request.suspend(request.hold, succeeded)
             await request.close()  # connections that have sent no statement
             if step:
                 own_ticket[holder.service_name] = f"{holder.name}.{step}"
@@ -139,9 +145,9 @@ class IncomingRequest:
         if not succeeded and not read_only:
             return ReceiptsHeader("none", reads)
 
-        receipts = request.all_receipts()
+        receipts = request.all_receipts() if succeeded else []
         value = " ".join([str(len(receipts)), *receipts]) if receipts else "none"
-        return ReceiptsHeader(value, reads, tickets=own_ticket | request.changed_tickets, read_only=read_only)
+        return ReceiptsHeader(value, reads, tickets=own_ticket | tickets, read_only=read_only)
 
     def _check_success(self, status: int | None) -> Branch | None:
         """Fail the run if the response cannot be trusted. Return the branch whose outcome the callbacks wait for."""

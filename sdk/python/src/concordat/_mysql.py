@@ -97,12 +97,24 @@ class MySQLBranch(Branch):
         self._start(isolation)
         self._isolation, self._has_snapshot = isolation, False
 
+        self._steps.clear()
+        self._set_call_savepoint()
+
     def _may_restart(self) -> bool:
-        if self.held or not self.scheduler.idle:
+        if self.held or not self.scheduler.idle or not self._only_read():
             return False
-        # A hold promises to keep the locks that SERIALIZABLE takes for each read.
-        keeps_read_locks = self.request.hold and (self._isolation or self._session_level()) == "SERIALIZABLE"
-        return not keeps_read_locks and self._only_read()
+        return not (self.request.hold and self._protects_reads())
+
+    def _protects_reads(self) -> bool:
+        """Return whether the read locks or the snapshot prevent a lost update. A hold promises to keep those."""
+        level = self._isolation or self._session_level()
+        if level != "REPEATABLE READ":
+            return level == "SERIALIZABLE"
+
+        rows = self.query("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")  # only MariaDB has it
+        self._counters = None  # MySQL's counters include the temporary table of that statement
+        self._first_counters = self.write_counters()
+        return any(value == "ON" for _, value in rows)
 
     def _only_read(self) -> bool:
         return not (self._earlier_call_wrote or self._looked_like_write or self._call_has_written())
@@ -110,8 +122,9 @@ class MySQLBranch(Branch):
     def _call_has_written(self) -> bool:
         return self._first_counters is not None and self.has_written(self._first_counters)
 
-    def _end_call(self, succeeded: bool) -> None:
-        self._earlier_call_wrote = not self._only_read()
+    def _end_call(self, wrote: bool) -> None:
+        self._earlier_call_wrote |= wrote
+        self.defer(self._call("end_call()"))  # a routine or trigger may have set a user variable, such as a tenant
 
     def hand_over(self, request: Request) -> Branch:
         self._first_counters = self._counters = None

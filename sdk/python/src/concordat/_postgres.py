@@ -18,6 +18,11 @@ from ._savepoints import LocalTransaction
 from ._statements import UNKNOWN, Statement
 
 _TRAITS_LIFETIME = 10.0
+_WRITE_WITHOUT_LOCK = (
+    "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it "
+    "by a rollback or by closing its session. Commit in that handler, or give the service the option "
+    'isolation="REPEATABLE READ"'
+)
 
 
 class FunctionTraits:
@@ -54,11 +59,7 @@ class PostgresBranch(Branch):
         transaction.locked_rows |= statement.is_locking_read
         transaction.changed_rows |= "write" in statement.traits and not statement.is_locking_read
         if transaction.changed_rows and self._lost_locks:
-            raise self.request.forbid(
-                "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then "
-                "released it by a rollback or by closing its session. Commit in that handler, or give the service the "
-                'option isolation="REPEATABLE READ"'
-            )
+            raise self.request.forbid(_WRITE_WITHOUT_LOCK)
 
         traits = self.database.function_traits
         if locking := statement.functions & traits.locking:
@@ -79,16 +80,20 @@ class PostgresBranch(Branch):
         self._changed_rows |= statement.is_dml
 
     def has_written(self, counters: object) -> bool:
-        return self._savepoint_has_written(len(self._later_steps) + 1)
+        return self._savepoint_has_written(len(self._steps) + 1)
 
     def _call_has_written(self) -> bool:
-        return self._savepoint_has_written(len(self._later_steps))
+        return self._savepoint_has_written(len(self._steps))
 
     def _savepoint_has_written(self, depth: int) -> bool:
         return bool(self.query(f"SELECT concordat.savepoint_has_written({depth})")[0][0])
 
-    def _end_call(self, succeeded: bool) -> None:
-        if succeeded and self.scheduler.rolled_back_locking_read:
+    def _end_call(self, wrote: bool) -> None:
+        if wrote and self._lost_locks and self._call_has_written():  # the text does not show a function's writes
+            self.request.forbid(_WRITE_WITHOUT_LOCK)
+
+        # A locking read counts as a write, unless its call has failed. The caller relies on no lock of a failed call.
+        if wrote and self.scheduler.rolled_back_locking_read:
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = (self._isolation or self._session_level()) in ("READ UNCOMMITTED", "READ COMMITTED")
 

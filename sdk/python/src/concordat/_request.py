@@ -275,11 +275,16 @@ class Request:
         if not participants:
             return None
 
+        advice = self.second_call_advice
+        if self.header.tickets is not None:
+            advice = (
+                "a failed call may have ended the hold of a service behind it, so run the whole transaction again "
+                f"instead of continuing after that call. Otherwise, {advice}"
+            )
+
         message = (
             f"second call to participant {min(participants)}: one call has read there and another has written, so the "
-            "isolation level cannot prevent a lost update. If the reading call failed, as with a 404 after FOR UPDATE "
-            "or CALL, it cannot be held: let it make only plain reads, or answer with a status below 400. "
-            f"Otherwise: {self.second_call_advice}"
+            f"isolation level cannot prevent a lost update: {advice}"
         )
         failure = Failure(SecondCallError, message, participant=min(participants))
         self.fail(failure)
@@ -336,26 +341,36 @@ class Request:
             await self._prepare()
         return await self._conclude(succeeded)
 
-    async def suspend(self, hold: Hold, succeeded: bool) -> tuple[str | None, bool]:
-        """End the request, and leave its branches to the hold. Return its step, if any, and whether it only read."""
+    async def suspend(self, hold: Hold, succeeded: bool) -> tuple[str | None, Tickets, bool]:
+        """End the request, and leave its branches to the hold.
+
+        A failed request is held too, without its writes: in "GET gives 404, so POST", the read must stay protected.
+
+        Returns:
+            Its step, if there is anything to hold; the tickets of its calls that count; and whether it is read-only.
+        """
         self._stop_work(succeeded)
         if succeeded:
             self._check_obstacles()
 
         wrote = [await branch.run(branch.end_call, succeeded) for branch in self.branches.values()]
-        read_only = not (any(wrote) or self.wrote_elsewhere or self.callbacks() or self.calls_in_progress)
         if succeeded:
             self._check_obstacles()  # again, for the same reason as in _prepare
 
-        # A failed request that only read is held too: in "GET gives 404, so POST", the read must stay protected.
-        counts, step = succeeded or read_only, None
-        if counts:
-            step = hold.add_step(self, succeeded)
-        else:
-            await hold.undo(self)
+        # The writes that a failed request has made in other services must not commit. So it withholds their tickets,
+        # and _conclude drops the holds that it began.
+        tickets: Tickets = {}
+        holds: list[RemoteHold] = []
+        with self.mutex:
+            if succeeded or not (self.wrote_elsewhere or self.calls_in_progress):
+                tickets, holds, self.begun_holds = self.changed_tickets, self.begun_holds, []
 
-        await self._conclude(counts)
-        return step, read_only
+        callbacks = self.callbacks() if succeeded else []
+        read_only = not succeeded or not (any(wrote) or self.wrote_elsewhere or callbacks)
+        step = hold.add_step(self, callbacks, holds)
+
+        await self._conclude(succeeded=True)
+        return step, tickets, read_only
 
     def _stop_work(self, succeeded: bool) -> None:
         with self.mutex:
@@ -403,15 +418,19 @@ class Request:
             self._voted = True
         self._timer.cancel()
 
-        await self.drop_holds(self.unwanted_holds + self.begun_holds)
+        reads = await self.drop_holds(self.unwanted_holds + self.begun_holds)
+        if not self.failure:  # the run goes on, and may rely on them
+            self.protected_reads.update(reads)
         return succeeded
 
-    async def drop_holds(self, holds: list[RemoteHold], runtime: Runtime | None = None) -> None:
-        """Ask the services to roll back, for at most 1 s in all, and empty the list."""
+    async def drop_holds(self, holds: list[RemoteHold], runtime: Runtime | None = None) -> set[str]:
+        """Ask the services to roll back, for at most 1 s in all. Empty the list, and return their protected reads."""
+        reads: set[str] = set()
         deadline = time.monotonic() + 1
         while holds:
             share = (deadline - time.monotonic()) / len(holds)  # one that hangs must leave time for the others
-            await holds.pop().drop(self, runtime or self.runtime, time.monotonic() + share)
+            reads |= await holds.pop().drop(self, runtime or self.runtime, time.monotonic() + share)
+        return reads
 
     def _check_obstacles(self) -> None:
         for check in self.before_vote:

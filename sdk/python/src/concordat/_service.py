@@ -21,6 +21,7 @@ from ._headers import (
     MAX_TIMEOUT,
     SERVICE_NAME,
     TRANSACTION_HEADER,
+    ReceiptsHeader,
     Signature,
     TransactionHeader,
     load_keys,
@@ -325,9 +326,9 @@ class _Admission:
         return await self._answer(request) if self.header.end or request.failure else self._join(request)
 
     async def _drop_hold(self, step: str) -> Reply:
-        if hold := self.holder.find(self.header, step):
-            await hold.end()
-        return text_reply(200, "the hold is rolled back", self.signature.sign_response("none"))
+        hold = self.holder.find(self.header, step)
+        outcome = ReceiptsHeader("none", sorted(await hold.end()) if hold else [])
+        return text_reply(200, "the hold is rolled back", self.signature.sign_response(str(outcome)))
 
     async def _answer(self, request: Request) -> Reply:
         """End a request without running its handler."""

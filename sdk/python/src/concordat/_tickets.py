@@ -56,12 +56,15 @@ class RemoteHold:
         advice = "gateways and routers must pass OPTIONS requests and their headers to the service"
         return Failure(RollbackOnlyError, f"{problem} but without receipts: {advice}")
 
-    async def drop(self, request: Request, runtime: Runtime, deadline: float) -> None:
+    async def drop(self, request: Request, runtime: Runtime, deadline: float) -> set[str]:
+        """Ask the service to roll back. Return the participants where that has ended a protected read."""
         header = replace(request.header, tickets={self._name: self._first_ticket}, end="drop")
 
-        async def send() -> None:
+        async def send() -> set[str]:
             answer, outcome = await self._delivery.send(request, header, deadline)
             await discard(answer, read=outcome is not None)
+            return set(outcome.reads if outcome else ())
 
         with suppress(Exception):  # the agents end the hold's sessions when the run ends (H8)
-            await runtime.delegate(self._delivery.runtime, send())
+            return await runtime.delegate(self._delivery.runtime, send())
+        return set()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import functools
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
@@ -80,6 +82,42 @@ def _without_header(request: Any) -> Any:
     return request
 
 
+class _WatchedStream:
+    """Tells a call if its body breaks off. With ``client.stream``, that happens after ``send`` has returned."""
+
+    def __init__(self, stream: Any, call: OutgoingCall) -> None:
+        self._stream = stream
+        self._call = call
+
+    def __iter__(self) -> Iterator[bytes]:
+        with self._call.reading_body():
+            yield from self._stream
+
+    async def __aiter__(self) -> AsyncIterator[bytes]:
+        with self._call.reading_body():
+            async for chunk in self._stream:
+                yield chunk
+
+    def close(self) -> None:
+        self._stream.close()
+
+    async def aclose(self) -> None:
+        await self._stream.aclose()
+
+
+@functools.cache
+def _watched_class(original: type) -> Any:
+    """httpx and httpx2 each insist on their own base classes."""
+    bases = [base for base in original.__mro__ if base.__name__ in ("SyncByteStream", "AsyncByteStream")]
+    return type(_WatchedStream.__name__, (_WatchedStream, *bases), {})
+
+
+def _watch_body(response: Any, call: OutgoingCall) -> Any:
+    if not response.is_closed:
+        response.stream = _watched_class(response.stream.__class__)(response.stream, call)
+    return response
+
+
 class _Transport:
     def __init__(self, client: Any, transport: Any) -> None:
         self._client = client
@@ -101,7 +139,8 @@ class _Transport:
         call = _current_call()
         if call.holding:
             request.read()
-        return call.send(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+        response = call.send(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+        return _watch_body(response, call)
 
     async def handle_async_request(self, request: Any) -> Any:
         if not in_transaction():
@@ -116,7 +155,8 @@ class _Transport:
         call = _current_call()
         if call.holding:
             await request.aread()
-        return await call.asend(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+        response = await call.asend(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+        return _watch_body(response, call)
 
     def _build(self, request: Any, transmission: Transmission) -> Any:
         """Return a new request, because the application may send its own again outside the run."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import nullcontext
 from typing import Any, TypeVar
 
@@ -69,7 +70,25 @@ class _Adapter:
             return Answer(response, response.status_code, receipts, lambda: response.content, response.close)
 
         headers: Any = request.headers
-        return call.send(str(request.url), headers, transmit, repeatable=_is_in_memory(template.body))
+        response = call.send(str(request.url), headers, transmit, repeatable=_is_in_memory(template.body))
+        if options.get("stream"):
+            _watch_body(response.raw, call)
+        return response
+
+
+def _watch_body(raw: Any, call: OutgoingCall) -> None:
+    """Tell the call if a streamed body breaks off. It is a response of urllib3, or any file."""
+    for name in "read", "read1":
+        if hasattr(raw, name):
+            setattr(raw, name, call.reading_body()(getattr(raw, name)))
+
+    if read_chunked := getattr(raw, "read_chunked", None):
+
+        def chunks(*args: Any, **options: Any) -> Iterator[bytes]:
+            with call.reading_body():
+                yield from read_chunked(*args, **options)
+
+        raw.read_chunked = chunks
 
 
 def _is_in_memory(body: object) -> bool:

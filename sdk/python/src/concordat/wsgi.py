@@ -138,7 +138,7 @@ class _Exchange:
             self._buffer()
         except BaseException as error:
             handled = request.failed and isinstance(error, Exception)  # by the caller
-            reply = request.end(None)
+            reply = request.end(None, responds=handled)
             self.close()
             if reply and handled:
                 return _reply(start_response, reply)

@@ -230,6 +230,9 @@ class Database:
         """Run SQL on the driver's own connection."""
         await orm(scope, lambda: connections[step["db"]].cursor().connection.cursor().execute(step["sql"]))
 
+    async def compose(self, scope, step):
+        scope.give(await orm(scope, lambda: connections[step["db"]].ops.compose_sql("SELECT %s", ["it's"])))
+
     async def driver_rollback(self, scope, step):
         await orm(scope, lambda: connections[step["db"]].cursor().connection.rollback())
 

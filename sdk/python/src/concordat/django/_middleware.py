@@ -63,7 +63,7 @@ class Middleware:
             with incoming.context():
                 response = self._get_response(request)
         except BaseException:
-            incoming.end(None)
+            incoming.end(None, responds=False)
             raise
         return _finish(request, incoming, response, incoming.end(response.status_code, response.items()))
 
@@ -79,7 +79,7 @@ class Middleware:
             with incoming.context():
                 response = await self._get_response(request)
         except BaseException:
-            await incoming.aend(None)
+            await incoming.aend(None, responds=False)
             raise
         return _finish(request, incoming, response, await incoming.aend(response.status_code, response.items()))
 

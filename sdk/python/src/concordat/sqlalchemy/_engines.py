@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import Context, ContextVar, copy_context
 from dataclasses import dataclass
 from types import SimpleNamespace
@@ -21,12 +21,13 @@ from sqlalchemy import Engine, NullPool, Pool, PoolResetState, QueuePool, exc, u
 
 from .._branch import Branch
 from .._database import Database, Dialect, check_strict
-from .._dbapi import Connection
+from .._dbapi import Connection, CursorCall
 from .._driver import Lease, PoolTimeoutError, query
 from .._errors import Error
 from .._request import LOCAL, Bound, Request, Scope, current
 from .._runtime import Asyncio, Runtime
 from .._savepoints import LocalTransaction
+from .._statements import Statement
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -279,13 +280,42 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
 
     unrestorable = branch.unrestorable_session
     try:
-        (state.variables.copy() if begins_call else copy_context()).run(check_in)
-        pool.dispatch.checkout(connection, record, connection)
+        with nullcontext() if restores_settings else _keeping_user_variables(connection, begins_call):
+            (state.variables.copy() if begins_call else copy_context()).run(check_in)
+            pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # the handler must not catch it and go on with another tenant
         raise request.forbid(f"a listener of the pool has failed on the held session: {error}") from error
 
     if not restores_settings:  # the listeners will undo their own changes, as they do between any two requests
         branch.unrestorable_session, states[record] = unrestorable, _ListenerState.of(connection)
+
+
+@contextmanager
+def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> Iterator[None]:
+    """Surround the pool's listeners, so that they find a session of MariaDB or MySQL as they have left it.
+
+    The end of each call restores the user variables of the first checkout, but no other setting. A listener that
+    believes it has cleared @tenant would leave the first call's tenant in place. So its statements are sent again.
+    """
+    branch = connection.branch
+    assert branch.request.hold
+    sent: list[CursorCall] = branch.request.hold.storage.setdefault(branch.lease.pooled, [])
+
+    for method, args, options in sent if begins_call else ():
+        with connection.cursor() as cursor:
+            getattr(cursor, method)(*args, **options)
+
+    def remember(statement: Statement, call: CursorCall) -> None:
+        may_call_function = "( " in statement.outline
+        if (statement.traits or may_call_function) and not statement.is_dml:
+            sent[:] = [*(earlier for earlier in sent if earlier != call), call]
+            branch.changed_session = True  # the pool's next checkout would mislead the listeners too
+
+    connection.on_statement = remember
+    try:
+        yield
+    finally:
+        connection.on_statement = None
 
 
 def _configures_new_connections(pool: Pool) -> bool:
