@@ -203,8 +203,8 @@ class OutgoingCall:
             await delivery.runtime.until(self._turn, request.remaining())
             request.check()
 
-        # This call may need their locks.
-        request.protected_reads.update(await request.drop_holds(request.unwanted_holds, delivery.runtime))
+        await request.drop_and_continue(request.unwanted_holds, delivery.runtime)  # this call may need their locks
+        request.check()
         return request.tickets | self._work.tickets
 
     def _reported_failure(

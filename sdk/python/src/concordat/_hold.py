@@ -140,8 +140,8 @@ class Hold:
         if self._ended:
             request.fail(lost_hold(_ENDED))
 
-    async def forget(self, count: int) -> set[str]:
-        """Keep that many steps. End the branches and holds that later ones began, and return their protected reads."""
+    async def forget(self, count: int) -> None:
+        """Keep that many steps, and end the branches and the holds that later ones have begun."""
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
             databases = [database for database, branch in self._branches.items() if branch.first_step >= count]
@@ -149,8 +149,7 @@ class Hold:
 
         for branch in branches:
             await branch.run(branch.close, False)
-        reads = await self.first.drop_holds([hold for step in forgotten for hold in step.begun_holds])
-        return reads.union(*(branch.request.protected_reads for branch in branches))
+        await self.first.drop_holds([hold for step in forgotten for hold in step.begun_holds])
 
     async def leave(self, request: Request) -> None:
         """Let the next request in."""
@@ -161,11 +160,19 @@ class Hold:
         finally:
             self._queue.leave(self._turn)
 
-    async def end(self) -> set[str]:
-        """Roll back whatever is not prepared, and return the participants where that ends a protected read.
+    async def drop(self, request: Request) -> None:
+        """End the hold. The request that asks for it must report its protected reads, and drop the holds behind it."""
+        with self._mutex:
+            branches = list(self._branches.values())
+            for step in self._steps:
+                request.begun_holds += step.begun_holds
+                step.begun_holds = []
 
-        This does not wait for a handler, which may be stuck.
-        """
+        await self.end()
+        request.protected_reads.update(*(branch.request.protected_reads for branch in branches))
+
+    async def end(self) -> None:
+        """Roll back whatever is not prepared. This does not wait for a handler, which may be stuck."""
         with self._mutex:
             self._ended = True
         self._timer.cancel()
@@ -174,7 +181,7 @@ class Hold:
             await request.abandon(lost_hold(_ENDED))
         else:
             self._on_end(self)  # a running handler keeps its thread, and comes here again through leave
-        return await self.forget(0)
+        await self.forget(0)
 
     def _schedule_check(self) -> None:
         self._timer = self.first.runtime.later(min(_CHECK_INTERVAL, self.first.remaining()), self._check)

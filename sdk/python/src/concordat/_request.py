@@ -409,6 +409,10 @@ class Request:
 
     async def _conclude(self, succeeded: bool) -> bool:
         """Make the request's result final, and roll back unless it is a success."""
+        if not self.is_caller:  # the run may go on after this request
+            await self.drop_and_continue(self.unwanted_holds, self.runtime)
+            await self.drop_and_continue(self.begun_holds, self.runtime)
+
         with self.mutex:
             succeeded = self._may_commit() and succeeded
             self._voted = succeeded  # otherwise the timer still interrupts a statement that delays the rollback
@@ -418,19 +422,24 @@ class Request:
             self._voted = True
         self._timer.cancel()
 
-        reads = await self.drop_holds(self.unwanted_holds + self.begun_holds)
-        if not self.failure:  # the run goes on, and may rely on them
-            self.protected_reads.update(reads)
+        await self.drop_holds(self.unwanted_holds + self.begun_holds)
         return succeeded
 
-    async def drop_holds(self, holds: list[RemoteHold], runtime: Runtime | None = None) -> set[str]:
-        """Ask the services to roll back, for at most 1 s in all. Empty the list, and return their protected reads."""
-        reads: set[str] = set()
+    async def drop_and_continue(self, holds: list[RemoteHold], runtime: Runtime) -> None:
+        """Drop holds whose reads the run may rely on, and remove them from the list. Stop if the run has failed."""
+        while holds and self._may_commit():
+            reads = await holds.pop().drop(self, runtime, self.expires)
+            if reads is None:  # a later write could lose an update unnoticed (L3)
+                self.fail(lost_hold("a service has not confirmed the rollback of a failed call"))
+            else:
+                self.protected_reads.update(reads)
+
+    async def drop_holds(self, holds: list[RemoteHold]) -> None:
+        """Drop holds on which nothing relies, for at most 1 s in all, and empty the list."""
         deadline = time.monotonic() + 1
         while holds:
             share = (deadline - time.monotonic()) / len(holds)  # one that hangs must leave time for the others
-            reads |= await holds.pop().drop(self, runtime or self.runtime, time.monotonic() + share)
-        return reads
+            await holds.pop().drop(self, self.runtime, time.monotonic() + share)
 
     def _check_obstacles(self) -> None:
         for check in self.before_vote:

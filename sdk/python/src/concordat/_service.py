@@ -326,8 +326,14 @@ class _Admission:
         return await self._answer(request) if self.header.end or request.failure else self._join(request)
 
     async def _drop_hold(self, step: str) -> Reply:
-        hold = self.holder.find(self.header, step)
-        outcome = ReceiptsHeader("none", sorted(await hold.end()) if hold else [])
+        request = self._new_request(holding=False)
+        if hold := self.holder.find(self.header, step):
+            await hold.drop(request)
+        await request.vote(succeeded=False)
+
+        if failure := request.failure:
+            return text_reply(409, failure.message, self.signature.sign_response(failure.header))
+        outcome = ReceiptsHeader("none", sorted(request.protected_reads))
         return text_reply(200, "the hold is rolled back", self.signature.sign_response(str(outcome)))
 
     async def _answer(self, request: Request) -> Reply:

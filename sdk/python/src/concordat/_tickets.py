@@ -56,15 +56,15 @@ class RemoteHold:
         advice = "gateways and routers must pass OPTIONS requests and their headers to the service"
         return Failure(RollbackOnlyError, f"{problem} but without receipts: {advice}")
 
-    async def drop(self, request: Request, runtime: Runtime, deadline: float) -> set[str]:
-        """Ask the service to roll back. Return the participants where that has ended a protected read."""
+    async def drop(self, request: Request, runtime: Runtime, deadline: float) -> set[str] | None:
+        """Ask the service to roll back. Return where that has ended protected reads, or None if it has not told."""
         header = replace(request.header, tickets={self._name: self._first_ticket}, end="drop")
 
-        async def send() -> set[str]:
+        async def send() -> set[str] | None:
             answer, outcome = await self._delivery.send(request, header, deadline)
             await discard(answer, read=outcome is not None)
-            return set(outcome.reads if outcome else ())
+            return set(outcome.reads) if outcome and outcome.value == "none" else None
 
         with suppress(Exception):  # the agents end the hold's sessions when the run ends (H8)
             return await runtime.delegate(self._delivery.runtime, send())
-        return set()
+        return None
