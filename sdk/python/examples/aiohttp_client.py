@@ -91,9 +91,9 @@ class _WatchedBody:
             return await part
 
     async def _iterate(self, parts: AsyncIterable[Any]) -> AsyncIterator[Any]:
-        with self._call.reading_body():
-            async for part in parts:
-                yield part
+        iterator = aiter(parts)
+        while (part := await self._read(anext(iterator, None))) is not None:
+            yield part
 
 
 async def _send_options(request: ClientRequest, transmission: Transmission) -> ClientResponse:

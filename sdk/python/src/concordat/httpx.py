@@ -94,9 +94,14 @@ class _WatchedStream:
             yield from self._stream
 
     async def __aiter__(self) -> AsyncIterator[bytes]:
-        with self._call.reading_body():
-            async for chunk in self._stream:
-                yield chunk
+        chunks = aiter(self._stream)
+        while True:
+            # The yield stays outside, because asyncio may cancel a generator that the application has abandoned.
+            with self._call.reading_body():
+                chunk = await anext(chunks, None)
+            if chunk is None:
+                return
+            yield chunk
 
     def close(self) -> None:
         self._stream.close()
