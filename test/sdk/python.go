@@ -19,7 +19,7 @@ func init() {
 	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
 	sqlalchemy := Skip{"Django/*": "another ORM"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
-	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
+	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
 	skip := func(parts ...Skip) Skip {
 		all := Skip{}
 		for _, part := range parts {
