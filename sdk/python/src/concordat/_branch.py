@@ -77,7 +77,6 @@ class Branch(ABC):
 
         # For a branch that stays open over several calls.
         self.held = False  # it has outlived the call that began it
-        self.first_step = request.hold.next_step if request.hold else 0
         self.unrestorable_session = ""  # how a call has changed the session for good
         self._steps: list[int] = []  # each has an open savepoint
         self._in_call = False  # this call has its savepoint
@@ -162,9 +161,7 @@ class Branch(ABC):
             try:
                 with suppress(Exception):
                     if self._open:
-                        self._abort()
-                        if self._made_query:  # a 404 is the result of a read too, but a failed write may be repeated
-                            self._note_protected_reads()
+                        self._abort_and_note_reads()
                     elif self.receipt and commit is not None:
                         settled = self._settle(commit)
                     if self._failure:
@@ -458,7 +455,7 @@ class Branch(ABC):
 
     def _lost(self) -> Error:
         message = f"the branch has lost its connection or its transaction: {self._broken!r}"
-        if self.request.hold:
+        if self.request.hold or self.held:
             return self.request.fail(self.request.failure or lost_hold(message, self._broken))
         return Error(message) if self.request.ended else self.request.forbid(message, self._broken)
 
@@ -528,6 +525,14 @@ class Branch(ABC):
         self._deferred.clear()
         with self.fragile():
             self._roll_back()
+
+    def _abort_and_note_reads(self) -> None:
+        """If the connection is lost, the question fails too, so that the run cannot go on with unknown reads."""
+        try:
+            self._abort()
+        finally:
+            if self._made_query:  # a 404 is the result of a read too, but a failed write may be repeated
+                self._note_protected_reads()
 
     def _settle(self, commit: bool) -> bool:
         try:

@@ -141,11 +141,14 @@ class Hold:
             request.fail(lost_hold(_ENDED))
 
     async def forget(self, count: int) -> None:
-        """Keep that many steps, and end the branches and the holds that later ones have begun."""
+        """Keep that many steps, and end the holds that later ones have begun.
+
+        While a step is left, all branches stay open with their snapshots: a service in between may have turned the
+        reads of a forgotten step into a 404, on which the caller relies.
+        """
         with self._mutex:
             forgotten, self._steps = self._steps[count:], self._steps[:count]
-            databases = [database for database, branch in self._branches.items() if branch.first_step >= count]
-            branches = [self._branches.pop(database) for database in databases]
+            branches = [] if count else [self._branches.pop(database) for database in list(self._branches)]
 
         for branch in branches:
             await branch.run(branch.close, False)
@@ -163,13 +166,17 @@ class Hold:
     async def drop(self, request: Request) -> None:
         """End the hold. The request that asks for it must report its protected reads, and drop the holds behind it."""
         with self._mutex:
-            branches = list(self._branches.values())
-            for step in self._steps:
-                request.begun_holds += step.begun_holds
-                step.begun_holds = []
+            was_idle = not (self._ended or self._request)
+            self._ended = True
+            if was_idle:
+                request.branches = {database: branch.hand_over(request) for database, branch in self._branches.items()}
+                request.begun_holds = [hold for step in self._steps for hold in step.begun_holds]
+                self._branches, self._steps = {}, []
 
+        if not was_idle:  # the branches are gone, or with a call that is cut off, so their reads stay unknown
+            request.fail(lost_hold(_ENDED))
         await self.end()
-        request.protected_reads.update(*(branch.request.protected_reads for branch in branches))
+        await request.close(commit=False)
 
     async def end(self) -> None:
         """Roll back whatever is not prepared. This does not wait for a handler, which may be stuck."""

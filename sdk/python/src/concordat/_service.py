@@ -329,6 +329,8 @@ class _Admission:
         request = self._new_request(holding=False)
         if hold := self.holder.find(self.header, step):
             await hold.drop(request)
+        else:
+            request.fail(lost_hold("it has ended already, so its protected reads are unknown"))
         await request.vote(succeeded=False)
 
         if failure := request.failure:
