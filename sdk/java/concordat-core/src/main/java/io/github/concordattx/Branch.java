@@ -417,9 +417,8 @@ final class Branch {
     /** Undoes all but the first steps of the hold, before the next request begins its work. */
     void rewind(int steps) {
         lockedRun(() -> {
-            if (database != null && !own(() -> calls.rewind(database, steps))) {
-                disconnect();
-                request.remove(this);
+            if (database != null) {
+                ownRun(() -> calls.rewind(database, steps));
             }
         });
     }
@@ -657,7 +656,7 @@ final class Branch {
         boolean levelMayProtect = isolation != Isolation.READ_COMMITTED && isolation != Isolation.READ_UNCOMMITTED;
         boolean runGoesOn = request.role == Request.Role.SERVICE && request.failure == null;
 
-        // No call follows a hold's prepare, and the caller has never seen the reads of a call that is forgotten.
+        // No call follows a hold's prepare.
         boolean callerMayActOnIt = calls == null || parked;
         return leavesOnlyReads && levelMayProtect && runGoesOn && callerMayActOnIt && !independent;
     }

@@ -16,7 +16,6 @@ final class HeldCalls {
 
     private final Hold hold;
     private final Semaphore place;
-    private final int firstStep;
     /** The steps that have used the branch. Each has begun with a savepoint, which stays open. */
     private final List<Integer> usedBy = new ArrayList<>();
 
@@ -30,6 +29,7 @@ final class HeldCalls {
 
     // The running call
     private int step;
+    private boolean inheritsConnection;
     private boolean hasStatement;
     private boolean wrote;
     private boolean leavesSession;
@@ -39,12 +39,12 @@ final class HeldCalls {
     HeldCalls(Hold hold, Semaphore place) {
         this.hold = hold;
         this.place = place;
-        firstStep = hold.stepCount();
-        step = firstStep;
+        step = hold.stepCount();
     }
 
     void nextCall() {
         step = hold.stepCount();
+        inheritsConnection = true;
         inheritsSession = leavesSession;
         hasStatement = false;
         wrote = false;
@@ -63,7 +63,7 @@ final class HeldCalls {
                             + " as a MySQL variable or a setting with a computed name, and this call would inherit that."
                             + " Pass such values as parameters of your statements");
         }
-        if (step > firstStep && source.mayChangeSessionAtCheckout()) {
+        if (inheritsConnection && source.mayChangeSessionAtCheckout()) {
             throw request.refuse(
                     Holds.cannotHold("its pool has a hook that may prepare the session for each request, and that"
                             + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
@@ -83,9 +83,6 @@ final class HeldCalls {
         }
 
         hasStatement = true;
-
-        // The probe asks about the next savepoint, so it comes first.
-        writeProbe = wrote && !followsLostLocks() ? null : database.watchWrites();
         setSavepoint(database);
         usedBy.add(step);
         database.callDepth = usedBy.size();
@@ -93,6 +90,8 @@ final class HeldCalls {
 
     /** Marks where the running call begins. */
     void setSavepoint(Database database) throws SQLException {
+        // The probe asks about the next savepoint, so it comes first.
+        writeProbe = wrote && !followsLostLocks() ? null : database.watchWrites();
         database.setSavepoint(savepoint(step));
     }
 
@@ -138,12 +137,11 @@ final class HeldCalls {
         return wrote || (writeProbe != null && writeProbe.call());
     }
 
-    /** Undoes all but the first steps. Returns false if the branch began later, so that nothing of it is left. */
-    boolean rewind(Database database, int steps) throws SQLException {
-        if (firstStep >= steps) {
-            return false;
-        }
-
+    /**
+     * Undoes all but the first steps. The branch keeps its snapshot even if a later step has begun it: a service in
+     * between may have turned that step's reads into a 404, on which the caller relies.
+     */
+    void rewind(Database database, int steps) throws SQLException {
         stepsWithLostLocks.removeIf(later -> later >= steps);
         List<Integer> undone = usedBy.stream().filter(later -> later >= steps).toList();
         if (!undone.isEmpty()) {
@@ -152,7 +150,6 @@ final class HeldCalls {
             usedBy.removeAll(undone);
             database.callDepth = usedBy.size();
         }
-        return true;
     }
 
     private static String savepoint(int step) {

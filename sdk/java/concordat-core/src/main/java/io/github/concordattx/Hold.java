@@ -171,6 +171,13 @@ final class Hold {
 
     /** Serves end=drop. Its run may go on, so the answer has the protected reads of this hold and those behind it. */
     ReceiptsHeader dropAndReportReads() {
+        // A call that is still running has the branches, and nothing asks them about their reads when it is cut off.
+        boolean wasIdle;
+        synchronized (this) {
+            wasIdle = !ended && active == null;
+            ended = true;
+        }
+
         List<Step> dropped = rollBack();
         dropped.forEach(step -> step.request.dropHoldsAndLearnReads());
         forget(dropped);
@@ -180,7 +187,8 @@ final class Hold {
                 .flatMap(step -> step.request.effects.protectedReads().stream())
                 .distinct()
                 .toList();
-        boolean areComplete = dropped.stream().allMatch(step -> step.request.failure == null);
+        boolean areComplete =
+                wasIdle && !dropped.isEmpty() && dropped.stream().allMatch(step -> step.request.failure == null);
         return areComplete
                 ? new ReceiptsHeader(ReceiptsHeader.NONE, reads, "", List.of(), false)
                 : lost().header(reads);

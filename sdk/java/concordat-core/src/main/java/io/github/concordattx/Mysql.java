@@ -57,9 +57,14 @@ final class Mysql extends Database {
         start(isolation);
     }
 
-    /** MySQL and older versions of MariaDB do not have this variable. */
+    /** MySQL and older versions of MariaDB do not have this variable. Ask only if the branch has not written. */
     boolean hasSnapshotIsolation() throws SQLException {
-        return run("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'").contains("ON");
+        List<String> variable = run("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'");
+
+        // MySQL's counters include the temporary table of that statement, which is no write of the application.
+        counters = null;
+        initialCounters = counters();
+        return variable.contains("ON");
     }
 
     private void start(Isolation isolation) throws SQLException {

@@ -193,9 +193,11 @@ public final class OutgoingCall implements AutoCloseable {
      * reads stay held: in "GET gives 404, so POST", the POST depends on them.
      */
     private void end(boolean succeeded) {
+        boolean isAwaited;
         boolean counts;
         synchronized (request) {
-            counts = !closed.get() && !request.ended && (succeeded || !wrote);
+            isAwaited = !closed.get() && !request.ended;
+            counts = isAwaited && (succeeded || !wrote);
             if (counts) {
                 request.effects.addCall(effect, receipts, wrote);
                 request.tickets.update(tickets.values());
@@ -206,7 +208,14 @@ public final class OutgoingCall implements AutoCloseable {
             close();
         }
 
-        if (!counts) {
+        if (counts) {
+            return;
+        }
+
+        boolean mayActOnResponse = isAwaited && request.failure == null;
+        if (mayActOnResponse) {
+            begun.forEach(hold -> hold.dropAndLearnReads(request));
+        } else {
             RemoteHold.dropAll(request, begun);
         }
     }

@@ -174,11 +174,6 @@ final class Request {
         return branch;
     }
 
-    /** Removes a held branch that was undone completely, so that the request can begin another. */
-    synchronized void remove(Branch branch) {
-        branches.remove(branch.source.pool);
-    }
-
     synchronized List<Branch> branches() {
         return List.copyOf(branches.values());
     }

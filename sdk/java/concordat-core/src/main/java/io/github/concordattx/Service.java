@@ -101,8 +101,9 @@ public final class Service {
                     .prepareHold());
         }
 
-        ReceiptsHeader dropped =
-                findHold(header).map(Hold::dropAndReportReads).orElse(ReceiptsHeader.of(ReceiptsHeader.NONE));
+        // The protected reads of a hold that has ended already are unknown, so its run must not go on.
+        Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
+        ReceiptsHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 

@@ -21,9 +21,12 @@ final class Fixtures {
 
     /** Returns the headers of a call, which asks to hold unless the tickets are null. */
     static Transport.Headers headers(List<Ticket> tickets) {
+        return headers(tickets, null);
+    }
+
+    static Transport.Headers headers(List<Ticket> tickets, SignedHeader.End end) {
         Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000);
-        String header =
-                SignedHeader.sign(terms, tickets, null, KEYS.keys.get(0)).value();
+        String header = SignedHeader.sign(terms, tickets, end, KEYS.keys.get(0)).value();
         return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();
     }
 

@@ -3,12 +3,15 @@ package io.github.concordattx;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import java.io.IOException;
+import java.net.URI;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
 import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
+import java.util.Map;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -103,6 +106,65 @@ class HoldTest {
         assertThat(database.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_0");
         assertThat(database.inUse).hasValue(1);
         assertThat(outcomes).containsExactly(Outcome.ABORT);
+    }
+
+    private String drop() {
+        try {
+            service.endHold("OPTIONS", Fixtures.headers(tickets, SignedHeader.End.DROP));
+            throw new AssertionError("the drop has no answer");
+        } catch (Service.Answered answered) {
+            return answered.reply().receipts();
+        }
+    }
+
+    @Test
+    void aSecondDropCannotReportTheReads() throws Exception {
+        call(service, () -> update(source));
+        assertThat(drop()).startsWith("none;");
+        assertThat(drop()).startsWith("failed conflict lost-hold;");
+    }
+
+    @Test
+    void aDropDuringACallCannotReportTheReads() throws Exception {
+        call(service, () -> update(source));
+        call(service, () -> assertThat(drop()).startsWith("failed conflict lost-hold;"));
+    }
+
+    @Test
+    void aBranchOfAForgottenStepStaysOpenWithoutItsWrites() throws Exception {
+        FakePostgres other = new FakePostgres();
+        call(service, () -> update(source));
+        List<Ticket> first = tickets;
+        call(service, () -> update(new ConcordatDataSource(other.pool).withPlainPool(true)));
+
+        tickets = first;
+        call(service, () -> {});
+        assertThat(other.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_1");
+        assertThat(other.inUse).hasValue(1);
+
+        drop();
+        assertThat(other.inUse).hasValue(0);
+    }
+
+    @Test
+    void aCallThatFailsAfterAWriteNeedsTheAnswerToItsDrop() throws Exception {
+        Transport<String> gateway = message -> {
+            if (message.method().equals("OPTIONS")) {
+                throw new IOException("the answer is lost");
+            }
+
+            String header = message.headers().get(OutgoingCall.TRANSACTION).get(0);
+            String written = SignedHeader.verify(header, Fixtures.KEYS, System.currentTimeMillis())
+                    .signResponse("none;hold=stock@Holder7890123456.Step567890123456");
+            return new Transport.Response<>("", 404, name -> List.of(written), () -> "", () -> {});
+        };
+
+        IncomingRequest.Reply reply = call(service, () -> {
+            try (OutgoingCall call = OutgoingCall.begin()) {
+                call.send(URI.create("http://stock/"), "POST", Map.of(), gateway);
+            }
+        });
+        assertThat(reply.receipts()).startsWith("failed conflict lost-hold;");
     }
 
     @Test
