@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io"
 	"net/http"
+	"net/http/httptest"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -150,4 +151,48 @@ func TestLateErrorStatusReportsProtectedReads(t *testing.T) {
 	is(t, err, ErrSecondCall)
 	_, err = w.Transaction(background, readThenWrite, WithHold())
 	is(t, err, ErrSecondCall)
+}
+
+func TestFailedCallReportsTheReadsOfALostConnection(t *testing.T) {
+	w := newWorld(t)
+	url := serve(t, newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		_, err := w.db.ExecContext(req.Context(), "SELECT 1")
+		is(t, err, nil)
+		w.database.fail("ROLLBACK", io.ErrUnexpectedEOF)
+		http.NotFound(rw, req)
+	})))
+	readThenWrite := func(ctx context.Context) error {
+		_, _, _ = fetch(ctx, url)
+		return w.write(ctx)
+	}
+
+	_, err := w.Transaction(background, readThenWrite, WithMaxRetries(0))
+	is(t, err, nil)
+
+	w.database.protectedReads = "bank"
+	_, err = w.Transaction(background, readThenWrite, WithMaxRetries(0))
+	is(t, err, ErrSecondCall)
+	equal(t, "connections in use", w.database.pool.Stats().InUse, 0)
+}
+
+func TestBranchOfAForgottenStepStaysOpen(t *testing.T) {
+	w := newWorld(t)
+	_, shop := openDatabase(t, &journal{}, "shop")
+	service := newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		_, err := shop.ExecContext(req.Context(), "UPDATE")
+		is(t, err, nil)
+		if req.URL.Path == "/both" {
+			is(t, w.write(req.Context()), nil)
+		}
+	}))
+	url := serve(t, service)
+	gateway := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+		service.ServeHTTP(httptest.NewRecorder(), req)
+		rw.WriteHeader(http.StatusBadGateway)
+	}))
+
+	_, err := w.Transaction(background, fetchAll(url, gateway+"/both", gateway+"/both", url+"/both"), WithHold())
+	must(t, err)
+	equal(t, "statements", w.matching(`BEGIN|UPDATE|ROLLBACK[\w ]*`),
+		"BEGIN | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_1 | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_2 | UPDATE")
 }

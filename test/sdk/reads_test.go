@@ -73,6 +73,48 @@ var protectedReadCases = []Case{
 		r := c.NewHoldingRun().Call(Call(stock), Fail(404))
 		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
 	}},
+	{Name: "L3/reads: the drop of a hold that has ended cannot report its reads", Once: true, Run: func(c *C) {
+		run := c.NewHoldingRun()
+		ticket := run.Post("/"+protectedLevel(c), c.Row("a").Read()).OK().Parameter("hold")
+		run.End("drop").Answers(200, "none").reads(c.A.Participants...)
+
+		run.Tickets[ServiceName] = ticket
+		r := run.End("drop")
+		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
+	}},
+	{Name: "L3/reads: a failed call that has lost its connection does not hide its reads", On: withSessions, Run: func(c *C) {
+		for _, run := range []*Run{c.NewRun(), c.NewHoldingRun()} {
+			x := c.Row("a")
+			identify, end := endSession(c)
+			lose := c.Then(func() { end(); x.Unlocked() })
+
+			r := run.Post("/"+protectedLevel(c), append(identify, forUpdate(x), lose, Fail(404))...)
+			if runGoesOn := !strings.HasPrefix(r.Receipts(), "failed "); runGoesOn {
+				r.reads(c.A.Participants...)
+			}
+		}
+	}},
+	{Name: "L3/reads: a branch that a forgotten step began keeps its reads protected, or reports them", Run: func(c *C) {
+		x, y := c.Rows()
+		token, run, route := c.Row("b"), c.NewHoldingRun(), "/"+protectedLevel(c)
+		ticket := run.Post(route, x.Read()).OK().Parameter("hold")
+		run.Post(route, token.Add(1), y.Read()).OK("100")
+
+		run.Tickets[ServiceName] = ticket
+		next := run.Post(route, x.Read()).OK()
+		switch {
+		case next.HasParameter("read"):
+			next.reads(c.B.Participants...)
+		case c.Engine.IsPostgres():
+			c.B.Do(c, y.Update(1))
+			y.Is(101)
+			run.Post(route, token.Read(), y.Read()).OK("100", "100")
+		default:
+			c.Check(y.Locked(), "the row is unlocked, so the next call could lose an update")
+			run.Post(route, token.Read()).OK("100")
+		}
+		run.End("drop").OK()
+	}},
 	{Name: "L3/reads: a held write may follow a plain 404, a locking read that succeeds, or a failed write", Run: func(c *C) {
 		x := c.Row("a")
 		for _, first := range [][]Step{{x.Read(), Fail(404)}, {forUpdate(x)}, {forUpdate(x), x.Add(10), Fail(503)}} {

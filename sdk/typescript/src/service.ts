@@ -135,11 +135,11 @@ export class Service {
     const hold = this.#find(verified);
     if (verified.parameters.end === "prepare") return this.#join(verified, {}, hold).prepareHold(hold, verified.ticket);
 
-    const reads = hold ? await hold.drop({ needsReads: true }) : [];
+    const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
       return reply(
         409,
-        "the hold is dropped, but its reads are unknown",
+        "the hold has ended, but its reads are unknown",
         signed(verified.call, "failed conflict lost-hold"),
       );
     }

@@ -190,6 +190,53 @@ test("a call that fails while its own call is in progress is held without its wr
   }, HOLD);
 });
 
+test("the branch of a forgotten step stays open, and only the first drop knows its reads", async (t) => {
+  const [first, second] = [database(), database()];
+  const url = await listen(
+    t,
+    serviceOf((req, res) => (req.path === "/first" ? first : second).pool.query("UPDATE t", () => res.end())),
+  );
+  const send = async (path: string, run: Parameters<typeof signed>[0]) => {
+    const { headers } = await fetch(url + path, { method: run?.end ? "OPTIONS" : "POST", headers: signed(run) });
+    return { ...parseReceipts(headers.get("concordat-receipts") ?? "") };
+  };
+
+  const { tickets } = await send("/first", { tickets: new Map() });
+  for (const path of ["/second", "/second", "/first"]) await send(path, { tickets });
+  assert.deepEqual(second.log.join().match(/BEGIN|UPDATE|ROLLBACK[\w ]*/g), [
+    "BEGIN",
+    "UPDATE",
+    "ROLLBACK TO SAVEPOINT concordat_call_1",
+    "UPDATE",
+    "ROLLBACK TO SAVEPOINT concordat_call_2",
+  ]);
+
+  assert.deepEqual((await send("/", { tickets, end: "drop" })).words, ["none"]);
+  assert.deepEqual((await send("/", { tickets, end: "drop" })).words, ["failed", "conflict", "lost-hold"]);
+});
+
+test("a failed call that has lost its connection asks about its reads on another", async (t) => {
+  for (const run of [{}, { tickets: new Map() }]) {
+    let broken = false;
+    const { pool, log } = database(() => {
+      if (broken && !log.at(-1)?.includes("protected_reads")) throw new Error("the connection is closed");
+    });
+    const url = await listen(
+      t,
+      serviceOf(async (_req, res) => {
+        await pool.query("SELECT 1");
+        broken = true;
+        await pool.query("SELECT 2").catch(() => res.sendStatus(404));
+      }),
+    );
+
+    const { headers } = await fetch(url, { headers: signed(run) });
+    assert.match(headers.get("concordat-receipts") ?? "", /^none;sig/);
+    assert.match(log.join(), /ROLLBACK,SELECT concordat.protected_reads/);
+    assert.equal(pool.idleCount, 1);
+  }
+});
+
 test("closing a pool rolls back its holds instead of waiting for them", async (t) => {
   const { pool, log } = database();
   const url = await listen(

@@ -341,7 +341,7 @@ func (b *Branch) rollback(ctx context.Context) {
 		b.learnParticipant(ctx)
 		if b.queried { // a 404 is the result of a read too, but a failed write may be repeated
 			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update
-				failed = true
+				b.discard = true
 				b.r.readsUnknown.Store(true)
 				_ = b.r.Fail(RollbackOnly("the isolation level of the request's reads is unknown", final(err)))
 			}
@@ -351,6 +351,13 @@ func (b *Branch) rollback(ctx context.Context) {
 	// The application's reset of a setting may have been refused or undone. The pool's next user must not inherit it.
 	b.discard = b.discard || failed || b.session.changed()
 	b.release()
+
+	if failed { // the reads of a lost connection count too
+		if err := b.reportReadsAfterRelease(ctx); err != nil {
+			b.r.readsUnknown.Store(true)
+			_ = b.fail(&Failure{Kind: ErrConflict, Message: "the isolation level of the request's reads is unknown", Cause: final(err)})
+		}
+	}
 }
 
 // learnParticipant finds the name for the report of a failure. PostgreSQL tells it otherwise only in a receipt.
@@ -388,12 +395,7 @@ func (b *Branch) settle(ctx context.Context, commit bool) (err error) {
 // withdraw rolls back a service's prepared branch, whose request has turned out to have failed.
 func (b *Branch) withdraw(ctx context.Context) error {
 	err := b.settle(ctx, false)
-	if !b.queried || !b.mustReportReads() {
-		return err
-	}
-
-	defer b.release()
-	if b.reconnect(ctx) != nil || b.reportReads(ctx) != nil { // assume the worst, or the caller could lose an update
+	if b.reportReadsAfterRelease(ctx) != nil { // assume the worst, or the caller could lose an update
 		b.r.addReads([]string{b.receipt.Participant})
 	}
 	return err

@@ -202,13 +202,17 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	return b.exec(ctx, append([]string{"ROLLBACK TO " + callSavepoint(depth)}, then...)...)
 }
 
-// rewind undoes the calls after the first n steps of the hold. If that includes its first call, the branch ends.
+// rewind undoes the calls after the first n steps of the hold.
 func (b *Branch) rewind(ctx context.Context, n int) error {
 	kept := slices.IndexFunc(b.calls, func(c heldCall) bool { return c.step >= n })
-	switch kept {
-	case -1:
+	switch {
+	case kept < 0:
 		return nil
-	case 0:
+	case kept == 0 && n > 0 && b.hasEarlierCalls():
+		// The sender of the first call may have passed its reads on in a 404. So the snapshot lasts as long as the hold.
+		b.calls = []heldCall{{step: 0, ended: true}}
+		return b.rollbackToCall(ctx, 1, b.restoreVariables()...)
+	case kept == 0:
 		b.rollback(ctx)
 		return nil
 	}

@@ -130,19 +130,19 @@ func (h *Holder) forget(ended *hold) {
 	maps.DeleteFunc(h.bySteps, func(_ string, other *hold) bool { return other == ended })
 }
 
-// Drop rolls back the hold of a request with end=drop, if it still exists. The response has the protected reads that
-// have ended with it.
+// Drop rolls back the hold of a request with end=drop. The response has the protected reads that have ended with it.
+// Those of a hold that has ended earlier are unknown, which is a conflict.
 func (h *Holder) Drop(run header.Run) header.Response {
-	response := header.Response{Value: header.ReceiptList(nil)}
 	found := h.find(run)
-	if found == nil {
-		return response
+	if found == nil || found.ctx.Err() != nil {
+		return holdHasEnded().response()
 	}
 
 	found.dropPatience.Store(int64(run.Timeout))
 	found.cancel()
 	<-found.ended
 
+	response := header.Response{Value: header.ReceiptList(nil)}
 	for _, r := range found.served {
 		if r.readsUnknown.Load() {
 			return unknownReads().response()

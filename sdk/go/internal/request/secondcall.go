@@ -83,3 +83,18 @@ func (b *Branch) reportReads(ctx context.Context) error {
 	}
 	return err
 }
+
+// reportReadsAfterRelease asks on another connection, for a failed request whose branch has released or lost its own.
+func (b *Branch) reportReadsAfterRelease(ctx context.Context) error {
+	if !b.queried || !b.mustReportReads() {
+		return nil
+	}
+	if err := b.reconnect(ctx); err != nil {
+		return err
+	}
+	defer b.release()
+
+	err := b.reportReads(ctx)
+	b.discard = err != nil
+	return err
+}

@@ -205,9 +205,11 @@ export class Branch {
     }
   }
 
-  /** Rolls back the latest call, which must not be the first, and removes its savepoint. */
+  /** Rolls back the latest call, and removes its savepoint unless it is the first. */
   async forgetCall(): Promise<void> {
     await this.rollBackCall();
+    if (this.depth === 1) return;
+
     this.defer(`RELEASE ${this.#callSavepoint}`);
     this.depth--;
   }
@@ -530,10 +532,14 @@ export class Branch {
     if (!mayBeProtected || !writeMayFollow || this.#independent) return;
 
     try {
-      const list = (await this.protocol.protectedReads?.(level ? `'${level}'` : "NULL")) ?? "";
+      // The reads of a lost connection count too. The step's own time limit may be what has closed it.
+      if (!this.connection) await this.#acquire(1000);
+      const list =
+        (await this.limit(0, async () => this.protocol.protectedReads?.(level ? `'${level}'` : "NULL"))) ?? "";
       for (const participant of list.split("+").filter(isParticipant)) request.protectedReads.add(participant);
     } catch (cause) {
-      request.fail("rollback-only", "cannot learn the isolation level of the request's reads", { cause });
+      if (this.lost) request.failConflict("other", this.lost);
+      else request.fail("rollback-only", "cannot learn the isolation level of the request's reads", { cause });
       this.#sever(cause);
     }
   }
@@ -551,7 +557,7 @@ export class Branch {
       await this.protocol.rollBack().then(() => this.#cleanUp(), this.#sever);
 
       // A 404 is the result of a read too. But a failed write without a query may be repeated.
-      if (this.#mayHaveRead && !this.lost) await this.#noteProtectedReads();
+      if (this.#mayHaveRead) await this.#noteProtectedReads();
       if (this.#causedFailure) await this.#noteFailedParticipant();
     }
     this.#release();

@@ -74,7 +74,7 @@ export class Hold {
 
     // In the request's turn, so that its timeout cannot end the hold in the middle of this.
     await request.inTurn(async () => {
-      for (const step of this.#steps.splice(index + 1).reverse()) await this.#undo(step.request);
+      for (const step of this.#steps.splice(index + 1).reverse()) await this.#forget(step.request);
     });
     if (this.#isBroken) throw request.failConflict("lost-hold");
     request.signal.throwIfAborted();
@@ -165,9 +165,10 @@ export class Hold {
     return this.#turn.run(async () => {
       // A branch reports its reads to its latest request, and a remote hold to the step that began it.
       const requests = [...this.branches.values(), ...this.#steps].map(({ request }) => request);
+      const hasEndedEarlier = this.#steps.length === 0;
       await this.#rollBack({ needsReads });
 
-      if (interrupted || requests.some(({ failure }) => failure)) return undefined;
+      if (hasEndedEarlier || interrupted || requests.some(({ failure }) => failure)) return undefined;
       return [...new Set(requests.flatMap(({ protectedReads }) => [...protectedReads]))];
     });
   }
@@ -177,7 +178,13 @@ export class Hold {
     this.#current = undefined;
   }
 
-  /** Undoes the latest call. The branches and holds that it began end. */
+  /** Undoes the latest step. The branches that it began stay open: its sender may have passed their reads on in a 404. */
+  async #forget(request: Request): Promise<void> {
+    const undone = [...request.branches.values()].map((branch) => branch.limit(0, () => branch.forgetCall()));
+    await Promise.all([...undone, request.dropRemoteHolds()]);
+  }
+
+  /** Undoes a call that has not become a step. The branches and holds that it began end. */
   async #undo(request: Request, { needsReads = false } = {}): Promise<void> {
     const undone = [...request.branches.values()].map((branch) => {
       const beganWithCall = branch.depth === 1;
