@@ -42,7 +42,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
 	}
-	s := &store{options: options, refusesPayloads: refusesPayloads}
+	s := &store{options: options, refusesPayloads: refusesPayloads, connecting: make(chan struct{}, maxConnecting)}
 	if options.SynchronousReplication {
 		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
 	}

@@ -100,7 +100,7 @@ type execution struct {
 
 // execute waits for a connection and runs the branch.
 func (s *store) execute(ctx context.Context, w participant.Work) (resource.Vote, error) {
-	conn, err := s.acquire(ctx, s.work)
+	conn, err := s.acquireForBranch(ctx)
 	if err != nil {
 		return s.voteOn(ctx, pgschema.ConnectError(err))
 	}

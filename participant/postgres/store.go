@@ -26,7 +26,8 @@ type store struct {
 	// else. Separate pools keep a branch that needs a second session from waiting for another branch.
 	work, control, settlers *pgxpool.Pool
 	dials                   dialLimit
-	capacity                int // max_prepared_transactions
+	connecting              chan struct{} // a semaphore: see acquireForBranch
+	capacity                int           // max_prepared_transactions
 	limiter                 *sqlbranch.Limiter
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
@@ -134,6 +135,26 @@ func (s *store) acquire(ctx context.Context, pool *pgxpool.Pool) (*pgxpool.Conn,
 	conn, err := pool.Acquire(ctx)
 	s.dials.report(err)
 	return conn, err
+}
+
+// maxConnecting is how many branches at a time may open a connection.
+const maxConnecting = 2
+
+// acquireForBranch gets a connection for a branch's work, without causing a connection storm.
+//
+// After a failover, all waiting branches arrive at an agent whose pool is empty. A new session costs the server far
+// more than a branch, so if each opened one, none would finish until all had connected. Instead they queue, and most
+// then get a connection that an earlier branch has returned.
+func (s *store) acquireForBranch(ctx context.Context) (*pgxpool.Conn, error) {
+	if s.work.Stat().IdleConns() == 0 {
+		select {
+		case s.connecting <- struct{}{}:
+			defer func() { <-s.connecting }()
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		}
+	}
+	return s.acquire(ctx, s.work)
 }
 
 // withControl runs do on a control connection and marks transient errors.
