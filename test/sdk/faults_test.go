@@ -105,7 +105,7 @@ var faults = []fault{
 		Postgres, "cluster/a Release is repeated after the caller has stopped waiting for it", "is unlocked"},
 	{"a connection is not returned", before(branchFile, "b.discard = b.discard || failed", "seeded.Once.Do(func() { b.conn = nil })"),
 		Postgres, "load/no connection is missing after failures and cancellations", "every connection is back"},
-	{"a write may follow a protected read", also(core+"secondcall.go", "!b.mustReportReads()"),
+	{"a write may follow a protected read", before(core+"secondcall.go", "if !b.mustReportReads()", "return nil"),
 		Postgres, "L3/reads: a write after a protected read fails, and names the option", "want an error of kind second-call"},
 	{"a failed call that only read is not held", also(core+"service.go", "r.keepFailedCall() != nil"),
 		Postgres, "H2/a read that answers 404 is held", "want"},
