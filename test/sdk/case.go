@@ -72,18 +72,24 @@ type C struct {
 	// InService is the role of Request.
 	InService bool
 
-	ctx   context.Context
-	mu    sync.Mutex // guards what follows
-	rows  []*Row
-	runs  []*Run
-	atEnd []func()
+	ctx     context.Context
+	timeout *time.Timer // cancels ctx
+	mu      sync.Mutex  // guards what follows
+	rows    []*Row
+	runs    []*Run
+	atEnd   []func()
 }
+
+const caseTimeout = 2 * cluster.Patience
 
 // Run runs a case. Afterwards, each of its rows must be unlocked and have the balance that the case has last asserted.
 func (target *Target) Run(t T, k Case, inService bool) {
-	ctx, cancel := context.WithTimeout(t.Context(), 2*cluster.Patience)
-	defer cancel()
-	c := &C{T: t, Target: target, InService: inService, ctx: ctx}
+	ctx, cancel := context.WithCancelCause(t.Context())
+	defer cancel(nil)
+	timeout := time.AfterFunc(caseTimeout, func() { cancel(context.DeadlineExceeded) })
+	defer timeout.Stop()
+
+	c := &C{T: t, Target: target, InService: inService, ctx: ctx, timeout: timeout}
 	t.Cleanup(func() {
 		for _, r := range c.runs {
 			r.release(context.Background())
@@ -143,14 +149,29 @@ func (c *C) UseStrict() {
 	c.Cleanup(c.strict.Unlock)
 }
 
+// starting limits how many processes the cases start at a time. A dozen Spring applications that start together take
+// minutes, and starve the cases beside them.
+var starting = make(chan struct{}, 2)
+
+// suspendTimeout keeps the wait for a process from counting against the case.
+func (c *C) suspendTimeout() (restart func()) {
+	c.timeout.Stop()
+	return func() { c.timeout.Reset(caseTimeout) }
+}
+
 // StartApp starts another process of the application.
 func (c *C) StartApp(pools Pools, env ...string) *App {
+	defer c.suspendTimeout()()
+	starting <- struct{}{}
+	defer func() { <-starting }()
+
 	return c.System.StartApp(c, c.Language, c.Variant, pools, env...)
 }
 
 // Peer returns another process of the application. Some take long to start, so the cases of a target share it if they
 // pass the same arguments. A case that stops it must run Alone.
 func (c *C) Peer(pools Pools, env ...string) *App {
+	defer c.suspendTimeout()()
 	c.peersMu.Lock()
 	defer c.peersMu.Unlock()
 
