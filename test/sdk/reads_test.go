@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
@@ -198,14 +199,15 @@ var protectedReadCases = []Case{
 	}},
 }
 
+// These run alone. Beside other cases, a run can keep its locks for longer than the others wait, until one gives up.
 var depositCases = []Case{
-	{Name: "H1/deposits: none is lost under SERIALIZABLE, with two replicas", Once: true, Run: func(c *C) {
+	{Name: "H1/deposits: none is lost under SERIALIZABLE, with two replicas", Once: true, Alone: true, Run: func(c *C) {
 		deposit100(c, roundRobin(c, c.App, replica(c))+"/serializable", "")
 	}},
-	{Name: "H1/deposits: none is lost with FOR UPDATE, with two replicas", Once: true, Run: func(c *C) {
+	{Name: "H1/deposits: none is lost with FOR UPDATE, with two replicas", Once: true, Alone: true, Run: func(c *C) {
 		deposit100(c, roundRobin(c, c.App, replica(c))+"/run", " FOR UPDATE")
 	}},
-	{Name: "H1/deposits: none is lost in this variant and database", Thorough: true, Run: func(c *C) {
+	{Name: "H1/deposits: none is lost in this variant and database", Thorough: true, Alone: true, Run: func(c *C) {
 		deposit100(c, c.App.URL+"/serializable", "")
 		deposit100(c, c.App.URL+"/run", " FOR UPDATE")
 	}},
@@ -224,12 +226,14 @@ func deposit100(c *C, service, locking string) {
 	put := c.Ask(func(_ int, soFar Report) []Step {
 		return []Step{Call(service, Begin("a", Exec("a", fmt.Sprintf("UPDATE %s SET balance = %s + 1 WHERE id = 1", table, soFar.Last()))))}
 	})
+	var commits atomic.Int64
 	Concurrently(4, func(int) {
 		for range 25 {
 			c.Script(patient(get, put).With("hold", true)).OK()
+			commits.Add(1)
 		}
 	})
 
 	got := c.A.Column(c, balance)[0]
-	c.Check(got == "100", "after 100 deposits the balance is %s", got)
+	c.Check(got == "100", "%d of 100 deposits have committed, and the balance is %s", commits.Load(), got)
 }
