@@ -7,7 +7,9 @@ import io.github.concordattx.OutgoingCall;
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
 import java.util.Optional;
 import java.util.concurrent.Callable;
+import java.util.concurrent.CancellationException;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicReference;
 import java.util.function.UnaryOperator;
 import org.reactivestreams.Publisher;
 import org.springframework.http.client.reactive.ClientHttpConnector;
@@ -130,8 +132,25 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static ClientResponse watch(ClientResponse response, OutgoingCall call) {
         AtomicBoolean subscribed = new AtomicBoolean();
         return response.mutate()
-                .body(body -> Flux.defer(() -> subscribed.getAndSet(true) ? body : body.doOnError(call::bodyFailed)))
+                .body(body -> Flux.defer(() -> subscribed.getAndSet(true) ? body : watchBody(body, call)))
                 .build();
+    }
+
+    /**
+     * To the body, {@code timeout()} is only a cancellation, but the application gets an error and may retry the call. A
+     * subscriber that has seen enough, such as {@code bodyToMono(Void.class)}, cancels too, but on the delivering thread.
+     */
+    private static <T> Flux<T> watchBody(Flux<T> body, OutgoingCall call) {
+        AtomicReference<Thread> deliverer = new AtomicReference<>();
+        AtomicBoolean complete = new AtomicBoolean();
+        return body.doOnNext(buffer -> deliverer.set(Thread.currentThread()))
+                .doOnComplete(() -> complete.set(true))
+                .doOnError(call::bodyFailed)
+                .doOnCancel(() -> {
+                    if (!complete.get() && !Thread.currentThread().equals(deliverer.get())) {
+                        call.bodyFailed(new CancellationException("the subscriber has stopped waiting for the body"));
+                    }
+                });
     }
 
     private static Mono<ClientResponse> send(

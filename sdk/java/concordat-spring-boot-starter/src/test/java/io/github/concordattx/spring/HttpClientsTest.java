@@ -25,7 +25,9 @@ import java.net.http.HttpClient;
 import java.net.http.HttpRequest;
 import java.net.http.HttpResponse.BodyHandlers;
 import java.nio.charset.StandardCharsets;
+import java.time.Duration;
 import java.util.Collections;
+import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Callable;
@@ -50,6 +52,8 @@ import org.springframework.test.context.junit.jupiter.SpringJUnitConfig;
 import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 import org.springframework.web.reactive.function.client.WebClient;
+import reactor.core.publisher.Flux;
+import reactor.core.publisher.Mono;
 
 /** The clients of Spring Boot's builders, against a service that answers a POST with a redirect. */
 @SpringJUnitConfig
@@ -72,6 +76,9 @@ class HttpClientsTest {
 
     private final List<Post> posts = new CopyOnWriteArrayList<>();
     private final Semaphore breakOff = new Semaphore(0);
+    private final WebClient webClient = WebClient.builder()
+            .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects())
+            .build();
     private HttpServer server;
     private String url;
 
@@ -135,9 +142,6 @@ class HttpClientsTest {
                 .requestFactory(new SimpleClientHttpRequestFactory())
                 .requestInterceptor(ConcordatInterceptor.forFactoryWithoutRedirects())
                 .build();
-        WebClient web = WebClient.builder()
-                .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects())
-                .build();
         Client feign = new ConcordatFeignCapability().enrich(new Client.Default(null, null));
         Request get = Request.create(Request.HttpMethod.GET, target, Map.of(), null, StandardCharsets.UTF_8, null);
 
@@ -156,7 +160,8 @@ class HttpClientsTest {
                 "Feign", () -> feign.execute(get, new Request.Options()).body().asInputStream(),
                 "WebClient",
                         () -> DataBufferUtils.subscriberInputStream(
-                                web.get()
+                                webClient
+                                        .get()
                                         .uri(target)
                                         .retrieve()
                                         .toEntityFlux(DataBuffer.class)
@@ -193,12 +198,29 @@ class HttpClientsTest {
 
     @Test
     void closingABodyEarlyIsHarmless() throws Exception {
-        for (var call : streamingCalls(url + "/half").entrySet()) {
+        var calls = new HashMap<>(streamingCalls(url + "/half"));
+        calls.remove("WebClient"); // has the next two tests
+        for (var call : calls.entrySet()) {
             assertThat(failureOf(() -> call.getValue().call().close()))
                     .as(call.getKey())
                     .isNull();
             breakOff.release();
         }
+    }
+
+    @Test
+    void aSubscriberThatHasSeenEnoughIsHarmless() {
+        var response = webClient.get().uri(url + "/half").retrieve();
+        assertThat(failureOf(response.bodyToFlux(byte[].class).next()::block)).isNull();
+    }
+
+    @Test
+    void aTimeoutDuringTheBodyFailsTheRun() {
+        var response = webClient.get().uri(url + "/half").retrieve();
+        Flux<byte[]> body = response.bodyToFlux(byte[].class)
+                .timeout(Mono.never(), chunk -> Mono.delay(Duration.ofMillis(1)))
+                .onErrorComplete();
+        assertThat(failureOf(body::blockLast)).contains("broke off");
     }
 
     private static IncomingRequest join(List<String> headers) {
