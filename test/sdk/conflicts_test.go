@@ -193,6 +193,21 @@ var conflictCases = []Case{
 	{Name: "L5/a run that the deadline cuts short does not hide the cause", Once: true, Run: func(c *C) {
 		c.Script(Transaction(c.InRun(1, c.Replies(409, "failed conflict")), Sleep(*Short), c.Replies(200, "none")).With("deadline", *Short)).Fails("conflict")
 	}},
+	{Name: "L5/a retry that cannot start before the deadline does not hide the cause", Once: true, Run: func(c *C) {
+		ran := c.Event("the first run has begun")
+		untilFirstRun := func(_ int, request *Message) *Message {
+			if ran.IsSet() {
+				return nil
+			}
+			return c.ToNode(request)
+		}
+		p := proxy(c, on{status: untilFirstRun, check: untilFirstRun})
+		p.transaction().OK() // creating the client must not use up the deadline
+
+		// With a chosen id, each run begins with a request to the cluster.
+		conflicting := Transaction(c.Then(ran.Set), c.Replies(409, "failed conflict")).With("id", Unique(IDPrefix))
+		c.Script(p.with(conflicting.With("deadline", 2**Short))).Fails("conflict").Ran(1)
+	}},
 	{Name: "L5/a slow statement is not cut short", BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(x.Add(1), y.Add(1), Query("b", c.Dialect("SELECT 0 FROM pg_sleep(0.2)", "SELECT SLEEP(0.2)"))).OK("0")

@@ -22,6 +22,8 @@ T = TypeVar("T")
 Step = Coroutine[Any, Any, T]
 Callback = Callable[[], object]
 
+MAX_PAUSE = 0.5  # between two tries, so a request may be given up this long before its deadline
+
 # Each is called after the application's callbacks have run in a thread of this library.
 thread_cleanups: list[Callable[[], object]] = []
 
@@ -213,7 +215,7 @@ Runtime = Threads | Asyncio
 class Backoff:
     """Pauses that double from 10 ms. The deadline is a time of time.monotonic."""
 
-    def __init__(self, runtime: Runtime, deadline: float, longest: float = 0.5) -> None:
+    def __init__(self, runtime: Runtime, deadline: float, longest: float = MAX_PAUSE) -> None:
         self._runtime, self._deadline, self._longest, self._next = runtime, deadline, longest, 0.01
 
     async def pause(self) -> bool:

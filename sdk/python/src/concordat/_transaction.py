@@ -10,8 +10,8 @@ import re
 import string
 import sys
 import time
-from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
@@ -29,7 +29,7 @@ from ._errors import (
 from ._headers import ID, MAX_TIMEOUT, TransactionHeader, random_name
 from ._isolation import Isolation, check_level
 from ._request import Bound, Failure, Request, current, milliseconds, participant_of
-from ._runtime import Backoff, Runtime
+from ._runtime import MAX_PAUSE, Backoff, Runtime
 from ._testmode import Mode, OrdinaryBranch
 from ._tracing import Span
 
@@ -255,7 +255,8 @@ class Transaction:
 
     async def _retry(self, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
         while True:
-            prefix, since = await self._admit()
+            with self._starting_run():
+                prefix, since = await self._admit()
             if self.chosen_id and not self.chosen_id.startswith(prefix):
                 raise ValueError(f"the id {self.chosen_id!r} must start with {prefix!r}, the prefix of this client")
 
@@ -279,6 +280,17 @@ class Transaction:
             error.args = (f"{error}; {advice}",)
         raise error
 
+    @contextmanager
+    def _starting_run(self) -> Iterator[None]:
+        """Report the last run's error if a retry had too little time left to reach the cluster."""
+        try:
+            yield
+        except ClusterError:
+            out_of_time = time.monotonic() + MAX_PAUSE >= self.deadline
+            if self._last_error and out_of_time:
+                raise self._last_error from self._last_error.__cause__
+            raise
+
     async def _admit(self) -> tuple[str, str]:
         """Wait until a run may start. Return the prefix of its id, and its ``since``."""
         status = await self.cluster.admit(self.runtime, self.deadline)
@@ -286,7 +298,8 @@ class Transaction:
 
     async def _run_once(self, function: Callable[[], Any], id: str, since: str) -> Result[Any]:
         if self.chosen_id:
-            await self._await_unused(id)
+            with self._starting_run():
+                await self._await_unused(id)
 
         run = _Run(self, id, since)
         self._last_id, self._is_logged = id, False

@@ -34,6 +34,9 @@ import java.util.concurrent.locks.ReentrantLock;
 final class Cluster {
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
+    /** The longest pause between two tries. So a request may be given up this long before its deadline. */
+    static final long MAX_PAUSE = 500;
+
     private static final long RELEASE_WAIT = 1000;
     private static final long RELEASE_TIMEOUT = 10_000;
     private static final long REPORT_TIMEOUT = 1000;
@@ -174,7 +177,7 @@ final class Cluster {
                     "no nodes are configured: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
                             + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
         }
-        for (long pause = 10; ; pause = Math.min(2 * pause, 500)) {
+        for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
             boolean blocked = beforeRun && unansweredSubmits.get() > 0;
             Status found = blocked ? null : find(id, Math.max(deadline, Timers.now() + MIN_TRY_TIMEOUT));
             if (found != null) {
@@ -349,7 +352,7 @@ final class Cluster {
         String cluster = target.cluster;
 
         try {
-            for (long pause = 10; ; pause = Math.min(2 * pause, 500)) {
+            for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
                 long left = message.path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
                 Reply reply = tryOnce(node, cluster, message, Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left)));
                 tries.last = reply;

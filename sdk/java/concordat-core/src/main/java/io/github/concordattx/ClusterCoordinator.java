@@ -52,9 +52,21 @@ final class ClusterCoordinator implements Coordinator {
         ConcordatException last = null;
 
         for (int retries = 0; ; retries++) {
-            Cluster.Status status = cluster.status(options.id(), deadline, true);
-            String id = id(options.id(), status);
-            checkFree(options.id(), deadline);
+            Cluster.Status status;
+            String id;
+            try {
+                status = cluster.status(options.id(), deadline, true);
+                id = id(options.id(), status);
+                checkFree(options.id(), deadline);
+            } catch (ConcordatException.ClusterError e) {
+                // A retry may have only a moment left to reach the cluster. The run before tells where the time went.
+                boolean outOfTime = Timers.now() + Cluster.MAX_PAUSE >= deadline;
+                if (last == null || !outOfTime) {
+                    throw e;
+                }
+                last.addSuppressed(e);
+                throw last;
+            }
 
             boolean mayRetry = retries < maxRetries;
             long timeout = Math.max(1, Math.min(options.timeout(), deadline - Timers.now()));
@@ -111,7 +123,7 @@ final class ClusterCoordinator implements Coordinator {
         }
 
         boolean seenUndecided = false;
-        for (long pause = 10; ; pause = Math.min(2 * pause, 500)) {
+        for (long pause = 10; ; pause = Math.min(2 * pause, Cluster.MAX_PAUSE)) {
             Cluster.Reply reply;
             try {
                 reply = cluster.check(chosenId, deadline);
