@@ -30,6 +30,8 @@ export class Session {
 
   /** In MariaDB and MySQL, SET TRANSACTION applies to the next transaction. */
   #nextMode: Mode = {};
+  /** The last savepoint that was not set, because its transaction had already failed. */
+  #refusedSavepoint?: string;
   /** An application may send several statements without awaiting each. */
   readonly #order = new Mutex();
   readonly #postgres: boolean;
@@ -70,6 +72,7 @@ export class Session {
       this.branch.sessions.add(this); // the drivers allow statements after the release
 
       if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
+        if (control?.command === "SAVEPOINT") this.#refusedSavepoint = control.savepoint;
         const message = "current transaction is aborted, commands ignored until end of transaction block";
         throw databaseError(message, { code: "25P02", severity: "ERROR" });
       }
@@ -197,7 +200,12 @@ export class Session {
     }
 
     const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
+    if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
+      // Sequelize rolls back to a savepoint even if it could not set it. An outer savepoint can still recover from that.
+      throw databaseError(`savepoint "${savepoint}" does not exist`, { code: "3B001", severity: "ERROR" });
+    }
     if (!target) {
+      // It may have been set inside a longer text. Then the application expects a rollback that we cannot follow.
       const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
       throw this.#request.fail("rollback-only", message);
     }
