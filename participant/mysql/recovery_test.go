@@ -192,6 +192,25 @@ func TestLateCommitOfForgottenBranch(t *testing.T) {
 	mustSettle(t, one.Commit, w, pb.Settled_HEURISTIC_HAZARD)
 }
 
+// A process that saw a branch prepared reports its disappearance as a rollback. Once the floor has passed the branch,
+// the database looks as in TestLateCommitOfForgottenBranch, and only a hazard can be reported.
+func TestManualRollback(t *testing.T) {
+	t.Parallel()
+	dsn, db := newDatabase(t)
+	m := open(t, Options{DSN: dsn, Work: count})
+	belowFloor, aboveFloor := work("below", 1, "k"), work("above", 9, "k")
+	for _, w := range []participant.Work{belowFloor, aboveFloor} {
+		mustPrepare(t, m, w)
+		must(t, m.finishNow(t.Context(), w.Ref, "XA ROLLBACK")) // bypasses the journal, as an administrator does
+	}
+
+	must(t, m.Forget(t.Context(), work("", 5, "").Attempt, nil))
+
+	mustSettle(t, m.Commit, belowFloor, pb.Settled_HEURISTIC_HAZARD)
+	mustSettle(t, m.Commit, aboveFloor, pb.Settled_HEURISTIC_ROLLBACK)
+	mustCount(t, db, "k", 0)
+}
+
 // A Rollback at another process kills a running branch, which is then never prepared.
 func TestRollbackKillsBranchOfAnotherProcess(t *testing.T) {
 	t.Parallel()

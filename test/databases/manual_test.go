@@ -40,11 +40,20 @@ func TestSettledByHand(t *testing.T) {
 				r, err = w.Client.Get(within(t), &pb.GetRequest{Id: id})
 				return err == nil && len(r.GetPending()) == 0 && r.GetState() >= pb.State_STATE_COMMITTED
 			})
-			if r.GetHeuristic() != pb.Heuristic_HEURISTIC_MIXED || !r.GetNeedsOperator() {
+
+			// MariaDB does not record who ended a branch. If the agent's periodic cleanup raises the floor between the
+			// decision and the Commit, it can only report a hazard. TestManualRollback in participant/mysql tests both orders.
+			heuristic, settled := pb.Heuristic_HEURISTIC_MIXED, tc.settled
+			leavesNoEvidence := tc.kind == maria && tc.settled == pb.Settled_HEURISTIC_ROLLBACK
+			if leavesNoEvidence && r.GetHeuristic() == pb.Heuristic_HEURISTIC_MAYBE_MIXED {
+				heuristic, settled = pb.Heuristic_HEURISTIC_MAYBE_MIXED, pb.Settled_HEURISTIC_HAZARD
+			}
+
+			if r.GetHeuristic() != heuristic || !r.GetNeedsOperator() {
 				t.Errorf("recorded as %v, needs an operator: %v", r.GetHeuristic(), r.GetNeedsOperator())
 			}
 			for _, b := range r.GetBranches() {
-				if byHand := b.GetParticipant() == tc.kind; byHand && b.GetSettled() != tc.settled || !byHand && b.GetSettled() > pb.Settled_SETTLED_DONE {
+				if byHand := b.GetParticipant() == tc.kind; byHand && b.GetSettled() != settled || !byHand && b.GetSettled() > pb.Settled_SETTLED_DONE {
 					t.Errorf("the branch of %s is recorded as %v", b.GetParticipant(), b.GetSettled())
 				}
 			}
