@@ -105,7 +105,15 @@ func (r *rows) Next(row []driver.Value) error {
 	if r.live != nil && len(r.sets) == 1 && r.read(row, true) {
 		return nil
 	}
-	return cmp.Or(set.err, io.EOF)
+	return r.endWith(set.err)
+}
+
+// endWith returns what the application gets when there is no more to read: err, or io.EOF if that is nil.
+func (r *rows) endWith(err error) error {
+	if err != nil && r.statement != nil {
+		r.statement.MarkSeen()
+	}
+	return cmp.Or(err, io.EOF)
 }
 
 func (r *rows) HasNextResultSet() bool {
@@ -121,7 +129,7 @@ func (r *rows) NextResultSet() error {
 		r.read(make([]driver.Value, len(r.sets[0].columns)), true)
 	}
 	if len(r.sets) == 1 {
-		return cmp.Or(r.sets[0].err, r.err, io.EOF)
+		return r.endWith(cmp.Or(r.sets[0].err, r.err))
 	}
 	r.sets = r.sets[1:]
 	return nil

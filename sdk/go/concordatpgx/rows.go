@@ -53,6 +53,12 @@ func (r *rows) finish(seen bool) {
 	}
 }
 
+func (r *rows) markSeen() {
+	if r.statement != nil {
+		r.statement.MarkSeen()
+	}
+}
+
 func (r *rows) Buffer() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -78,6 +84,7 @@ func (r *rows) Next() bool {
 		return r.started
 	}
 	if r.current = nil; len(r.rest) == 0 {
+		r.markSeen()
 		return false
 	}
 	r.current, r.rest = r.rest[0], r.rest[1:]
@@ -89,6 +96,8 @@ func (r *rows) close(seen bool) error {
 	defer r.mu.Unlock()
 	if r.live != nil {
 		r.finish(seen)
+	} else if seen {
+		r.markSeen()
 	}
 	r.current, r.rest = nil, nil
 	return r.err

@@ -263,6 +263,12 @@ func TestPools(t *testing.T) {
 		t.Run("default isolation "+name, func(t *testing.T) { testDefaultIsolation(t, d, name, run) })
 		t.Run("read-only "+name, func(t *testing.T) { empty(t, d); testReadOnly(t, d, name, run) })
 	}
+	for name, d := range map[string]*sdk.Database{"pgx": postgres, "postgres": postgres, "mysql": innoDB} {
+		t.Run("error in a result "+name, func(t *testing.T) { testErrorInResult(t, d, sqlQuerier(t, d, name), run) })
+	}
+	for name, oneRow := range map[string]bool{"Query": false, "QueryRow": true} {
+		t.Run("error in a result pgxpool "+name, func(t *testing.T) { testErrorInResult(t, postgres, pgxQuerier(t, postgres, oneRow), run) })
+	}
 
 	t.Run("autocommit=0", func(t *testing.T) {
 		inner, wrapped := open(t, "mysql", innoDB.DSN+map[bool]string{true: "&", false: "?"}[strings.Contains(innoDB.DSN, "?")]+"autocommit=0")

@@ -87,6 +87,8 @@ type callState struct {
 	open    []*Tx      // the local transactions that the application has begun and not ended
 	current *Tx        // the local transaction that has the savepoint, or nil
 	last    *Statement // until it is completed
+
+	unseen []*Statement // that have failed; the application must receive their errors before the request ends
 }
 
 // branch returns the request's branch in p with an idle connection. If there is none, it begins one with at least the

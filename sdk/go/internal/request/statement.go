@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
@@ -43,7 +44,7 @@ type Statement struct {
 
 	cancel func()
 	err    error
-	unseen bool // the application may not notice err
+	unseen atomic.Bool // the application has not received err
 }
 
 // inTurn calls f when no other statement of the request is in progress, unless the request accepts no more work.
@@ -105,7 +106,8 @@ func (r *Request) Do(ctx context.Context, from Source, batch []sqltext.SQL, send
 
 		b := s.Branch
 		b.last = s
-		s.err, s.unseen = errors.New("it panicked"), true
+		s.err = errors.New("it panicked")
+		s.unseen.Store(true)
 		err := send(s)
 		if s.Rows == nil {
 			s.End(err, true)
@@ -270,7 +272,8 @@ func (s *Statement) record() error {
 // turn, so rows can be read while another statement waits.
 func (s *Statement) End(err error, seen bool) {
 	defer s.cancel()
-	s.err, s.unseen = err, err != nil && !seen
+	s.err = err
+	s.unseen.Store(err != nil && !seen)
 
 	r := s.Branch.r
 	r.mu.Lock()
@@ -284,6 +287,14 @@ func (s *Statement) End(err error, seen bool) {
 	case s.beside && hasState(err, stateReadOnly):
 		_ = r.Fail(hiddenWrite())
 	}
+}
+
+// MarkSeen records that the application has read a buffered result up to its error. Like End, it needs no turn.
+func (s *Statement) MarkSeen() { s.unseen.Store(false) }
+
+func (s *Statement) unseenFailure() *Failure {
+	return RollbackOnly("a statement failed in a part of its result that the application did not read; "+
+		"read all rows, and check the error after them", final(s.err))
 }
 
 // closeRows frees the connection of an open result, and returns the statement that was in progress, or nil.
@@ -305,10 +316,13 @@ func (b *Branch) completeStatement() {
 	}
 
 	tx := s.tx
-	switch {
-	case s.unseen:
+	switch sqlState, _ := codes(s.err); {
+	case s.unseen.Load() && sqlState == "": // the driver has failed, so the state of the connection is unknown
 		b.lost = RollbackOnly("a statement failed while its result was closed or set aside, so the application may not have seen it", final(s.err))
 	case s.err != nil:
+		if s.unseen.Load() {
+			b.unseen = append(b.unseen, s)
+		}
 		tx.wrote, b.statementFailed = !s.beside, true
 		s.assessError()
 	default:

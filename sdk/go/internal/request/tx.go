@@ -1,6 +1,7 @@
 package request
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -238,12 +239,18 @@ func (tx *Tx) checkOpen() error {
 }
 
 // endWork completes the last statement, and rolls back the transactions that the application has left open. If one of
-// them has written, the request fails: its work must not be lost without notice.
+// them has written, the request fails: its work must not be lost without notice. So it does after an unseen error.
 func (b *Branch) endWork() {
 	if b.state != running || b.r.ctx.Err() != nil {
 		return
 	}
 	b.completeStatement()
+
+	for _, s := range b.unseen {
+		if s.unseen.Load() {
+			b.lost = cmp.Or(b.lost, s.unseenFailure())
+		}
+	}
 
 	for len(b.open) > 0 && b.lost == nil && b.r.Failure() == nil {
 		tx := b.open[0]
