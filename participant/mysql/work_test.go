@@ -7,7 +7,9 @@ import (
 	"fmt"
 	"net/netip"
 	"os"
+	"regexp"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"testing"
@@ -282,21 +284,33 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 // A connection for each branch must not use up the machine's ports.
 func TestClosedConnectionsFreeTheirPorts(t *testing.T) {
 	const branches = 20
-	address := netip.MustParseAddrPort(mariaDB.Address())
-	inTimeWait := func() int {
-		table, err := os.ReadFile("/proc/self/net/tcp")
-		if err != nil {
-			skip.IfMissing(t, skip.NeedsLinux("/proc"))
+	clientPort := func(ctx context.Context, conn *sql.Conn, w participant.Work) (port []byte, err error) {
+		if _, err := count(ctx, conn, w); err != nil {
+			return nil, err
 		}
-		return strings.Count(string(table), fmt.Sprintf(":%04X 06 ", address.Port()))
+		err = conn.QueryRowContext(ctx, "SELECT SUBSTRING_INDEX(host, ':', -1) FROM information_schema.processlist WHERE id = CONNECTION_ID()").Scan(&port)
+		return port, err
 	}
 	dsn, _ := newDatabase(t)
-	m := open(t, Options{DSN: dsn, Work: count})
-	before := inTimeWait()
+	m := open(t, Options{DSN: dsn, Work: clientPort})
+
+	// Only the branches' own ports count, because other tests also connect to this server.
+	var ports []string
 	for i := range uint64(branches) {
-		mustRun(t, m, work(fmt.Sprint("t", i), i+1, "k"))
+		port, err := strconv.Atoi(mustRun(t, m, work(fmt.Sprint("t", i), i+1, "k")))
+		if err != nil {
+			t.Fatal(err)
+		}
+		ports = append(ports, fmt.Sprintf("%04X", port))
 	}
-	if n := inTimeWait() - before; n > branches/2 {
+
+	table, err := os.ReadFile("/proc/self/net/tcp")
+	if err != nil {
+		skip.IfMissing(t, skip.NeedsLinux("/proc"))
+	}
+	server := netip.MustParseAddrPort(mariaDB.Address())
+	inTimeWait := regexp.MustCompile(fmt.Sprintf(`:(%s) \w+:%04X 06 `, strings.Join(ports, "|"), server.Port()))
+	if n := len(inTimeWait.FindAll(table, -1)); n > branches/4 {
 		t.Errorf("%d local ports are in TIME_WAIT after %d branches", n, branches)
 	}
 }
