@@ -40,7 +40,7 @@ type liveAudit struct {
 func (a *liveAudit) book(ctx context.Context) {
 	a.gate.RLock()
 	defer a.gate.RUnlock()
-	a.cluster.book(ctx)
+	a.cluster.book(ctx, nil)
 }
 
 // run audits once. While a participant or the quorum is missing, it has no result and latest stays as it is.

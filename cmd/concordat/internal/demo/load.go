@@ -8,8 +8,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
+
+// loadTimeout is the prepare budget of the bookings around the failover. On a busy machine the default would abort
+// some, and the audit would blame the failover for that.
+const loadTimeout = 30 * time.Second
 
 // result is a booking and the response that its client received.
 type result struct {
@@ -39,7 +45,7 @@ func (c *cluster) startLoad(ctx context.Context, clients int) *load {
 	for range clients {
 		l.clients.Go(func() {
 			for ctx.Err() == nil && !l.stopped.Load() {
-				r := c.book(ctx)
+				r := c.book(ctx, durationpb.New(loadTimeout))
 				l.mu.Lock()
 				l.done = append(l.done, r)
 				l.mu.Unlock()
@@ -64,10 +70,11 @@ func (l *load) results() []result {
 }
 
 // book makes a random booking. If a node fails, the client retries at another node with the same id.
-func (c *cluster) book(ctx context.Context) result {
+// A nil timeout is the default of the cluster.
+func (c *cluster) book(ctx context.Context, timeout *durationpb.Duration) result {
 	customer, flight := 1+rand.IntN(customers), 1+rand.IntN(flights)
 	b := booking{bookingID(c.bookings.Add(1)), customerName(customer), flightName(flight), int64(100 + flight)}
-	req := &pb.SubmitRequest{Id: &b.id}
+	req := &pb.SubmitRequest{Id: &b.id, Timeout: timeout}
 	for _, name := range participants {
 		req.Branches = append(req.Branches, &pb.Branch{Participant: name, Payload: c.stores[name].branch(b)})
 	}
