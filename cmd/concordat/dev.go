@@ -223,19 +223,34 @@ func (d *dev) listen() (list []net.Listener, err error) {
 		_, _ = fmt.Sscan(string(last), &ports[0], &ports[1], &ports[2])
 	}
 	for _, port := range append(ports, 0) {
-		address := fmt.Sprint("127.0.0.1:", port)
-		l, err := net.Listen("tcp", address)
-		if err != nil && d.port == 0 {
-			address = "127.0.0.1:0"
-		}
+		l, err := d.listenOn(port)
 		if err != nil {
-			if l, err = rpc.Listen("--port", address); err != nil {
-				return list, err
-			}
+			return list, err
 		}
 		list = append(list, l)
 	}
 	return list, os.WriteFile(file, fmt.Appendln(nil, portOf(list[0]), portOf(list[1]), portOf(list[2])), 0o600)
+}
+
+// listenOn opens port. It takes a free one instead if port is 0, or if it is in use and the user has not chosen it.
+func (d *dev) listenOn(port uint16) (net.Listener, error) {
+	if port != 0 {
+		address := fmt.Sprint("127.0.0.1:", port)
+		if d.port != 0 {
+			return rpc.Listen("--port", address)
+		}
+		if l, err := net.Listen("tcp", address); err == nil {
+			return l, nil
+		}
+	}
+
+	// The kernel would choose an ephemeral port, which any outgoing connection can take before the next start.
+	free, reservation, err := local.ReservePort()
+	if err != nil {
+		return nil, err
+	}
+	defer reservation.Close()
+	return rpc.Listen("--port", fmt.Sprint("127.0.0.1:", free))
 }
 
 func portOf(l net.Listener) uint16 { return uint16(l.Addr().(*net.TCPAddr).Port) }

@@ -5,6 +5,7 @@ import (
 	"encoding/json"
 	"flag"
 	"fmt"
+	"net/netip"
 	"os"
 	"os/exec"
 	"regexp"
@@ -171,6 +172,10 @@ func TestDev(t *testing.T) {
 	launchDev(t, dir).expectExit("another 'concordat dev' runs in " + dir)
 
 	t.Log("a restart keeps addresses and data")
+	const firstEphemeralPort = 32768
+	if netip.MustParseAddrPort(first.Nodes).Port() >= firstEphemeralPort {
+		t.Errorf("an outgoing connection can take the port of %s while dev is down", first.Nodes)
+	}
 	must(t, first.Kill())
 	d := startDev(t, dir, append(all, "--allow-sql")...)
 	d.expectNoWarning()
