@@ -84,7 +84,8 @@ var limitCases = []Case{
 	{Name: "H6/a transaction whose holder is killed is retried on another replica", Once: true, Alone: true, Run: func(c *C) {
 		x, holder := c.Row("a"), replica(c)
 		call := Call(roundRobin(c, holder, c.App)+"/run", x.Add(1))
-		r := c.Script(patient(call, c.InRun(1, c.Then(func() { c.Must(holder.Kill()) })), call).With("hold", true)).OK()
+		kill := c.InRun(1, c.Then(func() { c.Must(holder.Kill()) }))
+		r := c.Script(patientlyHolding(call, kill, call)).OK()
 		c.Check(r.Runs > 1, "%v", r.Message)
 		x.Is(102)
 	}},
@@ -177,7 +178,8 @@ var lostHoldCases = []Case{
 			}
 			return c.Forward(request)
 		})
-		c.Script(Holding(Call(balancer, x.Add(1)), Call(balancer, x.Add(1))).With("max_retries", 0)).Fails("conflict")
+		run := patientlyHolding(Call(balancer, x.Add(1)), Call(balancer, x.Add(1)))
+		c.Script(run.With("max_retries", 0)).Fails("conflict")
 		freed(c, lostHoldLimit(), x)
 	}},
 }

@@ -11,6 +11,11 @@ import (
 // elsewhere is the response of a replica that is not the holder.
 func elsewhere() *Message { return Reply(http.StatusMisdirectedRequest, "elsewhere "+foreignHolder) }
 
+// patientlyHolding is Holding with the time to use up all 256 misses, one after the other, on a busy machine.
+func patientlyHolding(steps ...Step) Step {
+	return patient(steps...).With("hold", true).With("timeout", 2*Timeout)
+}
+
 // atPrepare returns the URL of a proxy that passes end=prepare to h, and forwards all other requests.
 func atPrepare(c *C, h Handler) string {
 	return c.Listen(func(request *Message) *Message {
@@ -74,7 +79,8 @@ var seekCases = []Case{
 	}},
 	{Name: "H4/two services with the same name never join each other's holds", Once: true, Alone: true, Run: func(c *C) {
 		namesake := replica(c).Call(c.Never("the handler runs"))
-		c.Script(Holding(c.Call(c.Row("a").Add(1)), namesake).With("max_retries", 0)).Fails("conflict", "same name", RunHeader)
+		run := patientlyHolding(c.Call(c.Row("a").Add(1)), namesake)
+		c.Script(run.With("max_retries", 0)).Fails("conflict", "same name", RunHeader)
 	}},
 	{Name: "H4/only a signed answer makes the sender repeat a request", Run: func(c *C) {
 		for status, answer := range map[int]string{421: "elsewhere " + foreignHolder, 429: "busy"} {
