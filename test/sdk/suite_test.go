@@ -6,6 +6,7 @@ import (
 	"maps"
 	"os"
 	"path"
+	"runtime"
 	"slices"
 	"strings"
 	"sync"
@@ -22,7 +23,7 @@ var (
 	all       = flag.Bool("all", false, "test every variant, not only the main ones")
 	onMySQL   = flag.Bool("mysql", false, "test on MySQL instead of PostgreSQL and MariaDB")
 	targets   = flag.Int("targets", 3, "how many applications are tested at a time")
-	width     = flag.Int("cases", 12, "how many cases run at a time in each application")
+	width     = flag.Int("cases", min(12, 3*runtime.GOMAXPROCS(0)), "how many cases run at a time in each application")
 )
 
 func TestMain(m *testing.M) { os.Exit(Main(m)) }
