@@ -2,6 +2,7 @@ package databases
 
 import (
 	"context"
+	"database/sql"
 	"errors"
 	"fmt"
 	"io"
@@ -74,6 +75,7 @@ func startHosting(t *testing.T) *hosting {
 	h := planHosting(t)
 	h.StartAll()
 	h.awaitAll()
+	h.awaitBinding()
 	return h
 }
 
@@ -125,9 +127,32 @@ func (h *hosting) awaitAll() {
 	}
 }
 
+// awaitBinding waits until applications can prepare branches. Healthy endpoints do not show that: a probe binds the
+// database to the cluster's generation, but leaves that to the next probe if it runs out of time.
+func (h *hosting) awaitBinding() {
+	h.T.Helper()
+	schema, err := dbs[maria].text(within(h.T), "SELECT CONCAT('concordat_', DATABASE())")
+	must(h.T, err)
+	readers := map[string]*sql.DB{pg: dbs[pg].DB, maria: mariaDB.Admin()}
+	tables := map[string]string{
+		pg:    "concordat.participant",
+		maria: fmt.Sprintf("%[1]s.concordat_participant JOIN %[1]s.concordat_owner ON participant = name", schema[0]),
+	}
+
+	generation := h.status().GetGeneration()
+	for kind, table := range tables {
+		query := fmt.Sprintf("SELECT COUNT(*) = 1 FROM %s WHERE owner <> '' AND generation = %d", table, generation)
+		eventually.True(h.T, kind+" is bound to the cluster", func() (bound bool) {
+			must(h.T, readers[kind].QueryRowContext(within(h.T), query).Scan(&bound))
+			return bound
+		})
+	}
+}
+
 // prepare prepares an interactive transaction in both databases.
 func (h *hosting) prepare(timeout time.Duration) *pb.SubmitRequest {
 	h.T.Helper()
+	h.awaitBinding()
 	h.marks++
 	_, err := h.Client.Status(within(h.T), "") // for the run's since
 	must(h.T, err)
@@ -467,6 +492,7 @@ func TestNodesOfARestoredCopy(t *testing.T) {
 		original.list(n, original.entry(n, pg)+original.entry(n, maria))
 	}
 	original.awaitAll()
+	original.awaitBinding()
 
 	restored := planNodes(t)
 	restored.awaitOutput("restore "+file+" --id n1 --data-dir "+filepath.Join(restored.Dir, "n1"), "Restored")
