@@ -17,6 +17,13 @@ func (e endpoint) inNode() bool {
 	return node != ""
 }
 
+// movedTo reports whether the endpoint's node has announced another address. The agents of a new node can register
+// before it has announced any; announced is then empty.
+func (e endpoint) movedTo(announced string) bool {
+	_, address := rpc.SplitEndpoint(e.address)
+	return announced != "" && announced != address
+}
+
 // checkAttach keeps the agent inside a node from attaching its database to a restored cluster.
 //
 // An operator who rehearses a restore starts the copy with the configuration of a real node, which lists the real
@@ -48,10 +55,9 @@ func (p *participantClient) dropFormerAgents(ctx context.Context) {
 		if !e.inNode() || e.problem == nil {
 			continue
 		}
-		node, address := rpc.SplitEndpoint(e.address)
+		node, _ := rpc.SplitEndpoint(e.address)
 		left := !slices.Contains(p.l.Replica.MemberNodes(), node)
-		moved := address != AddressOf(p.l.Replica, node)
-		if left || moved || rpc.ReasonOf(e.problem) == rpc.ReasonWrongParticipant {
+		if left || e.movedTo(AddressOf(p.l.Replica, node)) || rpc.ReasonOf(e.problem) == rpc.ReasonWrongParticipant {
 			former = append(former, e.address)
 		}
 	}
