@@ -98,7 +98,12 @@ func (r *Replica) submit(ctx context.Context, entry []byte) (index uint64, resul
 	if err != nil {
 		return 0, nil, err
 	}
-	results, _ = future.Response().([]fsm.Result) // none if the machine stopped in this entry
+
+	// If the machine has stopped in this entry, await may have seen the future before the failure.
+	results, applied := future.Response().([]fsm.Result)
+	if !applied {
+		return 0, nil, ErrAbandoned
+	}
 	return future.Index(), results, nil
 }
 
