@@ -22,7 +22,10 @@ SEED ?= 1
 export TEST_SEED  := $(SEED)
 export RAPID_SEED := $(SEED)
 # `make lint` runs vet.
-GOTEST      := $(GO) test -count=1 -vet=off -timeout 25m
+GOTEST      := $(GO) test -count=1 -vet=off -timeout $(if $(ALL),2h,25m)
+# go test compiles some packages while the tests of others run, and takes the processors from their deadlines.
+# This compiles the tests first.
+PRECOMPILE  := $(GO) list -export -test -f '{{""}}'
 
 # A test that fails must fail the target, whatever its output is piped through. The make of macOS has no .SHELLFLAGS.
 SHELL       := /bin/bash -e -o pipefail
@@ -31,7 +34,7 @@ SHELL       := /bin/bash -e -o pipefail
 MAKEFLAGS += --no-print-directory
 # Suites of real processes would slow each other down, and lint rewrites generated files.
 .NOTPARALLEL:
-.PHONY: help build demo example release clean test check soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-retention bench-micro
+.PHONY: help build demo example release clean test check gate gate-parts soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-retention bench-micro
 
 help:
 	@awk -F':.*## ' '/^##@/ {print substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -68,12 +71,26 @@ SKIPPED := $(CURDIR)/bin/skipped
 test: export TEST_SKIPPED := $(SKIPPED)
 test: build ## before a commit: unit, cluster and database tests
 	@.ci/deps test
+	$(PRECOMPILE) ./...
+	@# This package builds a second program, with crash points.
+	$(GOTEST) -run '^$$' ./test/databases
 	@$(if $(SKIPPED),: >'$(SKIPPED)')
 	$(GOTEST) -p 4 -skip '^$(SLOW)' $$($(GO) list -e $(LONGEST) ./... | grep -v '/test/sim$$')
 	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
 	@$(if $(SKIPPED),$(GO) run ./test/support/skip/report '$(SKIPPED)')
 
-check: lint race test-mysql test-sdk sim test-console ## before a merge, after make test: the six parts below
+LIBRARIES := test-go test-java test-python test-typescript
+CHECK     := lint race test-mysql $(LIBRARIES) sim test-console
+check: ## before a merge, after make test: the parts below; ends with each one's result and time
+	@MAKE='$(MAKE)' .ci/check $(CHECK)
+
+# The two commands of the README come first.
+GATE := demo test $(CHECK)
+gate: ## what CI runs: demo, test and the parts of check
+	@MAKE='$(MAKE)' .ci/check $(GATE)
+
+gate-parts: ## list the parts of the gate; with BASE=commit, those that the change since then can break
+	@.ci/affected '$(BASE)' $(GATE)
 
 soak: NEW_SEED := $(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
 soak: ## everything else, with a new seed, for hours; SHORT=1 for the short form, PARTS='chaos crash' for some parts
@@ -104,44 +121,54 @@ RACE := -race -tags pebblegozstd
 RACY := ./participant/kv ./participant/internal/{server,store} ./cluster/... ./node/internal/{coordinator,api} ./rpc/...
 race: ## the race detector, on the packages whose goroutines share memory
 	@.ci/deps cc
+	CGO_ENABLED=1 $(PRECOMPILE) $(RACE) $(RACY) ./test/inprocess
 	CGO_ENABLED=1 $(GOTEST) $(RACE) -skip '^TestAddressesChange$$' -p 3 $(RACY)
 	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 ./test/inprocess
 	cd sdk/go && CGO_ENABLED=1 $(GOTEST) -race ./...
 
-test-mysql: build ## the database tests with MySQL instead of MariaDB
+# Tests of test/databases whose subject is the cluster or PostgreSQL. `make test` runs them with MariaDB, and only
+# `make soak` repeats them with MySQL.
+NOT_ABOUT_MYSQL := TestFailover TestOneRow TestNodesWithBrokenLinks TestNodesTakeOverFromAKilledOne TestNodesChangeTheirLists \
+	TestNodesGuardTheirAgents TestNodeThatListsACopyIsAvoided TestNodesOfARestoredCopy TestNodesRefuseDatabasesOfAnotherCluster \
+	TestNodesWithOlderDisks
+MYSQL_PACKAGES  := ./test/databases ./participant/mysql ./participant/schema
+test-mysql: build ## the database tests with MySQL instead of MariaDB; ALL=1 for those that test the cluster too
 	@.ci/deps test mysql
-	$(GOTEST) ./participant/mysql ./participant/schema ./test/databases -mysql
-	cd test/sdk && $(GOTEST) . -mysql
+	$(PRECOMPILE) $(MYSQL_PACKAGES)
+	$(GOTEST) -p 3 $(if $(ALL),,-skip '^($(subst $() ,|,$(NOT_ABOUT_MYSQL)))$$') $(MYSQL_PACKAGES) -mysql
 
-test-sdk: test-go test-java test-python test-typescript ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every variant
+test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every combination
+
+# $(call suite,LANGUAGE) runs the suite for libraries. The layer of each case says where it runs: see test/sdk/README.md.
+ifdef ALL
+suite = cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 3 && $(GOTEST) . -languages $(1) -all -targets 3 -databases mysql
+else
+suite = cd test/sdk && $(GOTEST) . -languages $(1) -databases postgres,mariadb,mysql
+endif
 
 # `make test` runs the unit tests of the Go library.
 test-go: build
-	@.ci/deps test $(if $(ALL),mysql)
-	cd test/sdk && $(GOTEST) . $(if $(ALL),-all) && $(GOTEST) ./pools
-	$(if $(ALL),cd test/sdk && $(GOTEST) . -all -mysql && $(GOTEST) ./pools -mysql)
+	@.ci/deps test mysql
+	$(call suite,go)
+	cd test/sdk && $(GOTEST) ./pools $(if $(ALL),&& $(GOTEST) ./pools -mysql)
 
-# Only a clean build is sure to pass through Error Prone.
-JAVA_TARGETS := TestTutorial|$(if $(ALL),TestSuite/java,TestSuite/java/jdbc.servlet/mariadb|TestSuite/java/jpa/postgres|TestSuite/java/boot3/mariadb/Spring)
-QUICK_MVN    := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
+# Only a clean build is sure to pass through Error Prone. It comes first, so that the suite finds the classes compiled.
+QUICK_MVN := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
 test-java: build
-	@.ci/deps test java $(if $(ALL),mysql)
-	cd test/sdk && $(GOTEST) . -languages java -all -run '$(JAVA_TARGETS)'
-	$(if $(ALL),cd test/sdk && $(GOTEST) . -languages java -all -mysql -run TestSuite)
+	@.ci/deps test mysql java
 	cd sdk/java && $(QUICK_MVN) -B -q -Plint clean verify
 	cd test/sdk/apps/java && $(QUICK_MVN) -B -q spotless:check
+	$(call suite,java)
 
 test-python: build
-	@.ci/deps test python $(if $(ALL),mysql)
+	@.ci/deps test mysql python
 	$(MAKE) -C sdk/python check
-	cd test/sdk && $(GOTEST) . -run '^Test(Suite|Tutorial)$$' -languages python $(if $(ALL),-all)
-	$(if $(ALL),cd test/sdk && $(GOTEST) . -run '^TestSuite$$' -languages python -all -mysql)
+	$(call suite,python)
 
 test-typescript: build
-	@.ci/deps test node $(if $(ALL),mysql)
+	@.ci/deps test mysql node
 	$(MAKE) -C sdk/typescript check
-	cd test/sdk && $(GOTEST) . -run '^Test(Suite|Tutorial)$$' -languages typescript $(if $(ALL),-all)
-	$(if $(ALL),cd test/sdk && $(GOTEST) . -run '^TestSuite$$' -languages typescript -all -mysql)
+	$(call suite,typescript)
 
 SEEDS ?= 6
 sim: ## clusters in virtual time: fixed scenarios, then ten minutes of random faults for each of SEEDS seeds

@@ -9,9 +9,34 @@ permissions:
   contents: read
 
 jobs:
-  check:
+  # A pull request within one library runs only that library's parts. A push to main runs all.
+  parts:
     runs-on: ubuntu-latest
-    timeout-minutes: 60
+    timeout-minutes: 5
+    outputs:
+      list: ${{ steps.parts.outputs.list }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - id: parts
+        shell: bash # with pipefail
+        env:
+          BASE: ${{ github.event.pull_request.base.sha }}
+        run: |
+          list=$(make gate-parts | jq --raw-input --null-input --compact-output '[inputs]')
+          echo "list=$list" >>"$GITHUB_OUTPUT"
+
+  part:
+    name: ${{ matrix.part }}
+    needs: parts
+    strategy:
+      fail-fast: false
+      matrix:
+        part: ${{ fromJSON(needs.parts.outputs.list) }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
     container:
       image: golang:1.26-bookworm # as root on Debian, the targets install what they need
       options: --init --shm-size 8g
@@ -30,6 +55,13 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make demo
-      - run: make test SKIPPED=
-      - run: make check
+      - run: make SKIPPED= ${{ matrix.part }}
+
+  # The parts vary, so this is the job that a protected branch requires.
+  check:
+    needs: part
+    if: always()
+    runs-on: ubuntu-latest
+    timeout-minutes: 5
+    steps:
+      - run: test '${{ needs.part.result }}' = success

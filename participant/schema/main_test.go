@@ -83,6 +83,10 @@ func onBoth(t *testing.T, test func(d *database)) {
 }
 
 func newDatabase(t *testing.T, isPostgres bool) *database {
+	if isPostgres && *useMySQL {
+		t.Skip("-mysql changes nothing for PostgreSQL, so this runs only without it")
+	}
+
 	d := &database{T: t, isPostgres: isPostgres}
 	var err error
 	d.name, err = either(d, pgServer.NewEmptyDatabase, myServer.NewEmptyDatabase)(t.Context())

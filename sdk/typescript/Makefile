@@ -9,9 +9,10 @@ concordat.tgz: $(INSTALLED) $(wildcard src/*.ts src/*/*.ts) package.json tsconfi
 	npm run --silent build
 	mv "$$(npm pack --silent)" $@
 
+# The tarball's build has just compiled the library, so the script pretest need not.
 check: concordat.tgz
 	npm run --silent lint
-	npm test
+	npm test --ignore-scripts
 
 fmt: $(INSTALLED)
 	npm run --silent format

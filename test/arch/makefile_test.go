@@ -61,7 +61,7 @@ esac`
 	}
 
 	soak := exec.Command(root + "/.ci/soak")
-	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "SEED=7", "SLOW=none", "PARTS=fuzz upgrade"}
+	soak.Env = []string{"PATH=" + os.Getenv("PATH"), "GO=" + dir + "/go", "LOGS=" + dir, "TEST_SEED=7", "SLOW=none", "PARTS=fuzz upgrade"}
 	out, err := soak.CombinedOutput()
 	if err == nil {
 		t.Error("the soak reports success")
@@ -69,6 +69,58 @@ esac`
 	for _, want := range []string{`passed: .*rpc/kvop`, `FAIL +fuzz +\d+m\d+s .*/fuzz.log`, `ok +upgrade`, `SEED=7 PARTS='fuzz'`} {
 		if !regexp.MustCompile(want).Match(out) {
 			t.Errorf("the output lacks %q:\n%s", want, out)
+		}
+	}
+}
+
+// The gate runs every part, although some fail, and ends with each one's result and time.
+func TestGateContinuesAfterAFailure(t *testing.T) {
+	// This stand-in for the make that runs each part fails two of them.
+	dir := t.TempDir()
+	if err := os.WriteFile(dir+"/make", []byte("#!/bin/sh\ntest $1 != demo -a $1 != race\n"), 0o755); err != nil {
+		t.Fatal(err)
+	}
+
+	gate := exec.Command("make", "-C", root, "gate", "MAKE="+dir+"/make")
+	gate.Env = []string{"PATH=" + os.Getenv("PATH"), "LOGS=" + dir}
+	out, err := gate.CombinedOutput()
+	if err == nil {
+		t.Error("the gate reports success")
+	}
+	for _, want := range []string{`FAIL +demo +\d+m\d+s .*/demo.log`, `ok +test +\d+m\d+s`, `FAIL +race`, `ok +test-console`, `SEED=1 demo race\n`} {
+		if !regexp.MustCompile(want).Match(out) {
+			t.Errorf("the output lacks %q:\n%s", want, out)
+		}
+	}
+}
+
+// Only a change that stays within one library may leave out parts of the gate.
+func TestAffectedParts(t *testing.T) {
+	script, err := filepath.Abs(root + "/.ci/affected")
+	if err != nil {
+		t.Fatal(err)
+	}
+	const commitFiles = `git init -q; git commit -q --allow-empty -m base
+		for file in $FILES; do mkdir -p "$(dirname $file)"; touch $file; done
+		git add .; git commit -q --allow-empty -m change`
+
+	for files, want := range map[string]string{
+		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-java",
+		"sdk/go/doc.go":                        "test test-go lint race",
+		"sdk/java/pom.xml sdk/python/Makefile": "every part",
+		"sdk/java/pom.xml test/sdk/java.go":    "every part",
+		"CHANGELOG.md":                         "every part",
+		"":                                     "every part",
+	} {
+		cmd := exec.Command("sh", "-ec", commitFiles+`; "$0" HEAD~ every part`, script)
+		cmd.Dir = t.TempDir()
+		cmd.Env = []string{
+			"PATH=" + os.Getenv("PATH"), "FILES=" + files,
+			"GIT_AUTHOR_NAME=test", "GIT_COMMITTER_NAME=test", "EMAIL=test@example.com",
+		}
+		out, err := cmd.Output()
+		if got := strings.Join(strings.Fields(string(out)), " "); err != nil || got != want {
+			t.Errorf("a change of %q runs %q (%v), want %q", files, got, err, want)
 		}
 	}
 }

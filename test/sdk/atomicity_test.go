@@ -99,8 +99,8 @@ func TestAllOrNothing(t *testing.T) {
 // The checks of TestAllOrNothing must find each of the splits.
 func TestSplitsAreFound(t *testing.T) {
 	thorough(t)
+	registerFaulty(t) // it compiles, so it precedes the parallel tests
 	t.Parallel()
-	registerFaulty(t)
 	b := newTestbed(t)
 	left := map[string]*workload{}
 	for _, f := range splits {

@@ -9,49 +9,49 @@ import (
 var independent = Op("independent")
 
 var secondCallCases = []Case{
-	{Name: "L3/a second call to a database fails at once, on any row", Run: func(c *C) {
+	{Name: "L3/a second call to a database fails at once, on any row", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("b")
 		for _, second := range []Step{c.Row("b").Add(1), x.Add(1), x.Read()} {
 			c.Transaction(c.Call(x.Add(1)), Try(c.Call(second))).Fails("second-call", c.B.Participants[0], "option hold").Yields("second-call").Ran(1)
 			x.Unlocked()
 		}
 	}},
-	{Name: "L3/a service reports a second call even if its handler hides it", Run: func(c *C) {
+	{Name: "L3/a service reports a second call even if its handler hides it", Layer: ProtocolRule, Run: func(c *C) {
 		x, run := c.Row("b"), c.NewRun()
 		run.Call(x.Add(1)).OK()
 		run.Call(Try(x.Add(1))).Answers(409, "failed second-call "+c.B.Participants[0]).Says("option hold")
 		run.Release()
 	}},
-	{Name: "L3/the caller's statement after a call to its database is a second call", Run: func(c *C) {
+	{Name: "L3/the caller's statement after a call to its database is a second call", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(c.Call(x.Add(1)), x.Add(1)).Fails("second-call")
 	}},
-	{Name: "L3/a call back into a running branch's database fails", BothRoles: true, Run: func(c *C) {
+	{Name: "L3/a call back into a running branch's database fails", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(x.Add(1), c.Call(y.Add(1), c.Call(x.Add(1)))).Fails("second-call", c.A.Participants[0])
 	}},
-	{Name: "L3/concurrent calls to one database fail", Run: func(c *C) {
+	{Name: "L3/concurrent calls to one database fail", Layer: DatabaseRule, Run: func(c *C) {
 		call := c.Call(c.Row("b").Add(1))
 		c.Transaction(Parallel(call, call, call)).Fails("second-call")
 	}},
-	{Name: "L3/two participants in one database do not wait for each other", Run: func(c *C) {
+	{Name: "L3/two participants in one database do not wait for each other", Layer: DatabaseRule, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("a")
 		c.Transaction(x.Add(1), Exec("strict", x.Update(1))).Fails("second-call")
 	}},
-	{Name: "L3/independent calls are branches of their own", Run: func(c *C) {
+	{Name: "L3/independent calls are branches of their own", Layer: DatabaseRule, Run: func(c *C) {
 		x, y, z := c.Row("b"), c.Row("b"), c.Row("b")
 		c.Transaction(c.Call(independent, x.Add(1)), c.Call(independent, y.Add(2)), c.Call(independent, z.Add(3))).OK()
 		x.Is(101)
 		y.Is(102)
 		z.Is(103)
 	}},
-	{Name: "L3/a call may be repeated after it has failed", Run: func(c *C) {
+	{Name: "L3/a call may be repeated after it has failed", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("b")
 		c.Transaction(Try(c.Call(x.Add(1), Fail(503))), c.Call(x.Add(1))).OK("other")
 		x.Is(101)
 	}},
-	{Name: "L3/a call that a proxy repeats is applied once", Run: func(c *C) {
+	{Name: "L3/a call that a proxy repeats is applied once", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		var calls atomic.Int64
 		proxy := c.Listen(func(request *Message) *Message {
@@ -71,7 +71,7 @@ var secondCallCases = []Case{
 }
 
 var aloneCases = []Case{
-	{Name: "L4/a call that lost its header is an error that names URL and status", BothRoles: true, Run: func(c *C) {
+	{Name: "L4/a call that lost its header is an error that names URL and status", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		proxy := c.Listen(func(request *Message) *Message {
 			request.Header.Del(TransactionHeader)
@@ -82,7 +82,7 @@ var aloneCases = []Case{
 			r.Fails(Any, strings.TrimPrefix(proxy, "http://")+"/orders", "200")
 		}
 	}},
-	{Name: "L4/a call whose response breaks off in the body does not commit", Run: func(c *C) {
+	{Name: "L4/a call whose response breaks off in the body does not commit", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("b")
 		gateway := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
@@ -103,7 +103,7 @@ var aloneCases = []Case{
 			r.Fails("rollback-only")
 		}
 	}},
-	{Name: "L4/a request cannot succeed while its call is in progress", BothRoles: true, Run: func(c *C) {
+	{Name: "L4/a request cannot succeed while its call is in progress", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		arrived, ended, done := c.Event("the call has arrived"), c.Event("the request has ended"), c.Event("the call has ended")
 		slow := c.Listen(func(request *Message) *Message {
@@ -116,7 +116,7 @@ var aloneCases = []Case{
 		ended.Set()
 		done.Wait()
 	}},
-	{Name: "L4/a successful request that should write but does no work forbids the commit", Run: func(c *C) {
+	{Name: "L4/a successful request that should write but does no work forbids the commit", Layer: ProtocolRule, Run: func(c *C) {
 		for _, path := range []string{"/default", "/required"} {
 			c.NewRun().Post(path, Try(Op("lost", c.Row("a").Read()))).Answers(500, "failed rollback-only").Says("may have committed already", "allow")
 		}
@@ -124,7 +124,7 @@ var aloneCases = []Case{
 			withoutBody(c, method, c.unregisteredRun().Header()).Answers(500, "failed rollback-only")
 		}
 	}},
-	{Name: "L4/a GET, a read, a call, a failure or a redirect raises no suspicion", Run: func(c *C) {
+	{Name: "L4/a GET, a read, a call, a failure or a redirect raises no suspicion", Layer: ProtocolRule, Run: func(c *C) {
 		run := c.NewRun()
 		withoutBody(c, "GET", run.Header()).Answers(200, "none")
 		run.Post("/default", c.Row("a").Read()).Answers(200, "none")
@@ -133,24 +133,24 @@ var aloneCases = []Case{
 		run.Post("/default", Fail(307)).Answers(307, "none")
 		c.Post("/default", nil).OK()
 	}},
-	{Name: "L4/a strict pool refuses work outside a run", Run: func(c *C) {
+	{Name: "L4/a strict pool refuses work outside a run", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
 		c.Script(Op("lost", x.Exec(1))).Fails("no-transaction")
 		c.Script(Op("lost", Query("strict", x.Select()))).Fails("no-transaction")
 	}},
-	{Name: "L4/a strict pool serves ordinary requests and their transactions", Run: func(c *C) {
+	{Name: "L4/a strict pool serves ordinary requests and their transactions", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
 		c.Script(x.Exec(1), Try(Transaction(x.Exec(2), Fail(500))), Transaction(x.Exec(4)), Query("strict", x.Select())).OK("105")
 		x.Is(105)
 	}},
-	{Name: "L4/a transaction function in local work begins a new transaction", BothRoles: true, Run: func(c *C) {
+	{Name: "L4/a transaction function in local work begins a new transaction", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(x.Add(1), Local(Transaction(y.Add(1)), Try(Transaction(y.Add(2), Fail(500)))), Fail(500)).Fails("other", "failed on purpose")
 		y.Is(101)
 	}},
-	{Name: "L4/an ordinary request inherits no run from its HTTP connection", Run: func(c *C) {
+	{Name: "L4/an ordinary request inherits no run from its HTTP connection", Layer: AdapterRule, Run: func(c *C) {
 		client := &http.Client{Transport: &http.Transport{MaxConnsPerHost: 1}}
 		defer client.CloseIdleConnections()
 		post := func(header http.Header, step Step) {
@@ -166,11 +166,11 @@ var aloneCases = []Case{
 		post(nil, x.Add(1))
 		x.Is(101)
 	}},
-	{Name: "L4/a strict pool refuses work that has lost its context", BothRoles: true, Run: func(c *C) {
+	{Name: "L4/a strict pool refuses work that has lost its context", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		c.Request(Op("lost", Try(c.Row("strict").Exec(1))), Fail(500)).Fails(Any).Yields("no-transaction")
 	}},
-	{Name: "L4/local work commits by itself and sends no header", BothRoles: true, Run: func(c *C) {
+	{Name: "L4/local work commits by itself and sends no header", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		spy, sent := c.Spy()
 		c.Request(x.Add(1), c.InRun(1, Local(audit.Add(1), Begin("a", audit.Add(2)), x.Read(), spy, c.Replies(200))), x.Read(), Fail(500)).
@@ -178,7 +178,7 @@ var aloneCases = []Case{
 		audit.Is(103)
 		c.Check(sent(1)[0] == Sent{}, "a local call has a header")
 	}},
-	{Name: "L4/local work may use a strict pool", Run: func(c *C) {
+	{Name: "L4/local work may use a strict pool", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()
 		x := c.Row("strict")
 		c.Script(Local(x.Exec(1)), Transaction(Local(x.Exec(2)), Fail(500))).Fails("other", "failed on purpose")
@@ -195,11 +195,11 @@ func withoutBody(c *C, method string, header http.Header) Result {
 }
 
 var routeCases = []Case{
-	{Name: "L11/a route that requires a transaction answers 400 without one", Run: func(c *C) {
+	{Name: "L11/a route that requires a transaction answers 400 without one", Layer: AdapterRule, Run: func(c *C) {
 		r := c.Post("/required", nil, c.Never("the handler runs"))
 		c.Check(r.Status == 400, "%v", r.Message)
 	}},
-	{Name: "L11/a route that requires a transaction works in one", Run: func(c *C) {
+	{Name: "L11/a route that requires a transaction works in one", Layer: AdapterRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()
 		run.Post("/required", x.Read()).OK("100").Answers(200, "none")
 		run.Post("/required", Fail(404)).Answers(404, "none")
@@ -207,7 +207,7 @@ var routeCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 	}},
-	{Name: "L11/a route that refuses transactions decides its own alone", Run: func(c *C) {
+	{Name: "L11/a route that refuses transactions decides its own alone", Layer: AdapterRule, Run: func(c *C) {
 		// If the booking joined, its caller could submit one of the two receipts.
 		x, y := c.Rows()
 		booking := Transaction(x.Add(-10), c.Call(y.Add(10)))
@@ -227,7 +227,7 @@ var routeCases = []Case{
 		}
 		x.Is(101)
 	}},
-	{Name: "L12/an adapter can ask whether a transaction is active", Run: func(c *C) {
+	{Name: "L12/an adapter can ask whether a transaction is active", Layer: ProtocolRule, Run: func(c *C) {
 		active := Op("active")
 		c.Script(active, Transaction(active, c.Call(active), Local(active)), active).OK("false", "true", "true", "false", "false")
 	}},

@@ -32,18 +32,36 @@ var (
 type Case struct {
 	// Name is "GROUP/what must happen".
 	Name string
+	// Layer says what the case's result depends on, and so where it runs without -all.
+	Layer Layer
 	// On limits the case to some engines.
 	On []Engine
+	// Only limits the case to the variants whose names match this pattern, as for path.Match.
+	Only string
 	// BothRoles runs the case twice: C.Request is first a caller's function, then a service's handler.
 	BothRoles bool
-	// Once is for a case that does not depend on the database access. It runs on the first engine of each main variant.
+	// Once is for a rule of the protocol that is not worth repeating in every combination. It implies ProtocolRule,
+	// and even with -all the case runs only once for each main variant.
 	Once bool
 	// Alone is for a case that exhausts the pools, or makes hundreds of requests in one run. No other case uses the application meanwhile.
 	Alone bool
-	// Thorough is for a case that costs too much for 'make test'. It runs only with -all.
+	// Thorough is for a case that costs too much for 'make check'. It runs only with -all.
 	Thorough bool
 	Run      func(c *C)
 }
+
+// Layer is the part of a library that a case tests. The zero value is for a case that may depend on both the adapter
+// and the database: it runs wherever an AdapterRule or a DatabaseRule would.
+type Layer int
+
+const (
+	// ProtocolRule depends on neither the variant nor the database. It runs once for each language.
+	ProtocolRule Layer = iota + 1
+	// DatabaseRule depends on the database's SQL, locks or errors. It runs once for each language and database.
+	DatabaseRule
+	// AdapterRule depends on the ORM, the web framework or the HTTP client. It runs once for each main variant.
+	AdapterRule
+)
 
 // Target is what a case runs against.
 type Target struct {

@@ -208,14 +208,14 @@ var submitCases = []Case{
 		c.Transaction(c.Call(Try(unanswered(c, x.Add(1))))).OK("other")
 		x.Unlocked()
 	}},
-	{Name: "cluster/payloads commit with the run", Run: func(c *C) {
+	{Name: "cluster/payloads commit with the run", Layer: ProtocolRule, Run: func(c *C) {
 		x, k := c.Row("a"), counter(Unique("key"))
 		c.Transaction(x.Add(1), k.add()).OK()
 		x.Is(101)
 		c.Transaction(k.add()).OK()
 		k.is(c, "2")
 	}},
-	{Name: "cluster/a refused payload aborts the run", Run: func(c *C) {
+	{Name: "cluster/a refused payload aborts the run", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		r := c.Transaction(x.Add(1), c.Call(y.Add(1)), votesNo).Fails("aborted", "unheard-of")
 		c.Check(r.Error.Code != "", "the abort has no code: %v", r.Message)
@@ -283,7 +283,7 @@ var submitCases = []Case{
 			x.Becomes(101)
 		}
 	}},
-	{Name: "cluster/a lost response commits once", Run: func(c *C) {
+	{Name: "cluster/a lost response commits once", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: first(c, func(request *Message) *Message { c.ToNode(request); return nil })})
 		p.transaction(x.Add(1), c.Call(y.Add(1))).OK()
@@ -293,12 +293,12 @@ var submitCases = []Case{
 }
 
 var endCases = []Case{
-	{Name: "cluster/a caller accepts that the agent has committed its branch", Run: func(c *C) {
+	{Name: "cluster/a caller accepts that the agent has committed its branch", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message { defer x.Becomes(101); return c.ToNode(request) }})
 		p.transaction(x.Add(1)).OK()
 	}},
-	{Name: "cluster/a caller hands over a branch that it could not commit", Run: func(c *C) {
+	{Name: "cluster/a caller hands over a branch that it could not commit", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(n int, request *Message) *Message {
 			if n == 1 {
@@ -311,7 +311,7 @@ var endCases = []Case{
 		tries := p.sent(submit)
 		c.Check(len(tries) > 1 && tries[1].Field("receipts") == tries[0].Field("own_receipts"), "the Submit was not repeated with the caller's receipt")
 	}},
-	{Name: "cluster/an unknown outcome has its id, and leaves the branches to the agents", Run: func(c *C) {
+	{Name: "cluster/an unknown outcome has its id, and leaves the branches to the agents", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: func(int, *Message) *Message { return nodeError(500, "", "FAIL") }, release: func(int, *Message) *Message { return Reply(200) }})
 		r := p.transaction(x.Add(1), c.Call(y.Add(1)), AfterCommit(c.Never("the callback runs"))).Fails("unknown-outcome")
@@ -320,7 +320,7 @@ var endCases = []Case{
 		x.Becomes(101)
 		y.Becomes(101)
 	}},
-	{Name: "cluster/a rejected Submit is released, and its error reported", Run: func(c *C) {
+	{Name: "cluster/a rejected Submit is released, and its error reported", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }})
 		r := p.transaction(x.Add(1), c.Call(y.Add(1))).Fails("cluster", "refused by the suite")
@@ -346,14 +346,14 @@ var endCases = []Case{
 		p.transaction(x.Add(1), AfterCommit(c.Never("the callback runs"))).Fails("unknown-outcome", "HEURISTIC_MAYBE_MIXED").Ran(1)
 		x.Is(101)
 	}},
-	{Name: "cluster/a rejection does not undo a copy of the Submit that has committed", Run: func(c *C) {
+	{Name: "cluster/a rejection does not undo a copy of the Submit that has committed", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: first(c, func(request *Message) *Message { c.ToNode(request); return rejection(400, "EXPIRED", "RETRY") })})
 		p.transaction(x.Add(1), c.Call(y.Add(1))).OK()
 		x.Becomes(101)
 		y.Becomes(101)
 	}},
-	{Name: "cluster/a rejection does not undo a copy of the Submit that is under way", Run: func(c *C) {
+	{Name: "cluster/a rejection does not undo a copy of the Submit that is under way", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }, release: func(int, *Message) *Message { return Reply(200) }})
 		p.transaction(x.Add(1), c.Call(y.Add(1))).Fails(Any, "PERMISSION_DENIED")
@@ -361,7 +361,7 @@ var endCases = []Case{
 		x.Becomes(101)
 		y.Becomes(101)
 	}},
-	{Name: "cluster/a caller rolls back itself if no try was sent", Run: func(c *C) {
+	{Name: "cluster/a caller rolls back itself if no try was sent", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := &nodeProxy{c: c, requests: map[string][]*Message{}}
 		server := c.listen(func(request *Message) *Message {
@@ -392,7 +392,7 @@ var endCases = []Case{
 		r := c.Script(p.with(chosen(Unique(IDPrefix), c.Row("a").Add(1)))).Fails("aborted").Ran(1)
 		c.Check(r.Error.Code == "CONFLICT", "%v", r.Message)
 	}},
-	{Name: "cluster/cancellation after the Submit does not roll back", Run: func(c *C) {
+	{Name: "cluster/cancellation after the Submit does not roll back", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		sent, ended := c.Event("the Submit is sent"), c.Event("the caller has ended")
 		p := proxy(c, on{

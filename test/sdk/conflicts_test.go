@@ -41,7 +41,7 @@ func deadlock(c *C, x, y *Row) Step {
 }
 
 var conflictCases = []Case{
-	{Name: "L5/all branches and calls of a run have one lock timeout", Run: func(c *C) {
+	{Name: "L5/all branches and calls of a run have one lock timeout", Layer: DatabaseRule, Run: func(c *C) {
 		spy, sent := c.Spy()
 		r := c.Transaction(lockTimeout(c, "a"), spy, c.Call(lockTimeout(c, "b"), spy), lockTimeout(c, "a")).OK(Any, Any, Any)
 		r.Yields(r.Last(), r.Last(), r.Last())
@@ -49,7 +49,7 @@ var conflictCases = []Case{
 		h := sent(2)
 		c.Check(waitsInQueue(h[0]) && h[1].LockTimeout == h[0].LockTimeout, "the calls: %v", h)
 	}},
-	{Name: "L5/a service waits as long as the header says, also after a local rollback", Run: func(c *C) {
+	{Name: "L5/a service waits as long as the header says, also after a local rollback", Layer: DatabaseRule, Run: func(c *C) {
 		run := c.NewRun().With(Timeout, 4*time.Second)
 		run.Call(rolledBack("a", lockTimeout(c, "a")), lockTimeout(c, "b"), lockTimeout(c, "a")).OK("4000", "4000", "4000")
 	}},
@@ -88,7 +88,7 @@ var conflictCases = []Case{
 		longer := func(h Sent) bool { return waitsBriefly(h) && h.LockTimeout > 16*time.Millisecond }
 		c.Check(slices.ContainsFunc(sent(transactions), longer), "no retry waits longer than that of a new transaction: %v", sent(transactions))
 	}},
-	{Name: "L5/a request that holds locks elsewhere waits in the queue for a row", Run: func(c *C) {
+	{Name: "L5/a request that holds locks elsewhere waits in the queue for a row", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run := c.NewRun()
 		_, release := x.Hold()
@@ -113,7 +113,7 @@ var conflictCases = []Case{
 			c.Script(p.with(Transaction(c.Row("a").Add(1)).With("max_retries", 0))).Fails(Any).Ran(1)
 		}
 	}},
-	{Name: "L5/an application that limits its own wait can catch the error", BothRoles: true, Run: func(c *C) {
+	{Name: "L5/an application that limits its own wait can catch the error", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x, busy := c.Row("a"), c.Row("a")
 		_, release := busy.Hold()
 		defer release()
@@ -133,7 +133,7 @@ var conflictCases = []Case{
 		x.Is(101)
 		y.Is(101)
 	}},
-	{Name: "L5/a hidden conflict refuses further statements and calls", BothRoles: true, Run: func(c *C) {
+	{Name: "L5/a hidden conflict refuses further statements and calls", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		_, release := y.Hold()
 		never := Call(c.Listen(func(*Message) *Message { c.Error("a call was sent after a conflict"); return Reply(200, "none") }))
@@ -147,28 +147,28 @@ var conflictCases = []Case{
 		c.Check(r.Runs > 1, "%v", r.Message)
 		x.Is(101)
 	}},
-	{Name: "L5/a conflict of a locking read counts too", Run: func(c *C) {
+	{Name: "L5/a conflict of a locking read counts too", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		_, release := x.Hold()
 		defer release()
 		c.NewRun().With(Timeout, briefest).Call(Try(Begin("a", x.Read().With("lock", true)))).Answers(409, lockTimedOut)
 	}},
-	{Name: "L5/a statement that is repeated after a deadlock does not commit alone", Run: func(c *C) {
+	{Name: "L5/a statement that is repeated after a deadlock does not commit alone", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		c.Serve(x.Add(-10), deadlock(c, x, y), Try(y.Add(10)), Try(y.Add(10))).Answers(409, "failed conflict deadlock")
 	}},
-	{Name: "L5/a deadlock that a procedure hides commits nothing", On: onInnoDB, Run: func(c *C) {
+	{Name: "L5/a deadlock that a procedure hides commits nothing", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		x, y, procedure := c.Row("a"), c.Row("a"), Unique("quiet")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN DECLARE CONTINUE HANDLER FOR SQLEXCEPTION BEGIN END; %s; END", procedure, y.Update(10)))
 		r := c.Serve(x.Add(-10), deadlock(c, x, y), Try(Exec("a", "CALL "+procedure+"()")))
 		c.Check(r.Status >= 400, "%v", r.Message)
 	}},
-	{Name: "L5/a serialization failure is a conflict", On: onPostgres, Run: func(c *C) {
+	{Name: "L5/a serialization failure is a conflict", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
 		c.Serve(Try(serializable("a", x.Read(), c.Then(func() { c.A.Do(c, x.Update(2)) }), x.Add(1)))).Answers(409, "failed conflict serialization")
 		x.Is(102)
 	}},
-	{Name: "L5/a locked table is a conflict", Run: func(c *C) {
+	{Name: "L5/a locked table is a conflict", Layer: DatabaseRule, Run: func(c *C) {
 		table := Unique("migrated")
 		c.A.Define(c, "CREATE TABLE "+table+" (n int PRIMARY KEY)")
 		conn, err := c.A.Conn(c.Context())
@@ -179,7 +179,7 @@ var conflictCases = []Case{
 		defer conn.ExecContext(c.Context(), c.Dialect("ROLLBACK", "UNLOCK TABLES"))
 		c.NewRun().With(Timeout, briefest).Call(Exec("a", "INSERT INTO "+table+" VALUES (1)")).Answers(500, lockTimedOut)
 	}},
-	{Name: "L5/a later use that gets no connection has a conflict", Run: func(c *C) {
+	{Name: "L5/a later use that gets no connection has a conflict", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()
 		x, y := c.Row("strict"), c.Row("b")
 		c.Serve(Query("strict", x.Select()), c.Then(func() {
@@ -208,16 +208,16 @@ var conflictCases = []Case{
 		conflicting := Transaction(c.Then(ran.Set), c.Replies(409, "failed conflict")).With("id", Unique(IDPrefix))
 		c.Script(p.with(conflicting.With("deadline", 2**Short))).Fails("conflict").Ran(1)
 	}},
-	{Name: "L5/a slow statement is not cut short", BothRoles: true, Run: func(c *C) {
+	{Name: "L5/a slow statement is not cut short", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(x.Add(1), y.Add(1), Query("b", c.Dialect("SELECT 0 FROM pg_sleep(0.2)", "SELECT SLEEP(0.2)"))).OK("0")
 		x.Is(101)
 		y.Is(101)
 	}},
-	{Name: "L5/the application's own timeout is no conflict", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L5/the application's own timeout is no conflict", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		c.Request(Begin("a", Exec("a", "SET LOCAL statement_timeout = 200"), Query("a", "SELECT 0 FROM pg_sleep(20)"))).Fails(Any, "statement timeout").Ran(1)
 	}},
-	{Name: "L5/cancellation of a parallel call does not block the next run", Run: func(c *C) {
+	{Name: "L5/cancellation of a parallel call does not block the next run", Layer: AdapterRule, Run: func(c *C) {
 		y, prepared := c.Row("b"), c.Event("the other call has prepared")
 		held := c.Listen(func(request *Message) *Message {
 			c.Forward(request)

@@ -9,7 +9,7 @@ import (
 )
 
 var afterCommitCases = []Case{
-	{Name: "L7/the next read sees the commit", Run: func(c *C) {
+	{Name: "L7/the next read sees the commit", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		for i := range int64(5) {
 			c.Script(Transaction(x.Add(1), c.Call(y.Add(1))), y.Read(), x.Read()).OK(text(101+i), text(101+i))
@@ -24,7 +24,7 @@ var afterCommitCases = []Case{
 		c.Check(slices.Equal(r.Pending, []string{"slow"}), "%v", r.Message)
 		x.Is(101)
 	}},
-	{Name: "L7/callbacks run once and in order after the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "L7/callbacks run once and in order after the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, done := c.Row("a"), c.Event("the last callback has run")
 		var order atomic.Int64
 		callback := func(nth int64, then func()) Step {
@@ -39,7 +39,7 @@ var afterCommitCases = []Case{
 		done.Wait()
 		linger()
 	}},
-	{Name: "L7/callbacks of a run that does not commit are dropped", BothRoles: true, Run: func(c *C) {
+	{Name: "L7/callbacks of a run that does not commit are dropped", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, never := c.Row("a"), AfterCommit(c.Never("a callback runs"))
 		c.Request(x.Add(1), never, Fail(500)).Fails(Any)
 		steps := []Step{x.Add(1), never}
@@ -50,25 +50,25 @@ var afterCommitCases = []Case{
 		x.Unlocked()
 		linger()
 	}},
-	{Name: "L7/a callback outside a run runs at once", Run: func(c *C) {
+	{Name: "L7/a callback outside a run runs at once", Layer: ProtocolRule, Run: func(c *C) {
 		ran := c.Event("the callback has run")
 		c.Script(AfterCommit(c.Then(ran.Set)), c.Then(func() { c.Check(ran.IsSet(), "the callback has not run") })).OK()
 	}},
-	{Name: "L7/a callback's statements commit by themselves", BothRoles: true, Run: func(c *C) {
+	{Name: "L7/a callback's statements commit by themselves", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, done := c.Row("a"), c.Event("the callback has run")
 		c.Request(x.Add(1), AfterCommit(Try(x.Add(2)), c.Then(done.Set))).OK()
 		done.Wait()
 		x.Is(103)
 	}},
-	{Name: "L7/a service's callback waits for the decision, even if it only read", Run: func(c *C) {
+	{Name: "L7/a service's callback waits for the decision, even if it only read", Layer: DatabaseRule, Run: func(c *C) {
 		waitsForDecision(c, c.Row("a").Read(), func(callback Step) Step { return AfterCommit(callback) })
 	}},
-	{Name: "L7/the framework's own hook waits for the decision", Run: func(c *C) {
+	{Name: "L7/the framework's own hook waits for the decision", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		waitsForDecision(c, x.Read(), func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) })
 		x.Is(101)
 	}},
-	{Name: "L7/a service without a database cannot have a callback", Run: func(c *C) {
+	{Name: "L7/a service without a database cannot have a callback", Layer: ProtocolRule, Run: func(c *C) {
 		c.Serve(Try(AfterCommit(c.Never("the callback runs")))).Answers(500, "failed rollback-only")
 	}},
 	{Name: "L7/a graceful stop waits for a callback whose outcome is open", Once: true, Run: func(c *C) {
@@ -172,23 +172,23 @@ var timeoutCases = []Case{
 		}
 		c.Script(Transaction(spy).With("timeout", 2*time.Minute).With("deadline", 3*time.Minute)) // an error, or a header that the spy accepts
 	}},
-	{Name: "L9/a service limits the timeout, and passes on what is left", Run: func(c *C) {
+	{Name: "L9/a service limits the timeout, and passes on what is left", Layer: ProtocolRule, Run: func(c *C) {
 		spy, sent := c.Spy()
 		c.NewRun().With(time.Minute, time.Second).Call(Sleep(100*time.Millisecond), spy).OK()
 		c.Check(between(sent(1)[0].Timeout, Timeout/2, Timeout-50*time.Millisecond), "%v", sent(1))
 	}},
-	{Name: "L9/a run that exceeds its timeout is not repeated", Run: func(c *C) {
+	{Name: "L9/a run that exceeds its timeout is not repeated", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		const timeout = 300 * time.Millisecond
 		c.Script(Transaction(c.Call(y.Add(1)), x.Add(1), Try(Sleep(2*timeout))).With("timeout", timeout)).Fails(Any, "timeout").Ran(1)
 	}},
-	{Name: "L9/a handler that hangs loses its locks at the timeout, and does not prepare", Run: func(c *C) {
+	{Name: "L9/a handler that hangs loses its locks at the timeout, and does not prepare", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		run := c.NewRun().With(*Short, *Short)
 		r := run.Call(x.Add(1), Try(c.Then(func() { x.UnlockedWithin(*Short + time.Second + *Free) }))) // InnoDB rounds up to seconds
 		c.Check(r.Status >= 400 && run.Prepared() == 0, "%v", r.Message)
 	}},
-	{Name: "L9/a branch that nobody submits is rolled back at the timeout", Run: func(c *C) {
+	{Name: "L9/a branch that nobody submits is rolled back at the timeout", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.NewRun().With(*Short, *Short).Call(x.Add(1)).OK()
 		x.UnlockedWithin(*Short + *Free)
@@ -209,14 +209,14 @@ var timeoutCases = []Case{
 		c.Must(err)
 		Result{r, c}.Fails(Any).Ran(1)
 	}},
-	{Name: "L9/cancellation of a caller frees the locks of a call in progress", Run: func(c *C) {
+	{Name: "L9/cancellation of a caller frees the locks of a call in progress", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		worked, ended := c.Event("the handler has worked"), c.Event("the caller has ended")
 		call := c.Call(y.Add(1), Try(c.Then(func() { worked.Set(); ended.Wait() })))
 		c.Script(Transaction(x.Add(1), Parallel(call, Try(c.Then(worked.Wait), Op("cancel")))))
 		ended.Set()
 	}},
-	{Name: "L9/cancellation of a caller releases what its calls have prepared", Run: func(c *C) {
+	{Name: "L9/cancellation of a caller releases what its calls have prepared", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		r, err := c.App.Post(c.Context(), "/run", nil, Transaction(x.Add(1), c.Call(y.Add(1)), Op("cancel"), Try(Sleep(time.Millisecond))))
 		c.Check(err != nil || r.Status != http.StatusOK, "%v", r.Message)
@@ -230,7 +230,7 @@ func undecided(id string) map[string]string {
 }
 
 var chosenIDCases = []Case{
-	{Name: "L10/a chosen id commits once", Run: func(c *C) {
+	{Name: "L10/a chosen id commits once", Layer: ProtocolRule, Run: func(c *C) {
 		x, id, p := c.Row("a"), Unique(IDPrefix), proxy(c, nil)
 		r := c.Script(p.with(chosen(id, x.Add(1)))).OK()
 		c.Check(r.ID == id && p.sent(submit)[0].Field("chosen_id") == "true", "the Submit is %s", p.sent(submit)[0].Body)
@@ -238,7 +238,7 @@ var chosenIDCases = []Case{
 		c.Check(r.Error.ID == id, "%v", r.Message)
 		x.Is(101)
 	}},
-	{Name: "L10/a failed run or a conflict does not use up the id", Run: func(c *C) {
+	{Name: "L10/a failed run or a conflict does not use up the id", Layer: ProtocolRule, Run: func(c *C) {
 		x, id := c.Row("b"), Unique(IDPrefix)
 		c.Script(chosen(id, c.Call(x.Add(1)), Fail(500))).Fails("other")
 		c.Script(chosen(id, c.Call(x.Add(1)), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
@@ -249,7 +249,7 @@ var chosenIDCases = []Case{
 		c.ToNode(&Message{Method: "POST", Path: "/v1/transactions/" + id + ":abort", Body: []byte(`{"message": "changed my mind"}`)})
 		c.Script(chosen(id)).Fails("aborted", "changed my mind").Ran(0)
 	}},
-	{Name: "L10/of two callers with one id, one commits", Run: func(c *C) {
+	{Name: "L10/of two callers with one id, one commits", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		id := Unique(IDPrefix)
 		overtake := c.InRun(1, c.Then(func() { c.Script(chosen(id, y.Add(1))).OK() }))

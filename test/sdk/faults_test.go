@@ -189,8 +189,8 @@ func registerFaulty(t *testing.T) {
 
 func TestFaultsAreFound(t *testing.T) {
 	thorough(t)
+	registerFaulty(t) // it compiles, so it precedes the parallel tests
 	t.Parallel()
-	registerFaulty(t)
 	in := install(t, 1, Postgres, MariaDB)
 	var tests []func()
 	for _, f := range slices.Backward(faults) { // the slow ones are last

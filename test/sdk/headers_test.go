@@ -19,7 +19,7 @@ var headerCases = []Case{
 		x, y := c.Rows()
 		c.Transaction(x.Add(-10), c.Call(y.Add(10)), Fail(500)).Fails("other", "failed on purpose")
 	}},
-	{Name: "headers/every call names its run, and every run has a new id", Run: func(c *C) {
+	{Name: "headers/every call names its run, and every run has a new id", Layer: ProtocolRule, Run: func(c *C) {
 		spy, sent := c.Spy()
 		c.Script(spy, Transaction(spy, c.Call(spy), c.InRun(1, c.Replies(409, "failed conflict"))), spy).OK().Ran(2)
 		h := sent(6)
@@ -29,18 +29,18 @@ var headerCases = []Case{
 		c.Check(h[1].Expires.Equal(h[2].Expires) && h[1].Call != h[2].Call, "the service must keep the expiry, and name its call anew: %v", h)
 		c.Check(h[1].ID != h[3].ID && h[1].Run != h[3].Run, "two runs have one name: %v", h)
 	}},
-	{Name: "headers/the longest names commit", Run: func(c *C) {
+	{Name: "headers/the longest names commit", Layer: DatabaseRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()
 		run.ID, run.Run = (run.ID + "-._" + strings.Repeat("Z", 48))[:48], "Run456789012345"
 		run.Call(x.Add(1)).OK()
 		run.Commit(1)
 		x.Is(101)
 	}},
-	{Name: "headers/a request without a transaction gets no receipts", Run: func(c *C) {
+	{Name: "headers/a request without a transaction gets no receipts", Layer: AdapterRule, Run: func(c *C) {
 		r := c.Script(c.Row("a").Read()).OK("100")
 		c.Check(r.Header.Values(ReceiptsHeader) == nil, "%v", r.Message)
 	}},
-	{Name: "headers/a service returns its receipts and those of its calls", Run: func(c *C) {
+	{Name: "headers/a service returns its receipts and those of its calls", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run := c.NewRun()
 		r := run.Call(x.Add(-10), c.Call(y.Add(10))).OK()
@@ -53,7 +53,7 @@ var headerCases = []Case{
 		x.Is(90)
 		y.Is(110)
 	}},
-	{Name: "headers/a failure replaces a successful response and keeps a failed one", Run: func(c *C) {
+	{Name: "headers/a failure replaces a successful response and keeps a failed one", Layer: AdapterRule, Run: func(c *C) {
 		for failure, status := range map[string]int{
 			"failed conflict": 409, lockTimedOut: 409, "failed second-call shop": 409, "failed missing-receipt": 500, "failed rollback-only": 500,
 		} {
@@ -63,7 +63,7 @@ var headerCases = []Case{
 		}
 		c.Serve(Try(c.Replies(200, "failed in-a-new-way"))).Answers(500, "failed rollback-only")
 	}},
-	{Name: "headers/of several failures the gravest counts", Run: func(c *C) {
+	{Name: "headers/of several failures the gravest counts", Layer: ProtocolRule, Run: func(c *C) {
 		order := []string{"failed conflict", lockTimedOut, "failed second-call shop", "failed missing-receipt", "failed rollback-only"}
 		for i := range len(order) - 1 {
 			for first := range 2 {
@@ -75,23 +75,23 @@ var headerCases = []Case{
 			}
 		}
 	}},
-	{Name: "headers/a caller cannot commit after a failure, whatever the status", Run: func(c *C) {
+	{Name: "headers/a caller cannot commit after a failure, whatever the status", Layer: ProtocolRule, Run: func(c *C) {
 		for _, status := range []int{200, 500} {
 			for failure, kind := range map[string]string{"missing-receipt": "missing-receipt", "rollback-only": "rollback-only", "in-a-new-way": "rollback-only"} {
 				c.Transaction(c.Row("a").Add(1), Try(c.Replies(status, "failed "+failure))).Fails(kind).Yields(kind)
 			}
 		}
 	}},
-	{Name: "headers/the application gets the response that reports a conflict", Run: func(c *C) {
+	{Name: "headers/the application gets the response that reports a conflict", Layer: AdapterRule, Run: func(c *C) {
 		service := c.Listen(func(*Message) *Message { return Reply(409, "failed conflict").With("results", []string{"the body"}) })
 		r := c.Transaction(c.InRun(1, Try(Call(service)))).OK().Ran(2)
 		c.Check(len(r.Results) == 2 && r.Results[0] == "the body", "%v", r.Message)
 	}},
-	{Name: "headers/a failure of the run keeps the function's error as its cause", Run: func(c *C) {
+	{Name: "headers/a failure of the run keeps the function's error as its cause", Layer: ProtocolRule, Run: func(c *C) {
 		r := c.Transaction(Try(c.Replies(200)), Fail(500)).Fails("missing-receipt", "failed on purpose")
 		c.Check(strings.HasPrefix(r.Error.ID, IDPrefix), "the error has no id: %v", r.Message)
 	}},
-	{Name: "headers/invalid receipts are missing receipts", Run: func(c *C) {
+	{Name: "headers/invalid receipts are missing receipts", Layer: ProtocolRule, Run: func(c *C) {
 		for _, values := range [][]string{
 			{}, {""}, {"none", "none"}, {"1 p=RUN:q", "1 p=RUN:r"}, {"0"}, {"1"}, {"2 p=RUN:q"}, {"1 p=RUN:q p=RUN:r"}, {"none p=RUN:q"}, {"p=RUN:q"}, {"1  p=RUN:q"},
 			{"1 p=other:Run45678:q"}, {"1 p=RUN0:q"}, {"1 p=RUN:"}, {"1 P=RUN:q"}, {"1 RUN:q"}, {"1 p=RUN:q'"}, {"1 p=RUN:" + strings.Repeat("q", 65)},
@@ -109,7 +109,7 @@ var headerCases = []Case{
 			c.Check(r.Error.Kind == "missing-receipt" && r.Last() == "missing-receipt", "%q: %v", values, r.Message)
 		}
 	}},
-	{Name: "headers/a receipt that arrives twice counts once", Run: func(c *C) {
+	{Name: "headers/a receipt that arrives twice counts once", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		var cached *Message
 		cache := c.Listen(func(request *Message) *Message {
@@ -121,7 +121,7 @@ var headerCases = []Case{
 		c.Transaction(Call(cache, x.Add(1)), Call(cache, x.Add(1))).OK()
 		x.Is(101)
 	}},
-	{Name: "headers/a call with an error status leaves nothing, even with receipts", Run: func(c *C) {
+	{Name: "headers/a call with an error status leaves nothing, even with receipts", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		gateway := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
@@ -131,7 +131,7 @@ var headerCases = []Case{
 		c.Transaction(Try(Call(gateway, y.Add(1))), x.Add(1)).OK("other")
 		x.Is(101)
 	}},
-	{Name: "headers/a call without a response leaves nothing", Run: func(c *C) {
+	{Name: "headers/a call without a response leaves nothing", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
 		lost := c.Listen(func(request *Message) *Message { c.Forward(request); return nil })
 		c.Transaction(Try(Call(lost, y.Add(1))), x.Add(1)).OK("other")
@@ -139,12 +139,12 @@ var headerCases = []Case{
 		y.Unlocked()
 		c.Transaction(Try(Call(lost, y.Add(1)))).OK("other") // there is no Submit
 	}},
-	{Name: "headers/a fallback commits without the call that has failed", Run: func(c *C) {
+	{Name: "headers/a fallback commits without the call that has failed", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Transaction(Try(c.Call(y.Add(1), Fail(500))), c.Call(x.Add(1))).OK("other")
 		x.Is(101)
 	}},
-	{Name: "headers/a redirect in front of the middleware is followed", Run: func(c *C) {
+	{Name: "headers/a redirect in front of the middleware is followed", Layer: AdapterRule, Run: func(c *C) {
 		for _, status := range []int{307, 308} {
 			x := c.Row("a")
 			proxy := c.Listen(func(request *Message) *Message {
@@ -157,7 +157,7 @@ var headerCases = []Case{
 			x.Is(101)
 		}
 	}},
-	{Name: "headers/a permanent move needs no receipts", Run: func(c *C) {
+	{Name: "headers/a permanent move needs no receipts", Layer: AdapterRule, Run: func(c *C) {
 		service := c.Listen(func(request *Message) *Message {
 			if request.Path == "/orders" {
 				return &Message{Status: 301, Header: http.Header{"Location": {"/orders/"}}}
@@ -167,7 +167,7 @@ var headerCases = []Case{
 		})
 		c.Transaction(Call(service + "/orders")).OK()
 	}},
-	{Name: "headers/a redirect that may follow work needs receipts", Run: func(c *C) {
+	{Name: "headers/a redirect that may follow work needs receipts", Layer: AdapterRule, Run: func(c *C) {
 		for _, status := range []int{302, 303} {
 			service := c.Listen(func(request *Message) *Message {
 				if request.Path == "/orders" {

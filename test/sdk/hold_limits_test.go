@@ -46,7 +46,7 @@ var limitCases = []Case{
 			crowdAroundHold(c, holding)
 		}
 	}},
-	{Name: "H7/a sender repeats a request after busy", Run: func(c *C) {
+	{Name: "H7/a sender repeats a request after busy", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		for _, transaction := range []func(...Step) Result{c.Holding, c.Transaction} {
 			var tries atomic.Int64
@@ -65,14 +65,14 @@ var limitCases = []Case{
 		c.Script(Holding(Call(service)).With("timeout", *Short).With("max_retries", 0)).Fails("conflict")
 		c.Check(len(requests()) <= 10+int(*Short/2/(25*time.Millisecond)), "%d requests", len(requests()))
 	}},
-	{Name: "H6/a failure of the run ends the hold", Run: func(c *C) {
+	{Name: "H6/a failure of the run ends the hold", Layer: ProtocolRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
 		run.Call(Op("set_rollback_only")).Answers(500, "failed rollback-only").holdsNothing()
 		x.Unlocked()
 		run.Call(c.Never("the handler runs")).Answers(409, lostHold)
 	}},
-	{Name: "H6/a hold ends at the timeout of its first call", Run: func(c *C) {
+	{Name: "H6/a hold ends at the timeout of its first call", Layer: DatabaseRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()
 		run.With(*Short, time.Second).Call(x.Add(1)).OK()
 		run.With(Timeout, time.Second).Call(x.Add(1))
@@ -144,23 +144,23 @@ func lostHoldLimit() time.Duration { return *Free + time.Second }
 
 // In these cases no end= reaches the hold, and its timeout is too long to free its locks. TestLocksAreFreed runs them too.
 var lostHoldCases = []Case{
-	{Name: "H8/the first response is lost, and the run commits", Run: func(c *C) {
+	{Name: "H8/the first response is lost, and the run commits", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Holding(x.Add(1), Try(unanswered(c, y.Add(1)))).OK("other")
 		freed(c, lostHoldLimit(), y)
 		x.Is(101)
 	}},
-	{Name: "H8/the first response is lost, and the run fails", Run: func(c *C) {
+	{Name: "H8/the first response is lost, and the run fails", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Holding(unanswered(c, x.Add(1), forUpdate(y))).Fails("other")
 		freed(c, lostHoldLimit(), x, y)
 	}},
-	{Name: "H8/the first response is lost, and there is nothing to submit", Run: func(c *C) {
+	{Name: "H8/the first response is lost, and there is nothing to submit", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Holding(Try(unanswered(c, independent, x.Add(1)))).OK("other")
 		freed(c, lostHoldLimit(), x)
 	}},
-	{Name: "H8/a proxy repeats the first call", Run: func(c *C) {
+	{Name: "H8/a proxy repeats the first call", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		var once sync.Once
 		proxy := c.Listen(func(request *Message) *Message {

@@ -35,7 +35,7 @@ var seekCases = []Case{
 			order.Is(7)
 		}
 	}},
-	{Name: "H4/another replica answers 421 without running the handler", Run: func(c *C) {
+	{Name: "H4/another replica answers 421 without running the handler", Layer: AdapterRule, Run: func(c *C) {
 		run := c.NewHoldingRun()
 		holder, _, _ := strings.Cut(strings.TrimPrefix(run.Call(c.Row("a").Read()).Parameter("hold"), ServiceName+"@"), ".")
 		run.End("drop").OK()
@@ -45,7 +45,7 @@ var seekCases = []Case{
 		run.End("prepare").Answers(421, "elsewhere "+holder)
 		run.End("drop").Answers(421, "elsewhere "+holder)
 	}},
-	{Name: "H4/a sender repeats a request with its body, and names the run for the balancer", Run: func(c *C) {
+	{Name: "H4/a sender repeats a request with its body, and names the run for the balancer", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		var turn atomic.Int64
 		balancer := c.Listen(func(request *Message) *Message {
@@ -59,7 +59,7 @@ var seekCases = []Case{
 		c.Holding(Call(balancer, x.Add(1)), Call(balancer, x.Add(2), x.Read())).OK("103").Ran(1)
 		x.Is(103)
 	}},
-	{Name: "H4/a sender leaves a connection that leads to the wrong replica", Run: func(c *C) {
+	{Name: "H4/a sender leaves a connection that leads to the wrong replica", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		var once sync.Once
 		var stuck string
@@ -82,7 +82,7 @@ var seekCases = []Case{
 		run := patientlyHolding(c.Call(c.Row("a").Add(1)), namesake)
 		c.Script(run.With("max_retries", 0)).Fails("conflict", "same name", RunHeader)
 	}},
-	{Name: "H4/only a signed answer makes the sender repeat a request", Run: func(c *C) {
+	{Name: "H4/only a signed answer makes the sender repeat a request", Layer: ProtocolRule, Run: func(c *C) {
 		for status, answer := range map[int]string{421: "elsewhere " + foreignHolder, 429: "busy"} {
 			stranger, requests := recording(c, func(request *Message) *Message {
 				reply := Reply(status)
@@ -103,7 +103,7 @@ var malformedTickets = []string{
 }
 
 var holdEndCases = []Case{
-	{Name: "H5/a hold ends with OPTIONS to the URL of its first call, with that call's headers", Run: func(c *C) {
+	{Name: "H5/a hold ends with OPTIONS to the URL of its first call, with that call's headers", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		service, requests := recording(c, c.Forward)
 		headers := map[string]string{"Authorization": "Bearer secret", "X-Tenant": "alice", "Idempotency-Key": "7", "If-Match": "*"}
@@ -121,7 +121,7 @@ var holdEndCases = []Case{
 			}
 		}
 	}},
-	{Name: "H5/the end passes the application's security, which still guards all other requests", Run: func(c *C) {
+	{Name: "H5/the end passes the application's security, which still guards all other requests", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		call := Call(c.App.URL+"/guarded", x.Add(1)).With("headers", map[string]string{"Authorization": "Bearer secret"})
 		c.Holding(call, call).OK()
@@ -140,7 +140,7 @@ var holdEndCases = []Case{
 		}
 		run.End("drop")
 	}},
-	{Name: "H5/a forged or malformed ticket or end is refused, and leaves the hold as it is", Run: func(c *C) {
+	{Name: "H5/a forged or malformed ticket or end is refused, and leaves the hold as it is", Layer: ProtocolRule, Run: func(c *C) {
 		x, run, never := c.Row("a"), c.NewHoldingRun(), c.Never("the handler runs")
 		older := run.Call(x.Add(1)).OK().Parameter("hold")
 		run.Call(x.Add(2)).OK()
@@ -176,7 +176,7 @@ var holdEndCases = []Case{
 			c.Holding(c.Replies(200, "none;hold="+tickets)).Fails("missing-receipt")
 		}
 	}},
-	{Name: "H5/a prepare without an answer is retried in a new run", Run: func(c *C) {
+	{Name: "H5/a prepare without an answer is retried in a new run", Layer: ProtocolRule, Run: func(c *C) {
 		for _, answer := range []*Message{nil, Reply(http.StatusBadGateway)} {
 			x := c.Row("a")
 			lossy := atPrepare(c, func(request *Message) *Message { c.Forward(request); return answer })
@@ -185,7 +185,7 @@ var holdEndCases = []Case{
 			x.Is(101)
 		}
 	}},
-	{Name: "H5/a gateway that answers OPTIONS itself is named in the error", Run: func(c *C) {
+	{Name: "H5/a gateway that answers OPTIONS itself is named in the error", Layer: ProtocolRule, Run: func(c *C) {
 		for _, status := range []int{200, 405} {
 			x, y := c.Rows()
 			gateway := atPrepare(c, func(*Message) *Message { return Reply(status) })
@@ -203,7 +203,7 @@ var holdEndCases = []Case{
 			c.Holding(c.Row("a").Add(1), Call(service)).Fails("rollback-only")
 		}
 	}},
-	{Name: "H5/an error of the prepare fails the run", On: onPostgres, Run: func(c *C) {
+	{Name: "H5/an error of the prepare fails the run", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x, y := c.Rows()
 		duplicate := c.Call(Exec("b", "INSERT INTO deferred VALUES ("+text(y.ID)+")"))
 		c.Holding(x.Add(1), c.Call(y.Add(1)), duplicate, duplicate).Fails("rollback-only").Ran(1)

@@ -90,12 +90,12 @@ var choiceCases = []Case{
 		x.Is(101)
 		order.Is(7)
 	}},
-	{Name: "H1/a failed function leaves nothing of any call", Run: func(c *C) {
+	{Name: "H1/a failed function leaves nothing of any call", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Holding(c.Call(x.Add(1)), c.Call(x.Add(1), y.Add(1)), c.Call(x.Read()), Fail(500)).Fails("other", "failed on purpose").Yields("102")
 		c.Script(x.Read()).OK("100")
 	}},
-	{Name: "H1/a service answers with a ticket, and prepares only at the end", Run: func(c *C) {
+	{Name: "H1/a service answers with a ticket, and prepares only at the end", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run := c.NewHoldingRun()
 		run.Call().Answers(200, "none").holdsNothing()
@@ -112,25 +112,25 @@ var choiceCases = []Case{
 		x.Is(103)
 		y.Is(102)
 	}},
-	{Name: "H1/a call that only read is held, and keeps its snapshot", Run: func(c *C) {
+	{Name: "H1/a call that only read is held, and keeps its snapshot", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		read := Call(c.App.URL+"/repeatable-read", x.Read())
 		c.Holding(read, c.Then(func() { c.A.Do(c, x.Update(1)) }), read).OK("100", "100").Ran(1)
 		x.Is(101)
 	}},
-	{Name: "H1/a read that is rolled back keeps its snapshot", Run: func(c *C) {
+	{Name: "H1/a read that is rolled back keeps its snapshot", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		read := Call(c.App.URL+"/repeatable-read", Begin("a", x.Read()).With("end", "rollback"))
 		c.Holding(read, c.Then(func() { c.A.Do(c, x.Update(1)) }), read).OK("100", "100").Ran(1)
 		x.Is(101)
 	}},
-	{Name: "H1/a read that is rolled back keeps its lock under SERIALIZABLE", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+	{Name: "H1/a read that is rolled back keeps its lock under SERIALIZABLE", Layer: DatabaseRule, On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()
 		run.Post("/serializable", Begin("a", x.Read()).With("end", "rollback")).OK("100")
 		c.Check(x.Locked(), "the row is unlocked, so the next call could lose an update")
 		run.End("drop").OK()
 	}},
-	{Name: "H1/without the option a transaction makes one request for each call, and one Submit", Run: func(c *C) {
+	{Name: "H1/without the option a transaction makes one request for each call, and one Submit", Layer: ProtocolRule, Run: func(c *C) {
 		x, nodes := c.Row("a"), proxy(c, nil)
 		service, requests := recording(c, c.Forward)
 		nodes.transaction(Call(service, x.Add(1))).OK()
@@ -146,7 +146,7 @@ var choiceCases = []Case{
 	{Name: "H1/a function with the option cannot join a run without it", BothRoles: true, Once: true, Run: func(c *C) {
 		c.Request(Try(Holding(c.Row("a").Add(1)))).Fails("rollback-only", "hold")
 	}},
-	{Name: "H1/a call-back into another database is prepared at once", Run: func(c *C) {
+	{Name: "H1/a call-back into another database is prepared at once", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run := c.NewHoldingRun()
 		itself, requests := recording(c, c.Forward)
@@ -214,12 +214,12 @@ var choiceCases = []Case{
 }
 
 var turnCases = []Case{
-	{Name: "H2/parallel calls take turns", Run: func(c *C) {
+	{Name: "H2/parallel calls take turns", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Holding(Parallel(slices.Repeat([]Step{c.Call(x.Add(1))}, 8)...), c.Call(x.Read())).OK("108").Ran(1)
 		x.Is(108)
 	}},
-	{Name: "H2/a hold serves one request at a time", Run: func(c *C) {
+	{Name: "H2/a hold serves one request at a time", Layer: AdapterRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()
 		run.Call(x.Add(1)).OK()
 
@@ -235,7 +235,7 @@ var turnCases = []Case{
 		run.Commit(1)
 		x.Is(109)
 	}},
-	{Name: "H2/a ticket is read-only if its own call has nothing to commit", Run: func(c *C) {
+	{Name: "H2/a ticket is read-only if its own call has nothing to commit", Layer: DatabaseRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()
 		run.Call(x.Read()).OK().holds(true)
 		run.Call(credit(x, 1)).OK().holds(false)
@@ -247,12 +247,12 @@ var turnCases = []Case{
 		run.Call(x.Read()).OK("102")
 		run.End("drop").Answers(200, "none")
 	}},
-	{Name: "H2/a read that answers 404 is held", Run: func(c *C) {
+	{Name: "H2/a read that answers 404 is held", Layer: ProtocolRule, Run: func(c *C) {
 		x, route := c.Row("a"), c.App.URL+"/repeatable-read"
 		c.Holding(Try(Call(route, x.Read(), Fail(404))), c.Then(func() { c.A.Do(c, x.Update(1)) }), Call(route, x.Read())).OK("100").Ran(1)
 		x.Is(101)
 	}},
-	{Name: "H2/a first call that writes and fails keeps its snapshot, but not its writes or callbacks", Run: func(c *C) {
+	{Name: "H2/a first call that writes and fails keeps its snapshot, but not its writes or callbacks", Layer: DatabaseRule, Run: func(c *C) {
 		x, token, other, route := c.Row("a"), c.Row("a"), c.Row("b"), c.App.URL+"/repeatable-read"
 		get := Call(route, token.Add(1), other.Add(1), x.Read(), AfterCommit(c.Never("the callback of a failed call runs")), Fail(404))
 		change := c.Then(func() { c.A.Do(c, x.Update(1)) })
@@ -261,7 +261,7 @@ var turnCases = []Case{
 		x.Is(101)
 		c.Holding(Try(get)).OK("other").Ran(1)
 	}},
-	{Name: "H2/a first call that starts its branch again and then fails leaves nothing", On: onInnoDB, Run: func(c *C) {
+	{Name: "H2/a first call that starts its branch again and then fails leaves nothing", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		x := c.Row("a")
 		failing := Call(c.App.URL+"/repeatable-read", x.Read(), Begin("a", x.Exec(10)), Fail(500))
 		c.Holding(Try(failing), c.Call(x.Add(1))).OK("other").Ran(1)
@@ -274,7 +274,7 @@ var turnCases = []Case{
 		c.Holding(Try(get), c.Then(func() { c.A.Do(c, x.Update(1)) }), read).OK("100").Ran(1)
 		x.Is(101)
 	}},
-	{Name: "H2/a failed request is not read-only if its call wrote before a redirect to a 404", Run: func(c *C) {
+	{Name: "H2/a failed request is not read-only if its call wrote before a redirect to a 404", Layer: AdapterRule, Run: func(c *C) {
 		service := c.Listen(func(request *Message) *Message {
 			switch {
 			case request.HasParameter("end"):
@@ -288,7 +288,7 @@ var turnCases = []Case{
 		})
 		c.NewHoldingRun().Call(Try(Call(service+"/items")), Fail(404)).Fails("other").holdsNothing()
 	}},
-	{Name: "H2/the ticket of a write does not count with an error status", Run: func(c *C) {
+	{Name: "H2/the ticket of a write does not count with an error status", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		gateway := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
@@ -298,7 +298,7 @@ var turnCases = []Case{
 		c.Holding(c.Call(x.Add(1)), Try(Call(gateway, x.Add(2)))).OK("other")
 		x.Is(101)
 	}},
-	{Name: "H2/a local rollback around a held call forbids the commit, unless the call only read", Run: func(c *C) {
+	{Name: "H2/a local rollback around a held call forbids the commit, unless the call only read", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Holding(c.Call(y.Add(1)), rolledBack("a", x.Add(1), c.Call(y.Read()))).OK("101")
 		y.Is(101)

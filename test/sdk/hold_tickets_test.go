@@ -33,12 +33,12 @@ var ticketCases = []Case{
 			x.Is(want)
 		}
 	}},
-	{Name: "H3/a first call may be repeated after it has failed", Run: func(c *C) {
+	{Name: "H3/a first call may be repeated after it has failed", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Holding(Try(c.Call(x.Add(10), Fail(503))), c.Call(x.Add(1))).OK("other").Ran(1)
 		x.Is(101)
 	}},
-	{Name: "H3/a failed call keeps the locks of an earlier call that changed nothing", Run: func(c *C) {
+	{Name: "H3/a failed call keeps the locks of an earlier call that changed nothing", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		keepsLock := func(route string, lock Step) {
 			run := c.NewHoldingRun()
@@ -57,7 +57,7 @@ var ticketCases = []Case{
 			keepsLock("/serializable", x.Read())
 		}
 	}},
-	{Name: "H3/a failed call keeps the snapshot of an earlier call that only read", Run: func(c *C) {
+	{Name: "H3/a failed call keeps the snapshot of an earlier call that only read", Layer: DatabaseRule, Run: func(c *C) {
 		x, y, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
 		run.Post("/repeatable-read", x.Read()).OK("100")
 		c.A.Do(c, x.Update(1))
@@ -67,7 +67,7 @@ var ticketCases = []Case{
 		run.Post("/repeatable-read", y.Read(), x.Read()).OK("100", "100")
 		run.End("drop").OK()
 	}},
-	{Name: "H3/a write fails after a locking read that is rolled back", On: onPostgres, Run: func(c *C) {
+	{Name: "H3/a write fails after a locking read that is rolled back", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x := c.Row("a")
 		released := rolledBack("a", x.Read().With("lock", true))
 		c.Holding(c.Call(released), c.Call(x.Add(1))).Fails("rollback-only", "could lose an update")
@@ -79,7 +79,7 @@ var ticketCases = []Case{
 		c.Holding(c.Call(x.Read()), Try(c.Call(released, Fail(422))), c.Call(x.Add(1))).OK()
 		x.Is(103)
 	}},
-	{Name: "H3/under snapshot isolation, a first call keeps the snapshot of its first read", On: []Engine{MariaDB}, Alone: true, Run: func(c *C) {
+	{Name: "H3/under snapshot isolation, a first call keeps the snapshot of its first read", Layer: DatabaseRule, On: []Engine{MariaDB}, Alone: true, Run: func(c *C) {
 		x, token, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
 		snapshotIsolation := Unique("snapshot_isolation") // in a function, so that the library keeps the session
 		c.A.Define(c, "CREATE FUNCTION "+snapshotIsolation+"(wanted int) RETURNS int NO SQL BEGIN SET SESSION innodb_snapshot_isolation = wanted; RETURN 1; END")
@@ -91,7 +91,7 @@ var ticketCases = []Case{
 		run.End("drop").OK()
 		x.Is(101)
 	}},
-	{Name: "H3/a call that a proxy repeats counts once", Run: func(c *C) {
+	{Name: "H3/a call that a proxy repeats counts once", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		newer := c.Listen(func(request *Message) *Message { c.Forward(request); return c.Forward(request) })
 		older := c.Listen(func(request *Message) *Message { defer c.Forward(request); return c.Forward(request) })
@@ -104,13 +104,13 @@ var ticketCases = []Case{
 		c.Check(r.Runs > 1, "%v", r.Message)
 		x.Is(103)
 	}},
-	{Name: "H3/a replayed call cannot undo later calls without notice", Run: func(c *C) {
+	{Name: "H3/a replayed call cannot undo later calls without notice", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		service, requests := recording(c, c.Forward)
 		replay := c.Then(func() { c.Forward(requests()[0]) })
 		c.Script(Holding(c.Call(x.Add(1)), Call(service, x.Add(2)), c.Call(x.Add(4)), replay).With("max_retries", 0)).Fails("conflict")
 	}},
-	{Name: "H3/an unknown step, or that of another run, never begins a branch", Run: func(c *C) {
+	{Name: "H3/an unknown step, or that of another run, never begins a branch", Layer: ProtocolRule, Run: func(c *C) {
 		x, run, never := c.Row("a"), c.NewHoldingRun(), c.Never("the handler runs")
 		ticket := run.Call(x.Add(1)).OK().Parameter("hold")
 		holder, _, _ := strings.Cut(ticket, ".")
@@ -130,7 +130,7 @@ var ticketCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 	}},
-	{Name: "H3/a lost connection is a conflict", On: withSessions, Run: func(c *C) {
+	{Name: "H3/a lost connection is a conflict", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		x := c.Row("a")
 		for _, next := range []func(*Run) Result{
 			func(run *Run) Result { return run.Call(Try(x.Add(2)), Try(x.Add(4))) },
@@ -146,7 +146,7 @@ var ticketCases = []Case{
 			c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
 		}
 	}},
-	{Name: "H3/a call that is cancelled during a statement leaves nothing", Run: func(c *C) {
+	{Name: "H3/a call that is cancelled during a statement leaves nothing", Layer: DatabaseRule, Run: func(c *C) {
 		x, busy := c.Row("a"), c.Row("a")
 		_, release := busy.Hold()
 		impatient := c.Listen(func(request *Message) *Message {
@@ -164,7 +164,7 @@ var ticketCases = []Case{
 		c.Holding(c.Call(x.Add(1)), cancelled, c.Call(x.Add(1))).OK()
 		x.Is(102)
 	}},
-	{Name: "H3/only the callbacks of the calls that count run, in order", Run: func(c *C) {
+	{Name: "H3/only the callbacks of the calls that count run, in order", Layer: ProtocolRule, Run: func(c *C) {
 		x, first, last := c.Row("a"), c.Event("the first callback has run"), c.Event("the last callback has run")
 		c.Holding(
 			c.Call(x.Add(1), AfterCommit(c.Then(func() { x.Is(102); first.Set() }))),
@@ -173,13 +173,13 @@ var ticketCases = []Case{
 		).OK()
 		last.Wait()
 	}},
-	{Name: "H3/a later call cannot have a stricter isolation level", Run: func(c *C) {
+	{Name: "H3/a later call cannot have a stricter isolation level", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		for _, stricter := range []Step{Call(c.App.URL+"/serializable", Try(x.Add(1))), c.Call(Try(serializable("a", x.Add(1))))} {
 			c.Holding(c.Call(x.Read()), stricter).Fails("rollback-only", "isolation")
 		}
 	}},
-	{Name: "H3/local transactions of a later call keep their meaning", Run: func(c *C) {
+	{Name: "H3/local transactions of a later call keep their meaning", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		reader := rolledBack("a", y.Read(), separate(Begin("a", x.Add(4))))
 		c.Holding(c.Call(x.Add(1)), c.Call(rolledBack("a", x.Add(10)), Try(x.Insert(0)), x.Add(2)), c.Call(reader, reader)).OK()
@@ -218,14 +218,14 @@ func ordinaryBetweenCalls(c *C, service *App) {
 }
 
 var leakCases = []Case{
-	{Name: "H3/leaks: a local tenant does not reach the next call", On: onPostgres, Run: func(c *C) {
+	{Name: "H3/leaks: a local tenant does not reach the next call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		for _, set := range []Step{setLocalTenant("a", "alice"), Query("a", "SELECT set_config('app.tenant', 'alice', true)"), Query("b", "SELECT log_in('alice')")} {
 			pool := set["db"].(string)
 			asAlice, anonymous := c.Call(Begin(pool, set, visibleDocuments(pool))), c.Call(visibleDocuments(pool))
 			c.Holding(asAlice, anonymous, asAlice, anonymous).OK("alice", "nothing", Any, "alice", "nothing")
 		}
 	}},
-	{Name: "H3/leaks: a session's tenant reaches neither the next call nor the pool", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+	{Name: "H3/leaks: a session's tenant reaches neither the next call nor the pool", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		for _, set := range []Step{Exec("a", "SET app.tenant = 'alice'"), Query("b", "SELECT stay_logged_in('alice')")} {
 			pool := set["db"].(string)
 			x, visible := c.Row(pool), visibleDocuments(pool)
@@ -245,7 +245,7 @@ var leakCases = []Case{
 			}
 		}
 	}},
-	{Name: "H3/leaks: a tenant that a function sets for the session does not reach the next call", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+	{Name: "H3/leaks: a tenant that a function sets for the session does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		visible := visibleDocuments("b")
 		asAlice := c.Call(Begin("b", Query("b", "SELECT choose_customer('alice')"), visible))
 		c.Holding(asAlice, c.Call(visible), asAlice, c.Call(visible)).OK("alice", "nothing", Any, "alice", "nothing")
@@ -254,13 +254,13 @@ var leakCases = []Case{
 			c.Script(visible).OK("nothing")
 		}
 	}},
-	{Name: "H3/leaks: a role does not reach the next call", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+	{Name: "H3/leaks: a role does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		user := Query("a", "SELECT concat(current_user)")
 		for _, set := range []string{"SET LOCAL ROLE ", "SET ROLE "} {
 			c.Holding(c.Call(Begin("a", Exec("a", set+clerkRole(c.A)), user)), c.Call(user)).OK(clerkRole(c.A), c.A.Name)
 		}
 	}},
-	{Name: "H3/leaks: a user variable reaches neither the next call nor the pool", On: onInnoDB, Alone: true, Run: func(c *C) {
+	{Name: "H3/leaks: a user variable reaches neither the next call nor the pool", Layer: DatabaseRule, On: onInnoDB, Alone: true, Run: func(c *C) {
 		set, tenant := c.Call(Exec("a", "SET @tenant = 'alice'")), Query("a", "SELECT CAST(@tenant AS CHAR)")
 		c.Holding(set, c.Call(Try(tenant))).Fails("rollback-only", "session")
 		c.Holding(set).OK()
@@ -268,7 +268,7 @@ var leakCases = []Case{
 			c.Script(tenant).OK("")
 		}
 	}},
-	{Name: "H3/leaks: a user variable that a routine sets does not reach the next call", On: onInnoDB, Run: func(c *C) {
+	{Name: "H3/leaks: a user variable that a routine sets does not reach the next call", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
 		logIn := Unique("log_in")
 		c.A.Define(c, "CREATE PROCEDURE "+logIn+"() SELECT 'alice' INTO @customer")
 		asAlice, customer := Exec("a", "CALL "+logIn+"()"), Query("a", "SELECT COALESCE(CAST(@customer AS CHAR), 'nobody')")
@@ -276,9 +276,9 @@ var leakCases = []Case{
 		c.Holding(c.Call(asAlice, customer), c.Call(customer)).OK("alice", "nobody")
 		c.Holding(Try(c.Call(asAlice, Fail(403))), c.Call(customer)).OK("nobody")
 	}},
-	{Name: "H3/leaks: ordinary requests between two calls take no part", Run: func(c *C) { ordinaryBetweenCalls(c, c.App) }},
+	{Name: "H3/leaks: ordinary requests between two calls take no part", Layer: AdapterRule, Run: func(c *C) { ordinaryBetweenCalls(c, c.App) }},
 	{Name: "H3/leaks: nor do they on a server with four threads", Once: true, Alone: true, Run: func(c *C) { ordinaryBetweenCalls(c, smallReplica(c)) }},
-	{Name: "H3/leaks: the context of an earlier call cannot reach the hold", Run: func(c *C) {
+	{Name: "H3/leaks: the context of an earlier call cannot reach the hold", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		next, tried := c.Event("the next call runs"), c.Event("the old context was used")
 		late := Op("background", c.Then(next.Wait), Try(y.Add(10)), c.Then(tried.Set))

@@ -2,6 +2,7 @@ package sdk
 
 import (
 	"database/sql"
+	"fmt"
 	"os"
 	"path/filepath"
 	"slices"
@@ -33,13 +34,13 @@ func TestIsolation(t *testing.T) {
 	if len(names) == 0 {
 		t.Skip("runs for Go, or with -all")
 	}
-	t.Parallel()
+	buildFirst(t, names...)
 	in := install(t, 1, servers()...)
 
 	for _, language := range names {
 		variant := mixedVariant(t, language)
 		for _, setup := range isolationSetups {
-			if !slices.Contains(servers(), setup.engine) {
+			if !selected(setup.engine) {
 				continue
 			}
 			t.Run(language+"/"+setup.name, func(t *testing.T) {
@@ -55,14 +56,18 @@ func TestIsolation(t *testing.T) {
 			})
 		}
 
-		t.Run(language+"/audit", func(t *testing.T) {
-			engines := servers()
-			a, b := in.databases[engines[0]][0], in.databases[engines[len(engines)-1]][1]
-			app := in.StartApp(t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)})
-			target := &Target{System: in.System, App: app, A: a, B: b}
-			target.Run(t, Case{Run: auditWithoutLocks}, false)
-			target.Run(t, Case{Run: auditDuringTransfers}, false)
-		})
+		for _, engines := range [][2]Engine{{Postgres, MariaDB}, {MySQL, MySQL}} {
+			if !selected(engines[0]) || !selected(engines[1]) {
+				continue
+			}
+			t.Run(fmt.Sprintf("%s/audit/%s+%s", language, engines[0], engines[1]), func(t *testing.T) {
+				a, b := in.databases[engines[0]][0], in.databases[engines[1]][1]
+				app := in.StartApp(t, language, variant, Pools{A: a.Pool(12), B: b.Pool(12), Strict: a.Pool(1)})
+				target := &Target{System: in.System, App: app, A: a, B: b}
+				target.Run(t, Case{Run: auditWithoutLocks}, false)
+				target.Run(t, Case{Run: auditDuringTransfers}, false)
+			})
+		}
 	}
 }
 

@@ -139,7 +139,7 @@ var javaCases = []Case{
 		c.Transaction(Begin("a", set, tenant), tenant).OK("alice", "")
 	}},
 
-	{Name: "Spring/every HTTP client takes part, and keeps the receipts of a redirect", Run: func(c *C) {
+	{Name: "Spring/every HTTP client takes part, and keeps the receipts of a redirect", Layer: AdapterRule, Run: func(c *C) {
 		for _, via := range springClients {
 			x := c.Row("b")
 			c.Script(c.Call(x.Add(1)).With("via", via)).OK()
@@ -159,35 +159,35 @@ var javaCases = []Case{
 			x.Is(105)
 		}
 	}},
-	{Name: "Spring/setRollbackOnly of the local transaction does not let its call commit", Run: func(c *C) {
+	{Name: "Spring/setRollbackOnly of the local transaction does not let its call commit", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Script(Op("annotated_rollback", x.Add(1), c.Call(y.Add(1)))).Fails("rollback-only", "rolled back")
 	}},
-	{Name: "Spring/an exception handler cannot turn a failure into a commit", Run: func(c *C) {
+	{Name: "Spring/an exception handler cannot turn a failure into a commit", Layer: AdapterRule, Run: func(c *C) {
 		c.NewRun().Post(fmt.Sprintf("/add?row=%d&end=handled", c.Row("a").ID)).Answers(500, "failed rollback-only").Says("exception handler")
 	}},
-	{Name: "Spring/Hibernate's entities from before the transaction forbid a retry", Run: func(c *C) {
+	{Name: "Spring/Hibernate's entities from before the transaction forbid a retry", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Op("load").With("row", x.ID), Transaction(Op("increment").With("row", x.ID), c.InRun(1, c.Replies(409, "failed conflict")))).
 			Fails("conflict", "open-in-view").Ran(1)
 	}},
-	{Name: "Spring/NOT_SUPPORTED commits alone if the property says so", BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/NOT_SUPPORTED commits alone if the property says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		c.Request(Begin("a", x.Add(1), Op("not_supported", audit.Exec(1))), Fail(500)).Fails("other", "failed on purpose")
 		audit.Is(101)
 	}},
-	{Name: "Spring/a read-only transaction cannot write, and the next one can", Run: func(c *C) {
+	{Name: "Spring/a read-only transaction cannot write, and the next one can", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(Op("read_only", x.Exec(1))).Fails(Any, "read-only")
 		c.Transaction(Op("read_only", x.Read()), x.Add(2)).OK("100")
 		x.Is(102)
 	}},
-	{Name: "Spring/an incrementer keeps the ids that a failed run has reserved", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+	{Name: "Spring/an incrementer keeps the ids that a failed run has reserved", Layer: AdapterRule, On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		table := Unique("ids")
 		c.A.Define(c, "CREATE TABLE "+table+" (n int)", "INSERT INTO "+table+" VALUES (0)")
 		c.Script(Try(Transaction(Op("next_id").With("table", table), Fail(500))), Query("a", "SELECT n FROM "+table)).OK("other", "1")
 	}},
-	{Name: "Spring/the cache keeps nothing that was read before the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/the cache keeps nothing that was read before the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		cached := Op("cached", x.Read()).With("row", x.ID)
 		c.Script(cached, Op("cached", c.Never("the value is loaded twice")).With("row", x.ID)).OK("100")
@@ -196,7 +196,7 @@ var javaCases = []Case{
 		c.Script(cached).OK("101")
 		x.Is(101)
 	}},
-	{Name: "Spring/an annotated method commits, rolls back, and retries only if asked", Run: func(c *C) {
+	{Name: "Spring/an annotated method commits, rolls back, and retries only if asked", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Script(Op("annotated", x.Add(4), c.InRun(1, c.Replies(409, "failed conflict")))).Fails("conflict", "maxRetries")
 		c.Script(Op("annotated_retry", x.Add(1), c.Call(y.Add(1)), c.InRun(1, c.Replies(409, "failed conflict")))).OK()
@@ -204,16 +204,16 @@ var javaCases = []Case{
 		x.Is(101)
 		y.Is(101)
 	}},
-	{Name: "Spring/a transaction cannot start inside a local one", Run: func(c *C) {
+	{Name: "Spring/a transaction cannot start inside a local one", Layer: AdapterRule, Run: func(c *C) {
 		c.Script(Begin("a", Op("annotated", c.Never("the function runs")))).Fails("other", "outermost")
 	}},
-	{Name: "Spring/Hibernate's open-in-view takes part, and forgets a run that has failed", Run: func(c *C) {
+	{Name: "Spring/Hibernate's open-in-view takes part, and forgets a run that has failed", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		increment := Op("increment").With("row", x.ID)
 		c.Script(x.Read(), Transaction(increment, c.Then(func() { x.Is(100) }), c.InRun(1, c.Replies(409, "failed conflict"))), increment).OK()
 		x.Is(102)
 	}},
-	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.local says so", BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/REQUIRES_NEW commits alone if the property or Concordat.local says so", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, audit := c.Row("a"), c.Row("a")
 		method, template := Op("requires_new", audit.Add(1)), Op("requires_new_template", audit.Add(10))
 		c.Request(Begin("a", template)).Fails("rollback-only", "Concordat.local")
@@ -223,11 +223,11 @@ var javaCases = []Case{
 		x.Is(104)
 		audit.Is(115)
 	}},
-	{Name: "Spring/Hibernate keeps the ids that a failed run has reserved", Run: func(c *C) {
+	{Name: "Spring/Hibernate keeps the ids that a failed run has reserved", Layer: AdapterRule, Run: func(c *C) {
 		c.A.Define(c, "CREATE TABLE ticket (id bigint PRIMARY KEY)", "CREATE TABLE ticket_ids (name varchar(40) PRIMARY KEY, reserved bigint)")
 		c.Script(Try(Transaction(Op("ticket"), Fail(500))), Query("a", "SELECT count(*) FROM ticket"), Query("a", "SELECT count(*) FROM ticket_ids")).OK("other", "0", "1")
 	}},
-	{Name: "Spring/an @Async method fails with advice, which works", BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/an @Async method fails with advice, which works", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, done := c.Row("a"), c.Event("the callback has run")
 		c.Request(Op("async", x.Add(1))).Fails(Any, "another thread")
 		c.Request(Op("async", c.Call())).Fails(Any, "another thread")
@@ -235,19 +235,19 @@ var javaCases = []Case{
 		done.Wait()
 		x.Is(102)
 	}},
-	{Name: "Spring/an asynchronous response fails with advice", Run: func(c *C) {
+	{Name: "Spring/an asynchronous response fails with advice", Layer: AdapterRule, Run: func(c *C) {
 		r := c.NewRun().Post("/async").Answers(500, "failed rollback-only")
 		c.Check(strings.Contains(string(r.Body), "asynchronous"), "%v", r.Message)
 		c.Post("/async", nil).OK()
 	}},
-	{Name: "Spring/an event listener waits for the decision", Run: func(c *C) {
+	{Name: "Spring/an event listener waits for the decision", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		waitsForDecision(c, x.Read(), func(callback Step) Step {
 			return Begin("a", x.Add(1), springEvent("AFTER_COMMIT", callback), springEvent("AFTER_ROLLBACK", c.Never("a rollback is reported")))
 		})
 		x.Is(101)
 	}},
-	{Name: "Spring/a commit hook gets the tenant that the application's task decorator passes on", BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/a commit hook gets the tenant that the application's task decorator passes on", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		done := c.Event("the hook has found its tenant")
 		hook := springEvent("AFTER_COMMIT", Op("expect_tenant").With("name", "b"), c.Then(done.Set))
 		work := Begin("a", c.Row("a").Read(), hook)
@@ -258,7 +258,7 @@ var javaCases = []Case{
 		}
 		done.Wait()
 	}},
-	{Name: "Spring/an event listener learns of a rollback after the local commit", BothRoles: true, Run: func(c *C) {
+	{Name: "Spring/an event listener learns of a rollback after the local commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		told := c.Event("the rollback is reported")
 		work := Begin("a", c.Row("a").Add(1), springEvent("AFTER_COMMIT", c.Never("a commit is reported")), springEvent("AFTER_ROLLBACK", c.Then(told.Set)))
 		if c.InService {
@@ -267,7 +267,7 @@ var javaCases = []Case{
 		c.Transaction(work, Fail(500)).Fails("other")
 		told.Wait()
 	}},
-	{Name: "Spring/every way to respond has receipts", Run: func(c *C) {
+	{Name: "Spring/every way to respond has receipts", Layer: AdapterRule, Run: func(c *C) {
 		for end, status := range map[string]int{"json": 200, "writer": 200, "redirect": 302, "error": 404, "exception": 500} {
 			x, run := c.Row("a"), c.NewRun()
 			r := run.Post(fmt.Sprintf("/add?row=%d&end=%s", x.ID, end))

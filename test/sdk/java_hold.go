@@ -12,7 +12,7 @@ func asTenant(name string, steps ...Step) Step { return Op("tenant", steps...).W
 
 // javaHoldCases cover what JDBC and Spring could carry from one call of a hold to the next.
 var javaHoldCases = []Case{
-	{Name: "Spring/holds: write, read back, roll back leaves nothing in the cache", Run: func(c *C) {
+	{Name: "Spring/holds: write, read back, roll back leaves nothing in the cache", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		cached := Op("cached", x.Read()).With("row", x.ID) // gives a result only after a miss
 		c.Holding(c.Call(x.Add(1)), c.Call(cached), Fail(500)).Fails("other", "failed on purpose")
@@ -29,14 +29,14 @@ var javaHoldCases = []Case{
 		c.Holding(stock.Call(x.Add(1)), c.Call(cached), Fail(500)).Fails("other", "failed on purpose")
 		c.Script(cached).OK("100")
 	}},
-	{Name: "Spring/holds: a router chooses again for each call", Run: func(c *C) {
+	{Name: "Spring/holds: a router chooses again for each call", Layer: AdapterRule, Run: func(c *C) {
 		x, y := c.Rows()
 		first, second := c.Call(asTenant("b", y.Exec(1).With("db", "routed"))), c.Call(x.Exec(10).With("db", "routed"))
 		c.Script(Op("annotated_hold", first, second, first, c.Call(x.Read(), y.Read()))).OK("110", "102")
 		x.Is(110)
 		y.Is(102)
 	}},
-	{Name: "Spring/holds: a data source sets the tenant of each call, and of no other", On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
+	{Name: "Spring/holds: a data source sets the tenant of each call, and of no other", Layer: AdapterRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
 		x, tenant := c.Row("a"), Query("tenanted", "SELECT concat(current_setting('app.tenant', true))")
 		failed := Try(c.Call(asTenant("eve", tenant), Fail(404)))
 		c.Holding(c.Call(asTenant("ann", tenant, x.Add(1))), c.Call(tenant), failed, c.Call(tenant), c.Call(asTenant("bob", tenant))).
@@ -44,13 +44,13 @@ var javaHoldCases = []Case{
 		c.Script(tenant).OK("")
 		x.Is(101)
 	}},
-	{Name: "Spring/Hibernate's persistence context ends with each call of a hold", Run: func(c *C) {
+	{Name: "Spring/Hibernate's persistence context ends with each call of a hold", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		increment := Op("increment").With("row", x.ID)
 		c.Holding(c.Call(increment), c.Call(x.Exec(10)), Try(c.Call(increment, Fail(500))), c.Call(increment)).OK()
 		x.Is(112)
 	}},
-	{Name: "Spring/holds: every HTTP client repeats its body, follows a redirect with the new ticket, and ends the hold", Run: func(c *C) {
+	{Name: "Spring/holds: every HTTP client repeats its body, follows a redirect with the new ticket, and ends the hold", Layer: AdapterRule, Run: func(c *C) {
 		for _, via := range springClients {
 			holdThroughRedirect(c, via)
 		}

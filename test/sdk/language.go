@@ -44,7 +44,7 @@ type Language struct {
 // Variant is a database access, a web framework and an HTTP client.
 type Variant struct {
 	Name string
-	// Main variants run without -all, but not through pgbouncer. Only they run the cases that are marked Once.
+	// Main variants run without -all. Another variant then runs only the cases that no main variant can run.
 	Main bool
 	On   []Engine
 	Skip Skip

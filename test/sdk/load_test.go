@@ -14,7 +14,7 @@ var requests = flag.Int("requests", 100, "the number of requests after which no 
 func patient(steps ...Step) Step { return Transaction(steps...).With("deadline", 100*time.Second) }
 
 var loadCases = []Case{
-	{Name: "load/100 concurrent requests never see each other's uncommitted data", Alone: true, Run: func(c *C) {
+	{Name: "load/100 concurrent requests never see each other's uncommitted data", Layer: AdapterRule, Alone: true, Run: func(c *C) {
 		const n = 50
 		rows, runs := make([]*Row, n), make([]*Run, n)
 		for i := range n {
@@ -75,7 +75,7 @@ var loadCases = []Case{
 			x.Is(101)
 		})
 	}},
-	{Name: "load/callers that lock two databases in opposite order all commit", Run: func(c *C) {
+	{Name: "load/callers that lock two databases in opposite order all commit", Layer: DatabaseRule, Run: func(c *C) {
 		const callers = 4
 		x, y := c.Rows()
 		orders := [][]Step{{x.Add(1), y.Add(1)}, {y.Add(1), x.Add(1)}, {c.Call(x.Add(1)), c.Call(y.Add(1))}, {c.Call(y.Add(1)), c.Call(x.Add(1))}}
@@ -100,7 +100,7 @@ var loadCases = []Case{
 			y.Is(101)
 		})
 	}},
-	{Name: "load/serializable increments are not lost", Run: func(c *C) {
+	{Name: "load/serializable increments are not lost", Layer: DatabaseRule, Run: func(c *C) {
 		table := Unique("counter")
 		c.A.Define(c, "CREATE TABLE "+table+" (id int PRIMARY KEY, n int)", "INSERT INTO "+table+" VALUES (1, 0)")
 		increment := c.Ask(func(_ int, soFar Report) []Step {
@@ -111,7 +111,7 @@ var loadCases = []Case{
 		})
 		c.Check(c.A.Column(c, "SELECT n FROM "+table)[0] == "3", "an increment is lost")
 	}},
-	{Name: "load/a schema change beside transactions loses nothing", Run: func(c *C) {
+	{Name: "load/a schema change beside transactions loses nothing", Layer: DatabaseRule, Run: func(c *C) {
 		table, y := Unique("orders"), c.Row("b")
 		c.A.Define(c, "CREATE TABLE "+table+" (id int PRIMARY KEY, n int)", "INSERT INTO "+table+" VALUES (1, 100)")
 		work := patient(c.Call(Exec("a", "UPDATE "+table+" SET n = n + 1 WHERE id = 1")), y.Add(1))

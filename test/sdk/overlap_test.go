@@ -27,7 +27,7 @@ func serialized(r Result) bool {
 }
 
 var overlapCases = []Case{
-	{Name: "L1/overlap: concurrent transactions that lock a row exclude each other", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/overlap: concurrent transactions that lock a row exclude each other", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		debit := Begin("a", x.Read().With("lock", true), pause, x.Add(-30))
 		if r := c.Request(Parallel(debit, debit, debit)); serialized(r) {
@@ -35,7 +35,7 @@ var overlapCases = []Case{
 			x.Is(10)
 		}
 	}},
-	{Name: "L1/overlap: a transaction that fails or rolls back does not affect concurrent ones", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/overlap: a transaction that fails or rolls back does not affect concurrent ones", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		good, duplicate := Try(Begin("a", x.Add(1), pause, x.Add(1))), Try(Begin("a", y.Add(1), pause, y.Insert(7)))
 		if r := c.Request(Parallel(good, duplicate, rolledBack("a", y.Add(2), pause), good)); serialized(r) {
@@ -43,7 +43,7 @@ var overlapCases = []Case{
 			x.Is(104)
 		}
 	}},
-	{Name: "L1/overlap: a writer waits for one that is busy", Run: func(c *C) {
+	{Name: "L1/overlap: a writer waits for one that is busy", Layer: ProtocolRule, Run: func(c *C) {
 		x, held, run := c.Row("a"), c.Row("a"), c.NewRun()
 		_, release := held.Hold()
 		busy := c.Event("the first writer waits for a lock")
@@ -53,18 +53,18 @@ var overlapCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 	}},
-	{Name: "L1/overlap: a writer that would wait for its own task fails the run", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/overlap: a writer that would wait for its own task fails the run", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		for _, second := range []Step{y.Exec(1).With("direct", true), separate(Begin("a", y.Add(1)))} {
 			c.Request(Try(Begin("a", x.Add(1), Try(second)))).Fails("rollback-only", "overlap").Ran(1)
 		}
 	}},
-	{Name: "L1/overlap: a function that writes counts as a writer", Run: func(c *C) {
+	{Name: "L1/overlap: a function that writes counts as a writer", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Row("a"), c.Row("a")
 		c.Transaction(Begin("a", x.Add(1), Try(separate(Begin("a", credit(y, 1)))))).Fails("rollback-only", "overlap")
 		c.Transaction(rolledBack("a", credit(x, 1), Try(separate(Begin("a", y.Add(1)))))).Fails("rollback-only", "overlap")
 	}},
-	{Name: "L1/overlap: the end of a reader keeps what others have written meanwhile", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/overlap: the end of a reader keeps what others have written meanwhile", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		for _, end := range []string{"rollback", "commit"} {
 			user, x := c.Row("a"), c.Row("a")
 			reader := func(meanwhile Step) Step { return Begin("a", user.Read(), meanwhile, user.Read()).With("end", end) }
@@ -72,24 +72,24 @@ var overlapCases = []Case{
 			x.Is(103)
 		}
 	}},
-	{Name: "L1/overlap: a reader works beside a writer", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/overlap: a reader works beside a writer", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		user, x := c.Row("a"), c.Row("a")
 		writer := Begin("a", x.Add(1), outer("a", user.Read()), Try(separate(Begin("a", Query("a", "SELECT nothing")))), x.Add(2))
 		c.Request(rolledBack("a", user.Read(), separate(writer))).OK("100", "100", "other")
 		x.Is(103)
 	}},
-	{Name: "L1/overlap: a reader keeps its savepoints across another reader", Run: func(c *C) {
+	{Name: "L1/overlap: a reader keeps its savepoints across another reader", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(Begin("a", x.Read(), rolledBack("a", x.Read(), separate(Begin("a", x.Read())), x.Add(1)), x.Add(2))).OK()
 		x.Is(102)
 	}},
-	{Name: "L1/overlap: a possible lost update fails the run", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/overlap: a possible lost update fails the run", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		for _, writes := range [][2]Step{{x.Add(1), x.Add(2)}, {credit(x, 1), credit(x, 2)}} {
 			c.Request(Try(Begin("a", x.Read(), separate(Begin("a", writes[0])), writes[1]))).Fails("rollback-only", "overlap")
 		}
 	}},
-	{Name: "L1/overlap: a dirty read fails a run that would otherwise succeed", Run: func(c *C) {
+	{Name: "L1/overlap: a dirty read fails a run that would otherwise succeed", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		reader := separate(Begin("a", x.Read()))
 		c.Transaction(rolledBack("a", x.Add(1), reader)).Fails("rollback-only", "overlap")
@@ -98,7 +98,7 @@ var overlapCases = []Case{
 }
 
 var localRollbackCases = []Case{
-	{Name: "L1/a local rollback around a call that has written forbids the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a local rollback around a call that has written forbids the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		call := c.Call(y.Add(1))
 		for _, undone := range []Step{
@@ -111,10 +111,10 @@ var localRollbackCases = []Case{
 			y.Unlocked()
 		}
 	}},
-	{Name: "L1/a local rollback around a payload forbids the commit", Run: func(c *C) {
+	{Name: "L1/a local rollback around a payload forbids the commit", Layer: ProtocolRule, Run: func(c *C) {
 		c.Transaction(rolledBack("a", c.Row("a").Add(1), counter(Unique("key")).add())).Fails("rollback-only")
 	}},
-	{Name: "L1/a local rollback around a call leaves a failure the application's own", Run: func(c *C) {
+	{Name: "L1/a local rollback around a call leaves a failure the application's own", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		fails := Begin("a", x.Add(1), c.Call(y.Add(1)), Fail(402))
 		c.Transaction(fails).Fails("other", "failed on purpose")
@@ -123,7 +123,7 @@ var localRollbackCases = []Case{
 		c.Transaction(Try(c.Call(fails)), x.Add(2)).OK("other")
 		x.Is(102)
 	}},
-	{Name: "L1/a local rollback does not affect calls outside it, or those that left nothing", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a local rollback does not affect calls outside it, or those that left nothing", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(
 			rolledBack("a", x.Add(1), c.Call(y.Read()), Try(c.Call(y.Add(1), Fail(409)))),
@@ -133,7 +133,7 @@ var localRollbackCases = []Case{
 		x.Is(102)
 		y.Is(102)
 	}},
-	{Name: "L1/a local rollback drops the callbacks registered inside it", Run: func(c *C) {
+	{Name: "L1/a local rollback drops the callbacks registered inside it", Layer: ProtocolRule, Run: func(c *C) {
 		x, never, kept := c.Row("a"), AfterCommit(c.Never("a dropped callback runs")), AfterCommit(c.Then(func() {}))
 		c.Transaction(rolledBack("a", x.Add(1), never), Begin("a", x.Add(2), kept, rolledBack("a", x.Add(4), never))).OK()
 		x.Is(102)

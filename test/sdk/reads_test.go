@@ -23,7 +23,7 @@ func (r Result) reads(participants ...string) {
 }
 
 var protectedReadCases = []Case{
-	{Name: "L3/reads: a write after a protected read fails, and names the option", BothRoles: true, Run: func(c *C) {
+	{Name: "L3/reads: a write after a protected read fails, and names the option", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("b")
 		for _, read := range []Step{
 			protectedCall(c, x.Read()),
@@ -35,11 +35,11 @@ var protectedReadCases = []Case{
 			x.Unlocked()
 		}
 	}},
-	{Name: "L3/reads: so does a write of the request that made the call", BothRoles: true, Run: func(c *C) {
+	{Name: "L3/reads: so does a write of the request that made the call", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(protectedCall(c, x.Read()), x.Add(1)).Fails("second-call").Ran(1)
 	}},
-	{Name: "L3/reads: after a 404 that has locked, called or written, a write needs the option", Run: func(c *C) {
+	{Name: "L3/reads: after a 404 that has locked, called or written, a write needs the option", Layer: DatabaseRule, Run: func(c *C) {
 		x, token, missing, procedure := c.Row("a"), c.Row("a"), c.AbsentRow("a"), Unique("look_up")
 		c.A.Define(c, "CREATE PROCEDURE "+procedure+"() "+c.Dialect("LANGUAGE sql AS 'SELECT 1'", "DO 1"))
 
@@ -83,7 +83,7 @@ var protectedReadCases = []Case{
 		r := run.End("drop")
 		c.Check(r.Receipts() == lostHold, "want %q, got %v", lostHold, r.Message)
 	}},
-	{Name: "L3/reads: a failed call that has lost its connection does not hide its reads", On: withSessions, Run: func(c *C) {
+	{Name: "L3/reads: a failed call that has lost its connection does not hide its reads", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		for _, run := range []*Run{c.NewRun(), c.NewHoldingRun()} {
 			x := c.Row("a")
 			identify, end := endSession(c)
@@ -95,7 +95,7 @@ var protectedReadCases = []Case{
 			}
 		}
 	}},
-	{Name: "L3/reads: a branch that a forgotten step began keeps its reads protected, or reports them", Run: func(c *C) {
+	{Name: "L3/reads: a branch that a forgotten step began keeps its reads protected, or reports them", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		token, run, route := c.Row("b"), c.NewHoldingRun(), "/"+protectedLevel(c)
 		ticket := run.Post(route, x.Read()).OK().Parameter("hold")
@@ -116,14 +116,14 @@ var protectedReadCases = []Case{
 		}
 		run.End("drop").OK()
 	}},
-	{Name: "L3/reads: a held write may follow a plain 404, a locking read that succeeds, or a failed write", Run: func(c *C) {
+	{Name: "L3/reads: a held write may follow a plain 404, a locking read that succeeds, or a failed write", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		for _, first := range [][]Step{{x.Read(), Fail(404)}, {forUpdate(x)}, {forUpdate(x), x.Add(10), Fail(503)}} {
 			c.Holding(Try(protectedCall(c, first...)), protectedCall(c, x.Add(1))).OK()
 		}
 		x.Is(103)
 	}},
-	{Name: "L3/reads: a response lists the protected reads, and no others", Run: func(c *C) {
+	{Name: "L3/reads: a response lists the protected reads, and no others", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run, protected := c.NewRun(), "/"+protectedLevel(c)
 		run.Post(protected, x.Read()).Answers(200, "none").reads(c.A.Participants...)
@@ -133,7 +133,7 @@ var protectedReadCases = []Case{
 		run.Post(protected, independent, y.Read()).OK().reads()
 		run.Post(protected, y.Exec(1), Fail(503)).Answers(503, "none").reads()
 	}},
-	{Name: "L3/reads: repeated and READ ONLY reads work, but share no snapshot and keep no locks", Run: func(c *C) {
+	{Name: "L3/reads: repeated and READ ONLY reads work, but share no snapshot and keep no locks", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		readOnly := c.Call(Begin("b", y.Read()).With("isolation", protectedLevel(c)).With("read_only", true))
 		change := c.Then(func() { c.B.Do(c, y.Update(1)) })
@@ -141,12 +141,12 @@ var protectedReadCases = []Case{
 		x.Is(101)
 		y.Is(102)
 	}},
-	{Name: "L3/reads: a write may follow a read that was not protected", Run: func(c *C) {
+	{Name: "L3/reads: a write may follow a read that was not protected", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Transaction(Call(c.App.URL+"/read-committed", x.Read()), c.Call(x.Add(1))).OK()
 		x.Is(101)
 	}},
-	{Name: "L3/reads: the session's own level or snapshot isolation protects a read", On: withSessions, Run: func(c *C) {
+	{Name: "L3/reads: the session's own level or snapshot isolation protects a read", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		switch c.Engine {
 		case Postgres:
 			setSession(c, "SET default_transaction_isolation = 'repeatable read'", "RESET default_transaction_isolation")
@@ -175,7 +175,7 @@ var protectedReadCases = []Case{
 		c.Holding(read, read, c.Call(x.Add(1))).OK()
 		x.Is(102)
 	}},
-	{Name: "L3/advice: a call-back into the service's database", Run: func(c *C) {
+	{Name: "L3/advice: a call-back into the service's database", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		itself := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
@@ -184,7 +184,7 @@ var protectedReadCases = []Case{
 		})
 		c.Holding(c.Call(x.Add(1), Call(itself, Try(x.Add(1))))).Fails("second-call", "call-back")
 	}},
-	{Name: "L3/advice: a service and its caller on one database", Run: func(c *C) {
+	{Name: "L3/advice: a service and its caller on one database", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Holding(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "same database", "can lose updates")
 		c.Holding(c.Call(y.Add(1)), y.Add(1)).Fails("second-call", "same database", "can lose updates")

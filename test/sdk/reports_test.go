@@ -76,7 +76,7 @@ var reportCases = []Case{
 			p.lastReport(report).failed(c, kind, "shop")
 		}
 	}},
-	{Name: "L14/a lock timeout is reported with its participant, also after a retry has cured it", BothRoles: true, Run: func(c *C) {
+	{Name: "L14/a lock timeout is reported with its participant, also after a retry has cured it", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		y, p := c.Row("b"), proxy(c, nil)
 		_, release := y.Hold()
 		work := y.Add(1)
@@ -90,7 +90,7 @@ var reportCases = []Case{
 		r.failed(c, "LOCK_TIMEOUT", c.B.Participants[0])
 		c.Check(r.Retries == runs-1, "after %d runs: %+v", runs, r)
 	}},
-	{Name: "L14/a deadlock is reported with its participant", Run: func(c *C) {
+	{Name: "L14/a deadlock is reported with its participant", Layer: DatabaseRule, Run: func(c *C) {
 		x, y, p := c.Row("a"), c.Row("a"), proxy(c, nil)
 		c.Script(p.with(Holding(c.Call(x.Add(1)), deadlock(c, x, y), c.Call(y.Add(1))).With("max_retries", 0))).Fails("conflict")
 		p.lastReport(report).failed(c, "DEADLOCK", c.A.Participants[0])

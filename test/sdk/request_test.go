@@ -33,14 +33,14 @@ func lockThenRead(c *C) []Step {
 }
 
 var requestCases = []Case{
-	{Name: "L1/a request sees its own work, also after its local commits", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a request sees its own work, also after its local commits", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Row("a"), c.AbsentRow("a")
 		c.Request(Begin("a", x.Add(1)), x.Read(), Begin("a", x.Add(1), x.Read()), x.Add(1), x.Read(), y.Insert(7), y.Read(),
 			c.Then(func() { x.Is(100); y.Is(Absent) })).OK("101", "102", "103", "7")
 		x.Is(103)
 		y.Is(7)
 	}},
-	{Name: "L1/local commits and single statements are rolled back with the run", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/local commits and single statements are rolled back with the run", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(Begin("a", x.Add(1)), x.Exec(1), c.AbsentRow("a").Insert(7), y.Add(1), Fail(500)).Fails("other", "failed on purpose")
 	}},
@@ -80,15 +80,15 @@ var requestCases = []Case{
 		x := c.Row("a")
 		c.Request(serializable("a", isSerializable(c, "a", x)...), serializable("a", Query("a", "SELECT 1")), Begin("a", Query("a", "SELECT 1"))).OK()
 	}},
-	{Name: "L1/a stricter isolation level after the first statement is an error", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a stricter isolation level after the first statement is an error", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Add(1), serializable("a", x.Add(1))).Fails("rollback-only", "isolation")
 		c.Request(x.Read(), Try(serializable("a", x.Add(1)))).Fails("rollback-only")
 	}},
-	{Name: "L1/a read after a lock does not use the snapshot of an earlier read", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a read after a lock does not use the snapshot of an earlier read", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		c.Request(lockThenRead(c)...).OK("99")
 	}},
-	{Name: "L1/a read after a lock is current or refused, if the branch has written before", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a read after a lock is current or refused, if the branch has written before", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		for _, write := range []Step{x.Add(1), credit(x, 1)} {
 			before := x.Balance()
@@ -101,7 +101,7 @@ var requestCases = []Case{
 			x.Is(before + 1)
 		}
 	}},
-	{Name: "L1/a transaction does not inherit a level below the session's", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a transaction does not inherit a level below the session's", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		// A library that does not take BEGIN as a text refuses it, which is safe too.
 		weaker := onConnection("a", Exec("a", "BEGIN ISOLATION LEVEL READ UNCOMMITTED"), Query("a", "SELECT 1"), Exec("a", "COMMIT"))
 		c.Request(weaker, Begin("a", c.Row("a").Add(1))).Fails("rollback-only")
@@ -113,7 +113,7 @@ var requestCases = []Case{
 		x.Is(103)
 		y.Is(7)
 	}},
-	{Name: "L1/concurrent statements of a request run one at a time", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/concurrent statements of a request run one at a time", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(Parallel(x.Exec(1), x.Exec(2), Query("a", x.Select()), x.Exec(4), Query("a", x.Select()), x.Exec(8))).OK()
 		x.Is(115)
@@ -128,22 +128,22 @@ var requestCases = []Case{
 			r.Fails(Any, "rows")
 		}
 	}},
-	{Name: "L1/a local transaction that has written and is left open forbids the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a local transaction that has written and is left open forbids the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(y.Add(1), x.Add(1), Begin("a", x.Add(2)).With("end", "nothing")).Fails("rollback-only")
 		x.Is(100)
 		y.Is(100)
 	}},
-	{Name: "L1/a local transaction that is left open after a function has written forbids the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a local transaction that is left open after a function has written forbids the commit", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(y.Add(1), Begin("a", credit(x, -1)).With("end", "nothing")).Fails("rollback-only")
 	}},
-	{Name: "L1/a local transaction that has only read may be left open", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a local transaction that has only read may be left open", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Add(1), Begin("a", Query("a", x.Select())).With("end", "nothing")).OK()
 		x.Is(101)
 	}},
-	{Name: "L1/work that outlives its request is refused", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/work that outlives its request is refused", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		ended, refused := c.Event("the request has ended"), c.Event("the late work has ended")
 		never := Call(c.Listen(func(*Message) *Message { c.Error("a late call was sent"); return Reply(200, "none") }))
@@ -158,12 +158,12 @@ var requestCases = []Case{
 		refused.Wait()
 		x.Is(101)
 	}},
-	{Name: "L1/a transaction function inside a run joins it", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a transaction function inside a run joins it", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(x.Add(1), Transaction(x.Add(2), x.Read()), c.Then(func() { x.Is(100) })).OK("103")
 		x.Is(103)
 	}},
-	{Name: "L1/a transaction function that fails inside a run forbids the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "L1/a transaction function that fails inside a run forbids the commit", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		c.Request(Try(Transaction(c.Row("a").Add(1), Fail(500)))).Fails("rollback-only")
 	}},
 }
@@ -171,7 +171,7 @@ var requestCases = []Case{
 const mebibyte = 1 << 20
 
 var responseCases = []Case{
-	{Name: "L2/a status below 400 prepares", Run: func(c *C) {
+	{Name: "L2/a status below 400 prepares", Layer: AdapterRule, Run: func(c *C) {
 		for _, status := range []int{201, 303} {
 			x, run := c.Row("a"), c.NewRun()
 			r := run.Call(x.Add(1), Fail(status))
@@ -180,24 +180,24 @@ var responseCases = []Case{
 			x.Is(101)
 		}
 	}},
-	{Name: "L2/a status from 400 rolls back", Run: func(c *C) {
+	{Name: "L2/a status from 400 rolls back", Layer: AdapterRule, Run: func(c *C) {
 		for _, status := range []int{400, 404, 500} {
 			run := c.NewRun()
 			run.Call(c.Row("a").Add(1), Fail(status)).Answers(status, "none")
 			c.Check(run.Prepared() == 0, "a branch is prepared after status %d", status)
 		}
 	}},
-	{Name: "L2/a failed handler returns no receipts of its calls", Run: func(c *C) {
+	{Name: "L2/a failed handler returns no receipts of its calls", Layer: ProtocolRule, Run: func(c *C) {
 		run := c.NewRun()
 		run.Call(c.Call(c.Row("b").Add(1)), Fail(500)).Answers(500, "none")
 		run.Release()
 	}},
-	{Name: "L2/setRollbackOnly forbids the commit, even if the caller goes on", Run: func(c *C) {
+	{Name: "L2/setRollbackOnly forbids the commit, even if the caller goes on", Layer: ProtocolRule, Run: func(c *C) {
 		for _, veto := range []Step{Op("set_rollback_only"), Try(c.Call(c.Row("b").Add(1), Op("set_rollback_only")))} {
 			c.Transaction(c.Row("a").Add(1), veto).Fails("rollback-only").Ran(1)
 		}
 	}},
-	{Name: "L2/a panic rolls back, also with open rows", Run: func(c *C) {
+	{Name: "L2/a panic rolls back, also with open rows", Layer: AdapterRule, Run: func(c *C) {
 		for _, panics := range []Step{Op("panic"), Query("a", "SELECT 1 UNION ALL SELECT 2", Op("panic")), Begin("a", Op("panic"))} {
 			x, y := c.Rows()
 			c.Transaction(y.Add(1), c.Call(x.Add(1), panics)).Fails(Any)
@@ -207,26 +207,26 @@ var responseCases = []Case{
 			c.Check(err != nil || r.Status == 500, "the panic of a caller is lost: %v", r.Message)
 		}
 	}},
-	{Name: "L2/a panic after the status rolls back", Run: func(c *C) {
+	{Name: "L2/a panic after the status rolls back", Layer: AdapterRule, Run: func(c *C) {
 		c.Transaction(c.Call(c.Row("a").Add(1), write(10), Op("panic"))).Fails(Any)
 	}},
-	{Name: "L2/cancellation of a handler rolls back", Run: func(c *C) {
+	{Name: "L2/cancellation of a handler rolls back", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		ctx, cancel := context.WithCancel(c.Context())
 		defer cancel()
 		_, err := c.App.Post(ctx, "/run", c.NewRun().Header(), x.Add(1), c.Then(cancel), Try(Sleep(Timeout)))
 		c.Check(err != nil, "the request has succeeded")
 	}},
-	{Name: "L2/the response is held until the handler returns", Run: func(c *C) {
+	{Name: "L2/the response is held until the handler returns", Layer: AdapterRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()
 		run.Call(x.Add(1), write(mebibyte/2), x.Add(2)).OK()
 		run.Commit(1)
 		x.Is(103)
 	}},
-	{Name: "L2/a flush prepares, and later statements fail", Run: func(c *C) {
+	{Name: "L2/a flush prepares, and later statements fail", Layer: AdapterRule, Run: func(c *C) {
 		preparesEarly(c, write(10).With("flush", true))
 	}},
-	{Name: "L2/a response over 1 MiB prepares, and later statements fail", Run: func(c *C) {
+	{Name: "L2/a response over 1 MiB prepares, and later statements fail", Layer: AdapterRule, Run: func(c *C) {
 		preparesEarly(c, write(mebibyte+mebibyte/4))
 	}},
 	{Name: "L2/a large response passes through two services", Once: true, Run: func(c *C) {
@@ -235,7 +235,7 @@ var responseCases = []Case{
 		x.Is(101)
 		y.Is(101)
 	}},
-	{Name: "L2/a failed prepare replaces the response", On: onPostgres, Run: func(c *C) {
+	{Name: "L2/a failed prepare replaces the response", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		table, run := Unique("deferred"), c.NewRun()
 		c.A.Define(c, "CREATE TABLE "+table+" (n int UNIQUE DEFERRABLE INITIALLY DEFERRED)")
 		r := run.Call(c.Row("b").Add(1), Exec("a", "INSERT INTO "+table+" VALUES (1), (1)"))

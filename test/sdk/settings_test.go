@@ -18,12 +18,12 @@ func setSession(c *C, set, reset string) {
 }
 
 var settingCases = []Case{
-	{Name: "L6/the session's isolation level applies", On: withSessions, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/the session's isolation level applies", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		setSession(c, c.Dialect("SET default_transaction_isolation = serializable", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
 			c.Dialect("RESET default_transaction_isolation", "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
 		c.Request(isSerializable(c, "strict", c.Row("strict"))...).OK()
 	}},
-	{Name: "L6/a shorter lock timeout of the session applies", On: withSessions, Run: func(c *C) {
+	{Name: "L6/a shorter lock timeout of the session applies", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
 		setSession(c, c.Dialect("SET lock_timeout = 2000", "SET innodb_lock_wait_timeout = 2"), c.Dialect("RESET lock_timeout", "SET innodb_lock_wait_timeout = DEFAULT"))
 		c.Serve(lockTimeout(c, "strict")).OK("2000")
 	}},
@@ -43,7 +43,7 @@ var settingCases = []Case{
 		}
 		x.Is(102)
 	}},
-	{Name: "L6/a session without autocommit commits and rolls back", On: onInnoDB, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a session without autocommit commits and rolls back", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("strict")
 		before := c.Script(Local(Query("a", "SELECT CAST(@@autocommit AS CHAR)"))).OK(Any).Last()
 		setSession(c, "SET autocommit = 0", "SET autocommit = "+before)
@@ -59,7 +59,7 @@ var settingCases = []Case{
 		guard := Exec("a", fmt.Sprintf("INSERT INTO accounts VALUES (%d, 0) ", x.ID)+c.Dialect("ON CONFLICT DO NOTHING", "ON DUPLICATE KEY UPDATE id = id"))
 		c.Request(guard, x.Exec(0)).OK(c.Script(guard, x.Exec(0)).OK(Any, Any).Results...)
 	}},
-	{Name: "L6/a commit is synchronous even if the session's are not", On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "L6/a commit is synchronous even if the session's are not", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		name := Unique("durable")
 		c.A.Define(c, fmt.Sprintf(`CREATE TABLE %[1]s (n int);
 			CREATE FUNCTION %[1]s() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
@@ -97,23 +97,23 @@ var tenantCases = []Case{
 			c.Request(Begin(pool, Begin(pool, set), visible), visible).OK("alice", "nothing")
 		}
 	}},
-	{Name: "L6/a role ends with its local transaction", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a role ends with its local transaction", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		x, user := c.Row("a"), Query("a", "SELECT concat(current_user)")
 		c.Request(Begin("a", Exec("a", "SET LOCAL ROLE "+clerkRole(c.A)), x.Add(1), user), user).OK(clerkRole(c.A), c.A.Name)
 		x.Is(101)
 	}},
-	{Name: "L6/overlapping transactions keep their own tenants", On: onPostgres, Run: func(c *C) {
+	{Name: "L6/overlapping transactions keep their own tenants", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		x, visible := c.Row("a"), visibleDocuments("a")
 		writer := Begin("a", visible, setLocalTenant("a", "bob"), x.Add(1), outer("a", visible), visible)
 		c.Transaction(Begin("a", setLocalTenant("a", "alice"), separate(writer), visible), visible).OK("nothing", Any, "alice", "bob", "alice", "nothing")
 		x.Is(101)
 	}},
-	{Name: "L6/a local setting with an unknown name does not reach the next transaction", On: onPostgres, Run: func(c *C) {
+	{Name: "L6/a local setting with an unknown name does not reach the next transaction", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		computed := Begin("a", Query("a", "SELECT set_config(concat('app.', 'tenant'), 'alice', true)"), visibleDocuments("a"))
 		c.Transaction(computed).OK("alice")
 		c.Transaction(computed, Try(visibleDocuments("a"))).Fails("rollback-only", "literal")
 	}},
-	{Name: "L6/a function's setting for the session is not undone as if it were local", On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "L6/a function's setting for the session is not undone as if it were local", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		// The function log_in changes the same setting locally. Carol has no documents, so a leak affects no other case.
 		logIn, login := Query("b", "SELECT stay_logged_in('carol')"), Query("b", "SELECT current_setting('app.login', true)")
 		c.Transaction(onConnection("b", logIn), Try(login)).Fails("rollback-only")
@@ -130,13 +130,13 @@ var tenantCases = []Case{
 			c.Script(schema).OK("public")
 		}
 	}},
-	{Name: "L6/a setting does not stay in the pool when a failed run refuses its reset", On: withSessions, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a setting does not stay in the pool when a failed run refuses its reset", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
 		set := func(value string) Step { return Exec("strict", c.Dialect("SET app.tenant = ", "SET @tenant = ")+value) }
 		c.Request(onConnection("strict", set("'alice'"), Try(c.Replies(500, "failed rollback-only")), set("''"))).Fails("rollback-only")
 		c.Script(Query("strict", c.Dialect("SELECT current_setting('app.tenant', true)", "SELECT CAST(@tenant AS CHAR)"))).OK("")
 	}},
-	{Name: "L6/connections that are held together do not share a schema", On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "L6/connections that are held together do not share a schema", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		schema := Query("a", "SELECT concat(current_schema())")
 		if r := c.Transaction(onConnection("a", schema, onConnection("a", schema), schema).With("schema", "tenant")); serialized(r) {
 			r.Yields("tenant", "public", "tenant")
@@ -152,14 +152,14 @@ func sessionLockIsFreed(c *C, lock string) {
 }
 
 var sessionLockCases = []Case{
-	{Name: "L6/a session lock is refused, also in a function", On: withSessions, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a session lock is refused, also in a function", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		for _, take := range []string{c.Dialect("SELECT concat(pg_advisory_lock(%s))", "SELECT GET_LOCK('%s', 0)"), "SELECT take_lock(%s)"} {
 			lock := Unique("")
 			c.Request(Try(Query("b", fmt.Sprintf(take, lock)), c.Row("b").Add(1))).Fails("rollback-only", "session", "lock")
 			sessionLockIsFreed(c, lock)
 		}
 	}},
-	{Name: "L6/a session lock that no text shows does not stay in the pool", On: withSessions, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a session lock that no text shows does not stay in the pool", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		lock, view := Unique(""), Unique("locking")
 		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT take_lock(%s) AS taken", view, lock))
 		take := Query("b", "SELECT taken FROM "+view)
@@ -171,7 +171,7 @@ var sessionLockCases = []Case{
 		allOrNothing(c.Request(take, x.Add(1)), x)
 		sessionLockIsFreed(c, lock)
 	}},
-	{Name: "L6/a transaction lock lasts until the global commit, even in a branch that has not written", On: onPostgres, Run: func(c *C) {
+	{Name: "L6/a transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		lock, run := Unique(""), c.NewRun()
 		run.Call(Begin("a", Query("a", "SELECT concat(pg_advisory_xact_lock("+lock+"))"))).OK()
 		c.Check(c.A.Column(c, "SELECT pg_try_advisory_xact_lock("+lock+")")[0] == "false", "the lock has ended before the global commit")

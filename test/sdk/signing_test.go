@@ -26,7 +26,7 @@ func replaceParameter(header, name, text string) string {
 }
 
 var signingCases = []Case{
-	{Name: "headers/a malformed or repeated header is refused", Run: func(c *C) {
+	{Name: "headers/a malformed or repeated header is refused", Layer: AdapterRule, Run: func(c *C) {
 		never, valid := c.Never("the handler runs"), expiringIn(c, time.Minute)
 		refuses := func(values ...string) {
 			r := withHeader(c, never, values...)
@@ -52,7 +52,7 @@ var signingCases = []Case{
 
 		refuses(FirstKey.SignRequest(valid), FirstKey.SignRequest(valid))
 	}},
-	{Name: "headers/a stranger cannot make a service join", Run: func(c *C) {
+	{Name: "headers/a stranger cannot make a service join", Layer: AdapterRule, Run: func(c *C) {
 		never, header := c.Never("the handler runs"), expiringIn(c, time.Minute)
 		withHeader(c, never, foreignKey.SignRequest(header)).Answers(403, "refused").Says(KeysVariable)
 
@@ -90,7 +90,7 @@ var signingCases = []Case{
 		c.Transaction(c.Replies(200, "none;future=a-b;flag")).OK()
 		c.Transaction(c.InRun(1, c.Replies(409, "failed conflict of-a-new-kind"))).OK().Ran(2)
 	}},
-	{Name: "headers/during a rotation a service answers with the caller's key and calls with its first", Run: func(c *C) {
+	{Name: "headers/during a rotation a service answers with the caller's key and calls with its first", Layer: ProtocolRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()
 		run.Key = SecondKey
 		spy, _ := c.Spy() // Spy and Run verify the signatures
@@ -114,10 +114,10 @@ var signingCases = []Case{
 		x.Is(101)
 		y.Is(101)
 	}},
-	{Name: "headers/a refused call forbids the commit", BothRoles: true, Run: func(c *C) {
+	{Name: "headers/a refused call forbids the commit", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
 		c.Request(c.Row("a").Add(1), Try(Call(c.App.URL+"/refused"))).Fails("rollback-only").Ran(1)
 	}},
-	{Name: "headers/a foreign server can neither invent receipts nor cause retries", Run: func(c *C) {
+	{Name: "headers/a foreign server can neither invent receipts nor cause retries", Layer: ProtocolRule, Run: func(c *C) {
 		for _, signs := range []bool{false, true} {
 			foreign := func(status int, receipts string) Step {
 				return Call(c.Listen(func(request *Message) *Message {
@@ -137,7 +137,7 @@ var signingCases = []Case{
 			c.Transaction(Try(foreign(409, "failed conflict"))).OK("other").Ran(1)
 		}
 	}},
-	{Name: "headers/a proxy cannot remove a receipt", Run: func(c *C) {
+	{Name: "headers/a proxy cannot remove a receipt", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		proxy := c.Listen(func(request *Message) *Message {
 			response := c.Forward(request)
@@ -147,7 +147,7 @@ var signingCases = []Case{
 		})
 		c.Transaction(Call(proxy, x.Add(-10), y.Add(10))).Fails("missing-receipt")
 	}},
-	{Name: "headers/a proxy cannot answer a call with the response to another", Run: func(c *C) {
+	{Name: "headers/a proxy cannot answer a call with the response to another", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		var cached *Message
 		cache := c.Listen(func(request *Message) *Message {

@@ -24,30 +24,30 @@ func allOrNothing(r Result, rows ...*Row) {
 }
 
 var sqlCases = []Case{
-	{Name: "SQL/a request that only read has no receipt", Run: func(c *C) {
+	{Name: "SQL/a request that only read has no receipt", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		run := c.NewRun()
 		run.Call().Answers(200, "none")
 		run.Call(x.Read(), Begin("b", y.Read()), Query("a", x.Select())).OK("100", "100", "100").Answers(200, "none")
 		c.Check(run.Prepared() == 0, "a branch is prepared")
 	}},
-	{Name: "SQL/a lookup, found or not, may precede a change in the same service", Run: func(c *C) {
+	{Name: "SQL/a lookup, found or not, may precede a change in the same service", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.AbsentRow("a")
 		c.Transaction(c.Call(x.Read()), Try(c.Call(x.Read(), Fail(404))), c.Call(x.Insert(7))).OK("", "", "other")
 		x.Is(7)
 	}},
-	{Name: "SQL/a locking read keeps its lock until the commit", Run: func(c *C) {
+	{Name: "SQL/a locking read keeps its lock until the commit", Layer: DatabaseRule, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewRun()
 		run.Call(Begin("a", x.Read().With("lock", true))).OK("100")
 		c.Check(x.Locked(), "the row is not locked")
 		run.Commit(1)
 	}},
-	{Name: "SQL/a function that writes in a SELECT commits", BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/a function that writes in a SELECT commits", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(credit(x, 1)).OK("1")
 		x.Is(101)
 	}},
-	{Name: "SQL/the application's own COMMIT or ROLLBACK forbids the commit", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/the application's own COMMIT or ROLLBACK forbids the commit", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		x, y := c.Rows()
 		c.Request(y.Add(1), x.Add(1), Try(Exec("a", "ROLLBACK"))).Fails("rollback-only")
 		for _, statement := range []string{"COMMIT", "ROLLBACK", "COMMIT AND CHAIN", "ROLLBACK AND CHAIN"} {
@@ -55,7 +55,7 @@ var sqlCases = []Case{
 			c.Request(y.Add(1), Try(Exec("a", statement)), Try(x.Add(1))).Fails("rollback-only")
 		}
 	}},
-	{Name: "SQL/a COMMIT among other statements commits nothing", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/a COMMIT among other statements commits nothing", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		for _, statements := range []string{
 			"BEGIN; " + x.Update(2) + "; COMMIT",
@@ -68,20 +68,20 @@ var sqlCases = []Case{
 			x.Is(100)
 		}
 	}},
-	{Name: "SQL/words in literals and comments refuse nothing", Run: func(c *C) {
+	{Name: "SQL/words in literals and comments refuse nothing", Layer: DatabaseRule, Run: func(c *C) {
 		const words = "a; COMMIT; pg_notify( pg_advisory_lock( GET_LOCK("
 		c.Serve(Query("a", "SELECT '"+words+"' /* ; ROLLBACK */")).OK(words).Answers(200, "none")
 	}},
-	{Name: "SQL/a notification in a function is not lost silently", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/a notification in a function is not lost silently", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		c.Request(Query("b", "SELECT announce()")).Fails(Any, "NOTIFY")
 	}},
-	{Name: "SQL/the application cannot end an XA transaction", On: onInnoDB, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/the application cannot end an XA transaction", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, statement := range []string{"COMMIT", "ROLLBACK", "START TRANSACTION", "CREATE TABLE " + Unique("t") + " (n int)"} {
 			x, y := c.Rows()
 			allOrNothing(c.Request(x.Add(1), Try(Exec("a", statement)), y.Add(1)), x, y)
 		}
 	}},
-	{Name: "SQL/what PostgreSQL cannot prepare is an error", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/what PostgreSQL cannot prepare is an error", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for statement, word := range map[string]string{
 			"NOTIFY orders": "NOTIFY", "CREATE TEMP TABLE t (n int) ON COMMIT DROP": "temporary", "DECLARE c CURSOR WITH HOLD FOR SELECT 1": "WITH HOLD",
 		} {
@@ -89,12 +89,12 @@ var sqlCases = []Case{
 			c.Request(y.Add(1), x.Add(1), Exec("a", statement)).Fails(Any, word)
 		}
 	}},
-	{Name: "SQL/a notification is not lost silently in a request that only read", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {
 			c.Request(Try(step)).Fails("rollback-only")
 		}
 	}},
-	{Name: "SQL/settings and locks of the transaction do not hinder the commit", On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/settings and locks of the transaction do not hinder the commit", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, statement := range []string{
 			"SET LOCAL search_path = nowhere", "SET LOCAL statement_timeout = 50000", "SET CONSTRAINTS ALL DEFERRED", "SET LOCAL ROLE " + clerkRole(c.A),
 			"DO 'BEGIN PERFORM pg_advisory_xact_lock(" + Unique("") + "); END'",
@@ -106,12 +106,12 @@ var sqlCases = []Case{
 		x, y := c.Rows()
 		allOrNothing(c.Request(y.Add(1), x.Add(1), Exec("a", "RESET ALL")), x, y)
 	}},
-	{Name: "SQL/a procedure that fails after its first row commits nothing", On: onInnoDB, BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/a procedure that fails after its first row commits nothing", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x, procedure := c.Row("a"), Unique("transfer")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN %s; SELECT 1; SIGNAL SQLSTATE '45000'; END", procedure, x.Update(-10)))
 		c.Request(Query("a", "CALL "+procedure+"()")).Fails(Any)
 	}},
-	{Name: "SQL/a lost session commits nothing, even if its errors are ignored", BothRoles: true, Run: func(c *C) {
+	{Name: "SQL/a lost session commits nothing, even if its errors are ignored", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		for _, more := range []bool{false, true} {
 			x, y := c.Rows()
 			kill := c.Ask(func(_ int, soFar Report) []Step {

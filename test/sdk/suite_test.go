@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"maps"
 	"os"
-	"path"
 	"runtime"
 	"slices"
 	"strings"
@@ -20,9 +19,9 @@ import (
 
 var (
 	languages = flag.String("languages", "go", "the libraries to test, separated by commas, or all")
-	all       = flag.Bool("all", false, "test every variant, not only the main ones")
-	onMySQL   = flag.Bool("mysql", false, "test on MySQL instead of PostgreSQL and MariaDB")
-	targets   = flag.Int("targets", 3, "how many applications are tested at a time")
+	databases = flag.String("databases", "postgres,mariadb", "the servers to test on, separated by commas: postgres, mariadb, mysql")
+	all       = flag.Bool("all", false, "run each case in every combination of variant and database, and the slow tests")
+	targets   = flag.Int("targets", 1, "how many applications are tested at a time")
 	width     = flag.Int("cases", min(12, 3*runtime.GOMAXPROCS(0)), "how many cases run at a time in each application")
 )
 
@@ -106,12 +105,6 @@ func limited(n int, functions []func()) {
 	wg.Wait()
 }
 
-// selected reports whether the flags select a variant.
-func selected(main bool, engine Engine) bool {
-	main = main && engine != Pgbouncer
-	return (engine == MySQL) == *onMySQL && (*all || main)
-}
-
 func languageNames() []string {
 	if *languages == "all" {
 		return slices.Sorted(maps.Keys(Languages))
@@ -122,53 +115,68 @@ func languageNames() []string {
 // testsGo reports whether the flags select what only Go has.
 func testsGo() bool { return slices.Contains(languageNames(), "go") }
 
-// thorough skips a test of Go that is not for 'make test'.
+// thorough skips a test of Go that is for 'make soak'.
 func thorough(t *testing.T) {
-	if !testsGo() || !selected(false, Postgres) {
+	if !testsGo() || !*all || !selected(Postgres) {
 		t.Skip("runs with -all, for Go")
 	}
 }
 
 // servers returns the engines that the flags select.
-func servers() []Engine {
-	if *onMySQL {
-		return []Engine{MySQL}
+func servers() (engines []Engine) {
+	for name := range strings.SplitSeq(*databases, ",") {
+		if !slices.Contains(withSessions, Engine(name)) {
+			panic(fmt.Sprintf("-databases has %q, which is not one of %s", name, withSessions))
+		}
+		engines = append(engines, Engine(name))
 	}
-	return []Engine{Postgres, MariaDB}
+	return engines
+}
+
+// selected reports whether the flags select the server of an engine.
+func selected(engine Engine) bool {
+	if engine == Pgbouncer {
+		engine = Postgres
+	}
+	return slices.Contains(servers(), engine)
+}
+
+// buildFirst builds the applications, and only then lets the test run beside others. Parallel tests wait until every
+// test has come this far, so none of their deadlines competes with a compiler.
+func buildFirst(t *testing.T, languages ...string) {
+	skip.IfMissing(t, dbserver.Installed())
+	for _, language := range languages {
+		_, err := build(language)
+		must(t, err)
+	}
+	t.Parallel()
 }
 
 func TestSuite(t *testing.T) {
-	t.Parallel()
+	buildFirst(t, languageNames()...)
 	engines := servers()
-	names := languageNames()
-	skip.IfMissing(t, dbserver.Installed())
-	for _, language := range names {
-		go build(language) // while the servers start; StartApp reports the error
-	}
 	in := install(t, 1, engines...)
+
 	var tests []func()
-	for _, language := range names {
-		_, err := build(language)
-		must(t, err)
-		for _, v := range Languages[language].Variants {
-			for i, engine := range v.On {
-				if !selected(v.Main, engine) {
-					continue
-				}
-				tests = append(tests, func() {
-					t.Run(fmt.Sprintf("%s/%s/%s", language, v.Name, engine), func(t *testing.T) {
-						testTarget(t, in.target(t, language, v.Name, engine), v, v.Main && i == 0)
-					})
-				})
+	for _, language := range languageNames() {
+		for _, p := range passes(Languages[language], *all) {
+			if !selected(p.engine) {
+				continue
 			}
+			tests = append(tests, func() {
+				t.Run(language+"/"+p.String(), func(t *testing.T) {
+					testTarget(t, in.target(t, language, p.variant.Name, p.engine), p.cases)
+				})
+			})
 		}
 	}
 	if testsGo() && *all {
-		if !*onMySQL {
+		if selected(Pgbouncer) {
 			engines = append(engines, Pgbouncer)
 		}
 		tests = append(tests, func() { t.Run("joined", func(t *testing.T) { joinsWithFewLines(t, in, engines) }) })
 	}
+
 	limited(*targets, tests)
 	if !t.Failed() {
 		in.Audit(t)
@@ -184,19 +192,14 @@ var warmUp = Case{Run: func(c *C) {
 	y.Is(110)
 }}
 
-func testTarget(t *testing.T, target *Target, v Variant, once bool) {
+func testTarget(t *testing.T, target *Target, cases []Case) {
 	target.Run(t, warmUp, false)
-	language := Languages[target.Language]
+
 	var together, alone []func()
-	if slices.Contains(withSessions, target.Engine) {
-		together = append(together, func() { t.Run("differential", func(t *testing.T) { testDifferential(t, target) }) })
-	}
 	add := func(k Case, role string, inService bool) {
 		test := func() {
 			t.Run(k.Name+role, func(t *testing.T) {
-				if reason := language.Skip.Reason(k.Name) + v.Skip.Reason(k.Name); reason != "" {
-					t.Skip(reason)
-				}
+				defer forbidSkip(t)
 				target.Run(t, k, inService)
 			})
 		}
@@ -206,9 +209,10 @@ func testTarget(t *testing.T, target *Target, v Variant, once bool) {
 			together = append(together, test)
 		}
 	}
-	for _, k := range slices.Concat(cases, language.Cases) {
+	for _, k := range cases {
 		switch {
-		case k.On != nil && !slices.Contains(k.On, target.Engine), k.Once && !once, k.Thorough && !*all:
+		case k.Name == differential.Name:
+			together = append(together, func() { t.Run(k.Name, func(t *testing.T) { testDifferential(t, target) }) })
 		case k.BothRoles:
 			add(k, ", in a caller", false)
 			add(k, ", in a service", true)
@@ -216,10 +220,18 @@ func testTarget(t *testing.T, target *Target, v Variant, once bool) {
 			add(k, "", false)
 		}
 	}
+
 	limited(*width, together)
 	limited(1, alone)
 	if !t.Failed() {
 		target.Run(t, Case{Run: poolsAreFull}, false)
+	}
+}
+
+// forbidSkip fails a case that has skipped itself, because this may have been the only pass that has it.
+func forbidSkip(t *testing.T) {
+	if t.Skipped() {
+		t.Error("a case must not skip itself: say where it applies with On, Only or the variant's Skip")
 	}
 }
 
@@ -239,19 +251,4 @@ func returnsConnections(c *C, app *App) {
 		n, err := app.InUse(c.Context())
 		return err == nil && n == 0
 	})
-}
-
-// A pattern that matches nothing is left over from a renamed case.
-func TestSkippedCasesExist(t *testing.T) {
-	for name, language := range Languages {
-		patterns := slices.Collect(maps.Keys(language.Skip))
-		for _, v := range language.Variants {
-			patterns = slices.AppendSeq(patterns, maps.Keys(v.Skip))
-		}
-		for _, pattern := range patterns {
-			if !slices.ContainsFunc(slices.Concat(cases, language.Cases), func(k Case) bool { ok, _ := path.Match(pattern, k.Name); return ok }) {
-				t.Errorf("%s skips %q, which matches no case", name, pattern)
-			}
-		}
-	}
 }

@@ -20,10 +20,10 @@ import (
 
 // One trace runs from the caller through services and the node to the agents. Each process has its own exporter.
 func TestTracing(t *testing.T) {
-	if *onMySQL {
+	if !selected(Postgres) {
 		t.Skip("does not depend on the database")
 	}
-	t.Parallel()
+	buildFirst(t, languageNames()...)
 
 	spans := startCollector(t)
 	export := []string{"--otlp-endpoint", spans.url}
@@ -33,7 +33,7 @@ func TestTracing(t *testing.T) {
 
 	for _, language := range languageNames() {
 		for _, v := range Languages[language].Variants {
-			if !slices.Contains(v.On, Postgres) || !selected(v.Main, Postgres) {
+			if !slices.Contains(v.On, Postgres) || !*all && v.Name != mixedVariant(t, language) {
 				continue
 			}
 			t.Run(language+"/"+v.Name, func(t *testing.T) {

@@ -21,17 +21,13 @@ import (
 
 // TestTutorial follows the tutorial of each language, and looks into the console where the reader does.
 func TestTutorial(t *testing.T) {
-	t.Parallel()
-	if testsGo() {
-		thorough(t)
+	if !*all || !selected(Postgres) {
+		t.Skip("runs with -all, on PostgreSQL")
 	}
+
+	// The tutorials compile, so they do not run beside other tests.
 	for _, language := range languageNames() {
-		if !*onMySQL {
-			t.Run(language, func(t *testing.T) {
-				t.Parallel()
-				followTutorial(t, language)
-			})
-		}
+		t.Run(language, func(t *testing.T) { followTutorial(t, language) })
 	}
 }
 

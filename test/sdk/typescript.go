@@ -5,7 +5,6 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"strings"
 )
 
 func init() {
@@ -54,14 +53,6 @@ func buildTypeScript(dir string) ([]string, error) {
 	return []string{node, filepath.Join(dir, "main.js")}, cmp.Or(err, Command(dir, filepath.Join(modules, ".bin", "tsc")))
 }
 
-// special returns the step of that name, or skips the case if the variant has another database access.
-func special(c *C, access string) Step {
-	if !strings.HasPrefix(c.Variant, access+"+") {
-		c.Skip("this is a trap of " + access)
-	}
-	return Step{"op": "special", "db": "a"}
-}
-
 // typeScriptCases use steps that only the TypeScript application has:
 //
 //	unwrapped  runs "sql" through a Knex instance with a pool of its own
@@ -77,19 +68,19 @@ var typeScriptCases = []Case{
 		c.Request(Local(update)).OK()
 		x.Is(101)
 	}},
-	{Name: "TypeScript/a stream of mysql2 reads in the branch", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+	{Name: "TypeScript/a stream of mysql2 reads in the branch", Only: "callbacks+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x := c.Row("a")
-		c.Transaction(x.Add(1), special(c, "callbacks").With("sql", x.Select()+" UNION ALL SELECT 7"), x.Add(1)).OK("101,7")
+		c.Transaction(x.Add(1), Op("special").With("db", "a").With("sql", x.Select()+" UNION ALL SELECT 7"), x.Add(1)).OK("101,7")
 		x.Is(102)
 	}},
-	{Name: "TypeScript/Prisma keeps the reads of one tick apart", On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "TypeScript/Prisma keeps the reads of one tick apart", Only: "prisma+*", On: []Engine{Postgres}, Run: func(c *C) {
 		x := c.Row("a")
-		c.Transaction(x.Add(1), special(c, "prisma").With("row", x.ID)).OK("100,101")
+		c.Transaction(x.Add(1), Op("special").With("db", "a").With("row", x.ID)).OK("100,101")
 		x.Is(101)
 	}},
-	{Name: "TypeScript/a batch of an extended Prisma client takes part", On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "TypeScript/a batch of an extended Prisma client takes part", Only: "prisma+*", On: []Engine{Postgres}, Run: func(c *C) {
 		x := c.Row("a")
-		batch := special(c, "prisma").With("row", x.ID).With("sql", x.Update(2))
+		batch := Op("special").With("db", "a").With("row", x.ID).With("sql", x.Update(2))
 		c.Transaction(batch, Fail(500)).Fails("other", "failed on purpose")
 		c.Transaction(batch).OK("100,103")
 		x.Is(103)
@@ -119,8 +110,7 @@ var typeScriptCases = []Case{
 		set := c.Dialect("SET default_transaction_isolation = 'serializable'", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE")
 		c.Transaction(x.Read(), Exec("a", set), Begin("a", x.Add(1))).Fails("rollback-only", "isolation")
 	}},
-	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit", Run: func(c *C) {
-		special(c, "typeorm")
+	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit", Only: "typeorm+*", Run: func(c *C) {
 		app, x := c.StartApp(c.Pools, "TYPEORM_SUBSCRIBER=1"), c.Row("a")
 		hooked := func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) }
 
