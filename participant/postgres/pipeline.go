@@ -200,7 +200,7 @@ var (
 
 // withRowCheck wraps a write so that it fails with codeRowCount unless it affects st.Rows rows.
 func withRowCheck(st statements.Statement) string {
-	return "WITH concordat_affected AS (" + st.SQL + " RETURNING 1) SELECT CASE WHEN count(*) <> " + strconv.FormatInt(*st.Rows, 10) +
+	return "WITH concordat_affected AS (" + st.SQL + " RETURNING 1) SELECT CASE WHEN pg_catalog.count(*)" + sqlDiffers + strconv.FormatInt(*st.Rows, 10) +
 		" THEN " + sqlFail(codeRowCount, "wrong row count") + " END FROM concordat_affected"
 }
 

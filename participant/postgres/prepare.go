@@ -145,8 +145,8 @@ func (x *execution) lockEntry(ctx context.Context, tx pgx.Tx) (vote resource.Vot
 	var closed, overlay, readCommitted bool
 	admission := func(row pgx.Row) error { return row.Scan(&cluster, &floor, &closed, &overlay, &readCommitted) }
 	batch := &pgx.Batch{}
-	batch.Queue(`SELECT set_config('lock_timeout', $1, true), set_config('statement_timeout', $2, true),
-		set_config('idle_in_transaction_session_timeout', $3, true), set_config('application_name', $4, true)`,
+	batch.Queue(`SELECT pg_catalog.set_config('lock_timeout', $1, true), pg_catalog.set_config('statement_timeout', $2, true),
+		pg_catalog.set_config('idle_in_transaction_session_timeout', $3, true), pg_catalog.set_config('application_name', $4, true)`,
 		limits.entry, limits.statement, limits.idle, x.owner.SessionName(x.w.Ref))
 	batch.Queue(sqlTakeEntry, name, x.w.ID, sqlbranch.AfterCommit(resource.JournalEntry{}, x.w.Ref)).
 		QueryRow(func(row pgx.Row) error { return row.Scan(&entry) })

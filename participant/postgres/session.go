@@ -19,10 +19,10 @@ import (
 // startup parameters.
 const (
 	// workSettings is all that changes in a session of the application's Work. A dead client then loses its locks.
-	workSettings = `set_config('client_connection_check_interval', '1s', false)`
+	workSettings = `pg_catalog.set_config('client_connection_check_interval', '1s', false)`
 	// textSettings is for sessions whose values this package converts, and whose statements it prepares.
-	textSettings = workSettings + `, set_config('client_encoding', 'UTF8', false), set_config('bytea_output', 'hex', false),
-	set_config('lock_timeout', '2s', false)`
+	textSettings = workSettings + `, pg_catalog.set_config('client_encoding', 'UTF8', false), pg_catalog.set_config('bytea_output', 'hex', false),
+	pg_catalog.set_config('lock_timeout', '2s', false)`
 	// journalSettings is for sessions that run no branch. The journal tables change size faster than they are analyzed,
 	// so index scans are forced. A query that needs another scan then seems so expensive that JIT would compile it.
 	// Keepalives release the session's locks if this machine disappears. A transaction may hold the participant's row,
@@ -40,14 +40,14 @@ const sqlResetRole = "RESET SESSION AUTHORIZATION; RESET ROLE"
 
 // sqlReset resets a session and applies settings. It fails with codeLeftover if a prepared statement matches leftover.
 func sqlReset(settings, leftover string) string {
-	return "RESET ALL; DISCARD SEQUENCES; SELECT " + settings + `, pg_advisory_unlock_all(),
-	CASE WHEN EXISTS (SELECT FROM pg_prepared_statement() WHERE ` + leftover + ") THEN " + sqlFail(codeLeftover, "the branch left a prepared statement") + " END"
+	return "RESET ALL; DISCARD SEQUENCES; SELECT " + settings + `, pg_catalog.pg_advisory_unlock_all(),
+	CASE WHEN EXISTS (SELECT FROM pg_catalog.pg_prepared_statement() WHERE ` + leftover + ") THEN " + sqlFail(codeLeftover, "the branch left a prepared statement") + " END"
 }
 
 // sqlClean resets a session between two branches as DISCARD ALL does, but keeps the cached prepared statements. Those
 // are named by a hash.
 func sqlClean(settings string) string {
-	return "CLOSE ALL; UNLISTEN *; DISCARD TEMP; " + sqlResetRole + "; " + sqlReset(settings, "from_sql OR name !~ '^stmt(cache)?_[0-9a-f]{48}$'")
+	return "CLOSE ALL; UNLISTEN *; DISCARD TEMP; " + sqlResetRole + "; " + sqlReset(settings, "from_sql OR name OPERATOR(pg_catalog.!~) '^stmt(cache)?_[0-9a-f]{48}$'")
 }
 
 // Individual statements for pipelines. cleans suffices after PREPARE TRANSACTION, which rejects temporary tables, held
@@ -80,7 +80,7 @@ func (s *store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
 		return err
 	}
 
-	// A Work uses the application's tables, so it needs their search path, and runs their owner's code in any case.
+	// A Work uses the application's tables, so it needs their search path. From here on, see sqlEquals.
 	_, err := conn.Exec(ctx, "RESET search_path")
 	return wrap("set up the session", err)
 }

@@ -11,6 +11,16 @@ const (
 	codeRowCount     = "YC105" // see withRowCheck
 )
 
+// Most sessions of the agent have a fixed search path (pgschema.SafePath). Those that run a Work have the application's,
+// where another role could replace a function, an operator or a type. So the statements for those sessions qualify
+// every name. TestAgentIgnoresTheSearchPath checks that.
+const (
+	sqlEquals  = ` OPERATOR(pg_catalog.=) `
+	sqlDiffers = ` OPERATOR(pg_catalog.<>) `
+	// sqlOfID selects the row of participant $1 and id $2.
+	sqlOfID = `participant` + sqlEquals + `$1 AND id` + sqlEquals + `$2`
+)
+
 // sqlFail returns an expression that raises an error.
 func sqlFail(code, reason string) string { return "concordat.fail('" + code + "', '" + reason + "')" }
 
@@ -21,7 +31,7 @@ const (
 	sqlInstance = `concat_ws('.', (pg_catalog.pg_control_system()).system_identifier, ` + sqlThisDatabase + `, to_regnamespace('concordat')::oid)
 	|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)`
 	// sqlReadCommitted reports whether each statement of the transaction sees all earlier commits.
-	sqlReadCommitted = `starts_with(current_setting('transaction_isolation'), 'read ')`
+	sqlReadCommitted = `pg_catalog.starts_with(pg_catalog.current_setting('transaction_isolation'), 'read ')`
 	// sqlNoWait skips the WAL sync for the current transaction, which may be a batch's implicit one.
 	sqlNoWait      = `SELECT set_config('synchronous_commit', 'off', true)`
 	sqlLockTimeout = `SELECT set_config('lock_timeout', $1, true)`
@@ -36,12 +46,12 @@ const (
 	// sqlTakeEntry locks the entry, and returns it or NULL. A missing one is inserted with the body $3. Unlike a SELECT
 	// or an UPDATE, an INSERT takes no predicate lock, with which all SERIALIZABLE branches would conflict.
 	sqlTakeEntry = `INSERT INTO concordat.entry AS e (participant, id, body) VALUES ($1, $2, $3)
-ON CONFLICT (participant, id) DO UPDATE SET body = e.body RETURNING CASE WHEN xmax <> 0 THEN body END`
+ON CONFLICT (participant, id) DO UPDATE SET body = e.body RETURNING CASE WHEN xmax` + sqlDiffers + `0 THEN body END`
 	sqlPutEntry = `INSERT INTO concordat.entry (participant, id, body) VALUES ($1, $2, $3)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body`
 	// sqlAdmission reads what else decides whether a branch may execute.
-	sqlAdmission = `SELECT cluster_id, floor, closed, EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2),
-	` + sqlReadCommitted + ` FROM concordat.participant WHERE name = $1`
+	sqlAdmission = `SELECT cluster_id, floor, closed, EXISTS (SELECT FROM concordat.overlay WHERE ` + sqlOfID + `),
+	` + sqlReadCommitted + ` FROM concordat.participant WHERE name` + sqlEquals + `$1`
 	sqlPutOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body, result = excluded.result`
 	sqlNewOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
@@ -72,30 +82,33 @@ WHERE o.participant = $1 AND o.id = f.id AND o.body = f.body`
 var (
 	// sqlClaim locks the id by inserting its entry. The settings already apply to this statement's lock wait.
 	sqlClaim = `INSERT INTO concordat.entry (participant, id, body) SELECT $1, $2, $3
-WHERE num_nonnulls(set_config('lock_timeout', $4, true), set_config('statement_timeout', $5, true),
-	set_config('idle_in_transaction_session_timeout', $6, true), set_config('application_name', $7, true)) = 4`
+WHERE pg_catalog.num_nonnulls(pg_catalog.set_config('lock_timeout', $4, true), pg_catalog.set_config('statement_timeout', $5, true),
+	pg_catalog.set_config('idle_in_transaction_session_timeout', $6, true), pg_catalog.set_config('application_name', $7, true))` + sqlEquals + `4`
 	// sqlAllow fails if the cluster differs, the attempt is below the floor, or the id has an overlay. It runs
 	// after sqlClaim, under the lock: Forget deletes entries and raises the floor atomically (P8). It also fails above
 	// READ COMMITTED, where it would read a snapshot from before the lock.
 	sqlAllow = `SELECT CASE WHEN NOT (` + sqlReadCommitted + `
-	AND EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND cluster_id = $3 AND floor <= $4 AND NOT closed)
-	AND NOT EXISTS (SELECT FROM concordat.overlay WHERE participant = $1 AND id = $2))
+	AND EXISTS (SELECT FROM concordat.participant WHERE name` + sqlEquals + `$1 AND cluster_id` + sqlEquals + `$3
+		AND floor OPERATOR(pg_catalog.<=) $4 AND NOT closed)
+	AND NOT EXISTS (SELECT FROM concordat.overlay WHERE ` + sqlOfID + `))
 	THEN ` + sqlFail(codeNotNew, "stepwise execution needed") + ` END,
-	set_config('lock_timeout', $5, true), set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`
-	sqlSetSeal = `SELECT set_config('lock_timeout', $1, true), set_config('concordat.seal', ` + sqlSeal("$2") + `, true)`
+	pg_catalog.set_config('lock_timeout', $5, true), pg_catalog.set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`
+	sqlSetSeal = `SELECT pg_catalog.set_config('lock_timeout', $1, true), pg_catalog.set_config('concordat.seal', ` + sqlSeal("$2") + `, true)`
 	// sqlCheckSeal fails if the branch ended the sealed transaction or wrote to the journal. Its first three columns are
 	// for readPosition.
-	sqlCheckSeal = `SELECT pg_current_xact_id(), pg_current_wal_insert_lsn() - '0/0', current_setting('synchronous_standby_names') = '',
-	CASE WHEN coalesce(current_setting('concordat.seal', true), '') = '' THEN ` + sqlFail(codeEnded, "the branch ended its transaction") + `
-		WHEN current_setting('concordat.seal', true) <> ` + sqlSeal("$1") + ` THEN ` + sqlFail(codeJournalWrite, "the branch wrote to the journal") + `
+	sqlCheckSeal = `SELECT pg_catalog.pg_current_xact_id(), pg_catalog.pg_current_wal_insert_lsn() OPERATOR(pg_catalog.-) '0/0',
+	pg_catalog.current_setting('synchronous_standby_names')` + sqlEquals + `'',
+	CASE WHEN coalesce(pg_catalog.current_setting('concordat.seal', true), '')` + sqlEquals + `'' THEN ` + sqlFail(codeEnded, "the branch ended its transaction") + `
+		WHEN pg_catalog.current_setting('concordat.seal', true)` + sqlDiffers + sqlSeal("$1") + ` THEN ` + sqlFail(codeJournalWrite, "the branch wrote to the journal") + `
 	END, ` + sqlDurable("$2", "true")
 )
 
 // sqlDurable returns expressions that make writes wait for the disk and the synchronous standbys, and let onNotice see
 // a canceled wait. level is Store.unreplicated; local is the last argument of set_config.
 func sqlDurable(level, local string) string {
-	return `set_config('synchronous_commit', CASE WHEN current_setting('synchronous_commit') IN ('off', ` + level + `) THEN 'on'
-	ELSE current_setting('synchronous_commit') END, ` + local + `), set_config('client_min_messages', 'warning', ` + local + `)`
+	return `pg_catalog.set_config('synchronous_commit',
+	CASE WHEN pg_catalog.current_setting('synchronous_commit')` + sqlEquals + `ANY (ARRAY['off', ` + level + `]) THEN 'on'
+	ELSE pg_catalog.current_setting('synchronous_commit') END, ` + local + `), pg_catalog.set_config('client_min_messages', 'warning', ` + local + `)`
 }
 
 // sqlSeal returns an expression that hashes the xid and the session's count of journal row writes, with a seed
@@ -105,8 +118,8 @@ func sqlSeal(seed string) string {
 	var counts []string
 	for _, table := range []string{"participant", "entry", "overlay", "marker"} {
 		for _, change := range []string{"inserted", "updated", "deleted"} {
-			counts = append(counts, "pg_stat_get_xact_tuples_"+change+"('concordat."+table+"'::regclass)")
+			counts = append(counts, "pg_catalog.pg_stat_get_xact_tuples_"+change+"('concordat."+table+"'::pg_catalog.regclass)")
 		}
 	}
-	return "hashtextextended(concat_ws(' ', pg_current_xact_id(), " + strings.Join(counts, ", ") + "), " + seed + ")::text"
+	return "pg_catalog.hashtextextended(pg_catalog.concat_ws(' ', pg_catalog.pg_current_xact_id(), " + strings.Join(counts, ", ") + "), " + seed + ")::pg_catalog.text"
 }

@@ -8,6 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 func TestWithoutWork(t *testing.T) {
@@ -25,6 +26,38 @@ func TestWithoutWork(t *testing.T) {
 	mustSettle(t, s.Commit, prepared, done)
 	b.mustCount("a", 1)
 	b.mustCount("b", 0)
+}
+
+// Sessions that run a Work have the application's search path. Here every name on it is a shadow, so each of the agent's
+// statements fails, and is logged, unless it qualifies all its names.
+func TestAgentIgnoresTheSearchPath(t *testing.T) {
+	for _, isolation := range []string{"read committed", "serializable"} {
+		for _, run := range []Work{Statements, stepwise} {
+			b := newFixture(t, server)
+			must(t, server.ShadowCatalog(within(t), b.name))
+			b.do("CREATE TABLE item (n int)", "ALTER DATABASE "+b.name+" SET search_path = "+dbserver.ShadowPath,
+				"ALTER DATABASE "+b.name+" SET default_transaction_isolation = '"+isolation+"'")
+			s, err := b.open(within(t), Options{Work: run, MaxBranches: 1, prepareAtOnce: true})
+			must(t, err)
+			branchtest.Bind(t, s)
+
+			insert, returning := rows(1, "INSERT INTO item VALUES (1)"), rows(1, "INSERT INTO item VALUES (1) RETURNING n")
+			mustRun(t, s, next(insert))
+			mustRun(t, s, next(returning))
+			mustAbort(t, s, next(rows(2, insert.SQL)), pb.Reason_CONDITION)
+
+			// A second attempt finds the entry of the first.
+			first, second := work("again", 1, insert), work("again", 2, insert)
+			mustPrepare(t, s, first)
+			mustSettle(t, s.Rollback, first, done)
+			mustRun(t, s, second)
+
+			mustRun(t, s, next(insert)) // it waits until the only session has been reset
+			if failed := dbserver.ShadowError.FindAllString(server.Tail(1<<30), -1); len(failed) > 0 {
+				t.Fatalf("%s: %q", isolation, failed)
+			}
+		}
+	}
 }
 
 // The recipe of the guide lets a caller use the procedure, and nothing else of the application.

@@ -78,7 +78,7 @@ func TestRoundTrips(t *testing.T) {
 		is(t, err, c.err)
 		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
 		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
-			"SELECT concordat.savepoint_has_written(1)::text", "?", "SET LOCAL transaction_read_only = on", "read-only").Replace(got)
+			"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only").Replace(got)
 		got = regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1")
 		equal(t, c.script, got, c.want)
 	}

@@ -371,8 +371,8 @@ func (d *database) takeFault(text string) error {
 }
 
 func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.NamedValue) (driver.Rows, error) {
-	if text == "SELECT version()" {
-		return &fakeRows{"PostgreSQL 18"}, nil
+	if strings.Contains(text, "VERSION()") {
+		return &fakeRows{"PostgreSQL"}, nil
 	}
 	if strings.Contains(text, "protected_reads") {
 		return &fakeRows{c.protectedReads}, c.takeFault(text)

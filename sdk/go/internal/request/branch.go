@@ -367,7 +367,7 @@ func (b *Branch) learnParticipant(ctx context.Context) {
 	if f := b.r.Failure(); f == nil || f.pool != b.pool || f.Participant() != "" || b.r.config.Test {
 		return
 	}
-	if name, _ := first(b.conn.Query(ctx, "SELECT min(name) FROM concordat.participant")); header.ValidParticipant(name) {
+	if name, _ := first(b.conn.Query(ctx, "SELECT pg_catalog.min(name) FROM concordat.participant")); header.ValidParticipant(name) {
 		b.pool.name.Store(&name)
 	}
 }

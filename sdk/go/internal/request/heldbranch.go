@@ -102,8 +102,10 @@ func (b *Branch) functionSettings(ctx context.Context) (string, error) {
 	if !b.isHeld() || len(b.functions.sessionSettings) == 0 {
 		return "", nil
 	}
-	return first(b.conn.Query(ctx, "SELECT array_agg(coalesce(current_setting(name, true), ''))::text FROM unnest(string_to_array($1, ' ')) name",
-		strings.Join(b.functions.sessionSettings, " ")))
+
+	const query = "SELECT pg_catalog.array_agg(coalesce(pg_catalog.current_setting(name, true), ''))::pg_catalog.text" +
+		" FROM pg_catalog.unnest(pg_catalog.string_to_array($1, ' ')) name"
+	return first(b.conn.Query(ctx, query, strings.Join(b.functions.sessionSettings, " ")))
 }
 
 // discardChangedSession is called when a branch is prepared or has ended as read-only. endCall has only hidden the calls'

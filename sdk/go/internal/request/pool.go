@@ -103,13 +103,18 @@ func Outside(ctx context.Context) error {
 	return nil
 }
 
+// selectVersion returns the version of MariaDB or MySQL, which alone execute the comment, and otherwise "PostgreSQL".
+// There it calls no function, because another role may have put its own version() on the search path. current_user makes
+// it fail in SQLite.
+const selectVersion = "SELECT COALESCE(/*! VERSION(), */ 'PostgreSQL', current_user)"
+
 // serverVersion asks the database once, and then also checks the driver.
 func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {
 	if version := p.version.Load(); version != nil {
 		return *version, nil
 	}
 
-	version, err := first(conn.Query(ctx, "SELECT version()"))
+	version, err := first(conn.Query(ctx, selectVersion))
 	if err != nil {
 		return "", fmt.Errorf("asking for the version of PostgreSQL, MariaDB or MySQL: %w", err)
 	}

@@ -118,7 +118,7 @@ func (p postgresProtocol) rollback(ctx context.Context) error { return p.end(ctx
 // pool. It is released in the same round trip, because a pooler may give the next one to another session.
 func (p postgresProtocol) end(ctx context.Context, statements ...string) error {
 	if len(p.b.functions.locking) > 0 {
-		statements = append(statements, "SELECT pg_advisory_unlock_all()")
+		statements = append(statements, "SELECT pg_catalog.pg_advisory_unlock_all()")
 	}
 	return p.b.exec(ctx, statements...)
 }
@@ -143,6 +143,6 @@ func (p postgresProtocol) hasWritten(ctx context.Context, tx *Tx) (bool, error) 
 		depth++
 	}
 
-	answer, err := first(p.b.conn.Query(ctx, fmt.Sprintf("SELECT concordat.savepoint_has_written(%d)::text", depth)))
+	answer, err := first(p.b.conn.Query(ctx, fmt.Sprintf("SELECT concordat.savepoint_has_written(%d)::pg_catalog.text", depth)))
 	return answer != "false", err
 }

@@ -13,7 +13,7 @@ type testProtocol struct {
 }
 
 func (p *testProtocol) begin(ctx context.Context) (err error) {
-	version, _ := first(p.b.conn.Query(ctx, "SELECT version()")) // SQLite and mocks answer with an error
+	version, _ := first(p.b.conn.Query(ctx, selectVersion)) // SQLite and mocks answer with an error
 	p.b.postgres = isPostgres(version)
 
 	p.end, err = p.b.conn.Begin(context.WithoutCancel(ctx), p.b.isolation)

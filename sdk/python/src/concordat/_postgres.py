@@ -103,7 +103,8 @@ class PostgresBranch(Branch):
     def _participant_name(self) -> str:
         database = self.database
         if not database.reported_participant:
-            database.reported_participant = self.query("SELECT min(name) FROM concordat.participant")[0][0] or ""
+            name = self.query("SELECT pg_catalog.min(name) FROM concordat.participant")[0][0]
+            database.reported_participant = name or ""
         return database.reported_participant
 
     def _take_connection(self) -> None:
@@ -115,8 +116,9 @@ class PostgresBranch(Branch):
             connection.autocommit = True
 
     def _hidden_values(self) -> object:
-        values = ", ".join(f"coalesce(current_setting('{name}', true), '')" for name in self._hidden_session_settings)
-        return self.query(f"SELECT ARRAY[{values}]::text")
+        names = self._hidden_session_settings
+        values = ", ".join(f"coalesce(pg_catalog.current_setting('{name}', true), '')" for name in names)
+        return self.query(f"SELECT ARRAY[{values}]::pg_catalog.text")
 
     def _restore_connection(self) -> bool:
         # end_call hides a function's change only until the branch ends.
@@ -125,7 +127,7 @@ class PostgresBranch(Branch):
 
         # Other settings need nothing: every statement was in the branch, so a rollback has restored them.
         if self.database.function_traits.locking and not self.lease.borrowed:
-            self.query("SELECT pg_advisory_unlock_all()")  # a trigger may have taken one
+            self.query("SELECT pg_catalog.pg_advisory_unlock_all()")  # a trigger may have taken one
         if not self._had_autocommit:
             self.lease.connection.autocommit = False
         return True

@@ -428,8 +428,8 @@ class Scheduler:
         if len(self.checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
             return None
         with self._branch.fragile():
-            values = ", ".join(f"current_setting('{name}', true)" for name in statement.session)
-            return self._branch.query(f"SELECT ARRAY[{values}]::text")
+            values = ", ".join(f"pg_catalog.current_setting('{name}', true)" for name in statement.session)
+            return self._branch.query(f"SELECT ARRAY[{values}]::pg_catalog.text")
 
     def _note_session_change(self, checkout: Checkout) -> None:
         checkout.changed_session = True

@@ -34,8 +34,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   get #selectHiddenSettings(): string {
-    const values = this.#hiddenSessionSettings.map((name) => `coalesce(current_setting('${name}', true), '')`);
-    return `SELECT ARRAY[${values.join(", ")}]::text`;
+    const values = this.#hiddenSessionSettings.map((name) => `coalesce(pg_catalog.current_setting('${name}', true), '')`);
+    return `SELECT ARRAY[${values.join(", ")}]::pg_catalog.text`;
   }
 
   async begin(isolation?: IsolationLevel): Promise<void> {
@@ -124,7 +124,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
 
   async cleanUp(): Promise<void> {
     // A trigger may have taken a session lock, which no statement's text has shown.
-    if (this.#lockingFunctions.length > 0) await this.branch.sql("SELECT pg_advisory_unlock_all()");
+    if (this.#lockingFunctions.length > 0) await this.branch.sql("SELECT pg_catalog.pg_advisory_unlock_all()");
 
     // end_call hides a tenant only until the branch ends. It would then reach the pool's next user.
     if (this.#sessionBefore && this.#sessionBefore !== (await this.branch.sql(this.#selectHiddenSettings))) {
@@ -146,7 +146,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
 
   async participant(): Promise<string> {
     const { branch } = this;
-    const name = participants.get(branch.source) || (await branch.sql("SELECT min(name) FROM concordat.participant"));
+    const name = participants.get(branch.source) || (await branch.sql("SELECT pg_catalog.min(name) FROM concordat.participant"));
     participants.set(branch.source, name);
     return name;
   }
@@ -165,7 +165,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
 
   async #hasWrittenAt(depth: number): Promise<boolean> {
     // As text, because the application may have its own parser for booleans.
-    return (await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::text`)) === "true";
+    return (await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::pg_catalog.text`)) === "true";
   }
 
   async saveSettings(local: string[], session: string[]): Promise<void> {

@@ -54,7 +54,8 @@ class PlainSavepoints implements PostgresSavepoints {
   /** A transaction and each of its open savepoints lock a transaction id when they first write. */
   async hasWritten(): Promise<boolean> {
     const locks = await this.branch.step(
-      "SELECT count(*)::text FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid'",
+      `SELECT pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_locks
+       WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND locktype OPERATOR(pg_catalog.=) 'transactionid'`,
     );
     return Number(locks) > (this.isNested() ? 2 : 1);
   }
@@ -62,7 +63,8 @@ class PlainSavepoints implements PostgresSavepoints {
   /** Returns a statement that gives a setting its present value. */
   #snapshot(name: string): Promise<string> {
     return this.branch.step(
-      `SELECT format('SELECT set_config(%L, %L, true);', '${name}', current_setting('${name}', true))`,
+      `SELECT pg_catalog.format('SELECT pg_catalog.set_config(%L, %L, true);',
+         '${name}', pg_catalog.current_setting('${name}', true))`,
     );
   }
 

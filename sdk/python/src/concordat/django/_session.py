@@ -70,7 +70,7 @@ class FirstSession:
             with held.branch.lock:
                 is_equal = (held.branch.query(_current_setting(name))[0][0] or "") == (value or "")
             if not is_equal:
-                held.execute(f"SELECT set_config('{name}', %s, false)", [value]).close()
+                held.execute(f"SELECT pg_catalog.set_config('{name}', %s, false)", [value]).close()
 
     def _inspect(self, held: Connection, wrapper: Any) -> tuple[int, dict[str, object]]:
         was_open = wrapper.connection is not None
@@ -101,4 +101,4 @@ class FirstSession:
 
 
 def _current_setting(name: str) -> str:
-    return f"SELECT current_setting('{name}', true)"
+    return f"SELECT pg_catalog.current_setting('{name}', true)"

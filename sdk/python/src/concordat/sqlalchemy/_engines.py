@@ -47,7 +47,10 @@ _DRIVERS: dict[str, Dialect] = {
 }
 
 _DESTINATION = {
-    "postgres": "SELECT inet_server_addr(), inet_server_port(), current_database(), current_user, current_schema",
+    "postgres": (
+        "SELECT pg_catalog.inet_server_addr(), pg_catalog.inet_server_port(), pg_catalog.current_database(), "
+        "current_user, current_schema"
+    ),
     "mysql": "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER()",
 }
 

@@ -146,7 +146,7 @@ final class Postgres extends Database {
     @Override
     void freeSessionLocks() throws SQLException {
         if (functions != null && !functions.locking.isEmpty()) {
-            run("SELECT pg_advisory_unlock_all()");
+            run("SELECT pg_catalog.pg_advisory_unlock_all()");
         }
     }
 
@@ -166,7 +166,7 @@ final class Postgres extends Database {
         try {
             if (source.onlyParticipant == null) {
                 source.onlyParticipant =
-                        run("SELECT min(name) FROM concordat.participant").get(0);
+                        run("SELECT pg_catalog.min(name) FROM concordat.participant").get(0);
             }
         } catch (SQLException e) {
             Request.LOG.log(Level.DEBUG, "the report of this failure will name no participant", e);
@@ -181,8 +181,8 @@ final class Postgres extends Database {
 
     private String readSessionSettings() throws SQLException {
         return query(functions.sessionSettings.stream()
-                .map(name -> "concat(current_setting('" + name + "', true))")
-                .collect(Collectors.joining(", ", "SELECT ARRAY[", "]::text")));
+                .map(name -> "coalesce(pg_catalog.current_setting('" + name + "', true), '')")
+                .collect(Collectors.joining(", ", "SELECT ARRAY[", "]::pg_catalog.text")));
     }
 
     @Override
@@ -241,7 +241,7 @@ final class Postgres extends Database {
 
     @Override
     boolean hasWritten() throws SQLException {
-        return changedRows || query("SELECT pg_current_xact_id_if_assigned()") != null;
+        return changedRows || query("SELECT pg_catalog.pg_current_xact_id_if_assigned()") != null;
     }
 
     @Override
@@ -266,7 +266,7 @@ final class Postgres extends Database {
     @Override
     Work<Boolean, SQLException> watchWrites() {
         int depth = callDepth + 1;
-        return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::text")
+        return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::pg_catalog.text")
                 .equals("true");
     }
 
@@ -298,7 +298,7 @@ final class Postgres extends Database {
     String setting(String name) throws SQLException {
         return name.equals(SqlText.UNKNOWN)
                 ? null
-                : query("SELECT coalesce(current_setting('" + name + "', true), '')");
+                : query("SELECT coalesce(pg_catalog.current_setting('" + name + "', true), '')");
     }
 
     private void restoreIfDue() {
