@@ -82,6 +82,9 @@ applications' users must exist. Agents never change a schema, so run this before
 The objects are in the schema concordat (PostgreSQL), or in a second database named
 concordat_DATABASE (MariaDB and MySQL). Your own tables are not touched.
 
+A database has one participant, named by the first agent that connects. An agent with
+another name is refused, unless you have added that name with --participant.
+
 Repeat the command to admit another application, or to upgrade the schema before you
 upgrade agents and libraries. It never downgrades a schema, and never changes a password.`,
 		Example: `  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password
@@ -92,6 +95,7 @@ upgrade agents and libraries. It never downgrades a schema, and never changes a 
 	flags.StringArrayVar(&s.options.AppUsers, "app-user", nil, "`name` of an application's user or role that may take part in interactive transactions; repeatable")
 	flags.StringVar(&s.options.AgentUser, "agent-user", schema.DefaultAgentUser, "`name` of the agent's user, which is created if it is missing; for MariaDB and MySQL also NAME@HOST")
 	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")
+	flags.StringArrayVar(&s.options.Participants, "participant", nil, "`name` of a participant to add to the database; repeatable (default: the name of the first agent that connects)")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
 	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "go on although a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
 	return asAdministrator(cmd, s.run)

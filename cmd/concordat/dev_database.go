@@ -46,7 +46,8 @@ func (d *dev) prepareDatabase(ctx context.Context, f *agentFlags) error {
 	}
 	defer admin.Close()
 
-	plan, err := admin.Plan(ctx, schema.Options{})
+	options := schema.Options{Participants: []string{f.Name}}
+	plan, err := admin.Plan(ctx, options)
 	if err != nil {
 		return err
 	}
@@ -76,6 +77,11 @@ func (d *dev) prepareDatabase(ctx context.Context, f *agentFlags) error {
 		if err := deleteParticipant(ctx, *f, name); err != nil {
 			return err
 		}
+	}
+
+	// A take-over has deleted this participant too. Its agent could not add it again beside a second one.
+	if plan.Err() == nil && slices.Contains(former, f.Name) {
+		return schema.Setup(ctx, admin, options)
 	}
 	return nil
 }

@@ -1,14 +1,18 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"database/sql"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strconv"
 	"strings"
 
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -19,7 +23,10 @@ func (m *manager) enroll(ctx context.Context) error {
 	id, err := m.Identity(ctx)
 	missing := errors.Is(err, sql.ErrNoRows)
 	if missing {
-		err = sqlbranch.CheckNewName(ctx, m.options.Name, func() (map[string]string, error) { return m.branchesOfOthers(ctx) })
+		var unlock func()
+		if unlock, err = m.checkName(ctx); err == nil {
+			defer unlock()
+		}
 	}
 	if renew := m.options.NewIncarnation; err == nil && (missing || renew) {
 		err = m.options.writeHook(func() error {
@@ -45,22 +52,32 @@ func (m *manager) checkCluster(ctx context.Context) error {
 	return sqlbranch.CheckCluster(m.options.Name, m.options.ClusterID, clusters)
 }
 
-// branchesOfOthers maps the prepared branches of the database's other participants to their participant's name.
-func (m *manager) branchesOfOthers(ctx context.Context) (map[string]string, error) {
-	branches := map[string]string{}
-	clusters, err := pairs(ctx, m.control, "SELECT name, cluster_id FROM concordat_participant")
-	for name, cluster := range clusters {
-		all, err := m.xaRecover(ctx, &sqlbranch.Owner{Cluster: cluster, Participant: name, Database: m.server.Database})
-		if err != nil {
-			return nil, err
-		}
-		for _, p := range all {
-			if p.owner == sqlbranch.Ours {
-				branches[p.name] = name
-			}
-		}
+// checkName applies sqlbranch.CheckName under a lock, so that of two agents with different names, only one becomes the
+// database's first participant. If it succeeds, the caller adds the participant and calls unlock.
+func (m *manager) checkName(ctx context.Context) (unlock func(), err error) {
+	conn, err := m.control.Conn(ctx)
+	if err != nil {
+		return nil, err
 	}
-	return branches, err
+	lock := m.server.Role() + ":name"
+	release := func() {
+		_ = execOn(context.WithoutCancel(ctx), conn, "DO RELEASE_LOCK(?)", lock) // it fails if the session has ended, and with it the lock
+		_ = conn.Close()
+	}
+
+	var locked bool
+	var participants map[string]string
+	if err = conn.QueryRowContext(ctx, "SELECT GET_LOCK(?, 5) IS TRUE", lock).Scan(&locked); err == nil && !locked {
+		err = participant.Transient(errors.New("another agent is adding its participant to the database"))
+	}
+	if err == nil {
+		participants, err = pairs(ctx, conn, "SELECT name, cluster_id FROM concordat_participant")
+	}
+	if err = cmp.Or(err, sqlbranch.CheckName(m.options.Name, slices.Collect(maps.Keys(participants)))); err != nil {
+		release()
+		return nil, err
+	}
+	return release, nil
 }
 
 // Identity reads the participant's row.

@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -73,6 +74,12 @@ func newDatabase(t testing.TB) (dsn string, db *sql.DB) {
 	t.Cleanup(func() { _ = db.Close() })
 	mustExec(t, db, "CREATE TABLE counts (k VARBINARY(200) PRIMARY KEY, n BIGINT NOT NULL) ENGINE=InnoDB")
 	return dsn, db
+}
+
+// addParticipants does what 'concordat database setup --participant' does.
+func addParticipants(t testing.TB, dsn string, names ...string) {
+	t.Helper()
+	must(t, mariaDB.Setup(t.Context(), databaseOf(dsn), schema.Options{AgentUser: databaseOf(dsn), Participants: names}))
 }
 
 // qualify adds the database to a call of one of Concordat's procedures, as a library does.

@@ -43,7 +43,8 @@ type Work func(ctx context.Context, conn *sql.Conn, w participant.Work) (result 
 
 // Options configures a Store. Name and DSN are required.
 type Options struct {
-	// Name is the participant's name. Several participants may share a database.
+	// Name is the participant's name. The first name that opens a database becomes its participant, and Open then
+	// refuses other names, unless 'concordat database setup --participant' has added them.
 	Name string
 	// DSN is the address: user:password@tcp(host:port)/database. The journal is in the database concordat_<database>,
 	// and the user must have the role of that name. 'concordat database setup' creates both.

@@ -108,24 +108,6 @@ func TestPasswordChanges(t *testing.T) {
 	}
 }
 
-// Open rejects a new name while a branch of another name stays prepared.
-func TestNewNameWaitsForPreparedBranches(t *testing.T) {
-	t.Parallel()
-	dsn, _ := newDatabase(t)
-	former := open(t, Options{Name: "payments", DSN: dsn, Work: count})
-	w := work("t", 1, "a")
-	mustPrepare(t, former, w)
-	renamed := Options{Name: "billing", DSN: dsn, Work: count}
-	branchtest.MustBeTransient(t, tryOpen(t, renamed), "start an agent with the name payments as well")
-	mustSettle(t, former.Commit, w, done)
-
-	a := &application{TB: t, m: former, db: connect(t, dsn)}
-	b := a.prepare()
-	branchtest.MustBeTransient(t, tryOpen(t, renamed), "start an agent with the name payments as well")
-	a.mustSettle(done, commitOf(b))
-	must(t, tryOpen(t, renamed))
-}
-
 // A restored copy only commits prepared branches until an operator accepts it.
 func TestRestoredCopyMustBeAccepted(t *testing.T) {
 	dsn, _ := newDatabase(t)

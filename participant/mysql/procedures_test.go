@@ -333,6 +333,7 @@ func TestBeginNeedsOneRegisteredParticipant(t *testing.T) {
 	a := newApplication(t)
 	c, long := a.conn(), strings.Repeat("n", 64) // MySQL limits the length of a message
 	second := Options{Name: long, DSN: a.options.DSN}
+	addParticipants(t, second.DSN, long)
 	must(t, tryOpen(t, second))
 	a.mustRefuse("several participants")
 	run := "'" + newRun() + "', 60000, 1, false, "

@@ -115,6 +115,7 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	must(t, err)
 	mustExec(t, c, "XA START 'by-hand','1',1", "INSERT INTO notes VALUES (1)", "XA END 'by-hand','1',1", "XA PREPARE 'by-hand','1',1")
 	m := open(t, Options{DSN: dsn, Work: count})
+	addParticipants(t, dsn, "q", "s")
 	neighbour := open(t, Options{Name: "q", DSN: dsn, Work: count})
 	foreign, err := newManager(t.Context(), Options{Name: "s", DSN: dsn, Work: count})
 	must(t, err)

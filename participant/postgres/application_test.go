@@ -399,7 +399,6 @@ func TestApplicationBranchesInTheCensus(t *testing.T) {
 	if len(want) > 0 {
 		t.Errorf("not in the census: %v", want)
 	}
-	branchtest.MustBeTransient(t, tryOpen(t, Options{Name: "renamed", DSN: b.dsn}), `prepared branches of participant "suite"`)
 	mustDecide(t, s, abortOf(branch, true), done)
 	waiter.Wait()
 }

@@ -163,6 +163,6 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 		"applications cannot prepare branches: the cluster has not accepted this participant, or its new instance or incarnation", "concordat participants list")
 	f.Check(!executesSQL || len(granted) == 0, pb.Finding_ADVICE, "roles of submitted SQL", "submitted SQL can act as no other login role",
 		"the agent runs with --allow-sql, so its callers can act as "+strings.Join(granted, ", "),
-		"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own")
+		"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own: 'concordat database setup --participant NAME --agent-user ROLE'")
 	return nil
 }

@@ -404,6 +404,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
+	addParticipants(t, b.name, "other")
 	other := mustOpen(t, Options{Name: "other", DSN: b.dsn})
 	mustFind(t, other, "application branches", pb.Finding_ADVICE, "has not accepted")
 	branchtest.Bind(t, other)

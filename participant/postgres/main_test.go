@@ -10,6 +10,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -80,6 +81,12 @@ func newDatabase(t testing.TB, p *dbserver.Postgres) (name, dsn string) {
 	name, err := p.NewDatabase(within(t))
 	must(t, err)
 	return name, p.DSN(name, name)
+}
+
+// addParticipants does what 'concordat database setup --participant' does.
+func addParticipants(t testing.TB, database string, names ...string) {
+	t.Helper()
+	must(t, server.Setup(within(t), database, schema.Options{Participants: names}))
 }
 
 // connect opens a connection that is closed when the test ends.

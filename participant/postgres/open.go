@@ -170,15 +170,18 @@ ON CONFLICT (name) DO UPDATE SET agent_role = excluded.agent_role, synchronous =
 	return wrap("create the participant's row", err)
 }
 
-// checkName rejects a name that is new to the database while branches of other names stay prepared.
+// checkName applies sqlbranch.CheckName. In a database without participants, it first takes a lock that lasts until conn is
+// closed, so that of two agents with different names, only one becomes the first.
 func (s *store) checkName(ctx context.Context, conn *pgx.Conn) error {
-	return sqlbranch.CheckNewName(ctx, s.options.Name, func() (map[string]string, error) {
-		rows, _ := conn.Query(ctx, `SELECT gid, name FROM pg_catalog.pg_prepared_xact() JOIN concordat.participant
-ON starts_with(gid, 'concordat:') AND name = split_part(gid, ':', 3) OR starts_with(split_part(gid, ':', 3), substring(owner FROM '^(?:[^.]+[.]){3}'))
-WHERE dbid = `+sqlThisDatabase+` AND NOT EXISTS (SELECT FROM concordat.participant WHERE name = $1)`, s.options.Name)
-		branches := map[string]string{}
-		return branches, wrap("list the prepared transactions", collectMap(branches)(rows))
-	})
+	const firstParticipantLock int64 = 0x636f6e636e616d65 // "concname"
+	var names []string
+	batch := &pgx.Batch{}
+	batch.Queue(`SELECT pg_advisory_lock($1) WHERE NOT EXISTS (SELECT FROM concordat.participant)`, firstParticipantLock)
+	batch.Queue(`SELECT name FROM concordat.participant`).Query(collect(&names))
+	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
+		return wrap("list the participants", err)
+	}
+	return sqlbranch.CheckName(s.options.Name, names)
 }
 
 var errPooler = errors.New("a pooler switches server sessions between transactions (pgbouncer: pool_mode = transaction), " +

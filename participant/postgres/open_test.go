@@ -64,7 +64,8 @@ func TestOpenRefuses(t *testing.T) {
 }
 
 func TestIncarnations(t *testing.T) {
-	_, dsn := newDatabase(t, server)
+	name, dsn := newDatabase(t, server)
+	addParticipants(t, name, "a", "b")
 	open := func(o Options) resource.Identity {
 		t.Helper()
 		o.Name, o.DSN = cmp.Or(o.Name, "a"), dsn
@@ -129,15 +130,4 @@ func TestAnotherInstance(t *testing.T) {
 	if found, known := b.second().Instance(); found != known {
 		t.Error("the accepted instance was not stored")
 	}
-}
-
-// Open rejects a new name while a branch of another name stays prepared.
-func TestNewNameWaitsForPreparedBranches(t *testing.T) {
-	b, s := openStore(t, Options{})
-	w := work("t", 1, addOne("k"))
-	mustPrepare(t, s, w)
-	renamed := Options{Name: "renamed", DSN: b.dsn}
-	branchtest.MustBeTransient(t, tryOpen(t, renamed), "start an agent with the name suite as well")
-	mustSettle(t, s.Commit, w, done)
-	must(t, tryOpen(t, renamed))
 }

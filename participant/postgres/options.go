@@ -26,7 +26,8 @@ type Work func(ctx context.Context, tx pgx.Tx, w participant.Work) (result []byt
 
 // Options configures a Store. Name and DSN are required.
 type Options struct {
-	// Name is the participant's name. Several participants may share a database.
+	// Name is the participant's name. The first name that opens a database becomes its participant, and Open then
+	// refuses other names, unless 'concordat database setup --participant' has added them.
 	Name string
 	// DSN is the database's address, as postgres://… or key=value. It never appears in errors or logs.
 	DSN string

@@ -35,8 +35,8 @@ func TestAgentIgnoresTheSearchPath(t *testing.T) {
 		for _, run := range []Work{Statements, stepwise} {
 			b := newFixture(t, server)
 			must(t, server.ShadowCatalog(within(t), b.name))
-			b.do("CREATE TABLE item (n int)", "ALTER DATABASE "+b.name+" SET search_path = "+dbserver.ShadowPath,
-				"ALTER DATABASE "+b.name+" SET default_transaction_isolation = '"+isolation+"'")
+			b.do("CREATE TABLE item (n int)", "ALTER ROLE "+b.name+" SET search_path = "+dbserver.ShadowPath,
+				"ALTER ROLE "+b.name+" SET default_transaction_isolation = '"+isolation+"'")
 			s, err := b.open(within(t), Options{Work: run, MaxBranches: 1, prepareAtOnce: true})
 			must(t, err)
 			branchtest.Bind(t, s)
@@ -71,7 +71,7 @@ func TestRoleLimitedToProcedures(t *testing.T) {
 	admin := connect(t, server.AdminDSN("bank"))
 	do(t, admin, "SET ROLE bank_owner", "CREATE TABLE acct AS SELECT 'ann' AS id, 100 AS balance",
 		"CREATE FUNCTION earlier() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'", "RESET ROLE")
-	must(t, server.Setup(within(t), "bank", schema.Options{AgentUser: "checkout", AgentPassword: server.Password()}))
+	must(t, server.Setup(within(t), "bank", schema.Options{AgentUser: "checkout", AgentPassword: server.Password(), Participants: []string{"checkout", "other"}}))
 	do(t, admin, string(recipe))
 	do(t, admin, "CREATE FUNCTION later() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'")
 	s := mustOpen(t, Options{Name: "checkout", DSN: server.DSN("checkout", "bank")})

@@ -4,9 +4,12 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
+	"slices"
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
@@ -53,6 +56,8 @@ type Options struct {
 	AgentPassword string
 	// AppUsers are the existing users whose transactions may take part.
 	AppUsers []string
+	// Participants are added to the database. Without any, the first agent that connects adds its own.
+	Participants []string
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
 	AllowPublished bool
 }
@@ -105,6 +110,24 @@ func (p *Plan) CreateAgent(options Options) {
 
 	isUnprintable := func(r rune) bool { return r < ' ' || r > '~' }
 	p.Require(!strings.ContainsFunc(options.AgentPassword, isUnprintable), "the agent's password must consist of printable ASCII characters")
+}
+
+// NewParticipants returns those of the wanted names that the database lacks. They need no escaping. If the database will
+// have several, it warns, because that fails applications which name none.
+func (p *Plan) NewParticipants(wanted []string, state State) (names []string) {
+	for _, name := range wanted {
+		err := fsm.CheckParticipant("--participant", name)
+		p.Require(err == nil, "%w", err)
+		if _, exists := state.Clusters[name]; err == nil && !exists && !slices.Contains(names, name) {
+			names = append(names, name)
+		}
+	}
+
+	if all := slices.AppendSeq(slices.Clone(names), maps.Keys(state.Clusters)); len(names) > 0 && len(all) > 1 {
+		slices.Sort(all)
+		p.Warn("the database will have several participants: %s. Interactive transactions fail in each application that does not name its own", strings.Join(all, ", "))
+	}
+	return names
 }
 
 // WarnOfExcluded names the users who may write to the database, but cannot take part in its transactions.

@@ -208,12 +208,14 @@ type agent interface {
 }
 
 // open opens the participant p, without a Work.
-func (d *database) open() (_ agent, err error) {
+func (d *database) open() (agent, error) { return d.openAs("p") }
+
+func (d *database) openAs(name string) (_ agent, err error) {
 	var store postgres.Store
 	if dsn := d.dsn(d.options.AgentUser); d.isPostgres {
-		store, err = postgres.Open(d.Context(), postgres.Options{Name: "p", DSN: dsn + "?target_session_attrs=primary"})
+		store, err = postgres.Open(d.Context(), postgres.Options{Name: name, DSN: dsn + "?target_session_attrs=primary"})
 	} else {
-		store, err = mysql.Open(d.Context(), mysql.Options{Name: "p", DSN: dsn})
+		store, err = mysql.Open(d.Context(), mysql.Options{Name: name, DSN: dsn})
 	}
 	if err != nil {
 		return nil, err

@@ -535,6 +535,21 @@ func TestNodesRefuseDatabasesOfAnotherCluster(t *testing.T) {
 	owner.commitBothKinds()
 }
 
+// A database has a wrong name in a node's list for a while. That must leave nothing behind.
+func TestNodesRefuseAWrongName(t *testing.T) {
+	h := startHosting(t)
+	n := h.Nodes[0]
+	h.list(n, "wrong-"+h.entry(n, pg)+"wrong-"+h.entry(n, maria))
+	for _, kind := range databases {
+		h.awaitOutput("doctor", "database wrong-"+kind+": .*has no participant wrong-"+kind+", only "+kind)
+	}
+	h.commitBothKinds()
+
+	h.list(n, h.entry(n, pg)+h.entry(n, maria))
+	h.awaitAll()
+	h.commitBothKinds()
+}
+
 // All nodes return with older copies of their disks. No agent has survived, so only the databases can reveal that.
 func TestNodesWithOlderDisks(t *testing.T) {
 	h := startHosting(t)

@@ -11,6 +11,7 @@ import (
 	"github.com/go-sql-driver/mysql"
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver "pgx"
 
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
@@ -40,6 +41,7 @@ type Server struct {
 		Port() int
 		Password() string
 		NewEmptyDatabase(context.Context) (string, error)
+		Setup(context.Context, string, schema.Options) error
 		Close() error
 	}
 	Engine Engine
@@ -103,6 +105,9 @@ func (s *Server) NewDatabase(t testing.TB, participants ...string) *Database {
 	}
 	must(t, err)
 	t.Cleanup(func() { _ = d.Close() })
+	if len(participants) > 1 {
+		must(t, s.Process.Setup(t.Context(), d.Name, schema.Options{AgentUser: d.Name, Participants: participants}))
+	}
 	d.SetMaxIdleConns(32)
 	d.Define(t, accounts)
 	return d

@@ -2,17 +2,15 @@ package sqlbranch
 
 import (
 	"cmp"
-	"context"
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"sync"
-	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // CheckCluster fails if participant name of cluster own is about to enroll in another cluster's database. That would
@@ -33,31 +31,17 @@ func CheckCluster(name, own string, clusters map[string]string) error {
 	return nil
 }
 
-// CheckNewName polls this often, so that a running participant in the same database can settle its branches.
-const (
-	renameChecks = 10
-	renamePause  = 100 * time.Millisecond
-)
-
-// CheckNewName is called before name is first used in a database. list maps the prepared branches of other
-// participants to their participant's name. If a branch stays prepared for about a second, CheckNewName returns
-// a transient error: the participant may have been renamed, and only its old name can settle the branch.
-func CheckNewName(ctx context.Context, name string, list func() (branches map[string]string, err error)) error {
-	first, err := list()
-	for poll := 1; err == nil && len(first) > 0; poll++ {
-		if poll == renameChecks {
-			names := slices.Sorted(maps.Values(first))
-			return participant.Transient(fmt.Errorf("the database has %d prepared branches of participant %q and was never used as %q: "+
-				"start an agent with the name %s as well to settle them; this agent waits until then", len(first), names[0], name, names[0]))
-		}
-		if err := retry.Sleep(ctx, renamePause); err != nil {
-			return participant.Transient(err)
-		}
-		var now map[string]string
-		now, err = list()
-		maps.DeleteFunc(first, func(branch, _ string) bool { return now[branch] == "" })
+// CheckName fails if the database has participants, and none of them is name. A new name is usually a mistake in the
+// name or the DSN, and adding it would fail every application that relies on the database's only participant. So an agent
+// adds just the first participant, and an administrator the others.
+func CheckName(name string, participants []string) error {
+	if len(participants) == 0 || slices.Contains(participants, name) {
+		return nil
 	}
-	return err
+	return fmt.Errorf("the database has no participant %s, only %s. Nothing was changed: check the name and the DSN. "+
+		"To add a participant, run 'concordat database setup --participant %[1]s'; applications must then name theirs. "+
+		"To rename the only one, run 'concordat database remove' while an agent has the old name, and repeat the setup",
+		name, strings.Join(slices.Sorted(slices.Values(participants)), ", "))
 }
 
 // Findings collects the results of Diagnose.

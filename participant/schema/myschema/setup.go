@@ -3,6 +3,7 @@ package myschema
 import (
 	"cmp"
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"errors"
 	"fmt"
@@ -254,11 +255,11 @@ func (p *planner) checkOwners(ctx context.Context) error {
 
 func (p *planner) planSchema(ctx context.Context) error {
 	s := p.server
-	installed, err := s.readInstalled(ctx, p.conn)
+	state, err := p.Inspect(ctx)
 	p.Require(err == nil, "%w", err)
-	pending, err := p.source.Pending(installed)
+	pending, err := p.source.Pending(state.Installed)
 	p.Require(err == nil, "%w", err)
-	p.From = installed.Version
+	p.From = state.Version
 
 	// The agent's role gets access to the whole database, and removal drops it.
 	others, err := p.otherTables(ctx)
@@ -281,6 +282,9 @@ func (p *planner) planSchema(ctx context.Context) error {
 		p.Add("%s", procedure.create)
 	}
 	p.Add("UPDATE concordat_owner SET closed = FALSE WHERE closed")
+	for _, name := range p.NewParticipants(p.options.Participants, state) {
+		p.Add("INSERT IGNORE INTO concordat_participant (name, incarnation) VALUES ('%s', '%s')", name, rand.Text())
+	}
 	p.Add("USE %s", Quote(s.Database)) // a session in Concordat's database looks like an agent's
 	return err
 }

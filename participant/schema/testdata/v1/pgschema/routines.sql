@@ -15,8 +15,12 @@
 -- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
 --
 -- Privileges: applications can read the names of the participants, and have no other access to the tables of the schema
--- concordat. The routines with SECURITY DEFINER use those tables for them. Each has a fixed search path, builds no
--- dynamic SQL, and touches no table of an application.
+-- concordat. The routines with SECURITY DEFINER use those tables for them. Each builds no dynamic SQL, and touches no
+-- table of an application.
+--
+-- Names: a role that may create objects on the caller's search path could replace a function, an operator or a type by
+-- its own, and so run code as the caller. Therefore a routine fixes its search path. The few that must see or change the
+-- caller's path are in LANGUAGE sql and qualify every name. TestRoutinesIgnoreTheSearchPath checks both rules.
 --
 -- All settings and locks end with the transaction, so the routines work through a pooler in transaction mode.
 -- 'concordat database setup' installs the routines. Later versions keep their signatures.
@@ -24,15 +28,17 @@
 -- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
 -- Returns the new value, or NULL if nothing has changed.
 CREATE OR REPLACE FUNCTION concordat.shorten_timeout(setting text, milliseconds integer)
-RETURNS text LANGUAGE sql AS $$
-	SELECT CASE WHEN current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms'
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN CASE WHEN current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms'
 		THEN set_config(setting, greatest(milliseconds, 1)::text, true)
-	END
+	END;
+END
 $$;
 
 -- The query of the commit guard: see begin_branch.
 CREATE OR REPLACE FUNCTION concordat.refuse_commit()
-RETURNS void LANGUAGE plpgsql AS $$
+RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RAISE 'concordat: a COMMIT inside a distributed transaction would commit only a part of it, so this branch is rolled back. Use the transactions of your driver or framework, which become savepoints'
 		USING ERRCODE = 'YC003';
@@ -42,12 +48,12 @@ $$;
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
 -- version is that of the schema for which the library was made.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer)
-LANGUAGE plpgsql AS $$
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	schema_version CONSTANT integer := 1;
 	oldest_library CONSTANT integer := 1;
 	-- The first 64 bits of the run's SHA-256. By this lock, the agent also finds a session whose run has ended.
-	run_lock CONSTANT bigint := ('x' || pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint;
+	run_lock CONSTANT bigint := ('x' || encode(sha256(textsend(run)), 'hex'))::bit(64)::bigint;
 	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
 	admitted boolean;
 BEGIN
@@ -75,7 +81,7 @@ BEGIN
 
 	PERFORM
 		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
-		set_config('concordat.branch', pg_catalog.concat(run, ' ', timeout, ' ', participant), true),
+		set_config('concordat.branch', concat(run, ' ', timeout, ' ', participant), true),
 		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
 		pg_try_advisory_xact_lock_shared(timeout_lock, timeout),
 		-- These free the locks of a stuck application even while no agent runs.
@@ -92,7 +98,7 @@ $$;
 -- Allows COMMIT in a branch that has not written. ROLLBACK would undo the application's changes to the session's
 -- settings, such as the reset of a tenant's schema before the connection returns to its pool.
 CREATE OR REPLACE PROCEDURE concordat.end_read_only_branch()
-LANGUAGE plpgsql AS $$
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	guard refcursor := 'concordat_commit_guard';
 BEGIN
@@ -144,7 +150,7 @@ BEGIN
 		matches := matches + 1;
 	END LOOP;
 	IF matches <> 1 THEN
-		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent of a missing one. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
 			current_database(), coalesce('participant ' || wanted, 'single participant'),
 			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
 	END IF;
@@ -287,24 +293,36 @@ BEGIN
 END
 $$;
 
--- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
--- This remembers the present values of local_names for restore_settings, and forgets those of session_names, whose new
--- values are meant to stay; only end_call restores those. Names are separated by spaces. The values are kept in settings,
--- so a rollback drops them.
-CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
-LANGUAGE plpgsql AS $$
+-- The routines for settings come in two layers, because search_path is one of the settings. A routine that fixes its
+-- search path cannot read the caller's, and its own change of it ends when it returns. So the next five only compute, and
+-- get the caller's path as an argument. Those in LANGUAGE sql, which follow them, read and change the path.
+
+-- Returns {"name": "value", ...} from concordat.saved_settings or concordat.initial_settings.
+CREATE OR REPLACE FUNCTION concordat.stored_settings(store text)
+RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN coalesce(nullif(current_setting(store, true), ''), '{}');
+END
+$$;
+
+-- Does the work of save_settings.
+CREATE OR REPLACE FUNCTION concordat.store_settings(local_names text, session_names text, caller_path text)
+RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	saved jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
-	initial jsonb := coalesce(nullif(current_setting('concordat.initial_settings', true), ''), '{}');
+	saved jsonb := concordat.stored_settings('concordat.saved_settings');
+	initial jsonb := concordat.stored_settings('concordat.initial_settings');
 	setting text;
+	present text;
 BEGIN
 	FOREACH setting IN ARRAY string_to_array(local_names, ' ') LOOP
+		present := CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END;
 		-- A value that was saved earlier wins: it is the one from before the application's transaction.
-		saved := pg_catalog.jsonb_build_object(setting, current_setting(setting, true)) || saved;
+		saved := jsonb_build_object(setting, present) || saved;
 	END LOOP;
 
 	FOREACH setting IN ARRAY string_to_array(session_names, ' ') LOOP
-		initial := pg_catalog.jsonb_build_object(setting, coalesce(saved -> setting, pg_catalog.to_jsonb(current_setting(setting, true)))) || initial;
+		present := CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END;
+		initial := jsonb_build_object(setting, coalesce(saved -> setting, to_jsonb(present))) || initial;
 	END LOOP;
 	PERFORM set_config('concordat.initial_settings', initial::text, true);
 
@@ -313,61 +331,79 @@ BEGIN
 END
 $$;
 
--- Applies {"name": "value", ...} until the branch ends, and returns the values that it has replaced.
-CREATE OR REPLACE FUNCTION concordat.swap_settings(wanted jsonb)
-RETURNS jsonb LANGUAGE plpgsql AS $$
-DECLARE
-	replaced jsonb;
-	setting record;
+-- Lists the settings of {"name": "value", ...} that have another value now, in the order in which to change them. The
+-- user and the role come first, because the right to change another setting may depend on them.
+CREATE OR REPLACE FUNCTION concordat.setting_changes(wanted jsonb, caller_path text)
+RETURNS TABLE (setting text, old_value text, new_value text) SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	SELECT coalesce(pg_catalog.jsonb_object_agg(key, current_setting(key, true)), '{}') INTO replaced
-	FROM jsonb_each_text(wanted) WHERE value IS DISTINCT FROM current_setting(key, true);
-
-	-- The user and the role come first, because the right to change another setting may depend on them.
-	FOR setting IN SELECT key FROM jsonb_each(replaced) ORDER BY key <> 'session_authorization', key <> 'role' LOOP
-		PERFORM set_config(setting.key, wanted ->> setting.key, true);
-	END LOOP;
-	RETURN replaced;
+	RETURN QUERY SELECT key, present, value
+	FROM jsonb_each_text(wanted), LATERAL (SELECT CASE key WHEN 'search_path' THEN caller_path ELSE current_setting(key, true) END) AS p (present)
+	WHERE value IS DISTINCT FROM present
+	ORDER BY key <> 'session_authorization', key <> 'role';
 END
 $$;
 
--- Restores the saved settings, as the end of a real transaction would. It returns the state for resume_settings, in
--- hexadecimal so that a library can put it into a literal.
-CREATE OR REPLACE FUNCTION concordat.restore_settings()
-RETURNS text LANGUAGE plpgsql AS $$
+-- Returns the state for resume_settings, in hexadecimal so that a library can put it into a literal.
+CREATE OR REPLACE FUNCTION concordat.encode_settings(saved jsonb, replaced jsonb)
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	saved CONSTANT jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
-	state jsonb;
+	names CONSTANT text := array_to_string(ARRAY(SELECT jsonb_object_keys(saved)), ' ');
 BEGIN
-	state := pg_catalog.jsonb_build_object(
-		'names', pg_catalog.array_to_string(ARRAY(SELECT jsonb_object_keys(saved)), ' '),
-		'values', concordat.swap_settings(saved));
-	PERFORM set_config('concordat.saved_settings', '', true);
-	RETURN encode(convert_to(state::text, 'UTF8'), 'hex');
+	RETURN encode(convert_to(jsonb_build_object('names', names, 'values', replaced)::text, 'UTF8'), 'hex');
 END
+$$;
+
+-- Undoes encode_settings.
+CREATE OR REPLACE FUNCTION concordat.decode_settings(state text, OUT names text, OUT replaced jsonb)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	decoded CONSTANT jsonb := convert_from(decode(state, 'hex'), 'UTF8');
+BEGIN
+	names := decoded ->> 'names';
+	replaced := decoded -> 'values';
+END
+$$;
+
+-- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
+-- This remembers the present values of local_names for restore_settings, and forgets those of session_names, whose new
+-- values are meant to stay; only end_call restores those. Names are separated by spaces. The values are kept in settings,
+-- so a rollback drops them.
+CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
+LANGUAGE sql AS $$
+	SELECT concordat.store_settings(local_names, session_names, pg_catalog.current_setting('search_path'))
+$$;
+
+-- Applies {"name": "value", ...} until the branch ends, and returns the values that it has replaced.
+CREATE OR REPLACE FUNCTION concordat.swap_settings(wanted jsonb)
+RETURNS jsonb LANGUAGE sql AS $$
+	SELECT coalesce(pg_catalog.jsonb_object_agg(setting, old_value), '{}')
+	FROM concordat.setting_changes(wanted, pg_catalog.current_setting('search_path')), LATERAL pg_catalog.set_config(setting, new_value, true)
+$$;
+
+-- Restores the saved settings, as the end of a real transaction would, and forgets them. It returns the state for
+-- resume_settings.
+CREATE OR REPLACE FUNCTION concordat.restore_settings()
+RETURNS text LANGUAGE sql AS $$
+	WITH stored AS MATERIALIZED (SELECT concordat.stored_settings('concordat.saved_settings') AS saved)
+	SELECT state FROM (
+		SELECT concordat.encode_settings(saved, concordat.swap_settings(saved)) AS state, pg_catalog.set_config('concordat.saved_settings', '', true)
+		FROM stored
+	) AS restored
 $$;
 
 -- Undoes restore_settings, for a transaction of the application that was set aside while another one ran.
 CREATE OR REPLACE PROCEDURE concordat.resume_settings(state text)
-LANGUAGE plpgsql AS $$
-DECLARE
-	decoded CONSTANT jsonb := convert_from(decode(state, 'hex'), 'UTF8');
-BEGIN
-	CALL concordat.save_settings(decoded ->> 'names', '');
-	PERFORM concordat.swap_settings(decoded -> 'values');
-END
+LANGUAGE sql AS $$
+	SELECT concordat.store_settings(names, '', pg_catalog.current_setting('search_path')) FROM concordat.decode_settings(state);
+	SELECT concordat.swap_settings(replaced) FROM concordat.decode_settings(state);
 $$;
 
 -- Ends one call of a held branch, which stays open for further calls to the same service. The next call may be for
 -- another tenant, so it gets the settings with which the branch began.
 CREATE OR REPLACE PROCEDURE concordat.end_call()
-LANGUAGE plpgsql AS $$
-DECLARE
-	initial CONSTANT jsonb := coalesce(nullif(current_setting('concordat.initial_settings', true), ''), '{}');
-BEGIN
-	PERFORM concordat.restore_settings();
-	PERFORM concordat.swap_settings(initial);
-END
+LANGUAGE sql AS $$
+	SELECT concordat.restore_settings();
+	SELECT concordat.swap_settings(concordat.stored_settings('concordat.initial_settings'));
 $$;
 
 -- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
@@ -469,7 +505,8 @@ LANGUAGE sql AS $$
 $$;
 
 -- The agent's checks call this, so that the server skips the statements that follow in the same round trip.
-CREATE OR REPLACE FUNCTION concordat.fail(code text, reason text) RETURNS void LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION concordat.fail(code text, reason text)
+RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RAISE 'concordat: %', reason USING ERRCODE = code;
 END
