@@ -115,6 +115,8 @@ func TestLibrariesIgnoreTheSearchPath(t *testing.T) {
 
 	isSource := regexp.MustCompile(`^go/.*\.go$|^java/.*/src/main/.*\.java$|^python/src/.*\.py$|^typescript/src/.*\.ts$`)
 	isTestOrMySQL := regexp.MustCompile(`_test\.go$|(?i:/_?mysql2?\.\w+$)`)
+	// Libraries do not send these. They compare an ORM's statements with them.
+	recognized := map[string]string{"go/conn.go": `"SELECT VERSION()"`, "typescript/src/database/session.ts": `"select version();"`}
 	libraries, languages := os.DirFS("../../sdk"), map[string]bool{}
 	must(t, fs.WalkDir(libraries, ".", func(path string, entry fs.DirEntry, err error) error {
 		switch {
@@ -131,7 +133,7 @@ func TestLibrariesIgnoreTheSearchPath(t *testing.T) {
 			if strings.Contains(match[1], "CALL concordat.begin_branch") {
 				languages[filepath.Ext(path)] = true
 			}
-			if uses := searchPathUses(match[1], catalog); len(uses) > 0 {
+			if uses := searchPathUses(match[1], catalog); len(uses) > 0 && recognized[path] != match[1] {
 				t.Errorf("sdk/%s: %s: qualify %q with pg_catalog, or move the statement into a routine", path, match[1], uses)
 			}
 		}

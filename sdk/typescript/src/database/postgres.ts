@@ -34,7 +34,9 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   get #selectHiddenSettings(): string {
-    const values = this.#hiddenSessionSettings.map((name) => `coalesce(pg_catalog.current_setting('${name}', true), '')`);
+    const values = this.#hiddenSessionSettings.map(
+      (name) => `coalesce(pg_catalog.current_setting('${name}', true), '')`,
+    );
     return `SELECT ARRAY[${values.join(", ")}]::pg_catalog.text`;
   }
 
@@ -146,7 +148,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
 
   async participant(): Promise<string> {
     const { branch } = this;
-    const name = participants.get(branch.source) || (await branch.sql("SELECT pg_catalog.min(name) FROM concordat.participant"));
+    const name =
+      participants.get(branch.source) || (await branch.sql("SELECT pg_catalog.min(name) FROM concordat.participant"));
     participants.set(branch.source, name);
     return name;
   }

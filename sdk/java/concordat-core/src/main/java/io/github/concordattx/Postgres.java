@@ -165,8 +165,8 @@ final class Postgres extends Database {
 
         try {
             if (source.onlyParticipant == null) {
-                source.onlyParticipant =
-                        run("SELECT pg_catalog.min(name) FROM concordat.participant").get(0);
+                source.onlyParticipant = run("SELECT pg_catalog.min(name) FROM concordat.participant")
+                        .get(0);
             }
         } catch (SQLException e) {
             Request.LOG.log(Level.DEBUG, "the report of this failure will name no participant", e);
