@@ -41,3 +41,6 @@ func AgentOf(ctx context.Context) string {
 	}
 	return ""
 }
+
+// ProblemNoDatabase is the EndpointState.problem of an agent that answers the leader, but whose pings fail.
+const ProblemNoDatabase = "does not reach the database"

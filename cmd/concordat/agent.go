@@ -59,14 +59,15 @@ type agentFlags struct {
 	dataDir        *string // nil if the command has no --data-dir
 
 	// For SQL databases.
-	dsn          string
-	clusterID    string // known only inside a node
-	otlp         string
-	passwordFile string
-	password     func(context.Context) (string, error) // nil without a password file
-	maxBranches  int
-	allowSQL     bool
-	synchronous  bool
+	dsn            string
+	clusterID      string // known only inside a node
+	otlp           string
+	passwordFile   string
+	password       func(context.Context) (string, error) // nil without a password file
+	maxBranches    int
+	maxConnections int // 0 for the default
+	allowSQL       bool
+	synchronous    bool
 
 	// Each kind of participant sets these.
 	checkKind func() error // validates the flags of the kind; may be nil
@@ -171,15 +172,13 @@ func (f *agentFlags) openResource(ctx context.Context) (agent.Store, error) {
 			return nil, fmt.Errorf("--data-dir: %w", err)
 		}
 	}
-	for previous := ""; ; {
+	outage := agent.OutageLog{Logger: f.Logger, Failure: "the database is not available yet; retrying"}
+	for {
 		rm, err := f.open(ctx, f)
 		if err == nil || !participant.IsTransient(err) || ctx.Err() != nil {
 			return rm, err
 		}
-		if err.Error() != previous {
-			previous = err.Error()
-			f.Logger.Warn("the database is not available yet; retrying", "error", err)
-		}
+		outage.Report(err)
 		if retry.Sleep(ctx, time.Second) != nil {
 			return nil, err
 		}
@@ -208,14 +207,17 @@ func openKV(ctx context.Context, f *agentFlags) (agent.Store, error) {
 }
 
 // newSQLFlags makes cmd run a SQL participant.
-func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string) *agentFlags {
+func newSQLFlags(a *app, cmd *cobra.Command, open opener, minConnections int, example string) *agentFlags {
 	f := newAgentFlags(a, cmd, open)
-	f.checkKind = f.checkDatabase
+	f.checkKind = func() error {
+		return cmp.Or(checkMaxConnections("--max-connections", f.maxConnections, minConnections), f.checkDatabase())
+	}
 	flags := cmd.Flags()
 	otlpFlag(flags, &f.otlp)
 	flags.StringVar(&f.dsn, "dsn", "", "database connection string, "+example+"; with a password, set it in $CONCORDAT_DSN or in the file of --config")
 	flags.StringVar(&f.passwordFile, "password-file", "", "file with the database password, reread for every new connection to allow rotation (default: $CONCORDAT_PASSWORD_FILE, else the password in the DSN)")
 	flags.IntVar(&f.maxBranches, "max-branches", defaultMaxBranches, "maximum number of branches to execute concurrently, each on its own database connection")
+	flags.IntVar(&f.maxConnections, "max-connections", 0, fmt.Sprintf("maximum number of connections to the database, at least %d; a low one also lowers --max-branches (default: as many as it can use)", minConnections))
 	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
 	secret(flags, "dsn", withPassword)
 	return f
@@ -225,6 +227,14 @@ func newSQLFlags(a *app, cmd *cobra.Command, open opener, example string) *agent
 func sqlWork[C any, W ~func(context.Context, C, participant.Work) ([]byte, error)](f *agentFlags, statements W) W {
 	if f.allowSQL {
 		return statements
+	}
+	return nil
+}
+
+// checkMaxConnections validates a setting that may be 0 for the default.
+func checkMaxConnections(setting string, n, least int) error {
+	if n != 0 && n < least {
+		return fmt.Errorf("%s: at least %d, got %d", setting, least, n)
 	}
 	return nil
 }
@@ -277,7 +287,7 @@ Connect to PostgreSQL directly, or through a pooler in session mode.
 		Example: `  CONCORDAT_DSN=postgres://bank:secret@127.0.0.1:5432/bank concordat agent postgres --name payments \
       --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newSQLFlags(a, cmd, openPostgres, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
+	f := newSQLFlags(a, cmd, openPostgres, agent.MinPostgresConnections, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
 	cmd.Flags().BoolVar(&f.synchronous, "synchronous-replication", false,
 		"declare that every standby that may be promoted has all acknowledged writes, so that a failover needs no 'participants accept-instance'")
 	return cmd
@@ -287,6 +297,7 @@ func openPostgres(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return postgres.Open(ctx, postgres.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
 		Work: sqlWork(f, postgres.Statements), SynchronousReplication: f.synchronous, ClusterID: f.clusterID,
+		MaxConnections: f.maxConnections,
 	})
 }
 
@@ -311,15 +322,16 @@ Branches cannot use non-transactional engines like MyISAM.
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat agent mysql --name payments \
       --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newSQLFlags(a, cmd, openMySQL, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
+	f := newSQLFlags(a, cmd, openMySQL, agent.MinMySQLConnections, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
 	synchronous := cmd.Flags().Bool("synchronous-replication", false, "") // exists to explain why it cannot be used
 	hide(cmd.Flags(), "synchronous-replication")
+	checkSQL := f.checkKind
 	f.checkKind = func() error {
 		if *synchronous {
 			return errors.New("--synchronous-replication: not available for MariaDB and MySQL, where a promoted semi-synchronous replica " +
 				"may lack acknowledged writes; after a failover, check the data and run 'concordat participants accept-instance NAME'")
 		}
-		return f.checkDatabase()
+		return checkSQL()
 	}
 	return cmd
 }
@@ -327,7 +339,7 @@ Branches cannot use non-transactional engines like MyISAM.
 func openMySQL(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return mysql.Open(ctx, mysql.Options{
 		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
-		Work: sqlWork(f, mysql.Statements), ClusterID: f.clusterID,
+		Work: sqlWork(f, mysql.Statements), ClusterID: f.clusterID, MaxConnections: f.maxConnections,
 	})
 }
 

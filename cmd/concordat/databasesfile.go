@@ -32,8 +32,9 @@ file. SIGHUP reloads it. A database that is down does not keep the node from sta
   payments:
     mysql: concordat_agent@tcp(db2)/payments
     password-env: PAYMENTS_PASSWORD
-An entry may also have allow-sql, max-branches and synchronous-replication, which mean
-the same as the flags of 'concordat agent postgres'.`
+An entry may also have allow-sql, max-branches, max-connections and
+synchronous-replication, which mean the same as the flags of
+'concordat agent postgres'.`
 
 // nodeAgent describes an agent that runs inside a node. It implements agent.Spec.
 type nodeAgent struct {
@@ -44,7 +45,7 @@ type nodeAgent struct {
 	postgres, mysql, kvDir string
 
 	passwordFile, passwordEnv             string
-	maxBranches                           int
+	maxBranches, maxConnections           int
 	allowSQL, synchronous, newIncarnation bool
 }
 
@@ -60,7 +61,7 @@ func (n nodeAgent) flags() *agentFlags {
 		dsn: n.postgres + n.mysql, passwordFile: n.passwordFile,
 		maxBranches: n.maxBranches, allowSQL: n.allowSQL, synchronous: n.synchronous, newIncarnation: n.newIncarnation,
 	}
-	f.Name, f.Logger = n.name, n.log
+	f.Name, f.Logger, f.maxConnections = n.name, n.log, n.maxConnections
 	switch {
 	case n.passwordFile != "":
 		f.password = f.readPassword
@@ -90,7 +91,8 @@ func (n nodeAgent) passwordFromEnv(context.Context) (string, error) {
 // Summary leaves out the DSN: it may contain a password, and nodes may reach one database at different addresses.
 func (n nodeAgent) Summary() string {
 	kind := cmp.Or(when(n.postgres != "", "postgres"), when(n.mysql != "", "mysql"), "kv")
-	return fmt.Sprintf("%s, allow-sql: %t, max-branches: %d, synchronous-replication: %t", kind, n.allowSQL, n.maxBranches, n.synchronous)
+	return fmt.Sprintf("%s, allow-sql: %t, max-branches: %d, synchronous-replication: %t", kind, n.allowSQL, n.maxBranches, n.synchronous) +
+		when(n.maxConnections != 0, fmt.Sprint(", max-connections: ", n.maxConnections))
 }
 
 // readDatabases returns the entries of a --databases-file, or all its mistakes. An error names the line and never
@@ -128,6 +130,7 @@ func (n *nodeAgent) decode(file string, entry *yaml.Node) error {
 	fields := map[string]any{
 		"postgres": &n.postgres, "mysql": &n.mysql, "password-file": &n.passwordFile, "password-env": &n.passwordEnv,
 		"allow-sql": &n.allowSQL, "max-branches": &n.maxBranches, "synchronous-replication": &n.synchronous,
+		"max-connections": &n.maxConnections,
 	}
 	var values map[string]yaml.Node
 	if entry.Decode(&values) != nil {
@@ -161,8 +164,10 @@ func (n *nodeAgent) check() error {
 		return fmt.Errorf("max-branches: 1 to 10000, got %d", n.maxBranches)
 	case n.synchronous && n.mysql != "":
 		return errors.New("synchronous-replication: not available for MariaDB and MySQL, where a promoted replica may lack acknowledged writes")
+	case n.mysql != "":
+		return checkMaxConnections("max-connections", n.maxConnections, agent.MinMySQLConnections)
 	}
-	return nil
+	return checkMaxConnections("max-connections", n.maxConnections, agent.MinPostgresConnections)
 }
 
 // loadDatabases gives host the entries of file. After an error, host keeps the agents that it has.

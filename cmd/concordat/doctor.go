@@ -248,12 +248,13 @@ func examineParticipants(ctx context.Context, c *client.Client) []finding {
 		return []finding{{"cluster", levelBroken, "registry", err.Error(), "reading the registry requires a leader; restore one first"}}
 	}
 	registry = slices.DeleteFunc(registry, func(p *pb.ParticipantInfo) bool { return p.GetState() == stateRemoved })
-	each := make([][]finding, len(registry))
-	explain.Concurrently(registry, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p) })
-	return slices.Concat(each...)
+	each, uses := make([][]finding, len(registry)), make([]connectionUse, len(registry))
+	explain.Concurrently(registry, func(i int, p *pb.ParticipantInfo) { each[i] = examineParticipant(ctx, c, p, &uses[i]) })
+	return append(slices.Concat(each...), examineConnections(uses)...)
 }
 
-func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo) (list []finding) {
+// examineParticipant checks one participant. If it gets as far as the database, it also fills in use.
+func examineParticipant(ctx context.Context, c *client.Client, p *pb.ParticipantInfo, use *connectionUse) (list []finding) {
 	about := "participant/" + p.GetName()
 	ctx, cancel := context.WithTimeout(ctx, explain.ParticipantTimeout)
 	defer cancel()
@@ -301,7 +302,8 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
 		list = append(list, finding{about, levelAdvice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
 	}
-	findings, err := c.Diagnose(ctx, p.GetName())
+	diagnosis, err := c.Diagnose(ctx, p.GetName())
+	*use = connectionUse{participant: p.GetName(), agents: len(p.GetEndpoints()), limits: diagnosis.GetConnectionLimits()}
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
 	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // DescribeParticipant was relayed by a node
@@ -312,7 +314,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	case err != nil:
 		list = append(list, finding{about, levelBroken, "database", err.Error(), "check the database and the participant's log"})
 	}
-	for _, f := range findings {
+	for _, f := range diagnosis.GetFindings() {
 		list = append(list, finding{about, f.GetLevel().String(), f.GetSubject(), f.GetMessage(), f.GetMend()})
 	}
 	return list
@@ -326,6 +328,8 @@ func examineEndpoint(name string, e *pb.EndpointState) finding {
 		return finding{about, levelFine, "reachable", "answers at " + e.GetAddress(), ""}
 	case inNode(e.GetAddress()):
 		return finding{about, levelAdvice, "endpoint", problem, "see the findings about that node, and check that the leader can reach it"}
+	case e.GetProblem() == rpc.ProblemNoDatabase:
+		return finding{about, levelAdvice, "endpoint", problem, "check the database, and read the log of that agent"}
 	}
 	return finding{about, levelAdvice, "endpoint", problem + "; another endpoint is reachable",
 		"if this endpoint is no longer used: concordat participants remove " + name + " --endpoint " + e.GetAddress()}

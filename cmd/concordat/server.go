@@ -336,7 +336,7 @@ func (a *app) logger(levelName string) (hclog.Logger, error) {
 	if a.logFormat != "text" && a.logFormat != "json" {
 		return nil, usageErrorf("--log-format: text or json, got %q", a.logFormat)
 	}
-	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: a.stderr, JSONFormat: a.logFormat == "json"}), nil
+	return hclog.New(&hclog.LoggerOptions{Name: "concordat", Level: level, Output: logOutput(a.stderr), JSONFormat: a.logFormat == "json"}), nil
 }
 
 // serverCredentials returns the credentials of a node or participant, or nil with --insecure. SIGHUP reloads them

@@ -18,6 +18,8 @@ type (
 	ApplicationDatabase = sqldb.ApplicationDatabase
 	ApplicationDecision = sqldb.ApplicationDecision
 	Marker              = sqldb.Marker
+	PollResult          = sqldb.PollResult
+	OutageLog           = server.OutageLog
 )
 
 // See the packages that define them.
@@ -26,6 +28,12 @@ var (
 	Open          = server.Open
 	Kept          = sqldb.Kept
 	ErrInstance   = sqldb.ErrInstance
+)
+
+// See package sqldb.
+const (
+	MinPostgresConnections = sqldb.MinPostgresConnections
+	MinMySQLConnections    = sqldb.MinMySQLConnections
 )
 
 // Simulation has the settings of a KV store that only test/sim needs.

@@ -35,7 +35,7 @@ type Spec interface {
 
 // Node is what the agents use of the node that they run in.
 type Node struct {
-	// Config is the template for each agent. The Host sets Name, ResourceManager and Cluster. Guard is the node's.
+	// Config is the template for each agent. The Host sets Name, ResourceManager, Cluster and InNode. Guard is the node's.
 	Config
 	// Endpoint is the result of rpc.NodeEndpoint, and Address is where this process reaches its own gRPC port.
 	Endpoint, Address string

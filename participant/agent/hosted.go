@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"slices"
 	"sync"
-	"sync/atomic"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -26,10 +25,8 @@ const (
 	// openTimeout bounds one try to open a database, and reopenPause separates two tries.
 	openTimeout = 30 * time.Second
 	reopenPause = time.Second
-	// pingEvery is how often an agent reads its identity from the database. If that fails or takes longer than
-	// pingTimeout, the leader prefers the agent of another node.
-	pingEvery   = 250 * time.Millisecond
-	pingTimeout = time.Second
+	// awaitClusterPause separates two looks at whether the node belongs to a cluster.
+	awaitClusterPause = 250 * time.Millisecond
 	// storeFloorEvery is how often an agent calls Server.StoreFloor.
 	storeFloorEvery = 5 * time.Second
 )
@@ -57,6 +54,8 @@ type hosted struct {
 	problem      error      // why the database is not open, or the error of the last ping
 	unregistered error      // why the endpoint is not in the registry
 	problemSince time.Time  // since when either of them is set
+	hasServed    bool       // both were nil at some time
+	outageLog    OutageLog
 }
 
 // openStore is an agent between opening and closing its database.
@@ -66,17 +65,21 @@ type openStore struct {
 	server      *Server
 	incarnation string
 	methods     methods
-	settledAt   atomic.Pointer[time.Time] // when a Commit or Rollback last succeeded
-	users       sync.WaitGroup            // the calls in flight and the background tasks
+	users       sync.WaitGroup // the calls in flight and the background tasks
 }
 
 // run serves the database until ctx ends. No error is final: an administrator may still start the database, set it
 // up or correct a password, and none of that should need a restart of the node.
 func (a *hosted) run(ctx context.Context) {
+	a.outageLog = OutageLog{
+		Logger:  a.node.Logger.With("participant", a.name),
+		Failure: "this node cannot serve a database; retrying", Recovered: "the problem with a database has ended",
+	}
+
 	// Without the cluster's id, the agent could not tell whether a wrong DSN has led it to another cluster's database.
 	for a.node.ClusterID() == "" && ctx.Err() == nil {
 		a.setProblem(errNoCluster)
-		_ = retry.Sleep(ctx, pingEvery)
+		_ = retry.Sleep(ctx, awaitClusterPause)
 	}
 	a.setProblem(errStarting)
 
@@ -121,7 +124,7 @@ func (a *hosted) openAndServe(ctx context.Context) error {
 	defer cluster.Close()
 
 	cfg := a.node.Config
-	cfg.Name, cfg.ResourceManager, cfg.Cluster = a.name, store, cluster
+	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.InNode = a.name, store, cluster, true
 	branches, err := Open(opening, cfg)
 	if err != nil {
 		return err
@@ -131,7 +134,7 @@ func (a *hosted) openAndServe(ctx context.Context) error {
 	return a.serve(ctx, &openStore{store: store, server: branches, incarnation: identity.Incarnation, methods: methods{}}, cluster)
 }
 
-// serve accepts calls until ping returns, then cancels them and waits for them.
+// serve accepts calls until followPings returns, then cancels them and waits for them.
 func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client) error {
 	ctx, cancel := context.WithCancel(ctx)
 	o.ctx = ctx
@@ -144,10 +147,10 @@ func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client
 	o.users.Go(func() { a.stayRegistered(ctx, cluster, o.incarnation) })
 	o.users.Go(func() {
 		for retry.Sleep(ctx, storeFloorEvery) == nil {
-			_ = o.server.StoreFloor(ctx) // the next round repeats it, and ping reports a database that is down
+			_ = o.server.StoreFloor(ctx) // the next round repeats it, and the pings report a database that is down
 		}
 	})
-	err := a.ping(ctx, o)
+	err := a.followPings(ctx, o)
 
 	a.mu.Lock()
 	a.open = nil
@@ -157,28 +160,23 @@ func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client
 	return err
 }
 
-// ping keeps a.problem current. It returns if the database was restored, or removed and set up again: the Server
+// followPings keeps a.problem current. It returns if the database was restored, or removed and set up again: the Server
 // serves only the incarnation that it has loaded.
-func (a *hosted) ping(ctx context.Context, o *openStore) error {
-	errSilent := fmt.Errorf("the database has not answered within %s", pingTimeout)
-	for retry.Sleep(ctx, pingEvery) == nil {
-		// A driver may return long after its context has ended, so a timer reports the silence.
-		silent := time.AfterFunc(pingTimeout, func() { a.report(ctx, &a.problem, errSilent) })
-		limited, cancel := context.WithTimeout(ctx, 2*pingTimeout)
-		identity, err := o.store.Identity(limited)
-		cancel()
-
-		switch late := !silent.Stop(); {
-		case err == nil && identity.Incarnation != o.incarnation:
-			return errNewIncarnation
-		case late:
-		case err != nil && !server.IsTransient(err):
-			return err
-		default:
-			a.report(ctx, &a.problem, cmp.Or(err, a.checkNotCopy(o.store)))
+func (a *hosted) followPings(ctx context.Context, o *openStore) error {
+	for {
+		select {
+		case <-ctx.Done():
+			return ctx.Err()
+		case ping := <-o.server.Pings():
+			switch {
+			case ping.Incarnation != "" && ping.Incarnation != o.incarnation:
+				return errNewIncarnation
+			case ping.Err != nil && !server.IsTransient(ping.Err):
+				return ping.Err
+			}
+			a.report(ctx, &a.problem, cmp.Or(ping.Err, a.checkNotCopy(o.store)))
 		}
 	}
-	return ctx.Err()
 }
 
 // checkNotCopy returns errCopy if the DSN has never led to an accepted instance. The agent can prepare nothing there,
@@ -232,11 +230,11 @@ func (a *hosted) setProblem(step error) {
 	a.problem, a.problemSince = step, time.Now()
 }
 
-// report stores err in one of the agent's two problems, and logs a change. It ignores the errors of a shutdown.
+// report stores err in one of the agent's two problems, and logs it if a line is due. It ignores the errors of a shutdown.
 func (a *hosted) report(ctx context.Context, problem *error, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if ctx.Err() != nil || fmt.Sprint(*problem) == fmt.Sprint(err) {
+	if ctx.Err() != nil {
 		return
 	}
 
@@ -244,10 +242,13 @@ func (a *hosted) report(ctx context.Context, problem *error, err error) {
 		a.problemSince = time.Now()
 	}
 	*problem = err
-	switch {
-	case err != nil:
-		a.node.Logger.Warn("this node cannot serve a database; retrying", "participant", a.name, "error", err)
-	case a.problem == nil && a.unregistered == nil:
+
+	serving := a.problem == nil && a.unregistered == nil
+	if err != nil || serving {
+		a.outageLog.Report(err)
+	}
+	if serving && !a.hasServed {
+		a.hasServed = true
 		a.node.Logger.Info("serving a database", "participant", a.name, "endpoint", a.node.Endpoint)
 	}
 }
@@ -299,14 +300,8 @@ func (a *hosted) call(ctx context.Context, method string, req any) (any, error) 
 		return nil, err
 	}
 
-	switch r := resp.(type) {
-	case *pb.SettleResponse:
-		o.settledAt.Store(new(time.Now()))
-	case *pb.DescribeResponse:
-		// Under load a ping waits for a connection. A switch to another agent would only add to that load.
-		settledAt := o.settledAt.Load()
-		onlyBusy := settledAt != nil && time.Since(*settledAt) < pingTimeout
-		r.DatabaseUnreachable = errors.Is(problem, errCopy) || problem != nil && !onlyBusy
+	if r, ok := resp.(*pb.DescribeResponse); ok && errors.Is(problem, errCopy) {
+		r.DatabaseUnreachable = true
 	}
 	return resp, nil
 }

@@ -22,9 +22,6 @@ import (
 
 var _ sqldb.ApplicationDatabase = (*manager)(nil)
 
-// settleConnections is how many connections one call uses to settle branches, so that they share flushes of the log.
-const settleConnections = controlConnections / 2
-
 // sqlServer is the part of sqlIdentify that is cheap enough for every branch. concordat_begin_branch has the same
 // expression, and compares its value with the one that the agent has stored.
 const sqlServer = "CONCAT_WS(' ', CAST(%s AS BINARY) /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */)"
@@ -202,7 +199,8 @@ func (m *manager) SettleApplications(ctx context.Context, decisions []sqldb.Appl
 		}
 	}
 	var group errgroup.Group
-	for share := range slices.Chunk(pending, 1+(len(pending)-1)/settleConnections) {
+	connections := m.sizes.control / 2 // several, so that the branches share flushes of the log
+	for share := range slices.Chunk(pending, 1+(len(pending)-1)/connections) {
 		group.Go(func() error { return m.applyDecisions(ctx, decisions, share, settlements) })
 	}
 	if err = group.Wait(); err == nil {

@@ -18,8 +18,9 @@ import (
 // connector wraps the driver's connections in conn. They start in the journal's role.
 type connector struct {
 	driver.Connector
-	m      *manager
-	oneUse bool // the connections are for branches, and the pool closes each after its first use
+	m         *manager
+	oneUse    bool   // the connections are for branches, and the pool closes each after its first use
+	isolation string // the level of the sessions, unless they are for branches
 }
 
 func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
@@ -48,7 +49,7 @@ func (k *connector) setUp(ctx context.Context, c *conn) error {
 		}
 		c.workRoles = server.workRoles(current)
 	} else {
-		statements = append(statements, "USE "+myschema.Quote(server.Journal()), "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+		statements = append(statements, "USE "+myschema.Quote(server.Journal()), "SET SESSION TRANSACTION ISOLATION LEVEL "+k.isolation)
 	}
 	for _, statement := range statements {
 		if _, err := c.ExecContext(ctx, statement, nil); isDenied(err) {

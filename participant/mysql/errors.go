@@ -66,7 +66,7 @@ var classes = []struct {
 	{class{pb.Reason_EXHAUSTED, "the disk or the table is full; free up space, then retry"}, []uint16{1021, 1114}},
 	{class{pb.Reason_EXHAUSTED, "out of memory; " + mayRetry}, []uint16{1037, 1041}},
 	{class{pb.Reason_EXHAUSTED, "out of sort memory; raise sort_buffer_size"}, []uint16{1038}},
-	{class{pb.Reason_EXHAUSTED, "too many connections; raise max_connections or lower the participant's MaxBranches; " + mayRetry}, []uint16{errTooManyConnections, 1203}},
+	{class{pb.Reason_EXHAUSTED, "too many connections; raise max_connections or lower the agent's max-connections (Options.MaxConnections); " + mayRetry}, []uint16{errTooManyConnections, 1203}},
 	{class{pb.Reason_EXHAUSTED, "the lock table is full; raise innodb_buffer_pool_size"}, []uint16{1206}},
 	{class{pb.Reason_EXHAUSTED, "the user's resources are used up; " + mayRetry}, []uint16{1226}},
 	{class{pb.Reason_TIMEOUT, "the statement was interrupted; " + mayRetry}, []uint16{1317}},

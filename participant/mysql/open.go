@@ -15,22 +15,20 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 )
 
 const (
-	controlConnections = 16 // for the journal and for settling detached branches
-	reserve            = 8  // connections left for operators
-	keptPerBranch      = 2  // most sessions of prepared branches, as a multiple of MaxBranches; see sessions
-	openTimeout        = 30 * time.Second
-	dialTimeout        = 5 * time.Second // if the DSN has none
+	openTimeout = 30 * time.Second
+	dialTimeout = 5 * time.Second // if the DSN has none
 
 	// controlWaitTimeout is the wait_timeout of control connections, in seconds. If this process is cut off in a
 	// transaction, the server would otherwise keep its locks for eight hours, and no other agent could store a new term.
-	// The pool closes an idle connection before the server does.
+	// The pool closes an idle connection before the server does, but not between two pings of an idle database.
 	controlWaitTimeout = "5"
-	controlIdleTime    = 2 * time.Second
+	controlIdleTime    = 3500 * time.Millisecond
 )
 
 // Work executes one branch on conn and returns its result. A returned error or any failed statement, even an
@@ -58,6 +56,9 @@ type Options struct {
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16. Up
 	// to twice as many prepared branches also keep their connections.
 	MaxBranches int
+	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least
+	// 8. The default is 3 × MaxBranches + 17, or 23 without a Work. Unused connections close within 5 s.
+	MaxConnections int
 	// NewIncarnation marks the data as restored from a backup. An operator must then accept it.
 	NewIncarnation bool
 	// Logger receives warnings about the database. The default is slog.Default().
@@ -79,9 +80,11 @@ type manager struct {
 	expiredUntil atomic.Int64 // the last tick that EndExpired has tried
 	killDenied   atomic.Bool  // EndExpired has lacked a privilege
 	longRunning  longRunning
+	polled       polled
 
-	// branches supplies a new connection for each branch. control is for everything else.
-	branches, control *sql.DB
+	// branches supplies a new connection for each branch. poller is for Poll, and control for everything else.
+	branches, poller, control *sql.DB
+	sizes                     poolSizes
 
 	limiter      *sqlbranch.Limiter
 	sessions     sessions
@@ -111,6 +114,14 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
+	if err := sqlbranch.CheckMaxConnections(options.MaxConnections, sqldb.MinMySQLConnections); err != nil {
+		return nil, fmt.Errorf("mysql: %w", err)
+	}
+	if options.Work == nil {
+		options.Work, options.MaxBranches = sqlbranch.RefusePayload, min(options.MaxBranches, sqlbranch.MaxRefusing)
+	}
+	sizes := sizePools(options.MaxBranches, options.MaxConnections)
+	options.MaxBranches = sizes.maxBranches
 	options.Logger = cmp.Or(options.Logger, slog.Default())
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
@@ -120,7 +131,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
 	options.DSN = "" // do not retain the password
-	m := &manager{options: options, limiter: sqlbranch.NewLimiter(options.MaxBranches, controlConnections, sqlbranch.PreparedLimit{})}
+	m := &manager{options: options, sizes: sizes, limiter: sqlbranch.NewLimiter(options.MaxBranches, sizes.control, sqlbranch.PreparedLimit{})}
 	m.sessions.all = map[resource.Ref]*session{}
 	if err := m.open(ctx, cfg); err != nil {
 		return nil, errors.Join(wrap("open", err), m.Close())
@@ -146,9 +157,6 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	if err := control.Apply(mysql.Charset("utf8mb4", "")); err != nil { // interpolation is unsafe in some others
 		return err
 	}
-	if m.options.Work == nil {
-		m.options.Work = sqlbranch.RefusePayload
-	}
 	if m.allowsSQL = sqlbranch.SameFunc(m.options.Work, Statements); m.allowsSQL {
 		// As in PostgreSQL, rows counts the rows that match, and results have the database's time format.
 		branches.ClientFoundRows, branches.ParseTime = true, false
@@ -160,18 +168,21 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	if m.server, err = readServer(ctx, plain); err != nil {
 		return myschema.WithAdvice(err, cfg)
 	}
-	pool := func(cfg *mysql.Config, size int, oneUse bool) *sql.DB {
+	pool := func(cfg *mysql.Config, size int, k connector) *sql.DB {
 		plain, invalid := mysql.NewConnector(cfg)
 		err = errors.Join(err, invalid)
-		db := sql.OpenDB(&connector{Connector: plain, m: m, oneUse: oneUse})
+		k.Connector, k.m = plain, m
+		db := sql.OpenDB(&k)
 		db.SetMaxOpenConns(size)
 		db.SetMaxIdleConns(size)
 		return db
 	}
 	control.Params["wait_timeout"] = controlWaitTimeout
-	m.control = pool(control, controlConnections, false)
+	m.control = pool(control, m.sizes.control, connector{isolation: "READ COMMITTED"})
 	m.control.SetConnMaxIdleTime(controlIdleTime)
-	m.branches = pool(branches, m.branchConnections(), true)
+	m.poller = pool(control, pollConnections, connector{isolation: "READ UNCOMMITTED"})
+	m.poller.SetConnMaxIdleTime(controlIdleTime)
+	m.branches = pool(branches, m.sizes.branches(), connector{oneUse: true})
 	if err != nil {
 		return myschema.ErrDSN
 	}
@@ -188,9 +199,6 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 
 func (m *manager) Name() string { return m.options.Name }
 
-// branchConnections returns the size of the branches pool.
-func (m *manager) branchConnections() int { return (1 + keptPerBranch) * m.options.MaxBranches }
-
 // setOwner sets the cluster in our XIDs.
 func (m *manager) setOwner(cluster string) {
 	m.owner.Store(&sqlbranch.Owner{Cluster: cluster, Participant: m.options.Name, Database: m.server.Database})
@@ -199,7 +207,7 @@ func (m *manager) setOwner(cluster string) {
 // Close closes every connection. Prepared branches stay prepared.
 func (m *manager) Close() error {
 	m.sessions.close()
-	for _, db := range []*sql.DB{m.branches, m.control} {
+	for _, db := range []*sql.DB{m.branches, m.poller, m.control} {
 		if db != nil {
 			_ = db.Close() // fails for connections that are already closed
 		}

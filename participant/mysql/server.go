@@ -119,10 +119,10 @@ func (m *manager) diagnoseSettings(v map[string]string) (f sqlbranch.Findings) {
 	const broken, advice = pb.Finding_BROKEN, pb.Finding_ADVICE
 	f = m.server.CheckSettings(v)
 	connections, _ := strconv.Atoi(v["max_connections"]) // 0 if missing
-	need := m.branchConnections() + controlConnections + reserve
+	need := m.sizes.total() + reserve
 	wait, _ := strconv.Atoi(v["wait_timeout"])
 	f.Check(connections >= need, broken, "max_connections", fmt.Sprint(connections), fmt.Sprintf("%d, but %d are needed", connections, need),
-		fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the participant's MaxBranches", need))
+		fmt.Sprintf("SET GLOBAL max_connections = %d, or lower the agent's max-connections (Options.MaxConnections)", need))
 	f.Check(m.server.detaches || time.Duration(wait)*time.Second >= longestDecision, advice, "wait_timeout", fmt.Sprintf("%d s", wait),
 		fmt.Sprintf("%d s: a branch that waits longer for its decision loses its session and must be settled from another", wait),
 		"SET GLOBAL wait_timeout = 28800")

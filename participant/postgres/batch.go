@@ -16,14 +16,9 @@ import (
 )
 
 const (
-	// controlConnections is the size of the control pool. Commit batches may use at most half of it.
-	controlConnections = 8
-	commitBatches      = controlConnections / 2
-	maxCommits         = 16
-	maxRollbacks       = 32
-	maxTombstones      = 256
-	// settleConnections is the number of concurrent COMMIT PREPARED and ROLLBACK PREPARED statements.
-	settleConnections = 8
+	maxCommits    = 16
+	maxRollbacks  = 32
+	maxTombstones = 256
 	// batchTimeout bounds a batch, which does not use any caller's context.
 	batchTimeout = 10 * time.Second
 	// tombstoneWait is a batch's lock timeout. It is short because its entries are rarely locked.

@@ -40,7 +40,7 @@ func (s *store) readIdentity(ctx context.Context, conn *pgx.Conn, lock string) (
 	var floor []byte
 	err := conn.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &b.Term, &floor)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return id, fmt.Errorf("the row of participant %s was deleted from concordat.participant", s.options.Name)
+		return id, s.errRowDeleted()
 	}
 	if err == nil {
 		b.Floor, err = sqlbranch.DecodeAttempt(floor)

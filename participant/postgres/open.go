@@ -14,6 +14,7 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -34,19 +35,24 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	if options.MaxBranches, err = sqlbranch.CheckOptions(options.Name, options.MaxBranches); err != nil {
 		return nil, fmt.Errorf("postgres: %w", err)
 	}
+	if err := sqlbranch.CheckMaxConnections(options.MaxConnections, sqldb.MinPostgresConnections); err != nil {
+		return nil, fmt.Errorf("postgres: %w", err)
+	}
 	options.Logger = cmp.Or(options.Logger, slog.Default())
 	refusesPayloads := options.Work == nil
 	if refusesPayloads {
-		options.Work = sqlbranch.RefusePayload
+		options.Work, options.MaxBranches = sqlbranch.RefusePayload, min(options.MaxBranches, sqlbranch.MaxRefusing)
 	}
+	sizes := sizePools(options.MaxBranches, options.MaxConnections)
+	options.MaxBranches = sizes.work
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
 	}
-	s := &store{options: options, refusesPayloads: refusesPayloads, connecting: make(chan struct{}, maxConnecting)}
+	s := &store{options: options, sizes: sizes, refusesPayloads: refusesPayloads, connecting: make(chan struct{}, maxConnecting)}
 	if options.SynchronousReplication {
 		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
 	}
-	s.commits = batcher{run: s.commitBatch, maxSize: maxCommits, parallel: commitBatches}
+	s.commits = batcher{run: s.commitBatch, maxSize: maxCommits, parallel: sizes.control / 2} // the other half is for everything else
 	s.rollbacks = batcher{run: s.rollbackBatch, maxSize: maxRollbacks, parallel: 1}
 	s.tombstones = batcher{run: s.refuseBatch, maxSize: maxTombstones, parallel: 1}
 	if err := s.open(ctx); err != nil {
@@ -81,13 +87,9 @@ func (s *store) open(ctx context.Context) error {
 		Max: s.maxPrepared(), Setting: fmt.Sprint("max_prepared_transactions is ", s.capacity), Count: s.countPrepared, Recount: s.recount,
 	})
 	config.AfterConnect, journal.AfterConnect = s.initBranchSession, s.initJournalSession
-	pool := func(config *pgxpool.Config, size int) *pgxpool.Pool {
-		config = config.Copy()
-		config.MaxConns, config.BeforeConnect = int32(size), s.beforeConnect
-		p, _ := pgxpool.NewWithConfig(ctx, config) // it fails only for a size below 1
-		return p
-	}
-	s.work, s.control, s.settlers = pool(config, s.options.MaxBranches), pool(journal, controlConnections), pool(journal, settleConnections)
+	s.work, s.settlers = s.newPool(ctx, config, s.sizes.work), s.newPool(ctx, journal, s.sizes.settlers)
+	journal.ShouldPing = func(_ context.Context, p pgxpool.ShouldPingParams) bool { return p.IdleDuration > testControlAfter }
+	s.control = s.newPool(ctx, journal, s.sizes.control)
 	id, err := s.Identity(ctx)
 	s.incarnation = id.Incarnation
 	return err

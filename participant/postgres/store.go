@@ -25,6 +25,7 @@ type store struct {
 	// work executes branches, settlers runs batched COMMIT PREPARED and ROLLBACK PREPARED, and control everything
 	// else. Separate pools keep a branch that needs a second session from waiting for another branch.
 	work, control, settlers *pgxpool.Pool
+	sizes                   poolSizes
 	dials                   dialLimit
 	connecting              chan struct{} // a semaphore: see acquireForBranch
 	capacity                int           // max_prepared_transactions

@@ -30,9 +30,8 @@ func (c *Client) ListPrepared(ctx context.Context, participant string) (list []*
 }
 
 // Diagnose checks the settings of a participant's database. It returns UNIMPLEMENTED if there is no database.
-func (c *Client) Diagnose(ctx context.Context, participant string) ([]*pb.Finding, error) {
-	resp, err := pb.NewParticipantClient(c.onParticipant(participant)).Diagnose(ctx, &pb.DiagnoseRequest{})
-	return resp.GetFindings(), err
+func (c *Client) Diagnose(ctx context.Context, participant string) (*pb.DiagnoseResponse, error) {
+	return pb.NewParticipantClient(c.onParticipant(participant)).Diagnose(ctx, &pb.DiagnoseRequest{})
 }
 
 // AcceptInstance binds a participant to a new database instance, such as a restored or promoted one.

@@ -830,10 +830,12 @@ func (x *Finding) GetMend() string {
 }
 
 type DiagnoseResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Findings      []*Finding             `protobuf:"bytes,1,rep,name=findings,proto3" json:"findings,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Findings []*Finding             `protobuf:"bytes,1,rep,name=findings,proto3" json:"findings,omitempty"`
+	// Optional.
+	ConnectionLimits *ConnectionLimits `protobuf:"bytes,2,opt,name=connection_limits,json=connectionLimits,proto3" json:"connection_limits,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DiagnoseResponse) Reset() {
@@ -873,6 +875,85 @@ func (x *DiagnoseResponse) GetFindings() []*Finding {
 	return nil
 }
 
+func (x *DiagnoseResponse) GetConnectionLimits() *ConnectionLimits {
+	if x != nil {
+		return x.ConnectionLimits
+	}
+	return nil
+}
+
+// ConnectionLimits lets a client compare the connections of all agents of a database server with what that allows.
+type ConnectionLimits struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// An opaque value that is equal for all databases of one running server.
+	Server string `protobuf:"bytes,1,opt,name=server,proto3" json:"server,omitempty"`
+	// The server's setting, and how many of those connections only administrators get.
+	MaxConnections uint32 `protobuf:"varint,2,opt,name=max_connections,json=maxConnections,proto3" json:"max_connections,omitempty"`
+	Reserved       uint32 `protobuf:"varint,3,opt,name=reserved,proto3" json:"reserved,omitempty"`
+	// The most connections that this process opens to the database.
+	Agent         uint32 `protobuf:"varint,4,opt,name=agent,proto3" json:"agent,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConnectionLimits) Reset() {
+	*x = ConnectionLimits{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConnectionLimits) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConnectionLimits) ProtoMessage() {}
+
+func (x *ConnectionLimits) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConnectionLimits.ProtoReflect.Descriptor instead.
+func (*ConnectionLimits) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *ConnectionLimits) GetServer() string {
+	if x != nil {
+		return x.Server
+	}
+	return ""
+}
+
+func (x *ConnectionLimits) GetMaxConnections() uint32 {
+	if x != nil {
+		return x.MaxConnections
+	}
+	return 0
+}
+
+func (x *ConnectionLimits) GetReserved() uint32 {
+	if x != nil {
+		return x.Reserved
+	}
+	return 0
+}
+
+func (x *ConnectionLimits) GetAgent() uint32 {
+	if x != nil {
+		return x.Agent
+	}
+	return 0
+}
+
 type AcceptInstanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instance to accept, from DescribeResponse.instance.
@@ -883,7 +964,7 @@ type AcceptInstanceRequest struct {
 
 func (x *AcceptInstanceRequest) Reset() {
 	*x = AcceptInstanceRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -895,7 +976,7 @@ func (x *AcceptInstanceRequest) String() string {
 func (*AcceptInstanceRequest) ProtoMessage() {}
 
 func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[12]
+	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -908,7 +989,7 @@ func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptInstanceRequest.ProtoReflect.Descriptor instead.
 func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{12}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *AcceptInstanceRequest) GetInstance() string {
@@ -928,7 +1009,7 @@ type AcceptInstanceResponse struct {
 
 func (x *AcceptInstanceResponse) Reset() {
 	*x = AcceptInstanceResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[13]
+	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -940,7 +1021,7 @@ func (x *AcceptInstanceResponse) String() string {
 func (*AcceptInstanceResponse) ProtoMessage() {}
 
 func (x *AcceptInstanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[13]
+	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -953,7 +1034,7 @@ func (x *AcceptInstanceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcceptInstanceResponse.ProtoReflect.Descriptor instead.
 func (*AcceptInstanceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *AcceptInstanceResponse) GetInstance() string {
@@ -992,7 +1073,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[14]
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1004,7 +1085,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[14]
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1017,7 +1098,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *Fence) GetClusterId() string {
@@ -1085,7 +1166,7 @@ type BranchRef struct {
 
 func (x *BranchRef) Reset() {
 	*x = BranchRef{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1097,7 +1178,7 @@ func (x *BranchRef) String() string {
 func (*BranchRef) ProtoMessage() {}
 
 func (x *BranchRef) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1110,7 +1191,7 @@ func (x *BranchRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRef.ProtoReflect.Descriptor instead.
 func (*BranchRef) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *BranchRef) GetId() string {
@@ -1156,7 +1237,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1168,7 +1249,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1181,7 +1262,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *PrepareRequest) GetFence() *Fence {
@@ -1237,7 +1318,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1249,7 +1330,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1262,7 +1343,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *PrepareResponse) GetBranch() *BranchRef {
@@ -1317,7 +1398,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1329,7 +1410,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1342,7 +1423,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CommitRequest) GetFence() *Fence {
@@ -1369,7 +1450,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1381,7 +1462,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1394,7 +1475,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *RollbackRequest) GetFence() *Fence {
@@ -1423,7 +1504,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1435,7 +1516,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1448,7 +1529,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *SettleResponse) GetBranch() *BranchRef {
@@ -1484,7 +1565,7 @@ type BranchDecision struct {
 
 func (x *BranchDecision) Reset() {
 	*x = BranchDecision{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1496,7 +1577,7 @@ func (x *BranchDecision) String() string {
 func (*BranchDecision) ProtoMessage() {}
 
 func (x *BranchDecision) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1509,7 +1590,7 @@ func (x *BranchDecision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchDecision.ProtoReflect.Descriptor instead.
 func (*BranchDecision) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BranchDecision) GetBranch() *BranchRef {
@@ -1537,7 +1618,7 @@ type SettleBatchRequest struct {
 
 func (x *SettleBatchRequest) Reset() {
 	*x = SettleBatchRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1549,7 +1630,7 @@ func (x *SettleBatchRequest) String() string {
 func (*SettleBatchRequest) ProtoMessage() {}
 
 func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1562,7 +1643,7 @@ func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchRequest.ProtoReflect.Descriptor instead.
 func (*SettleBatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *SettleBatchRequest) GetFence() *Fence {
@@ -1590,7 +1671,7 @@ type SettleBatchResponse struct {
 
 func (x *SettleBatchResponse) Reset() {
 	*x = SettleBatchResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1602,7 +1683,7 @@ func (x *SettleBatchResponse) String() string {
 func (*SettleBatchResponse) ProtoMessage() {}
 
 func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1615,7 +1696,7 @@ func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchResponse.ProtoReflect.Descriptor instead.
 func (*SettleBatchResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *SettleBatchResponse) GetDone() []bool {
@@ -1630,15 +1711,17 @@ type DescribeRequest struct {
 	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
 	// The gRPC addresses of the members, by node id, if a leader calls. A participant may ignore them.
 	Nodes map[string]string `protobuf:"bytes,2,rep,name=nodes,proto3" json:"nodes,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The leader uses another endpoint of this participant, and repeats this twice a second. A participant may ignore it.
-	Standby       bool `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
+	// The leader uses another endpoint of this database, and repeats this at least every 4 s. A participant may ignore it.
+	Standby bool `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
+	// The leader has called this participant about a branch in the last 2 s, at any endpoint. A participant may ignore it.
+	Busy          bool `protobuf:"varint,20,opt,name=busy,proto3" json:"busy,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1650,7 +1733,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1663,7 +1746,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DescribeRequest) GetFence() *Fence {
@@ -1683,6 +1766,13 @@ func (x *DescribeRequest) GetNodes() map[string]string {
 func (x *DescribeRequest) GetStandby() bool {
 	if x != nil {
 		return x.Standby
+	}
+	return false
+}
+
+func (x *DescribeRequest) GetBusy() bool {
+	if x != nil {
+		return x.Busy
 	}
 	return false
 }
@@ -1719,7 +1809,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1731,7 +1821,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1744,7 +1834,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DescribeResponse) GetName() string {
@@ -1862,7 +1952,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1874,7 +1964,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1887,7 +1977,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *Orphan) GetId() string {
@@ -1930,7 +2020,7 @@ type SettleApplicationsResponse_Result struct {
 
 func (x *SettleApplicationsResponse_Result) Reset() {
 	*x = SettleApplicationsResponse_Result{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1942,7 +2032,7 @@ func (x *SettleApplicationsResponse_Result) String() string {
 func (*SettleApplicationsResponse_Result) ProtoMessage() {}
 
 func (x *SettleApplicationsResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2039,9 +2129,15 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"\x06ADVICE\x10\x02\x12\n" +
 	"\n" +
-	"\x06BROKEN\x10\x03\"E\n" +
+	"\x06BROKEN\x10\x03\"\x92\x01\n" +
 	"\x10DiagnoseResponse\x121\n" +
-	"\bfindings\x18\x01 \x03(\v2\x15.concordat.v1.FindingR\bfindings\"3\n" +
+	"\bfindings\x18\x01 \x03(\v2\x15.concordat.v1.FindingR\bfindings\x12K\n" +
+	"\x11connection_limits\x18\x02 \x01(\v2\x1e.concordat.v1.ConnectionLimitsR\x10connectionLimits\"\x85\x01\n" +
+	"\x10ConnectionLimits\x12\x16\n" +
+	"\x06server\x18\x01 \x01(\tR\x06server\x12'\n" +
+	"\x0fmax_connections\x18\x02 \x01(\rR\x0emaxConnections\x12\x1a\n" +
+	"\breserved\x18\x03 \x01(\rR\breserved\x12\x14\n" +
+	"\x05agent\x18\x04 \x01(\rR\x05agent\"3\n" +
 	"\x15AcceptInstanceRequest\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\tR\binstance\"L\n" +
 	"\x16AcceptInstanceResponse\x12\x1a\n" +
@@ -2094,11 +2190,12 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12:\n" +
 	"\tdecisions\x18\x02 \x03(\v2\x1c.concordat.v1.BranchDecisionR\tdecisions\")\n" +
 	"\x13SettleBatchResponse\x12\x12\n" +
-	"\x04done\x18\x01 \x03(\bR\x04done\"\xd0\x01\n" +
+	"\x04done\x18\x01 \x03(\bR\x04done\"\xe4\x01\n" +
 	"\x0fDescribeRequest\x12)\n" +
 	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12>\n" +
 	"\x05nodes\x18\x02 \x03(\v2(.concordat.v1.DescribeRequest.NodesEntryR\x05nodes\x12\x18\n" +
-	"\astandby\x18\x03 \x01(\bR\astandby\x1a8\n" +
+	"\astandby\x18\x03 \x01(\bR\astandby\x12\x12\n" +
+	"\x04busy\x18\x14 \x01(\bR\x04busy\x1a8\n" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
@@ -2153,7 +2250,7 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(PreparedTransaction_Owner)(0),            // 0: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),                        // 1: concordat.v1.Finding.Level
@@ -2169,92 +2266,94 @@ var file_concordat_v1_participant_proto_goTypes = []any{
 	(*DiagnoseRequest)(nil),                   // 11: concordat.v1.DiagnoseRequest
 	(*Finding)(nil),                           // 12: concordat.v1.Finding
 	(*DiagnoseResponse)(nil),                  // 13: concordat.v1.DiagnoseResponse
-	(*AcceptInstanceRequest)(nil),             // 14: concordat.v1.AcceptInstanceRequest
-	(*AcceptInstanceResponse)(nil),            // 15: concordat.v1.AcceptInstanceResponse
-	(*Fence)(nil),                             // 16: concordat.v1.Fence
-	(*BranchRef)(nil),                         // 17: concordat.v1.BranchRef
-	(*PrepareRequest)(nil),                    // 18: concordat.v1.PrepareRequest
-	(*PrepareResponse)(nil),                   // 19: concordat.v1.PrepareResponse
-	(*CommitRequest)(nil),                     // 20: concordat.v1.CommitRequest
-	(*RollbackRequest)(nil),                   // 21: concordat.v1.RollbackRequest
-	(*SettleResponse)(nil),                    // 22: concordat.v1.SettleResponse
-	(*BranchDecision)(nil),                    // 23: concordat.v1.BranchDecision
-	(*SettleBatchRequest)(nil),                // 24: concordat.v1.SettleBatchRequest
-	(*SettleBatchResponse)(nil),               // 25: concordat.v1.SettleBatchResponse
-	(*DescribeRequest)(nil),                   // 26: concordat.v1.DescribeRequest
-	(*DescribeResponse)(nil),                  // 27: concordat.v1.DescribeResponse
-	(*Orphan)(nil),                            // 28: concordat.v1.Orphan
-	(*SettleApplicationsResponse_Result)(nil), // 29: concordat.v1.SettleApplicationsResponse.Result
-	nil,             // 30: concordat.v1.DescribeRequest.NodesEntry
-	(Outcome)(0),    // 31: concordat.v1.Outcome
-	(*Attempt)(nil), // 32: concordat.v1.Attempt
-	(Vote)(0),       // 33: concordat.v1.Vote
-	(*Reason)(nil),  // 34: concordat.v1.Reason
-	(Settled)(0),    // 35: concordat.v1.Settled
-	(*Alert)(nil),   // 36: concordat.v1.Alert
+	(*ConnectionLimits)(nil),                  // 14: concordat.v1.ConnectionLimits
+	(*AcceptInstanceRequest)(nil),             // 15: concordat.v1.AcceptInstanceRequest
+	(*AcceptInstanceResponse)(nil),            // 16: concordat.v1.AcceptInstanceResponse
+	(*Fence)(nil),                             // 17: concordat.v1.Fence
+	(*BranchRef)(nil),                         // 18: concordat.v1.BranchRef
+	(*PrepareRequest)(nil),                    // 19: concordat.v1.PrepareRequest
+	(*PrepareResponse)(nil),                   // 20: concordat.v1.PrepareResponse
+	(*CommitRequest)(nil),                     // 21: concordat.v1.CommitRequest
+	(*RollbackRequest)(nil),                   // 22: concordat.v1.RollbackRequest
+	(*SettleResponse)(nil),                    // 23: concordat.v1.SettleResponse
+	(*BranchDecision)(nil),                    // 24: concordat.v1.BranchDecision
+	(*SettleBatchRequest)(nil),                // 25: concordat.v1.SettleBatchRequest
+	(*SettleBatchResponse)(nil),               // 26: concordat.v1.SettleBatchResponse
+	(*DescribeRequest)(nil),                   // 27: concordat.v1.DescribeRequest
+	(*DescribeResponse)(nil),                  // 28: concordat.v1.DescribeResponse
+	(*Orphan)(nil),                            // 29: concordat.v1.Orphan
+	(*SettleApplicationsResponse_Result)(nil), // 30: concordat.v1.SettleApplicationsResponse.Result
+	nil,             // 31: concordat.v1.DescribeRequest.NodesEntry
+	(Outcome)(0),    // 32: concordat.v1.Outcome
+	(*Attempt)(nil), // 33: concordat.v1.Attempt
+	(Vote)(0),       // 34: concordat.v1.Vote
+	(*Reason)(nil),  // 35: concordat.v1.Reason
+	(Settled)(0),    // 36: concordat.v1.Settled
+	(*Alert)(nil),   // 37: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	31, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
-	16, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
+	32, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
+	17, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
 	2,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
-	29, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
+	30, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
 	7,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
-	17, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
+	18, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
 	0,  // 6: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	32, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	33, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
 	9,  // 8: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
 	1,  // 9: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
 	12, // 10: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	32, // 11: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	32, // 12: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	32, // 13: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
-	16, // 14: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
-	17, // 15: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	32, // 16: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
-	17, // 17: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	33, // 18: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	34, // 19: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
-	16, // 20: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
-	17, // 21: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
-	16, // 22: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
-	17, // 23: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
-	17, // 24: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	35, // 25: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
-	17, // 26: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
-	31, // 27: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
-	16, // 28: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
-	23, // 29: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
-	16, // 30: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	30, // 31: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
-	36, // 32: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	32, // 33: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	28, // 34: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
-	35, // 35: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
-	18, // 36: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	20, // 37: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	21, // 38: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	24, // 39: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
-	26, // 40: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	5,  // 41: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	3,  // 42: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
-	8,  // 43: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	11, // 44: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	14, // 45: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	19, // 46: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	22, // 47: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	22, // 48: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	25, // 49: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
-	27, // 50: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	6,  // 51: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	4,  // 52: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
-	10, // 53: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	13, // 54: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	15, // 55: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
-	46, // [46:56] is the sub-list for method output_type
-	36, // [36:46] is the sub-list for method input_type
-	36, // [36:36] is the sub-list for extension type_name
-	36, // [36:36] is the sub-list for extension extendee
-	0,  // [0:36] is the sub-list for field type_name
+	14, // 11: concordat.v1.DiagnoseResponse.connection_limits:type_name -> concordat.v1.ConnectionLimits
+	33, // 12: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	33, // 13: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	33, // 14: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	17, // 15: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
+	18, // 16: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
+	33, // 17: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	18, // 18: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
+	34, // 19: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	35, // 20: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	17, // 21: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
+	18, // 22: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
+	17, // 23: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
+	18, // 24: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
+	18, // 25: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
+	36, // 26: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	18, // 27: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
+	32, // 28: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
+	17, // 29: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
+	24, // 30: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
+	17, // 31: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
+	31, // 32: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	37, // 33: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	33, // 34: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	29, // 35: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
+	36, // 36: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
+	19, // 37: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	21, // 38: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	22, // 39: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	25, // 40: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
+	27, // 41: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	5,  // 42: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	3,  // 43: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
+	8,  // 44: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	11, // 45: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	15, // 46: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	20, // 47: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	23, // 48: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	23, // 49: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	26, // 50: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
+	28, // 51: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	6,  // 52: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	4,  // 53: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
+	10, // 54: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	13, // 55: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	16, // 56: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
+	47, // [47:57] is the sub-list for method output_type
+	37, // [37:47] is the sub-list for method input_type
+	37, // [37:37] is the sub-list for extension type_name
+	37, // [37:37] is the sub-list for extension extendee
+	0,  // [0:37] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -2263,14 +2362,14 @@ func file_concordat_v1_participant_proto_init() {
 		return
 	}
 	file_concordat_v1_types_proto_init()
-	file_concordat_v1_participant_proto_msgTypes[26].OneofWrappers = []any{}
+	file_concordat_v1_participant_proto_msgTypes[27].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

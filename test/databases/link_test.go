@@ -25,6 +25,9 @@ var commitStatement = regexp.MustCompile(`commit\x00$|\x03COMMIT$`)
 type link struct {
 	net.Listener
 	state atomic.Int32
+
+	open     atomic.Int64 // connections
+	requests atomic.Int64 // packets to the server, each of which has at least one statement or a part of a login
 }
 
 func newLink(t testing.TB, server string) *link {
@@ -47,14 +50,18 @@ func newLink(t testing.TB, server string) *link {
 				_ = in.Close()
 				continue
 			}
-			go l.forward(in, out)
-			go l.forward(out, in)
+			l.open.Add(1)
+			go func() {
+				defer l.open.Add(-1)
+				l.forward(in, out, &l.requests)
+			}()
+			go l.forward(out, in, new(atomic.Int64))
 		}
 	}()
 	return l
 }
 
-func (l *link) forward(from, to net.Conn) {
+func (l *link) forward(from, to net.Conn, packets *atomic.Int64) {
 	defer to.Close()
 	for buffer := make([]byte, 32<<10); ; {
 		n, err := from.Read(buffer)
@@ -67,6 +74,7 @@ func (l *link) forward(from, to net.Conn) {
 		if err != nil || l.state.Load() == linkReset {
 			return
 		}
+		packets.Add(1)
 		if _, err := to.Write(buffer[:n]); err != nil {
 			return
 		}

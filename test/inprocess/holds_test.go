@@ -21,6 +21,14 @@ type holdingDB struct {
 	running sync.Map // by ID:RUN
 }
 
+func (db *holdingDB) Poll(ctx context.Context) (agent.PollResult, error) {
+	result, err := db.DB.Poll(ctx)
+	for range db.running.Range {
+		result.Branches = true
+	}
+	return result, err
+}
+
 func (db *holdingDB) LongRunning(context.Context) (tags []uint32, _ error) {
 	for run := range db.running.Range {
 		tags = append(tags, receipt.RunTag(run.(string)))

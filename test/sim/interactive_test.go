@@ -52,6 +52,10 @@ func roundTrip[T any](ctx context.Context, db remoteDB, call func() (T, error)) 
 	return v, errors.Join(err, sleep(ctx, oneWay))
 }
 
+func (db remoteDB) Poll(ctx context.Context) (agent.PollResult, error) {
+	return roundTrip(ctx, db, func() (agent.PollResult, error) { return db.DB.Poll(ctx) })
+}
+
 func (db remoteDB) PreparedApplications(ctx context.Context) ([]receipt.Branch, error) {
 	return roundTrip(ctx, db, func() ([]receipt.Branch, error) { return db.DB.PreparedApplications(ctx) })
 }
@@ -285,7 +289,8 @@ func (sim *simulation) awaitDatabases(except uint32) {
 			return slices.ContainsFunc(list, func(b receipt.Branch) bool { return b.Generation != except })
 		}
 		sim.mustPoll(maxRunTimeout+quiescenceTimeout, "no branch is prepared at "+host, func() bool { return !left(db.PreparedApplications(sim.ctx)) })
-		sim.mustPoll(quiescenceTimeout, "no marker is left at "+host, func() bool { // a false alarm of a split would keep one
+		const idlePass = 30 * time.Second                                                    // between two passes over the markers of an idle database
+		sim.mustPoll(idlePass+quiescenceTimeout, "no marker is left at "+host, func() bool { // a false alarm of a split would keep one
 			markers, _ := db.Markers(sim.ctx, "", 1<<20)
 			return !slices.ContainsFunc(markers, func(m agent.Marker) bool { return m.Generation != except })
 		})

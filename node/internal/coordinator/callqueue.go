@@ -132,6 +132,7 @@ func (p *participantClient) send(c *call) {
 		return
 	}
 	p.sent.Store(true)
+	p.busyUntil.Store(int64(p.l.now() + busyFor))
 	limit := c.timeout
 	if c.op == twophase.Prepare {
 		limit = slowCall

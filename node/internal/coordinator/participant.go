@@ -30,8 +30,14 @@ const (
 	maxProbeTimeout = 4 * time.Second
 	// checkEvery is the probe interval for a reachable participant.
 	checkEvery = 5 * time.Second
-	// checkNodesEvery replaces it for agents inside nodes. Only a probe reveals that one of them has lost its database.
-	checkNodesEvery = 500 * time.Millisecond
+	// checkBusyEvery and checkIdleEvery replace it for a database. Only a probe reveals that an agent has lost its database.
+	checkBusyEvery = 500 * time.Millisecond
+	checkIdleEvery = time.Second
+	// idleStandbyRest is how long the rounds of probes skip an endpoint of an idle database that is not in use. With
+	// checkIdleEvery, it must stay below the 5 s for which an agent believes DescribeRequest.standby.
+	idleStandbyRest = 3500 * time.Millisecond
+	// busyFor is how long a participant counts as busy after a call about a branch (ADR 0075).
+	busyFor = 2 * time.Second
 	// maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.
 	maxDownBytes = 1 << 10
 )
@@ -63,6 +69,7 @@ type participantClient struct {
 	active       limit.Quota  // active transactions with a branch here; see Limits.ActiveAtOne
 	undelivered  limit.Quota  // branches whose last call failed; see Limits.Undelivered
 	lastResponse atomic.Int64 // Leadership.now at the last successful call, or 0
+	busyUntil    atomic.Int64 // in Leadership.now; see busy
 	calls        callQueue    // Commits and Rollbacks; see maxSettling
 	batches      callQueue    // decisions of application branches; see maxBatches
 	delayed      delayedCalls
@@ -83,6 +90,8 @@ type endpoint struct {
 	// noDatabase means that the process answers, but does not reach its database. The leader still calls it if no
 	// endpoint is better: the database may only be slow, and then all its agents say this.
 	noDatabase bool
+	// toldStandby is when the last probe began that said that another endpoint is in use.
+	toldStandby time.Time
 }
 
 func (e endpoint) usable() bool  { return e.problem == nil }
@@ -183,30 +192,50 @@ func (p *participantClient) endpoint(address string) *endpoint {
 
 // run probes the participant periodically and on request, until ctx is done.
 func (p *participantClient) run(ctx context.Context) {
-	for ctx.Err() == nil {
-		p.probeAll(ctx)
-		wait := checkEvery
-		if slices.ContainsFunc(p.snapshot(), endpoint.inNode) {
-			p.dropFormerAgents(ctx)
-			wait = checkNodesEvery
-		}
-		if p.down() != nil {
-			wait = time.Duration(max(1, len(p.snapshot()))) * probePause
-		}
+	for requested := true; ctx.Err() == nil; {
+		p.probeAll(ctx, requested)
+		p.dropFormerAgents(ctx)
+
 		select {
 		case <-ctx.Done():
 		case <-p.probeNow:
-		case <-time.After(wait):
+			requested = true
+		case <-time.After(p.probeInterval()):
+			requested = false
 		}
 	}
 	p.update(func() { p.endpoints = nil })
 }
 
-// probeAll probes all registered endpoints concurrently.
-func (p *participantClient) probeAll(ctx context.Context) {
+// probeInterval returns the time until the next round of probes.
+func (p *participantClient) probeInterval() time.Duration {
+	switch {
+	case p.down() != nil:
+		return time.Duration(max(1, len(p.snapshot()))) * probePause
+	case !p.isDatabase():
+		return checkEvery
+	case p.busy():
+		return checkBusyEvery
+	}
+	return checkIdleEvery
+}
+
+// isDatabase reports whether the participant's endpoints are agents, any of which can take over from another.
+func (p *participantClient) isDatabase() bool {
+	return isSQL(p.l.participant(p.name)) || slices.ContainsFunc(p.snapshot(), endpoint.inNode)
+}
+
+// busy reports whether the leader has called the participant about a branch within busyFor.
+func (p *participantClient) busy() bool { return p.l.now() < time.Duration(p.busyUntil.Load()) }
+
+// probeAll probes the registered endpoints concurrently. Unless the round was requested, it skips those that may rest.
+func (p *participantClient) probeAll(ctx context.Context, requested bool) {
 	p.refresh()
 	var probes sync.WaitGroup
 	for _, e := range p.snapshot() {
+		if !requested && p.mayRest(e) {
+			continue
+		}
 		probes.Go(func() {
 			if err := p.probe(ctx, e); ctx.Err() == nil {
 				p.recordProbe(e.address, err)
@@ -216,11 +245,21 @@ func (p *participantClient) probeAll(ctx context.Context) {
 	probes.Wait()
 }
 
+// mayRest reports whether e is a healthy standby of an idle database, and has been told so recently.
+func (p *participantClient) mayRest(e endpoint) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return !p.busy() && e.healthy() && e.address != p.inUse && time.Since(e.toldStandby) < idleStandbyRest
+}
+
 // probe returns an error unless the registered participant answers at an endpoint.
 func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
-	address, start := e.address, time.Now()
+	address, start, isDatabase := e.address, time.Now(), p.isDatabase()
 	p.mu.Lock()
-	standby := e.inNode() && p.inUse != "" && p.inUse != address
+	standby := isDatabase && p.inUse != "" && p.inUse != address
+	if registered := p.endpoint(address); registered != nil && standby {
+		registered.toldStandby = start
+	}
 	conn, shared := p.conn, p.conn != nil && address == p.inUse
 	if !shared {
 		conn, err = p.dial(address)
@@ -232,7 +271,7 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 	connecting := conn.GetState() != connectivity.Ready
 	ctx, cancel := context.WithTimeout(ctx, e.timeout)
 	defer cancel()
-	d, err := p.l.describe(ctx, conn, standby)
+	d, err := p.l.describe(ctx, conn, &pb.DescribeRequest{Standby: standby, Busy: isDatabase && p.busy()})
 	if err == nil || e.problem != nil && conn.GetState() == connectivity.Ready {
 		p.adaptTimeout(address, time.Since(start))
 	}
@@ -431,7 +470,7 @@ func (e *endpoint) describeProblem() string {
 	case e.healthy():
 		return ""
 	case e.usable():
-		return "does not reach the database"
+		return rpc.ProblemNoDatabase
 	case wrongEndpoint(e.problem), e.problem == errNoNodes, errors.As(e.problem, new(*auth.CertificateError)):
 		return rpc.FromError(e.problem).Message
 	case rpc.ReasonOf(e.problem) == rpc.ReasonUnimplemented:

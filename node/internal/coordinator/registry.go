@@ -56,8 +56,8 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 }
 
 // describe calls Describe. If the endpoint has the wrong certificate, the error says whose it is.
-func (l *Leadership) describe(ctx context.Context, conn *rpc.Conn, standby bool) (*pb.DescribeResponse, error) {
-	req := &pb.DescribeRequest{Nodes: map[string]string{}, Standby: standby}
+func (l *Leadership) describe(ctx context.Context, conn *rpc.Conn, req *pb.DescribeRequest) (*pb.DescribeResponse, error) {
+	req.Nodes = map[string]string{}
 	for _, id := range l.Replica.MemberNodes() {
 		if address := AddressOf(l.Replica, id); address != "" {
 			req.Nodes[id] = address
@@ -132,7 +132,7 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		e.Participant = name
 		return nil, e
 	}
-	l.client(name).probeAll(ctx)
+	l.client(name).probeAll(ctx, true)
 	if slices.ContainsFunc(l.client(name).snapshot(), endpoint.inNode) {
 		l.client(name).requestProbe() // ends a wait of checkEvery
 	}
@@ -161,7 +161,7 @@ func (l *Leadership) describeNew(ctx context.Context, name, endpoint string) (d 
 	defer cancel()
 	conn, err := l.Dial(endpoint, auth.Participant.Named(name))
 	if err == nil {
-		d, err = l.describe(ctx, conn, false)
+		d, err = l.describe(ctx, conn, &pb.DescribeRequest{})
 		closeConn(conn)
 	}
 	if err == nil || access.CallerOf(ctx).Role != auth.Participant {

@@ -55,6 +55,7 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 		return resp, nil
 	}
 
+	s.activity.markBusy()
 	settlements, err := s.settleApplications(ctx, db, decisions)
 	for i, span := range spans {
 		if span.Recording() && err == nil {

@@ -61,12 +61,13 @@ func (s *syncMap[T]) all() map[string]T {
 	return maps.Clone(s.m)
 }
 
-// runApplications runs test in virtual time, with a Server that has seen the leader.
+// runApplications runs test in virtual time, with a Server that has seen the leader and takes its database for busy.
 func runApplications(t *testing.T, test func(a *applications)) {
 	run(t, func(f *fixture) {
 		a := newApplications(f)
 		f.open()
 		a.settle()
+		a.probe(false, true)
 		test(a)
 	})
 }
@@ -101,6 +102,11 @@ func otherCluster(o *receipt.Owner)    { o.Cluster = receipt.Digest("c2") }
 func (a *applications) add(b receipt.Branch) receipt.Branch {
 	a.prepared.put(b, b)
 	return b
+}
+
+func (a *applications) Poll(ctx context.Context) (sqldb.PollResult, error) {
+	id, err := a.counter.Identity(ctx)
+	return sqldb.PollResult{Incarnation: id.Incarnation, Branches: len(a.prepared.all()) > 0}, err
 }
 
 func (a *applications) PreparedApplications(context.Context) ([]receipt.Branch, error) {
@@ -422,7 +428,7 @@ func TestSecondProcessSettlesOrphans(t *testing.T) {
 		f.cfg.Cluster = fakeCluster{{hanging: true}, f.leader}
 		f.open()
 		f.must(f.c.Bind(f.Context(), resource.Binding{ClusterID: "c1", Generation: 1, Term: 1}))
-		for i, limit := range []time.Duration{time.Second, 400 * time.Millisecond} {
+		for i, limit := range []time.Duration{2 * time.Second, 400 * time.Millisecond} { // the database is idle at first
 			b := a.add(branchOf("a", i))
 			a.answers.put(b, decide(b, pb.Outcome_COMMIT))
 			advance(limit)

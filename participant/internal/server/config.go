@@ -32,6 +32,9 @@ type Config struct {
 	Guard *access.Guard
 	// Metrics, if set, registers the collectors. They are labelled with Name, so participants can share it.
 	Metrics prometheus.Registerer
+	// InNode says that the Server runs inside a node (ADR 0068). While the leader uses another endpoint, it then leaves the
+	// submitted branches to that one. It also leaves it to the node to log an outage of the database; see Server.Pings.
+	InNode bool
 	// InquiryDelay is the time from a vote to the first inquiry about the branch (P7). 1 ms to 1 min.
 	InquiryDelay time.Duration
 	// AlertAfter is how long a branch may stay in doubt, or fail to settle, before an alert. 10 ms to 1 h.

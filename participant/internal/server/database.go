@@ -32,7 +32,11 @@ func (s *Server) Diagnose(ctx context.Context, _ *pb.DiagnoseRequest) (*pb.Diagn
 		return nil, s.errNoDatabase()
 	}
 	findings, err := s.db.Diagnose(ctx)
-	return &pb.DiagnoseResponse{Findings: findings}, err
+	resp := &pb.DiagnoseResponse{Findings: findings}
+	if db, ok := s.rm.(sqldb.ConnectionLimiter); ok && err == nil {
+		resp.ConnectionLimits, err = db.ConnectionLimits(ctx)
+	}
+	return resp, err
 }
 
 // AcceptInstance records that an operator has accepted a new database instance.

@@ -7,7 +7,6 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // A branch that is not prepared holds its locks in a session of the application. If that application will not end the
@@ -52,7 +51,7 @@ func (s *Server) lostHoldLoop(ctx context.Context, db sqldb.HoldEnder) {
 // endSessions calls end after each pause, and logs what it did. Of a series of failures, only the first is a warning.
 func (s *Server) endSessions(ctx context.Context, pause time.Duration, what string, end func(context.Context) ([]uint64, error)) {
 	failing := false
-	for retry.Sleep(ctx, pause) == nil {
+	for s.activity.pause(ctx, pause) == nil {
 		limited, cancel := context.WithTimeout(ctx, cleanupTimeout)
 		sessions, err := end(limited)
 		if len(sessions) > 0 {

@@ -208,9 +208,12 @@ func (f *fence) forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 // StoreFloor makes the highest floor that the Server has received durable. A leader compares that floor with its log to
 // detect that the nodes were restored from older copies (P14). A separate process remembers it across such a restore,
 // but an agent inside a node loses its memory together with the node.
+//
+// It writes nothing to an idle database. The floor rises with the transactions of all participants, but those that are
+// missing from such copies have made their own databases busy.
 func (s *Server) StoreFloor(ctx context.Context) error {
 	floor := *s.fence.floor.Load()
-	if !s.fence.binding.Load().Floor.Less(floor) {
+	if _, idle := s.activity.idle(); idle || !s.fence.binding.Load().Floor.Less(floor) {
 		return nil
 	}
 

@@ -35,6 +35,9 @@ func (s *Server) forgetLoop(ctx context.Context) {
 			return
 		case <-ticker.C:
 			due = true
+			if s.activity.awaitRound(ctx, s.forgetNow) != nil {
+				return
+			}
 		case <-s.forgetNow:
 		}
 		s.settledSince.Store(0)

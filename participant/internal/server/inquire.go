@@ -30,12 +30,12 @@ const (
 func (s *Server) inquireLoop(ctx context.Context) {
 	pause := min(max(s.cfg.InquiryDelay/4, time.Millisecond), inquireEvery)
 	next := time.Now().Add(rescanEvery)
-	for retry.Sleep(ctx, pause) == nil {
+	for retry.Sleep(ctx, pause) == nil && s.activity.awaitRound(ctx, s.rescanNow) == nil {
 		if s.doubt.stale.Swap(false) || time.Now().After(next) {
 			next = time.Now().Add(rescanEvery)
 			s.rescan(ctx)
 		}
-		if s.standsBy() {
+		if s.cfg.InNode && s.standsBy() {
 			continue
 		}
 		s.inquire(ctx)
@@ -48,9 +48,9 @@ func (s *Server) inquireLoop(ctx context.Context) {
 // standbyLease is how long a leader's word that it uses another endpoint lasts. It exceeds the longest round of probes.
 const standbyLease = 5 * time.Second
 
-// standsBy reports whether this process leaves the submitted branches to the endpoint that the leader uses. Settling them
-// too would be safe, but it would add to the load exactly when that endpoint is late with
-// them. Without a leader the lease ends, and every process asks (P7).
+// standsBy reports whether the leader uses another endpoint. This process then leaves it to that one to watch an idle
+// database. Inside a node it also leaves it the submitted branches. Settling them too would be safe, but it would add to the
+// load exactly when that endpoint is late with them. Without a leader the lease ends, and every process asks (P7).
 func (s *Server) standsBy() bool {
 	until := s.standbyUntil.Load()
 	return until != nil && time.Now().Before(*until)
@@ -60,8 +60,14 @@ func (s *Server) setStandby(standby bool) {
 	if standby {
 		s.standbyUntil.Store(new(time.Now().Add(standbyLease)))
 	} else if s.standbyUntil.Swap(nil) != nil {
-		s.doubt.stale.Store(true) // look for the branches that the previous endpoint has left
+		s.rescanSoon() // look for the branches that the previous endpoint has left
 	}
+}
+
+// rescanSoon makes inquireLoop call rescan, also if the database is idle.
+func (s *Server) rescanSoon() {
+	s.doubt.stale.Store(true)
+	wake(s.rescanNow)
 }
 
 // rescan synchronises the in-doubt set with the resource manager's prepared branches.
@@ -70,7 +76,7 @@ func (s *Server) rescan(ctx context.Context) {
 	defer cancel()
 	gone, err := s.doubt.rescan(ctx, s.rm, s.cfg.InquiryDelay)
 	if err != nil {
-		s.log.Warn("cannot list the prepared branches, trying again later", "error", err)
+		s.warnUnlessDown("cannot list the prepared branches, trying again later", "error", err)
 	}
 	for _, ref := range gone {
 		s.alerts.resolve(ref, branchAlerts...)

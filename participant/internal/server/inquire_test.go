@@ -342,6 +342,7 @@ func TestListPreparedInPages(t *testing.T) {
 // An agent does not compete with the endpoint that the leader uses, but asks as soon as the leader falls silent.
 func TestStandby(t *testing.T) {
 	run(t, func(f *fixture) {
+		f.cfg.InNode = true
 		f.open()
 		f.answer(nth(1), answerCommit)
 		f.mustPrepare(nth(1))

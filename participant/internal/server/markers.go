@@ -8,7 +8,6 @@ import (
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 // markerPause is the time between two passes over the markers.
@@ -17,7 +16,7 @@ const markerPause = time.Second
 // markerLoop deletes the markers that the leader no longer needs, until ctx ends (A8).
 func (s *Server) markerLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	after := "" // a pass that fails continues here, so that markers that must stay do not hide the later ones
-	for retry.Sleep(ctx, markerPause) == nil {
+	for s.activity.pause(ctx, markerPause) == nil {
 		for more := true; more; more = after != "" {
 			next, err := s.deleteMarkers(ctx, db, after)
 			if err != nil {

@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-// listEvery is how often the prepared application branches are listed. The leader is asked about those listed twice.
+// listEvery is how often the prepared application branches of a busy database are listed. The leader is asked about those listed twice.
 const listEvery = 200 * time.Millisecond
 
 // Describe lists up to maxOrphans branches that have had no decision for orphanAge, and as many that were rolled back
@@ -126,6 +126,13 @@ func (s *Server) orphanLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 			return
 		case <-ticker.C:
 		}
+		if _, idle := s.activity.idle(); idle {
+			if s.activity.awaitRound(ctx, nil) != nil {
+				return
+			}
+			ticker.Reset(listEvery) // or the second list would follow the first at once
+		}
+
 		if err := s.searchOrphans(ctx, db); err != nil {
 			s.log.Debug("cannot search for orphans now, trying again later", "error", err)
 		}

@@ -41,11 +41,16 @@ type Server struct {
 	alerts  *alerts
 	metrics *metrics
 
+	activity  *activity // nil unless rm is an ApplicationDatabase
+	reach     reachability
+	outageLog OutageLog // of the pings
+
 	offer        atomic.Pointer[map[string]string] // the node addresses in a leader's latest probe, until followOffers takes them
 	standbyUntil atomic.Pointer[time.Time]         // see standsBy
 	nextNode     atomic.Uint64                     // see askLeader
 	settledSince atomic.Int64                      // branches settled since the last round of forgetLoop
 	forgetNow    chan struct{}                     // capacity 1; starts a round early
+	rescanNow    chan struct{}                     // capacity 1; see rescanSoon
 	retrySlots   *semaphore.Weighted               // see maxSettling
 	batchSlots   *semaphore.Weighted               // see maxBatchWorkers
 
@@ -70,6 +75,9 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		cfg: cfg, log: log, rm: cfg.ResourceManager,
 		doubt:      &inDoubtSet{branches: map[string]*inDoubtBranch{}},
 		forgetNow:  make(chan struct{}, 1),
+		rescanNow:  make(chan struct{}, 1),
+		reach:      reachability{results: make(chan Ping, 1)},
+		outageLog:  OutageLog{Logger: log, Failure: "cannot reach the database; retrying", Recovered: "the database answers again"},
 		retrySlots: semaphore.NewWeighted(maxSettling),
 		batchSlots: semaphore.NewWeighted(maxBatchWorkers),
 		settling:   map[resource.Ref]bool{},
@@ -98,6 +106,8 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		s.spawn(s.watchInstance)
 	}
 	if db, ok := s.rm.(sqldb.ApplicationDatabase); ok {
+		s.activity = &activity{turns: make(chan struct{})}
+		s.spawn(func(ctx context.Context) { s.pingLoop(ctx, db) })
 		s.spawn(func(ctx context.Context) { s.orphanLoop(ctx, db) })
 		s.spawn(func(ctx context.Context) { s.markerLoop(ctx, db) })
 	}
@@ -167,6 +177,9 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 	if caller := access.CallerOf(ctx); len(req.GetNodes()) > 0 && (caller.Role == auth.Node || caller.Anonymous()) {
 		s.offer.Store(new(req.GetNodes()))
 		s.setStandby(req.GetStandby())
+		if req.GetBusy() { // a standby must be ready to take over: its connections open, and the branches known
+			s.activity.markBusy()
+		}
 	}
 	b := s.fence.binding.Load()
 	prepared, oldest := s.oldest()
@@ -175,7 +188,7 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 		now, bound = s.db.Instance()
 	}
 	return &pb.DescribeResponse{
-		Instance: now, BoundInstance: bound,
+		Instance: now, BoundInstance: bound, DatabaseUnreachable: s.reach.unreachable(),
 		Name: s.cfg.Name, Kind: s.fence.identity.Kind, Incarnation: s.fence.identity.Incarnation,
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(), Orphans: s.apps.orphans(time.Now()),

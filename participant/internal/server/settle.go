@@ -58,6 +58,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 // applyDecision applies a leader's decision, whose fence is verified. After a failure, settleLater keeps trying.
 func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision) (st resource.Settlement, err error) {
 	start := time.Now()
+	s.activity.markBusy()
 	// The leader repeats more calls at once than a slow database finishes within their timeout. Each would be cancelled
 	// halfway, with its connection, and take time from settleLater. So they share its slots.
 	if s.isSettling(ref) {
@@ -73,6 +74,7 @@ func (s *Server) applyDecision(ctx context.Context, ref resource.Ref, d decision
 		return st, err
 	}
 	s.metrics.settling.Observe(time.Since(start).Seconds())
+	s.reach.settledAt.Store(new(time.Now()))
 	return st, nil
 }
 
@@ -89,7 +91,7 @@ func (s *Server) settle(ctx context.Context, ref resource.Ref, d decision) (reso
 	defer unlock()
 	st, err := s.callSettle(ctx, ref, d)
 	if err != nil {
-		s.log.Warn("cannot settle a decided branch, retrying", "txn", ref.ID, "attempt", ref.Attempt,
+		s.warnUnlessDown("cannot settle a decided branch, retrying", "txn", ref.ID, "attempt", ref.Attempt,
 			"decision", d.String(), "error", err)
 		return resource.Settlement{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "the %s failed and will be retried: %w", d, err)
 	}

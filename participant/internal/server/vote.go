@@ -38,6 +38,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 	if err := s.fence.verify(ctx, req.GetFence(), true); err != nil {
 		return nil, err
 	}
+	s.activity.markBusy()
 	unlock, err := s.locks.lock(ctx, work.Ref, cancel)
 	if err != nil {
 		return nil, fmt.Errorf("waiting for another request of transaction %s: %w", work.ID, err)
@@ -171,7 +172,7 @@ func (s *Server) voteAfterError(ctx context.Context, w resource.Work, cause erro
 	held, err := s.rm.Held(heldCtx)
 	if err != nil || slices.ContainsFunc(held, func(h resource.PreparedBranch) bool { return h.ID == w.ID }) {
 		s.doubt.stale.Store(true)
-		s.log.Warn("cannot determine whether a branch is prepared, not voting", "txn", w.ID, "attempt", w.Attempt, "error", cause)
+		s.warnUnlessDown("cannot determine whether a branch is prepared, not voting", "txn", w.ID, "attempt", w.Attempt, "error", cause)
 		return resource.Vote{}, rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot determine whether the branch is prepared, try again: %w", cause)
 	}
 	s.log.Warn("the work of a branch failed, voting ABORTED", "txn", w.ID, "attempt", w.Attempt, "error", cause)

@@ -36,9 +36,12 @@ var ErrInstance = errors.New("not the current database instance")
 // Methods are safe for concurrent use, also by several processes and beside a caller that settles its own branch.
 type ApplicationDatabase interface {
 	Database
+	// Poll is the Server's only frequent call while the database is idle, so it must be one read-only statement. The
+	// Server calls it once a second, never concurrently.
+	Poll(ctx context.Context) (PollResult, error)
 	// PreparedApplications returns the prepared application branches of this cluster and participant, of any
-	// generation and epoch. The Server calls it five times a second, and counts each Timeout from its first sight of the
-	// branch. A database that knows that the timeout has passed may set it to 0.
+	// generation and epoch. While the database is busy, the Server calls it five times a second. It counts each Timeout
+	// from its first sight of the branch. A database that knows that the timeout has passed may set it to 0.
 	PreparedApplications(ctx context.Context) ([]receipt.Branch, error)
 	// SettleApplications applies decisions and returns one Settlement for each, in the same order. It settles nothing
 	// while the instance is not accepted.
@@ -57,6 +60,26 @@ type ApplicationDatabase interface {
 	DeleteMarkers(ctx context.Context, branches []receipt.Branch) error
 }
 
+// PollResult is the result of ApplicationDatabase.Poll.
+type PollResult struct {
+	Incarnation string // as in resource.Identity
+	// Branches must be set if an application branch is running, or has been prepared since the last call and still is.
+	// It may also be set for other signs of work, but not for a state that can last, such as a marker that must stay.
+	Branches bool
+}
+
+// The lowest limits of connections with which the resource managers work.
+const (
+	MinPostgresConnections = 4
+	MinMySQLConnections    = 8
+)
+
+// ConnectionLimiter is an optional interface for a Database that limits its connections to the server.
+type ConnectionLimiter interface {
+	// ConnectionLimits returns that limit and the server's. It is read-only.
+	ConnectionLimits(ctx context.Context) (*pb.ConnectionLimits, error)
+}
+
 // Marker is the row that a committed application branch has left.
 type Marker struct {
 	receipt.Branch
@@ -68,7 +91,7 @@ type Marker struct {
 // Server never calls its methods concurrently.
 type HoldEnder interface {
 	// LongRunning returns the receipt.RunTag of each application branch that has been running for about half a second
-	// and is not prepared. It may return other tags too. The Server calls it twice a second.
+	// and is not prepared. It may return other tags too. While the database is busy, the Server calls it twice a second.
 	LongRunning(ctx context.Context) (tags []uint32, err error)
 	// EndRuns ends the sessions that run a branch of one of the runs, each ID:RUN, and returns their ids.
 	EndRuns(ctx context.Context, runs []string) (sessions []uint64, err error)
@@ -77,7 +100,8 @@ type HoldEnder interface {
 // SessionEnder is an optional interface for an ApplicationDatabase whose own timeouts do not limit a whole branch (L9).
 type SessionEnder interface {
 	// EndExpired ends the sessions of application branches that are not prepared and are past their deadline, and returns
-	// their ids. It leaves a living application a moment to roll back. The Server calls it four times a second, never concurrently.
+	// their ids. It leaves a living application a moment to roll back. While the database is busy, the Server calls it
+	// four times a second, never concurrently.
 	EndExpired(ctx context.Context) (sessions []uint64, err error)
 }
 

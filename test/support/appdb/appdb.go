@@ -133,6 +133,12 @@ func parse(names []string) (list []receipt.Branch) {
 	return list
 }
 
+// Poll implements agent.ApplicationDatabase.
+func (db *DB) Poll(ctx context.Context) (agent.PollResult, error) {
+	prepared, err := db.PreparedApplications(ctx)
+	return agent.PollResult{Incarnation: db.name, Branches: len(prepared) > 0}, err
+}
+
 // PreparedApplications implements agent.ApplicationDatabase.
 func (db *DB) PreparedApplications(context.Context) ([]receipt.Branch, error) {
 	defer db.lock()()

@@ -1,0 +1,93 @@
+package server
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+// The background loops of an agent send its database some twenty statements a second. A server may have hundreds of
+// databases, most of them without any transaction, so the loops wait while their database is idle (ADR 0075). Then
+// only pingLoop runs, and wakes them when it finds a branch.
+
+const (
+	// idleAfter is how long a database counts as busy after the last sign of a branch. That covers an election, and one
+	// more round of every loop.
+	idleAfter = 10 * time.Second
+	// turnEvery is how often one of the waiting loops runs a round anyway. A ping does not see everything: for example,
+	// a marker may become deletable long after its commit.
+	turnEvery = 5 * time.Second
+)
+
+// activity knows whether a database is busy or idle, and holds the loops back while it is idle. A nil *activity is
+// always busy: it is that of a participant without a database.
+type activity struct {
+	turns chan struct{} // unbuffered, so the waiting loops receive from it in the order of their arrival
+
+	mu        sync.Mutex // guards the fields below
+	busyUntil time.Time
+	resumed   chan struct{} // closed by the next markBusy; nil if nobody has asked for it
+}
+
+// markBusy records a sign of a branch, and wakes the waiting loops.
+func (a *activity) markBusy() {
+	if a == nil {
+		return
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	a.busyUntil = time.Now().Add(idleAfter)
+	if a.resumed != nil {
+		close(a.resumed)
+		a.resumed = nil
+	}
+}
+
+// idle reports whether the database is idle. If so, resumed is closed once it is busy again.
+func (a *activity) idle() (resumed <-chan struct{}, idle bool) {
+	if a == nil {
+		return nil, false
+	}
+
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if time.Now().Before(a.busyUntil) {
+		return nil, false
+	}
+	if a.resumed == nil {
+		a.resumed = make(chan struct{})
+	}
+	return a.resumed, true
+}
+
+// idleWithin reports whether the database will be idle after d, unless there is another sign of a branch.
+func (a *activity) idleWithin(d time.Duration) bool {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return time.Until(a.busyUntil) <= d
+}
+
+// awaitRound returns when a loop should run its next round: at once if the database is busy, and otherwise when it
+// becomes busy, when the loop gets a turn, or when urgent delivers. urgent may be nil. The error is that of ctx.
+func (a *activity) awaitRound(ctx context.Context, urgent <-chan struct{}) error {
+	if resumed, idle := a.idle(); idle {
+		select {
+		case <-resumed:
+		case <-a.turns:
+		case <-urgent:
+		case <-ctx.Done():
+		}
+	}
+	return ctx.Err()
+}
+
+// pause separates two rounds of a loop: it sleeps for d, and longer while the database is idle. The error is that of ctx.
+func (a *activity) pause(ctx context.Context, d time.Duration) error {
+	if err := retry.Sleep(ctx, d); err != nil {
+		return err
+	}
+	return a.awaitRound(ctx, nil)
+}

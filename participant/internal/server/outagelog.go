@@ -1,0 +1,48 @@
+package server
+
+import (
+	"sync"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+)
+
+// warnEvery is how often a warning is repeated while its cause lasts.
+const warnEvery = time.Minute
+
+// OutageLog logs the results of something that is tried again and again, such as a ping. It writes at most one warning
+// a minute, and one line when the outage has ended. Comparing the errors would not do: those of one outage alternate.
+// Set the exported fields before the first use. It is safe for concurrent use.
+type OutageLog struct {
+	Logger             hclog.Logger
+	Failure, Recovered string // the messages
+
+	mu       sync.Mutex // guards the fields below
+	warnedAt time.Time
+	warned   bool // the last line was a warning
+}
+
+// Report logs the result of one try, if a line is due.
+func (o *OutageLog) Report(err error) {
+	o.mu.Lock()
+	defer o.mu.Unlock()
+
+	switch {
+	case err == nil && o.warned:
+		o.warned = false
+		o.Logger.Info(o.Recovered)
+	case err != nil && time.Since(o.warnedAt) >= warnEvery:
+		o.warned, o.warnedAt = true, time.Now()
+		o.Logger.Warn(o.Failure, "error", err)
+	}
+}
+
+// warnUnlessDown logs the failure of a call to the resource manager. While the database is unreachable every call
+// fails, and the pings have reported the cause, so the line is then only for debugging.
+func (s *Server) warnUnlessDown(message string, args ...any) {
+	level := hclog.Warn
+	if s.reach.failing.Load() {
+		level = hclog.Debug
+	}
+	s.log.Log(level, message, args...)
+}

@@ -1,0 +1,148 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+// The times between two pings. A ping is one statement that shows whether this process reaches its database.
+const (
+	busyPingEvery = 250 * time.Millisecond
+	// idlePingEvery is also how late the first branch in an idle database may be seen.
+	idlePingEvery = time.Second
+	// standbyPingEvery applies to an idle database while the leader uses another endpoint. The ping keeps one connection
+	// open, so it must come before the MySQL participant closes an unused one.
+	standbyPingEvery = 3 * time.Second
+)
+
+// pingTimeout is how long a ping may take before the database counts as unreachable.
+const pingTimeout = time.Second
+
+var errSilent error = &TransientError{Err: fmt.Errorf("the database has not answered within %s", pingTimeout)}
+
+// Ping is the result of a ping.
+type Ping struct {
+	Incarnation string // as the database has it now; empty if there was no answer
+	Err         error  // also set if the answer came late
+}
+
+// reachability is what the pings and the settlements have shown.
+type reachability struct {
+	results   chan Ping // capacity 1; see Server.Pings
+	failing   atomic.Bool
+	settledAt atomic.Pointer[time.Time] // when a Commit or Rollback last succeeded
+}
+
+// unreachable reports whether the leader should prefer another endpoint.
+func (r *reachability) unreachable() bool {
+	// Under load a ping waits for a connection. A switch to another agent would only add to that load.
+	settledAt := r.settledAt.Load()
+	onlyBusy := settledAt != nil && time.Since(*settledAt) < pingTimeout
+	return r.failing.Load() && !onlyBusy
+}
+
+// Pings delivers the results of the pings. It drops those that the receiver is too slow for, and delivers nothing if
+// the resource manager is no ApplicationDatabase.
+func (s *Server) Pings() <-chan Ping { return s.reach.results }
+
+// pingLoop pings the database until ctx ends. While that is idle, it also hands out the turns of the other loops.
+func (s *Server) pingLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
+	var pinged time.Time
+	nextTurn := time.Now().Add(turnEvery)
+	for ; ctx.Err() == nil; s.awaitPing(ctx) {
+		if s.awaitsDecision(db) {
+			s.activity.markBusy()
+		}
+
+		// Polling starts a little early, so that the loops make no break while a long branch is running.
+		switch {
+		case !s.activity.idleWithin(idlePingEvery): // the other loops find the branches
+			pinged = time.Now()
+			s.ping(ctx, s.readIncarnation)
+
+		case s.standsBy(): // the endpoint in use finds them
+			if s.reach.failing.Load() || time.Since(pinged) >= standbyPingEvery {
+				pinged = time.Now()
+				s.ping(ctx, s.readIncarnation)
+			}
+
+		default:
+			s.ping(ctx, db.Poll)
+			if !time.Now().Before(nextTurn) { // right after a ping, so that the round finds a free connection
+				nextTurn = time.Now().Add(turnEvery)
+				wake(s.activity.turns)
+			}
+		}
+	}
+}
+
+// awaitPing waits until the next ping is due, or ctx ends.
+func (s *Server) awaitPing(ctx context.Context) {
+	if retry.Sleep(ctx, busyPingEvery) != nil {
+		return
+	}
+	if resumed, idle := s.activity.idle(); idle {
+		select {
+		case <-time.After(idlePingEvery - busyPingEvery):
+		case <-resumed:
+		case <-ctx.Done():
+		}
+	}
+}
+
+// awaitsDecision reports whether something in the database waits for the cluster or an operator. It is not idle then.
+func (s *Server) awaitsDecision(db sqldb.Database) bool {
+	prepared, _ := s.oldest()
+	now, bound := db.Instance()
+	return prepared > 0 || now != bound
+}
+
+func (s *Server) readIncarnation(ctx context.Context) (sqldb.PollResult, error) {
+	id, err := s.rm.Identity(ctx)
+	return sqldb.PollResult{Incarnation: id.Incarnation}, err
+}
+
+// ping runs one statement, and records its result.
+func (s *Server) ping(ctx context.Context, statement func(context.Context) (sqldb.PollResult, error)) {
+	// A driver may return long after its context has ended, so a timer reports the silence.
+	reported := make(chan struct{})
+	silent := time.AfterFunc(pingTimeout, func() {
+		defer close(reported)
+		s.recordPing(Ping{Err: errSilent})
+	})
+
+	limited, cancel := context.WithTimeout(ctx, 2*pingTimeout)
+	defer cancel()
+	found, err := statement(limited)
+	if late := !silent.Stop(); late {
+		<-reported
+		err = errSilent
+	}
+
+	if found.Branches {
+		s.activity.markBusy()
+	}
+	if ctx.Err() == nil {
+		s.recordPing(Ping{Incarnation: found.Incarnation, Err: err})
+	}
+}
+
+func (s *Server) recordPing(p Ping) {
+	wasFailing := s.reach.failing.Swap(p.Err != nil)
+	if wasFailing && p.Err == nil {
+		s.rescanSoon() // a restart or a failover may have brought branches back
+	}
+
+	if !s.cfg.InNode { // a node logs this together with the other problems of its agent
+		s.outageLog.Report(p.Err)
+	}
+	select {
+	case s.reach.results <- p:
+	default:
+	}
+}

@@ -1,0 +1,93 @@
+package databases
+
+import (
+	"fmt"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/eventually"
+)
+
+// What the three agents of an idle database may cost it together (ADR 0075).
+const (
+	requestsPerIdleSecond = 5.5
+	connectionsWhileIdle  = 4
+)
+
+// traffic returns the requests that all nodes have sent to a database so far, and the connections that are open.
+func (h *hosting) traffic(kind string) (requests, connections int64) {
+	for _, links := range h.links {
+		requests, connections = requests+links[kind].requests.Load(), connections+links[kind].open.Load()
+	}
+	return requests, connections
+}
+
+// writes returns a value that changes with every write to the database servers.
+func (h *hosting) writes() string {
+	nextXID, err := dbs[pg].text(within(h.T), "SELECT pg_snapshot_xmax(pg_current_snapshot())::text")
+	must(h.T, err)
+	var name, commits string
+	must(h.T, mariaDB.Admin().QueryRowContext(within(h.T), "SHOW GLOBAL STATUS LIKE 'Com_commit'").Scan(&name, &commits))
+	return fmt.Sprint(nextXID, commits)
+}
+
+// awaitIdle waits for a period in which both databases are left nearly alone.
+func (h *hosting) awaitIdle() {
+	h.T.Helper()
+	const period = 6 * time.Second // longer than that of any loop
+	eventually.NoError(h.T, func() error {
+		start, writes, before := time.Now(), h.writes(), map[string]int64{}
+		for _, kind := range databases {
+			before[kind], _ = h.traffic(kind)
+		}
+		eventually.True(h.T, "the period has passed", func() bool { return time.Since(start) >= period })
+
+		for _, kind := range databases {
+			requests, connections := h.traffic(kind)
+			rate := float64(requests-before[kind]) / time.Since(start).Seconds()
+			seen := fmt.Sprintf("%s: %.1f requests a second, %d connections", kind, rate, connections)
+			h.T.Log(seen)
+			if rate > requestsPerIdleSecond || connections > connectionsWhileIdle {
+				return fmt.Errorf("not idle: %s", seen)
+			}
+		}
+		if h.writes() != writes {
+			return fmt.Errorf("a database was written to")
+		}
+		return nil
+	})
+}
+
+// Idle databases are left nearly alone, but an orphan is still found. The agents have the lowest limits of connections.
+func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
+	h := planHosting(t)
+	for _, n := range h.Nodes {
+		h.list(n, h.entry(n, pg)+"  max-connections: 4\n"+h.entry(n, maria)+"  max-connections: 8\n")
+	}
+	h.StartAll()
+	h.awaitAll()
+	h.awaitBinding()
+	h.awaitIdle()
+
+	h.prepare(3 * time.Second) // never submitted, so the leader calls no agent
+	h.nothingPrepared(cluster.Patience)
+	h.commitBothKinds()
+	h.awaitOutput("doctor --all", `(?s)the agents of postgres keep up to 4 .* about 12 if all are busy; its max_connections is 300`)
+	h.awaitOutput("doctor --all", `(?s)the agents of mariadb keep up to 4 .* about 24 if all are busy`)
+
+	// An outage costs each node one warning a minute for each database.
+	const warning = "[WARN]"
+	n, start := h.Nodes[0], time.Now()
+	before := strings.Count(n.Tail(1<<30), warning)
+	h.setLinks(linkReset, h.Nodes...)
+	for _, kind := range databases {
+		h.awaitEndpoints(kind, 3, 0)
+	}
+	h.awaitOutput("alerts list", `agent +node/n1 .*mariadb, postgres`)
+	const ofTheAlerts = 4
+	if got := strings.Count(n.Tail(1<<30), warning) - before; got > ofTheAlerts+len(databases)*(1+int(time.Since(start).Minutes())) {
+		t.Errorf("%d warnings in %s:\n%s", got, time.Since(start), n.Tail(1<<30))
+	}
+}
