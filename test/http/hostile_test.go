@@ -1,7 +1,10 @@
 package http
 
 import (
+	"crypto/tls"
 	"fmt"
+	"io"
+	"net"
 	"net/http"
 	"regexp"
 	"slices"
@@ -169,6 +172,57 @@ func TestHostileBytes(t *testing.T) {
 			}
 		})
 	}
+}
+
+// Many clients, such as Python's urllib, read the response only after they have sent the whole request.
+func TestLargeBodyIsExplainedToAClientThatIsStillSending(t *testing.T) {
+	env := shared(t)
+	const post = "POST /v1/transactions HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\nConnection: close\r\n"
+	send := func(t *testing.T, text string) (*tls.Conn, error) {
+		conn, err := tls.Dial("tcp", env.Nodes[0].HTTP, tlsConfig())
+		if err != nil {
+			t.Fatal(err)
+		}
+		t.Cleanup(func() { conn.Close() })
+
+		// With a large buffer, the kernel would take the whole request whether the node reads it or not.
+		_ = conn.NetConn().(*net.TCPConn).SetWriteBuffer(64 << 10)
+		_ = conn.SetDeadline(time.Now().Add(cluster.Patience))
+		_, err = io.WriteString(conn, text)
+		return conn, err
+	}
+
+	for _, size := range []int{1 << 20, 2 << 20} {
+		body := strings.Repeat(" ", size)
+		for form, text := range map[string]string{
+			"length": fmt.Sprintf("%sContent-Length: %d\r\n\r\n%s", post, size, body),
+			"chunks": fmt.Sprintf("%sTransfer-Encoding: chunked\r\n\r\n%x\r\n%s\r\n0\r\n\r\n", post, size, body),
+		} {
+			t.Run(fmt.Sprint(form, "/", size), func(t *testing.T) {
+				conn, err := send(t, text)
+				if err != nil {
+					t.Fatal(err)
+				}
+				r, _ := readResponse(conn, http.MethodPost)
+				r.Expect(t, http.StatusRequestEntityTooLarge, "at most 294912 bytes")
+			})
+		}
+	}
+
+	t.Run("the node does not read a much larger body", func(t *testing.T) {
+		const size = 64 << 20
+		if _, err := send(t, fmt.Sprintf("%sContent-Length: %d\r\n\r\n%s", post, size, strings.Repeat(" ", size))); err == nil {
+			t.Error("the node has read all of it")
+		}
+	})
+	t.Run("the answer does not wait for the body, and the node does not wait for it for ever", func(t *testing.T) {
+		conn, _ := send(t, post+"Content-Length: 2000000\r\n\r\n")
+		r, _ := readResponse(conn, http.MethodPost)
+		r.Expect(t, http.StatusRequestEntityTooLarge)
+		if _, err := conn.Read(make([]byte, 1)); err != io.EOF {
+			t.Errorf("the node has not closed the connection: %v", err)
+		}
+	})
 }
 
 // Clients that send their bodies slowly do not block other requests.

@@ -204,6 +204,10 @@ func (g *Gateway) serve(w http.ResponseWriter, r *http.Request, route *route, pa
 	}
 	c, err := g.read(w, r, route, path, access.CallerOf(ctx))
 	if err != nil {
+		if tooLarge := r.ContentLength > maxBodyBytes || StatusOf(err) == http.StatusRequestEntityTooLarge; tooLarge {
+			rejectLargeBody(w, r, err)
+			return nil
+		}
 		return err
 	}
 	if c.timeout > 0 {

@@ -29,6 +29,12 @@ import (
 // maxBodyBytes is the size limit of a request body: the largest valid transaction plus JSON overhead.
 const maxBodyBytes = fsm.MaxTransactionBytes + 32<<10
 
+// The limits of what rejectLargeBody reads and discards.
+const (
+	maxDiscardedBytes = 4 << 20
+	maxDiscardTime    = 5 * time.Second
+)
+
 // call is one request in progress.
 type call struct {
 	route       *route
@@ -80,7 +86,6 @@ func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request, c *call, call
 	}
 	limit := "at most " + strconv.Itoa(maxBodyBytes) + " bytes"
 	if r.ContentLength > maxBodyBytes {
-		w.Header().Set("Connection", "close")
 		return httpErrorf(http.StatusRequestEntityTooLarge, "request", limit, "%d bytes", r.ContentLength)
 	}
 	evicted := make(chan struct{})
@@ -103,6 +108,23 @@ func (g *Gateway) readBody(w http.ResponseWriter, r *http.Request, c *call, call
 		return nil
 	}
 	return jsonform.Parse(text, c.message, c.route.onlyInPath...)
+}
+
+// rejectLargeBody answers with err while the client may still be sending its body.
+//
+// Many clients read the response only after they have sent the whole request. If the node closed the connection with
+// unread data, TCP would reset it, and they would never see the explanation. So the node discards the rest of the body,
+// within limits (RFC 9112, section 9.6). Only an authenticated client gets this far.
+func rejectLargeBody(w http.ResponseWriter, r *http.Request, err error) {
+	// The errors below mean that the client has gone or exceeds the limits. The connection is closed in any case.
+	control := http.NewResponseController(w)
+	_ = control.EnableFullDuplex()
+	w.Header().Set("Connection", "close")
+	writeError(w, err)
+	_ = control.Flush()
+
+	_ = control.SetReadDeadline(time.Now().Add(maxDiscardTime))
+	_, _ = io.CopyN(io.Discard, r.Body, maxDiscardedBytes)
 }
 
 // chargedReader adds the bytes that it reads to a share.
