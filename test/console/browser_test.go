@@ -210,6 +210,9 @@ func (p *page) checkWidth(name string) {
 	if !eval[bool](p, `[...document.querySelectorAll('html, .card, dialog')].every((e) => e.scrollWidth <= e.clientWidth)`) {
 		p.Errorf("%s overflows at %d px", name, eval[int](p, `innerWidth`))
 	}
+	if !eval[bool](p, `[...document.querySelectorAll('.legend dt')].every((e) => e.scrollWidth <= e.clientWidth)`) {
+		p.Errorf("%s has a label in a legend that runs into the next at %d px", name, eval[int](p, `innerWidth`))
+	}
 }
 
 func (p *page) save(path string, screenshot chromedp.Action[[]byte]) {

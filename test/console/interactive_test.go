@@ -58,7 +58,8 @@ func TestInteractive(t *testing.T) {
 	p.visit("overview", "Rolled back or retried")
 	eventually.True(t, "a chart counts the rollbacks", func() bool {
 		f.reportRollback("again", &pb.Report{Failure: pb.Report_DEADLOCK})
-		return p.holds(`document.querySelector('.halves').textContent.includes('Deadlock')`)
+		f.reportRollback("again", &pb.Report{Failure: pb.Report_SERIALIZATION_FAILURE}) // the longest label
+		return p.holds(`['Deadlock', 'Serialization failure'].every((label) => document.querySelector('.halves').textContent.includes(label))`)
 	})
 	p.inspect("overview-rollbacks")
 }

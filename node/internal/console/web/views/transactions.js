@@ -13,7 +13,8 @@ export const columns = {
   waiting: ['Waits for', '', (t) => t.waiting?.join(', ') ?? format.dash],
   detail: ['Branches', 'dim', (t) => t.waiting ? h('em', `Waits for ${t.waiting.join(', ')}`) : t.reason ?? t.participants?.join(', ')],
   begun: ['Began', 'time dim optional', (t) => format.exactTime(t.begun)],
-  duration: ['Duration', 'narrow dim', (t) => format.duration(t.finished ? (new Date(t.finished) - new Date(t.begun)) / 1000 : age(t.begun))],
+  // From the Submit until every participant has confirmed the decision. That is not the duration that a caller sees.
+  duration: ['Open for', 'narrow dim', (t) => format.duration(t.finished ? (new Date(t.finished) - new Date(t.begun)) / 1000 : age(t.begun))],
 };
 
 const tabs = {
