@@ -110,6 +110,14 @@ func variableOf(name string) string {
 	return variablePrefix + strings.ToUpper(strings.ReplaceAll(name, "-", "_"))
 }
 
+// variablesOf returns the variables that set a flag of cmd. The first takes precedence.
+func variablesOf(cmd *cobra.Command, f *pflag.Flag) []string {
+	if isClient := cmd.Flags().Lookup("nodes") != nil && !isDaemon(cmd); isClient && f.Name == "credentials" {
+		return []string{operatorVariable, auth.Variable}
+	}
+	return []string{variableOf(f.Name)}
+}
+
 // configure completes the parsed flags of cmd from the environment, and then from the configuration file.
 func (a *app) configure(cmd *cobra.Command) error {
 	settings, flags := settingsOf(cmd), cmd.Flags()
@@ -119,12 +127,17 @@ func (a *app) configure(cmd *cobra.Command) error {
 	defer a.warnOfUnknownVariables(cmd) // last, because the log format is a setting
 	var errs []error
 	for _, f := range settings {
-		if value := a.env(variableOf(f.Name)); value != "" && !f.Changed {
-			errs = append(errs, set(flags, f, variableOf(f.Name), value))
+		for _, variable := range variablesOf(cmd, f) {
+			if value := a.env(variable); value != "" && !f.Changed {
+				errs = append(errs, set(flags, f, variable, value))
+			}
 		}
 	}
 	if a.config != "" {
 		errs = append(errs, applyFile(cmd, a.config))
+	}
+	if f := flags.Lookup("otlp-endpoint"); f != nil && !f.Changed && a.env(otlpVariable) != "" {
+		errs = append(errs, set(flags, f, otlpVariable, a.env(otlpVariable)))
 	}
 	for _, f := range settings {
 		pattern := annotation(f, secretKey)
@@ -225,6 +238,7 @@ func setFromYAML(flags *pflag.FlagSet, f *pflag.Flag, source, dir string, value 
 
 func (a *app) warnOfUnknownVariables(cmd *cobra.Command) {
 	known := []string{httpNodesVariable, signingKeysVariable, "CONCORDAT_TOKEN", "CONCORDAT_CA"} // of the libraries
+	known = append(known, operatorVariable)
 	known = append(known, mapped(slices.Sorted(maps.Keys(allSettings(cmd.Root()))), variableOf)...)
 	for _, pair := range os.Environ() {
 		name, _, _ := strings.Cut(pair, "=")
@@ -269,7 +283,10 @@ func newConfigCommand(a *app) *cobra.Command {
 CONCORDAT_DATA_DIR, the key data-dir in the YAML file of --config (or CONCORDAT_CONFIG),
 the default. The flags of 'server' and 'agent' are settings, except one-time actions.
 Of the other commands, only the flags that say how to reach the cluster are settings,
-and --id and --data-dir of 'restore' and 'cluster recover'.`,
+--id and --data-dir of 'restore' and 'cluster recover', and --otlp-endpoint of 'dev'.
+
+Applications read CONCORDAT_CREDENTIALS too. To give only the commands other credentials,
+set CONCORDAT_OPERATOR_CREDENTIALS: clients of the cluster, such as 'tx list', prefer it.`,
 		Example: "  concordat config check server --config n1.yaml",
 	}, newConfigCheckCommand(a), newConfigPrintCommand(a))
 }

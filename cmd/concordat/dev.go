@@ -46,6 +46,8 @@ func newDevCommand(a *app) *cobra.Command {
 		Long: `Run one node, the web console and the named participants on 127.0.0.1 until Ctrl-C. When all
 are ready, print the variables that an application needs, as lines for a shell. TLS and
 access control are on; the application is client/dev, which may use all participants.
+With these variables, commands such as 'concordat tx list' need no flags. They run as
+operator/admin, through CONCORDAT_OPERATOR_CREDENTIALS, which the libraries do not read.
 
 The data directory keeps the log, the certificates and the signing key, so a restart
 settles what was prepared, and applications keep their variables.
@@ -68,13 +70,15 @@ machine can read a password in its command line.`,
 	flags.Uint16Var(&d.port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. With 0: those of the last start, or else any free ones")
 	flags.BoolVar(&d.allowSQL, "allow-sql", false, "let the agents execute the SQL statements of submitted transactions; interactive transactions do not need this")
 	flags.BoolVar(&d.takeOver, "take-over", false, "take over databases whose cluster is gone, such as that of a deleted data directory; this rolls back its prepared branches")
+	otlpFlag(flags, &d.otlp)
+	setting(flags, "otlp-endpoint")
 	level := flags.String("log-level", "warn", "minimum level to log: trace, debug, info, warn or error")
 	return a.printing(cmd, func([]string) (_ *output, err error) {
 		a.logFormat = "text"
 		if d.log, err = a.logger(*level); err != nil {
 			return nil, err
 		}
-		err = errors.Join(d.add("postgres", *postgres), d.add("mysql", *mysql), d.add("kv", *kv))
+		err = errors.Join(d.add("postgres", *postgres), d.add("mysql", *mysql), d.add("kv", *kv), checkOTLP(d.otlp))
 		if err != nil {
 			return nil, usageError(err)
 		}
@@ -91,7 +95,7 @@ machine can read a password in its command line.`,
 // dev is one run of the command dev.
 type dev struct {
 	*app
-	dir                string
+	dir, otlp          string
 	port               uint16
 	allowSQL, takeOver bool
 	log                hclog.Logger
@@ -107,8 +111,8 @@ type dev struct {
 type devReady struct {
 	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS and CONCORDAT_SIGNING_KEYS.
 	Console             string            `json:"console"`              // A link that signs one browser in. If it has expired, opening it prints a new one on stderr.
-	Nodes               string            `json:"nodes"`                // The gRPC address, for --nodes.
-	OperatorCredentials string            `json:"operator_credentials"` // The file of operator/admin, for --credentials.
+	Nodes               string            `json:"nodes"`                // The gRPC address, for --nodes or CONCORDAT_NODES.
+	OperatorCredentials string            `json:"operator_credentials"` // The file of operator/admin, for --credentials or CONCORDAT_OPERATOR_CREDENTIALS.
 	CA                  string            `json:"ca"`                   // The file of the CA's certificate, for clients that have a token.
 }
 
@@ -144,6 +148,11 @@ func (d *dev) run(ctx context.Context) error {
 		return err
 	}
 	defer lock.Close()
+	stopTracing, err := exportSpans(ctx, d.otlp, "dev", d.log)
+	if err != nil {
+		return err
+	}
+	defer stopTracing()
 	listeners, err := d.listen()
 	for _, l := range listeners {
 		defer l.Close() // if no server has taken it
@@ -395,8 +404,9 @@ func (d *dev) serveConsole(ctx context.Context, l net.Listener, ready devReady) 
 	t := line("export %s=%s", httpNodesVariable, ready.Env[httpNodesVariable]).
 		line("export %s=%s", auth.Variable, shellQuote(ready.Env[auth.Variable])).
 		line("export %s=%s", signingKeysVariable, shellQuote(ready.Env[signingKeysVariable])).
+		line("export %s=%s", nodesVariable, ready.Nodes).
+		line("export %s=%s", operatorVariable, shellQuote(ready.OperatorCredentials)).
 		line("# Console: %s", ready.Console).
-		line("# Commands: concordat tx list --nodes %s --credentials %s", ready.Nodes, shellQuote(ready.OperatorCredentials)).
 		line("# HTTP: curl -K %s %s/v1/participants", shellQuote(d.certificates.CurlFile()), ready.Env[httpNodesVariable])
 	if d.format == formatJSON {
 		d.format = formatLines // a reader cannot wait for the end of the output

@@ -3,8 +3,11 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io/fs"
+	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -14,17 +17,24 @@ import (
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 const (
 	// nodesVariable is the environment variable with the default of --nodes.
 	nodesVariable = "CONCORDAT_NODES"
+	// operatorVariable has the credentials of the commands that are clients of the cluster. For them it takes precedence
+	// over CONCORDAT_CREDENTIALS, which the libraries read too. So one shell can serve an operator and an application.
+	operatorVariable = "CONCORDAT_OPERATOR_CREDENTIALS"
 	// httpNodesVariable tells the libraries the URLs of the nodes. This program does not read it.
 	httpNodesVariable = "CONCORDAT_HTTP_NODES"
 	// signingKeysVariable has the keys with which the libraries sign their headers. This program does not read it either.
 	signingKeysVariable = "CONCORDAT_SIGNING_KEYS"
 	// defaultNode is the default listen address of a node.
 	defaultNode = "127.0.0.1:7001"
+
+	// hintAfter is how long a command waits in silence before it checks that it has the address of a node.
+	hintAfter = 2 * time.Second
 )
 
 // query makes cmd print the output of run, which it calls through withClient. It returns cmd.
@@ -63,8 +73,31 @@ func (a *app) withClient(cmd *cobra.Command, run func(ctx context.Context, c *cl
 	}
 	defer c.Close()
 	ctx, cancel := context.WithTimeout(cmd.Context(), a.deadline)
+	var hint sync.WaitGroup
+	defer hint.Wait()
 	defer cancel()
+
+	hint.Go(func() { a.hintIfNoNodeAnswers(ctx, creds) })
 	return run(access.WithReason(ctx, a.reason), c)
+}
+
+// hintIfNoNodeAnswers tells the user why a command is silent. The command itself keeps trying until its deadline,
+// because the nodes may be starting.
+func (a *app) hintIfNoNodeAnswers(ctx context.Context, creds *auth.Credentials) {
+	if retry.Sleep(ctx, hintAfter) != nil {
+		return
+	}
+	c, err := client.New(a.addresses(), rpc.WithCredentials(creds))
+	if err != nil {
+		return
+	}
+	defer c.Close()
+
+	exists := func(n client.NodeStatus) bool { return rpc.ReasonOf(n.Err) != rpc.ReasonUnreachable }
+	if !slices.ContainsFunc(c.StatusAll(ctx), exists) && ctx.Err() == nil {
+		fmt.Fprint(a.stderr, line("concordat: warning: no node answers at %s; still trying. If the nodes are elsewhere, set --nodes or %s, "+
+			"or load the variables that 'concordat dev' has printed", strings.Join(a.addresses(), ", "), nodesVariable))
+	}
 }
 
 // nodesFlags adds the flags that say how to reach the cluster.

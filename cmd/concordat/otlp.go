@@ -20,9 +20,12 @@ import (
 // spanFlushTimeout is how long an unreachable collector can delay a shutdown.
 const spanFlushTimeout = 2 * time.Second
 
+// otlpVariable is OpenTelemetry's own variable for the collector. It applies if the setting otlp-endpoint is not set.
+const otlpVariable = "OTEL_EXPORTER_OTLP_ENDPOINT"
+
 // otlpFlag adds the flag --otlp-endpoint.
 func otlpFlag(flags *pflag.FlagSet, endpoint *string) {
-	flags.StringVar(endpoint, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: no tracing)")
+	flags.StringVar(endpoint, "otlp-endpoint", "", "URL of an OpenTelemetry collector that receives spans over OTLP/HTTP (default: $"+otlpVariable+", or no tracing)")
 	secret(flags, "otlp-endpoint", withPassword)
 }
 

@@ -36,7 +36,7 @@ func Start(ctx context.Context, name, id string) (context.Context, Span) {
 	if t == nil {
 		return ctx, Span{}
 	}
-	ctx, span := (*t).Start(ctx, "concordat."+name, trace.WithAttributes(attribute.String("concordat.transaction.id", id)))
+	ctx, span := (*t).Start(ctx, "concordat."+name, trace.WithAttributes(attribute.String("concordat.id", id)))
 	return ctx, Span{span}
 }
 

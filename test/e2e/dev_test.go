@@ -252,18 +252,37 @@ func TestDev(t *testing.T) {
 	expectNames("pg my")
 }
 
-// The output of dev can be pasted into a shell, and the commands in its comments work.
+// The output of dev can be pasted into a shell, after which commands need no flags.
 func TestDevPrintsLinesForAShell(t *testing.T) {
 	t.Parallel()
 	d := launchDev(t, t.TempDir()+"/ann's data", "--kv", "store", "-o", "table")
 	eventually.True(t, "dev is ready", func() bool { return strings.Contains(d.output(), "curl") })
-	out := d.shell(regexp.MustCompile(`(?m)^# (Commands|HTTP): `).ReplaceAllString(d.output(), "")+
+	out := d.shell(regexp.MustCompile(`(?m)^# HTTP: `).ReplaceAllString(d.output(), "")+"concordat tx list; concordat audit;"+
 		`curl -sS --cacert "$CONCORDAT_CREDENTIALS" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`, "CONCORDAT_TOKEN=t", "CONCORDAT_CA=c")
 	expectAll(t, d.output(), "export CONCORDAT_SIGNING_KEYS=")
 	expectAll(t, out, "STATE", `"name":"store"`, `"transactions":[]`)
 	if strings.Contains(out, "warning") {
 		t.Error(out)
 	}
+
+	// An application in that shell has its own credentials, which are not an operator's.
+	expectAll(t, d.shell(d.output()+`concordat audit --credentials "$CONCORDAT_CREDENTIALS" || true`), "client/dev")
+}
+
+// A command that reaches no node says so long before its deadline, and says how to name the nodes.
+func TestACommandSaysThatNoNodeAnswers(t *testing.T) {
+	t.Parallel()
+	port, reservation, err := local.ReservePort()
+	must(t, err)
+	defer reservation.Close()
+
+	address := fmt.Sprint("127.0.0.1:", port)
+	command := local.NewProcess("list", cluster.Program("concordat"), t.TempDir(), []string{"tx", "list", "--insecure", "--nodes", address, "--deadline", "1h"}, nil)
+	must(t, command.Start())
+	defer func() { _ = command.Kill() }()
+
+	eventually.True(t, "the command prints a hint", func() bool { return strings.Contains(command.Tail(1<<10), "\n") })
+	expectAll(t, command.Tail(1<<10), "no node answers at "+address, "--nodes", "CONCORDAT_NODES")
 }
 
 // Starting from servers that are stopped and not set up at all, following each advice to the letter leads to a start.

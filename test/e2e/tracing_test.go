@@ -5,6 +5,7 @@ import (
 	"io"
 	"net/http"
 	"net/http/httptest"
+	"strings"
 	"sync"
 	"testing"
 
@@ -68,7 +69,7 @@ func TestSpans(t *testing.T) { // not parallel: tracing.Enable affects the whole
 		t.Fatalf("response %v", resp)
 	}
 	for name, attribute := range map[string]string{
-		"submit": "outcome=COMMIT", "prepare": "vote=VOTE_PREPARED", "decision": "transaction.id=traced", "commit": "participant=b",
+		"submit": "outcome=COMMIT", "prepare": "vote=VOTE_PREPARED", "decision": "id=traced", "commit": "participant=b",
 	} {
 		expect(parent.TraceID().String(), name, attribute)
 	}
@@ -78,5 +79,29 @@ func TestSpans(t *testing.T) { // not parallel: tracing.Enable affects the whole
 	cluster.Request(t.Context(), http.MethodPost, "https://"+c.Follower().HTTP+"/v1/transactions", header, body).Expect(t, http.StatusOK)
 	expect(traceID, "commit", "participant=a")
 	cluster.Request(t.Context(), http.MethodPost, "https://"+c.Follower().HTTP+"/v1/transactions/given-up:release", header, `{"run":"firstrun"}`).Expect(t, http.StatusOK)
-	expect(traceID, "release", "transaction.id=given-up")
+	expect(traceID, "release", "id=given-up")
+}
+
+// The node of 'concordat dev' exports its spans, however the collector is named.
+func TestDevExportsSpans(t *testing.T) { // not parallel: it sets variables
+	for _, source := range []string{"--otlp-endpoint", "CONCORDAT_OTLP_ENDPOINT", "OTEL_EXPORTER_OTLP_ENDPOINT"} {
+		t.Run(source, func(t *testing.T) {
+			collector, flags := newCollector(t), []string{"--kv", "store"}
+			if strings.HasPrefix(source, "--") {
+				flags = append(flags, source, collector.URL)
+			} else {
+				t.Setenv(source, collector.URL)
+			}
+			t.Setenv("OTEL_BSP_SCHEDULE_DELAY", "20")
+
+			const traceID = "0af7651916cd43dd8448eb211c80319c"
+			d := startDev(t, t.TempDir(), flags...)
+			d.shell(`curl -sSf --cacert "$CA" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions -H "$PARENT" --json "$BODY"`,
+				"CA="+d.CA, "PARENT=Traceparent: 00-"+traceID+"-b7ad6b7169203331-01", `BODY={"id":"traced","branches":[{"participant":"store","payload":`+countUp+`}]}`)
+			eventually.True(t, "the collector has the node's span", func() bool {
+				_, ok := collector.seen.Load(traceID + " concordat.submit concordat.id=traced")
+				return ok
+			})
+		})
+	}
 }

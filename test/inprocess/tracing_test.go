@@ -20,7 +20,7 @@ func TestSpansOfApplicationBranches(t *testing.T) { // not parallel: tracing.Ena
 		env := newApplicationEnv(t, options{})
 		env.mustCommit(env.begin("traced", "bank", "shop").request())
 		for _, want := range []struct{ name, key, value string }{
-			{"submit", "outcome", "COMMIT"}, {"decision", "transaction.id", "traced"}, {"commit", "participant", "bank"}, {"commit", "participant", "shop"},
+			{"submit", "outcome", "COMMIT"}, {"decision", "id", "traced"}, {"commit", "participant", "bank"}, {"commit", "participant", "shop"},
 		} {
 			env.waitUntil("a span "+want.name+" has "+want.value, func() bool {
 				return slices.ContainsFunc(spans.Ended(), func(s trace.ReadOnlySpan) bool {
