@@ -49,12 +49,12 @@ type Try struct {
 // A Reply describes the response to a [Try].
 type Reply struct {
 	// Status is the HTTP status, or 0 if there is no response. An RPC must preserve the statuses of an [Answer], and may
-	// use 500 for all other errors.
+	// use 500 for all other errors. With 0, 502, 503 or 504, a rollback is reported to the cluster as a fault.
 	Status int
 	// Receipts has all values of [ReceiptsHeader].
 	Receipts []string
-	// Describe returns the target, the status and the start of the body, for an error. It is called only if the
-	// application will not get the response, and may be nil.
+	// Describe returns the target, the status and the start of the body, separated by ": ", for an error. It is called
+	// only if the application will not get the response, and may be nil.
 	Describe func() string
 }
 

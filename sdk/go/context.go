@@ -14,6 +14,15 @@ func InTransaction(ctx context.Context) bool {
 	return r != nil && r.Active()
 }
 
+// CurrentID returns the id of the transaction that ctx belongs to, in a caller or a service, or "" outside a run.
+// Write it to your log, to find the transaction that 'concordat tx list' and the console show.
+func CurrentID(ctx context.Context) string {
+	if r := request.From(ctx); r != nil {
+		return r.ID
+	}
+	return ""
+}
+
 // SetRollbackOnly makes the whole run fail with [ErrRollbackOnly], whatever the handler or function returns. Its further
 // statements and calls fail too. Use it for a failure that the status does not show, as in GraphQL.
 //

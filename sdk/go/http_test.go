@@ -113,7 +113,7 @@ func TestMiddleware(t *testing.T) {
 		"no agent": {func(e env) {
 			e.database.fail("BEGIN", postgresError("3F000"))
 			http.Error(e, fmt.Sprint(e.write(e.ctx)), 500)
-		}, 500, "none", "concordat database setup"},
+		}, 500, "none;unavailable", "concordat database setup"},
 		"lost context":                {func(e env) { _ = e.write(background) }, 500, "failed rollback-only", "no wrapped pool"},
 		"callback without a database": {func(e env) { _ = AfterCommit(e.ctx, func() { e.Error("called") }) }, 500, "failed rollback-only", "AfterCommit"},
 		"late Independent":            {func(e env) { _ = e.write(e.ctx); fmt.Fprint(e, Independent(e.ctx)) }, 200, receipt, "before the first statement"},

@@ -41,12 +41,16 @@ var (
 // classify names the failure of a run that has ended before its Submit.
 func classify(ctx context.Context, r *request.Request) string {
 	switch f := r.Failure(); {
+	case f != nil && f.Kind == ErrRollbackOnly && r.Unavailable():
+		return "UNAVAILABLE"
 	case f != nil:
 		return cmp.Or(conflictNames[f.Conflict], failureNames[f.Kind])
 	case canceled(ctx):
 		return "CANCELED"
 	case r.Remaining() <= 0 || over(ctx):
 		return "RUN_TIMEOUT"
+	case r.Unavailable():
+		return "UNAVAILABLE"
 	}
 	return "APPLICATION_ERROR"
 }

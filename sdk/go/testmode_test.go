@@ -46,3 +46,15 @@ func TestTestMode(t *testing.T) {
 	is(t, err, ErrRollbackOnly)
 	expect("BEGIN UPDATE call ROLLBACK")
 }
+
+func TestCurrentID(t *testing.T) {
+	client := NewTestClient(TestConfig{})
+	defer client.Close()
+
+	var inRun, inLocal string
+	result, _ := client.Transaction(background, func(ctx context.Context) error {
+		inRun, inLocal = CurrentID(ctx), CurrentID(Local(ctx))
+		return errors.New("declined")
+	}, WithID("order-1"))
+	equal(t, "ids", fmt.Sprintf("%q %q %q", result.ID, inRun, inLocal), `"order-1" "order-1" ""`)
+}

@@ -189,6 +189,16 @@ var protectedReadCases = []Case{
 		c.Holding(x.Add(1), c.Call(x.Add(1))).Fails("second-call", "same database", "can lose updates")
 		c.Holding(c.Call(y.Add(1)), y.Add(1)).Fails("second-call", "same database", "can lose updates")
 	}},
+	{Name: "L3/advice: a message has it once, although the service's response has it too", Once: true, Run: func(c *C) {
+		x, y := c.Rows()
+		for advice, result := range map[string]Result{
+			"option hold":   c.Transaction(c.Call(x.Add(1)), Try(c.Call(Try(x.Add(1))))),
+			"same database": c.Holding(y.Add(1), Try(c.Call(Try(y.Add(1))))),
+		} {
+			message := result.Fails("second-call").Error.Message
+			c.Check(strings.Count(message, advice) == 1, "want %q once: %s", advice, message)
+		}
+	}},
 	{Name: "L3/advice: two services on one database", Once: true, Run: func(c *C) {
 		x, y, other := c.Row("a"), c.Row("a"), stock(c)
 		c.Holding(c.Call(x.Add(1)), other.Call(y.Add(1))).Fails("second-call", "same database", "independent", "can lose updates")

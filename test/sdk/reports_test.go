@@ -2,7 +2,12 @@ package sdk
 
 import (
 	"bytes"
+	"context"
 	"encoding/json"
+	"fmt"
+	"io"
+	"net"
+	"slices"
 	"strings"
 	"time"
 
@@ -35,6 +40,37 @@ func (p *nodeProxy) lastReport(call string) (r callerReport) {
 func (r callerReport) failed(c *C, failure, participant string) {
 	c.Helper()
 	c.Check(r.Failure == failure && r.Participant == participant, "want the failure %q at %q, got %+v", failure, participant, r)
+}
+
+// relay returns a port that leads to another one, until cutOff closes it and all its connections.
+func relay(c *C, target int) (port int, cutOff func()) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	c.Must(err)
+	ctx, cancel := context.WithCancel(context.Background())
+	cutOff = func() { l.Close(); cancel() }
+	c.Cleanup(cutOff)
+
+	pipe := func(to, from net.Conn) {
+		context.AfterFunc(ctx, func() { to.Close() })
+		_, _ = io.Copy(to, from)
+		to.Close()
+	}
+	go func() {
+		for {
+			client, err := l.Accept()
+			if err != nil {
+				return
+			}
+			server, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", target))
+			if err != nil {
+				client.Close()
+				continue
+			}
+			go pipe(client, server)
+			go pipe(server, client)
+		}
+	}()
+	return l.Addr().(*net.TCPAddr).Port, cutOff
 }
 
 var reportCases = []Case{
@@ -103,6 +139,63 @@ var reportCases = []Case{
 		p = proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "NOT_GRANTED", "FAIL") }})
 		p.transaction(c.Row("a").Add(1)).Fails("cluster")
 		p.lastReport(report).failed(c, "CLUSTER_ERROR", "")
+	}},
+	{Name: "L14/a service that cannot take part is told from one that declines", Once: true, BothRoles: true, Run: func(c *C) {
+		noResponse := Call(c.Listen(func(*Message) *Message { return nil }))
+		for _, test := range []struct {
+			want string
+			call Step
+		}{
+			{"APPLICATION_ERROR", c.Call(Fail(402))},
+			{"APPLICATION_ERROR", c.Call(Fail(500))},
+			{"ROLLBACK_ONLY", c.Call(Op("set_rollback_only"))},
+			{"UNAVAILABLE", noResponse},
+			{"UNAVAILABLE", c.Replies(502)},
+			{"UNAVAILABLE", c.Replies(503)},
+			{"UNAVAILABLE", c.Replies(504)},
+			{"UNAVAILABLE", Call(c.App.URL + "/refused")},
+			{"UNAVAILABLE", c.Replies(500, "none;unavailable")},
+			{"UNAVAILABLE", c.Replies(500, "failed rollback-only;unavailable")},
+		} {
+			p, work := proxy(c, nil), test.call
+			if c.InService {
+				work = c.Call(work)
+			}
+			p.transaction(work).Fails(Any)
+			got := p.lastReport(report).Failure
+			c.Check(got == test.want, "%s is reported as %s, want %s", JSON(test.call), got, test.want)
+		}
+
+		x, p := c.Row("a"), proxy(c, nil)
+		p.transaction(Try(noResponse), x.Add(1)).OK() // the application may do without the service
+		p.lastReport(submit).failed(c, "", "")
+		x.Is(101)
+	}},
+	{Name: "L14/a database that refuses branches or is down is not an error of the application", Layer: DatabaseRule, Run: func(c *C) {
+		pools := c.Pools
+		port, cutOff := relay(c, pools.A.Port)
+		pools.A.Port, pools.B.Participant = port, "not-registered"
+		broken := c.StartApp(pools)
+
+		// reported returns the failures that are reported if the application is the caller, and if it is a service.
+		reported := func(work Step) (failures []string) {
+			for caller, step := range map[*App]Step{broken: work, c.App: broken.Call(work)} {
+				p := proxy(c, nil)
+				c.PostTo(caller, "/run", nil, p.with(Transaction(step).With("max_retries", 0).With("timeout", *Short))).Fails(Any)
+				failures = append(failures, p.lastReport(report).Failure)
+			}
+			return failures
+		}
+
+		for _, failure := range reported(c.Row("b").Add(1)) {
+			c.Check(failure == "UNAVAILABLE", "a refused branch is reported as %s", failure)
+		}
+
+		// Some pools wait for a connection instead of failing, and a timeout counts as a fault too.
+		cutOff()
+		for _, failure := range reported(c.Row("a").Add(1)) {
+			c.Check(slices.Contains([]string{"UNAVAILABLE", "LOCK_TIMEOUT", "RUN_TIMEOUT"}, failure), "a database that is down is reported as %s", failure)
+		}
 	}},
 	{Name: "L14/a report that fails or hangs changes nothing, and is not repeated", Once: true, Run: func(c *C) {
 		for _, answer := range []Handler{

@@ -116,6 +116,9 @@ func httpStatus(err error) int {
 			return httpStatus
 		}
 	}
+	if code := status.Code(err); code == codes.Unavailable || code == codes.DeadlineExceeded {
+		return http.StatusServiceUnavailable // an outage, unlike the errors with which a service declines
+	}
 	return http.StatusInternalServerError
 }
 

@@ -6,7 +6,10 @@ import importlib
 import pickle
 import subprocess
 import sys
+import threading
+import traceback
 from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -43,6 +46,33 @@ def test_work_that_would_happen_apart_from_the_run_is_refused() -> None:
     with pytest.raises(concordat.Error, match="cannot choose the id"):
         handle(lambda: client.run(int, id="chosen"))
     assert "use Client.arun" in handle(lambda: client.run(lambda: asyncio.sleep(0))).text
+
+
+class Leader(BaseHTTPRequestHandler):
+    def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        body = b'{"ready": true, "node": "n1", "leader": "n1", "index": "1", "cluster_id": "c", "timeline": "t"}'
+        self.send_response_only(200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def do_POST(self) -> None:
+        self.do_GET()
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="exceptions have no notes")
+def test_the_traceback_of_the_applications_exception_names_the_transaction() -> None:
+    def decline() -> None:
+        raise LookupError(concordat.current_id())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Leader) as node:
+        threading.Thread(target=node.serve_forever, args=[0.01], daemon=True).start()
+        with pytest.raises(LookupError) as raised:
+            concordat.Client([f"http://127.0.0.1:{node.server_port}"]).run(decline)
+        node.shutdown()
+
+    assert f"transaction {raised.value} was rolled back" in "".join(traceback.format_exception(raised.value))
 
 
 def test_errors_survive_pickling() -> None:

@@ -80,3 +80,10 @@ def test_calls_need_no_service_and_routes_no_caller() -> None:
     client = concordat.httpx.wrap(httpx.Client(transport=echo))
     assert "concordat-transaction" not in concordat.transaction(client.post)("http://other").json()
     assert wsgi_client(application(int), incoming="require").post("/").status_code == 200
+
+
+def test_the_code_of_a_run_knows_its_id() -> None:
+    with concordat.testing.enable():
+        result = concordat.default_client().run(concordat.current_id)
+    assert result.value == result.id
+    assert concordat.current_id() is None

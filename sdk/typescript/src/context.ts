@@ -39,6 +39,14 @@ export function isActive(): boolean {
   return current()?.ended === false;
 }
 
+/**
+ * Returns the id of the transaction that the running code is part of, in a caller or a service. Write it to your log, to
+ * find the transaction that `concordat tx list` and the console show.
+ */
+export function currentId(): string | undefined {
+  return current()?.id;
+}
+
 /** Reports whether the running code is in `local`, or in a request without a transaction. Its calls must have no header. */
 export function isLocal(): boolean {
   return context() === "local";

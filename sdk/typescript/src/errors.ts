@@ -33,8 +33,9 @@ export type ConflictKind = keyof typeof CONFLICTS;
 
 export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
 
-const INDEPENDENT =
-  "call independent() in both. Independent calls do not see each other's writes, wait for each other's locks, and can lose updates";
+/** The specification requires these words wherever a library offers independent calls. */
+export const RISK_OF_INDEPENDENCE = "can lose updates";
+const INDEPENDENT = `call independent() in both. Independent calls do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}`;
 
 /** The remedy for a second call, which depends on whether the request holds, or why it does not. */
 export const SECOND_CALL_ADVICE = {

@@ -40,6 +40,8 @@ export interface Receipts {
   reads: string[];
   /** Where a failure has happened. */
   participant?: string;
+  /** A database or service could not take part in the request or its calls. */
+  unavailable?: boolean;
 }
 
 /** Ties a response to one call, so that it cannot be replayed for another. */
@@ -143,12 +145,13 @@ function parseRequest(value: string): RunParameters | undefined {
   return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end } : undefined;
 }
 
-export function formatReceipts({ words, tickets, readOnly, reads, participant }: Receipts): string {
+export function formatReceipts({ words, tickets, readOnly, reads, participant, unavailable }: Receipts): string {
   const parts = [words.join(" ")];
   if (tickets.size > 0) parts.push(`hold=${formatTickets(tickets)}`);
   if (tickets.size > 0 && readOnly) parts.push("read-only");
   if (reads.length > 0) parts.push(`read=${reads.join("+")}`);
   if (participant) parts.push(`participant=${participant}`);
+  if (unavailable) parts.push("unavailable");
   return parts.join(";");
 }
 
@@ -172,6 +175,7 @@ export function parseReceipts(value: string): Receipts | undefined {
     readOnly: parts.includes("read-only"),
     reads: reads.filter(isParticipant),
     participant: [parameter("participant")].find(isParticipant),
+    unavailable: parts.includes("unavailable"),
   };
 }
 

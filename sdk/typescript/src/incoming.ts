@@ -271,6 +271,7 @@ export class JoinedRequest implements IncomingRequest {
       readOnly: kept?.readOnly ?? false,
       reads: [...request.protectedReads],
       participant: request.failure && request.failedParticipant,
+      unavailable: request.unavailable,
     });
     return { [RECEIPTS_HEADER]: signResponse(this.call, value) };
   }

@@ -24,10 +24,11 @@ const CONFLICTS: Record<ConflictKind, string> = {
 };
 
 /** Classifies a run that has failed before its Submit. */
-export function failureOf({ failure, conflict = "other", signal }: Request): string {
+export function failureOf({ failure, conflict = "other", signal, unavailable }: Request): string {
   if (failure?.kind === "conflict") return CONFLICTS[conflict];
+  if (failure?.kind === "rollback-only" && unavailable) return "UNAVAILABLE";
   if (failure) return failure.kind.toUpperCase().replace("-", "_");
-  if (!signal.aborted) return "APPLICATION_ERROR";
+  if (!signal.aborted) return unavailable ? "UNAVAILABLE" : "APPLICATION_ERROR";
   return signal.reason instanceof ConcordatError && signal.reason.kind === "timeout" ? "RUN_TIMEOUT" : "CANCELED";
 }
 

@@ -19,6 +19,7 @@ import {
   type FailureKind,
   type HoldMode,
   messageOf,
+  RISK_OF_INDEPENDENCE,
   SECOND_CALL_ADVICE,
 } from "./errors.js";
 import { globals } from "./globals.js";
@@ -93,6 +94,8 @@ export class Request {
   conflict?: ConflictKind;
   /** Where it has failed, if that was in a database. */
   failedParticipant?: string;
+  /** A database or service could not take part. That is no failure of the run: only the report depends on it. */
+  unavailable = false;
   /** The response has started. Statements that have begun may finish, but the pools give it no more connections. */
   responding = false;
   ended = false;
@@ -219,10 +222,10 @@ export class Request {
     return this.fail("conflict", CONFLICTS[kind], { cause });
   }
 
+  /** The detail may be the response of a service, with its own advice. */
   failSecondCall(participant: string, detail?: string): ConcordatError {
-    const message =
-      `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction; ` +
-      SECOND_CALL_ADVICE[this.holdMode];
+    const advice = detail?.includes(RISK_OF_INDEPENDENCE) ? "" : `; ${SECOND_CALL_ADVICE[this.holdMode]}`;
+    const message = `second call to participant ${participant}: this transaction has used that database already, in a separate database transaction${advice}`;
     return this.fail("second-call", detail ? `${message} (${detail.trim()})` : message, { participant });
   }
 

@@ -43,6 +43,12 @@ test("a callback keeps the application's own context", async (t) => {
   assert.deepEqual(seen, ["ann", false]);
 });
 
+test("the code of a run knows its id", async (t) => {
+  t.after(enableTestMode().disable);
+  const { id, value } = await new concordat.Client().transaction(concordat.currentId);
+  assert.deepEqual([value, concordat.currentId()], [id, undefined]);
+});
+
 test("a lock timeout shortens the waits only of the same function", async (t) => {
   const client = new concordat.Client({
     nodes: [await listen(t, (_req, res) => res.end('{"ready": true, "outcome": "COMMIT"}'))],

@@ -13,6 +13,7 @@ type Response struct {
 	Participant string   // where a failure has happened
 	Tickets     Tickets
 	ReadOnly    bool // the tickets stand for no new writes
+	Unavailable bool // a database or service could not take part in the request or its calls
 
 	Malformed bool // Reads or Tickets could not be parsed
 }
@@ -45,6 +46,9 @@ func (r Response) String() string {
 	if r.Participant != "" {
 		text += ";participant=" + r.Participant
 	}
+	if r.Unavailable {
+		text += ";unavailable"
+	}
 	if len(r.Tickets) > 0 {
 		text += ";hold=" + r.Tickets.String()
 		if r.ReadOnly {
@@ -57,7 +61,7 @@ func (r Response) String() string {
 // ParseResponse is the inverse of String.
 func ParseResponse(text string) Response {
 	value, parameters := split(text)
-	r := Response{Value: value, ReadOnly: parameters["read-only"] != nil}
+	r := Response{Value: value, ReadOnly: parameters["read-only"] != nil, Unavailable: parameters["unavailable"] != nil}
 	if name := strings.Join(parameters["participant"], ","); ValidParticipant(name) {
 		r.Participant = name
 	}

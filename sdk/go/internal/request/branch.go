@@ -195,6 +195,8 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 		return r.Fail(refusal)
 	case limited.Err() != nil && ctx.Err() == nil:
 		return b.fail(conflict(LockTimeout, fmt.Errorf("the pool had no free connection for %v: %s", limit.Round(time.Millisecond), err.Error())))
+	case !errors.Is(ctx.Err(), context.Canceled):
+		r.unavailable.Store(true)
 	}
 	return final(err)
 }

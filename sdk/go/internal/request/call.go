@@ -93,6 +93,10 @@ func (r *Request) send(ctx context.Context, c Call, e *effect) (status int, err 
 		return 0, err
 	}
 
+	if noResponse := reply.Status == 0 && !errors.Is(ctx.Err(), context.Canceled); noResponse || reply.isOutage() {
+		r.unavailable.Store(true)
+	}
+
 	r.addReads(response.Reads)
 	result, failure := r.readResponse(reply, response)
 	if failure == nil && !r.expectsTickets(result.tickets, tickets) {
@@ -110,7 +114,7 @@ func (r *Request) send(ctx context.Context, c Call, e *effect) (status int, err 
 		_ = r.Fail(failure)
 		return reply.Status, nil
 	}
-	return reply.Status, r.Fail(reply.describe(failure))
+	return reply.Status, r.Fail(r.describe(failure, reply))
 }
 
 // callResult is what a call adds to the run.
@@ -125,11 +129,14 @@ type callResult struct {
 func (r *Request) readResponse(reply Reply, response header.Response) (callResult, *Failure) {
 	status, unsigned := reply.Status, response.Value == ""
 	verb, _, _ := strings.Cut(response.Value, " ")
+	if response.Unavailable {
+		r.unavailable.Store(true)
+	}
 
 	switch {
 	case verb == "failed":
 		return callResult{}, r.parseFailure(response)
-	case status == http.StatusForbidden && slices.Equal(reply.Receipts, []string{header.Refused}):
+	case reply.isRefusal():
 		return callResult{}, RollbackOnly("the service has refused to join the transaction", nil)
 	case response.Malformed:
 		return callResult{}, missingReceipt()

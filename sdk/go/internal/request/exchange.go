@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"net/http"
+	"slices"
 	"strings"
 	"time"
 
@@ -31,6 +32,15 @@ type Reply struct {
 	Status   int
 	Receipts []string
 	Describe func() string
+}
+
+func (reply Reply) isRefusal() bool {
+	return reply.Status == http.StatusForbidden && slices.Equal(reply.Receipts, []string{header.Refused})
+}
+
+// isOutage reports whether the service could not take part. Status 500 does not say that: many services decline with it.
+func (reply Reply) isOutage() bool {
+	return reply.isRefusal() || slices.Contains([]int{http.StatusBadGateway, http.StatusServiceUnavailable, http.StatusGatewayTimeout}, reply.Status)
 }
 
 // A SendFunc is an adapter's way to send one try.

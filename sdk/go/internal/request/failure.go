@@ -105,6 +105,10 @@ func (r *Request) Failure() *Failure {
 	return r.failure
 }
 
+// Unavailable reports whether a database or service could not take part in the request or its calls. That is no failure
+// of the run, because the application may do without it. It tells an outage from a declined payment in the report (L14).
+func (r *Request) Unavailable() bool { return r.unavailable.Load() }
+
 // runHasFailed reports whether the request has a failure that its caller is sure to get. One from after the handler has
 // returned may still be withdrawn.
 func (r *Request) runHasFailed() bool {

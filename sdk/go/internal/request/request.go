@@ -63,6 +63,7 @@ type Request struct {
 	statements atomic.Int32   // their number
 
 	readsUnknown atomic.Bool // a branch or remote hold has ended without telling its protected reads
+	unavailable  atomic.Bool // see Unavailable
 
 	mu          sync.Mutex
 	deadline    time.Time

@@ -6,6 +6,7 @@ package request
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"strings"
 )
@@ -20,11 +21,31 @@ const (
 	adviceFailedCall = "A failed call may have ended the hold of a service behind it; in that case, run the whole transaction again"
 
 	adviceIndependent = ". Or call concordat.Independent in both, but independent calls do not see each other's writes, " +
-		"wait for each other's locks, and can lose updates"
+		"wait for each other's locks, and " + riskOfIndependence
+
+	riskOfIndependence = "can lose updates" // the specification requires these words in the advice of every library
 )
 
 func (r *Request) secondCall(participant, problem string) *Failure {
 	return &Failure{Kind: ErrSecondCall, participant: participant, Message: "participant " + participant + " " + problem + ". " + r.secondCallAdvice + adviceIndependent}
+}
+
+// describe is Reply.describe, but gives the advice for a second call only once: the service's response has it too.
+func (r *Request) describe(f *Failure, reply Reply) *Failure {
+	if f.Kind != ErrSecondCall || reply.Describe == nil {
+		return reply.describe(f)
+	}
+
+	description := reply.Describe()
+	switch {
+	case !r.holding: // that is the cause, so the service can add nothing
+		target, _, _ := strings.Cut(description, ": ")
+		description = fmt.Sprint(target, ": ", reply.Status)
+	case strings.Contains(description, riskOfIndependence): // the service knows best why it has not used a hold
+		f.Message = strings.TrimSuffix(f.Message, ". "+r.secondCallAdvice+adviceIndependent)
+	}
+	f.Message += " (" + description + ")"
+	return f
 }
 
 // writeAfterProtectedRead returns a failure if the run has read and written one database in two transactions. It needs mu.

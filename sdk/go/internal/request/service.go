@@ -152,7 +152,7 @@ func (r *Request) failedResponse(f *Failure) string {
 }
 
 func (r *Request) sign(response header.Response) string {
-	response.Reads = r.Summary().Reads
+	response.Reads, response.Unavailable = r.Summary().Reads, r.Unavailable()
 	return r.config.Incoming.SignResponse(response.String())
 }
 

@@ -12,6 +12,7 @@ import (
 const (
 	stateProbe       = "YC000"
 	stateSecondCall  = "YC001"
+	stateNotReady    = "YC002"
 	stateBranchEnded = "YC003"
 	stateSessionLock = "YC004"
 
@@ -117,7 +118,12 @@ func (b *Branch) explain(err error, step string) error {
 
 	state, number := codes(err)
 	err = final(err)
-	switch f := b.r.failureOf(err); {
+	f = b.r.failureOf(err)
+	if cannotBegin := step == "begin" && f == nil && b.r.ctx.Err() == nil; cannotBegin || state == stateNotReady {
+		b.r.unavailable.Store(true)
+	}
+
+	switch {
 	case f != nil:
 		return b.fail(f)
 	case b.hasEarlierCalls() && sessionHasEnded(state, number):

@@ -33,6 +33,7 @@ _CONFLICTS: dict[object, str] = {
     **dict.fromkeys(["40001", 1020], "serialization"),
     1613: "",
 }
+_NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
 _NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 _SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
@@ -104,9 +105,13 @@ class Branch(ABC):
             except PoolTimeoutError as error:
                 request.check()
                 if holds_nothing:
+                    request.unavailable = True
                     raise error.__cause__ or error from None
                 message = f"no connection of the pool became free within {wait:.1f} s"
                 raise request.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
+            except Exception as error:
+                request.unavailable |= not isinstance(error, Error)
+                raise
 
             self.connected = True
             with self.fragile():
@@ -134,6 +139,7 @@ class Branch(ABC):
                     self._note_protected_reads()
         except Exception as error:
             self.notice(error)
+            self.request.unavailable |= error_code(error) in _NOT_READY
             if self.held and not self.request.failure and is_disconnection(error):
                 self._fail(lost_hold(f"its connection to the database has ended: {error}", error))
             if not self.request.failure:
@@ -310,6 +316,7 @@ class Branch(ABC):
                     self._abort()
             if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
                 raise self._second_call(named[1], error) from error
+            self.request.unavailable |= error_code(error) not in _CONFLICTS and not isinstance(error, Error)
             if error_code(error) in _NO_ROUTINE:
                 advice = "run `concordat database setup` with --app-user"
                 raise self.request.forbid(f"the database is not set up for this user: {advice}", error) from error

@@ -156,6 +156,9 @@ class OutgoingCall:
         except UndeliverableError as error:
             request.check_failure()
             raise request.fail(error.failure) from None
+        except Exception:  # there is no response
+            request.unavailable = True
+            raise
 
         failure = self._reported_failure(delivery, answer, outcome) or self._receive(delivery, answer, outcome, tickets)
         if failure:
@@ -170,7 +173,8 @@ class OutgoingCall:
             return answer.response
 
         # Only the body of an error explains anything, and another may be endless.
-        if explanation := await discard(answer, read=answer.status >= 400):
+        has_advice = failure.kind is SecondCallError and request.header.tickets is None  # the body would repeat it
+        if explanation := await discard(answer, read=answer.status >= 400 and not has_advice):
             failure.message += f": {explanation}"
         raise failure.error(request.id)
 

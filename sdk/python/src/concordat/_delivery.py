@@ -57,6 +57,15 @@ async def discard(answer: Answer[Any], read: bool = True) -> str:
     return body[:1000].decode(errors="replace").strip()
 
 
+def _is_refusal(answer: Answer[Any]) -> bool:
+    return answer.receipts == "refused" and answer.status == 403  # a service without our key cannot sign
+
+
+def _is_outage(answer: Answer[Any]) -> bool:
+    """Return whether the service could not take part. Status 500 does not say that: many services decline with it."""
+    return _is_refusal(answer) or answer.status in (502, 503, 504)
+
+
 class UndeliverableError(Exception):
     def __init__(self, failure: Failure) -> None:
         self.failure = failure
@@ -108,6 +117,8 @@ class Delivery:
                 rejections += 1
                 await self._after_rejection(rejections, patience)
             else:
+                if _is_outage(answer) or (receipts and receipts.unavailable):
+                    request.unavailable = True
                 return answer, receipts
 
             # A balancer that chooses a replica for each connection would send every try to the same one.
@@ -135,7 +146,7 @@ class Delivery:
     def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
         """Return the failure of the run that the service reports, if any."""
         source = f"{self.target} has answered with status {answer.status}"
-        if answer.receipts == "refused" and answer.status == 403:  # a service without our key cannot sign
+        if _is_refusal(answer):
             return Failure(RollbackOnlyError, f"{source}, and refused the transaction")
         if not receipts or receipts.value.split(" ")[0] != "failed":
             return None

@@ -134,6 +134,7 @@ class ReceiptsHeader:
     participant: str = ""
     tickets: Tickets = field(default_factory=dict)
     read_only: bool = False
+    unavailable: bool = False
 
     def __str__(self) -> str:
         text = self.value
@@ -141,6 +142,8 @@ class ReceiptsHeader:
             text += f";read={'+'.join(self.reads)}"
         if self.participant:
             text += f";participant={self.participant}"
+        if self.unavailable:
+            text += ";unavailable"
         if self.tickets:
             text += _format_tickets(self.tickets) + (";read-only" if self.read_only else "")
         return text
@@ -162,7 +165,9 @@ class ReceiptsHeader:
             return ReceiptsHeader(value) if value.startswith("failed ") else None
 
         participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
-        return ReceiptsHeader(value, reads, participant, tickets, "read-only" in parameters)
+        return ReceiptsHeader(
+            value, reads, participant, tickets, "read-only" in parameters, "unavailable" in parameters
+        )
 
     def receipts(self, request: TransactionHeader) -> list[str] | None:
         """Return None unless the value is a complete list of receipts of that run."""

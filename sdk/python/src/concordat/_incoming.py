@@ -139,15 +139,15 @@ class IncomingRequest:
         for clean_up in request.after_response:
             clean_up()
 
-        reads = sorted(request.protected_reads)
+        reads, unavailable = sorted(request.protected_reads), request.unavailable
         if failure := request.failure:
-            return ReceiptsHeader(failure.header, reads, failure.participant)
+            return ReceiptsHeader(failure.header, reads, failure.participant, unavailable=unavailable)
         if not succeeded and not read_only:
-            return ReceiptsHeader("none", reads)
+            return ReceiptsHeader("none", reads, unavailable=unavailable)
 
         receipts = request.all_receipts() if succeeded else []
         value = " ".join([str(len(receipts)), *receipts]) if receipts else "none"
-        return ReceiptsHeader(value, reads, tickets=own_ticket | tickets, read_only=read_only)
+        return ReceiptsHeader(value, reads, tickets=own_ticket | tickets, read_only=read_only, unavailable=unavailable)
 
     def _check_success(self, status: int | None) -> Branch | None:
         """Fail the run if the response cannot be trusted. Return the branch whose outcome the callbacks wait for."""

@@ -220,6 +220,7 @@ class Request:
         self.retry_obstacle = ""  # why another run would not do the same as this one
 
         self.failure: Failure | None = None
+        self.unavailable = False  # a database or service could not take part; only the report depends on it (L14)
         self.ended = False  # it takes no more work
         self._voted = False  # the failure is final
         self._timeout = Failure(RunTimeoutError, f"the run has exceeded {limit}")
@@ -482,6 +483,15 @@ def in_transaction() -> bool:
     It stays true in work that outlives its request, because that work must fail and not commit alone.
     """
     return current() is not None
+
+
+def current_id() -> str | None:
+    """Return the id of the transaction that this code is part of, as its caller or in a service, or else None.
+
+    Write it to your log, to find the transaction that ``concordat tx list`` and the console show.
+    """
+    request = current()
+    return request.id if request else None
 
 
 def set_rollback_only(reason: str = "the application has called set_rollback_only") -> None:

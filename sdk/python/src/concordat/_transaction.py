@@ -22,6 +22,7 @@ from ._errors import (
     ClusterError,
     ConflictError,
     Error,
+    RollbackOnlyError,
     RunTimeoutError,
     SecondCallError,
     UnknownOutcomeError,
@@ -114,6 +115,13 @@ def _branch(participant: str, payload: object) -> Json:
     return {"participant": participant, "payload": json.loads(json.dumps(payload, allow_nan=False))}
 
 
+def _add_note(error: Exception, note: str) -> None:
+    """Add a line to the traceback of the application's exception, without changing its type or message."""
+    if sys.version_info >= (3, 11):
+        with suppress(AttributeError):  # a frozen dataclass
+            error.add_note(note)
+
+
 class _RetryError(Exception):
     """The run is rolled back, and the next one may succeed."""
 
@@ -185,6 +193,7 @@ class Transaction:
         # For the report and the span.
         self._last_id = ""
         self._last_failure: Json = {}
+        self._was_raised_by_function = False  # the error that ends the transaction
         self._is_logged = False  # the cluster has, or may have, a decision about the last run
 
     @property
@@ -239,8 +248,7 @@ class Transaction:
     async def _report_rollback(self, error: BaseException) -> None:
         """Tell the cluster of a rollback that it has not logged, so that `tx list` and the console show it (L14)."""
         has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
-        was_raised_by_function = self._last_failure.get("failure") == "APPLICATION_ERROR"
-        if not self._last_id or self._is_logged or (has_other_outcome and not was_raised_by_function):
+        if not self._last_id or self._is_logged or (has_other_outcome and not self._was_raised_by_function):
             return
 
         cancelled = not isinstance(error, Exception)
@@ -320,7 +328,10 @@ class Transaction:
             return replace(result, value=value)
 
         if raised and not (run.failure and isinstance(raised, Exception)):
-            self._note_failure("APPLICATION_ERROR")
+            self._was_raised_by_function = True
+            self._note_failure("UNAVAILABLE" if run.unavailable else "APPLICATION_ERROR")
+            if isinstance(raised, Exception) and not run.in_test_mode:
+                _add_note(raised, f"concordat: transaction {id} was rolled back")
             raise raised
         assert run.failure
         raise self._after_failure(run, run.failure, raised)
@@ -338,7 +349,8 @@ class Transaction:
         # A last run that had only a remnant of the time says less than the one before it.
         if failure.kind is RunTimeoutError and run.cut_short and self._last_error:
             return self._last_error
-        self._note_failure(failure.reported_kind, failure.participant)
+        is_outage = failure.kind is RollbackOnlyError and run.unavailable
+        self._note_failure("UNAVAILABLE" if is_outage else failure.reported_kind, failure.participant)
 
         retry = failure.kind is ConflictError
         knows_first_call = failure.participant in (*map(participant_of, run.receipts), *run.protected_reads)

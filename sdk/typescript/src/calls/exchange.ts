@@ -117,10 +117,16 @@ export class Exchange<T> {
 
     request.exposed = true;
     const sent = outside(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
-    const response = await race(sent, target.signal);
+    const response = await race(sent, target.signal).catch((error: unknown) => {
+      const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
+      request.unavailable ||= !wasCancelled;
+      throw error;
+    });
 
     const value = verifyResponse(signed, response.header(RECEIPTS_HEADER) ?? "");
-    return { response, receipts: value === undefined ? undefined : parseReceipts(value) };
+    const receipts = value === undefined ? undefined : parseReceipts(value);
+    request.unavailable ||= isOutage(response) || Boolean(receipts?.unavailable);
+    return { response, receipts };
   }
 
   /** Records the failure that a response reports. It throws that, except a conflict: the application gets that response. */
@@ -128,8 +134,7 @@ export class Exchange<T> {
     const { request } = this;
     const [first, kind, detail = ""] = receipts?.words ?? [];
 
-    // A service that refuses may have no key, so it cannot sign. A forged refusal can only roll the run back.
-    const refused = response.status === 403 && response.header(RECEIPTS_HEADER) === "refused";
+    const refused = isRefusal(response);
     if (first !== "failed" && !refused) return;
 
     request.failedParticipant ??= receipts?.participant;
@@ -140,7 +145,10 @@ export class Exchange<T> {
     }
 
     const cause = await quote(response);
-    if (kind === "second-call" && isParticipant(detail)) throw request.failSecondCall(detail, `${what} ${cause ?? ""}`);
+    if (kind === "second-call" && isParticipant(detail)) {
+      // If this request does not hold, that is the cause, and the service could only repeat the advice.
+      throw request.failSecondCall(detail, request.tickets ? `${what} ${cause ?? ""}` : what);
+    }
 
     const failure = kind === "missing-receipt" ? kind : "rollback-only";
     const verb = refused ? "refused the transaction" : `answered ${failure}`;
@@ -153,6 +161,16 @@ export class Exchange<T> {
     const isComplete = count === (list.length === 0 ? "none" : String(list.length)) && list.length <= MAX_RECEIPTS;
     return isComplete && list.every((receipt) => qualifierOf(receipt, this.request.name)) ? list : undefined;
   }
+}
+
+/** A service that refuses may have no key, so it cannot sign. A forged refusal can only roll the run back. */
+function isRefusal(response: CallResponse<unknown>): boolean {
+  return response.status === 403 && response.header(RECEIPTS_HEADER) === "refused";
+}
+
+/** Reports whether the service could not take part. Status 500 does not say that: many services decline with it. */
+function isOutage(response: CallResponse<unknown>): boolean {
+  return isRefusal(response) || [502, 503, 504].includes(response.status);
 }
 
 /** Discards a response, and returns the start of its body unless that does not arrive. */

@@ -227,7 +227,10 @@ export class Branch {
     try {
       await this.#acquire(MAX_TIMEOUT, AbortSignal.any([request.signal, conflict.signal]));
     } catch (error) {
-      if (!conflict.signal.aborted) throw error;
+      if (!conflict.signal.aborted) {
+        request.unavailable ||= !request.signal.aborted;
+        throw error;
+      }
       throw request.failConflict("lock-timeout", new Error(`the pool had no free connection for ${limit} ms`));
     } finally {
       clearInterval(timer);
@@ -353,6 +356,7 @@ export class Branch {
     this.#causedFailure = state !== "YC001"; // a second call names its participant itself
     if (conflict) return request.failConflict(conflict, cause);
 
+    request.unavailable ||= state === "YC002";
     if (state === "YC001") return request.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
     if (step === "prepare" && ["YC003", "25P02", ""].includes(state)) {
       return request.fail("rollback-only", "the branch was lost before it was prepared", { cause });
@@ -390,6 +394,7 @@ export class Branch {
       this.state = "running";
       this.#independent = request.independent;
       return this.protocol.begin(this.chooseIsolation(level)).catch((error: Error) => {
+        request.unavailable ||= !request.failure && !request.signal.aborted;
         this.lost ??= error; // outside a transaction, later statements would commit by themselves
         throw error;
       });

@@ -195,7 +195,12 @@ final class Branch {
             // A held branch outlives the request, so it could not give a borrowed connection back.
             Connection lent = database == null && request.hold == null ? handle.lend() : null;
             if (database == null) {
-                connect(handle, lent);
+                try {
+                    connect(handle, lent);
+                } catch (SQLException e) {
+                    request.unavailable = true;
+                    throw e;
+                }
             }
             if (lent == null && (handle.hasSettings || handle.inOwnTransaction)) {
                 throw turns.overlap(
@@ -301,7 +306,14 @@ final class Branch {
             begun = true;
             isolation = wanted;
             independent = request.independent;
-            ownRun(() -> database.begin(wanted));
+            try {
+                ownRun(() -> database.begin(wanted));
+            } catch (ConcordatException.RollbackOnly e) {
+                if (e.getCause() instanceof SQLException) {
+                    request.unavailable = true;
+                }
+                throw e;
+            }
             return;
         }
 

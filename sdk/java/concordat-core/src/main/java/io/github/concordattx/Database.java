@@ -188,6 +188,10 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
                 || e.getErrorCode() == 1370
                 || (e.getErrorCode() == 1305 && message.contains("PROCEDURE"));
 
+        if (state.equals("YC002")) {
+            request.unavailable = true;
+        }
+
         if (state.equals("53200")) { // All of max_prepared_transactions are in use.
             return Failure.conflict(Failure.Kind.OTHER_CONFLICT, message, e);
         } else if (state.equals("YC001") && secondCall.find()) {

@@ -97,6 +97,9 @@ final class Exchange<R> {
                 answer.discard();
                 afterBusy();
             } else {
+                if (isOutage(status, answer.header)) {
+                    request.unavailable = true;
+                }
                 return answer;
             }
         }
@@ -150,6 +153,12 @@ final class Exchange<R> {
                 .filter(ReceiptsHeader::isFailure)
                 .max(Comparator.comparingInt(header -> Failure.Kind.parse(header.value()).rank))
                 .orElse(ReceiptsHeader.MISSING);
+    }
+
+    /** Returns whether the service could not take part. Status 500 does not say that: many services decline with it. */
+    private static boolean isOutage(int status, ReceiptsHeader header) {
+        boolean isUnreachable = status == 502 || status == 503 || status == 504;
+        return isUnreachable || header.unavailable() || header.value().equals(ReceiptsHeader.REFUSED);
     }
 
     private static boolean isMiss(int status, ReceiptsHeader header) {

@@ -85,6 +85,12 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
             return conflict(kind, message, null).at(header.participant());
         }
 
+        // If this request does not hold, that is the cause of a second call, and the service could only repeat the
+        // advice.
+        if (kind == Kind.SECOND_CALL && holding != Holding.ON) {
+            return secondCall(header.value().split(" ", -1)[2], holding.adviceForSecondCall() + ". " + message);
+        }
+
         String reason = body.get().strip();
         if (!reason.isEmpty()) {
             message += ": " + reason.substring(0, Math.min(reason.length(), MAX_REASON));
@@ -93,14 +99,10 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
             return new Failure(kind, header.participant(), message, null);
         }
 
-        // The service knows best what has happened, unless this request has withheld the tickets from it.
-        boolean withheldTickets = holding == Holding.TURNED_OFF || holding == Holding.CALL_BACK;
-        boolean hasAdvice = message.contains(Holding.RISK);
-        if (!hasAdvice && holding == Holding.ON) {
+        // The service knows why it has not used a hold, but its own error page may leave that out.
+        if (!message.contains(Holding.RISK)) {
             message += ". That service's log has the cause: it has max holds 0, it has received a call-back, or it"
                     + " uses the same database as another part of this transaction";
-        } else if (!hasAdvice || withheldTickets) {
-            message = holding.adviceForSecondCall() + ". " + message;
         }
         return secondCall(header.value().split(" ", -1)[2], message);
     }

@@ -97,7 +97,7 @@ public final class IncomingRequest {
                 try {
                     ReceiptsHeader response = ending.get();
                     request.throwFailure();
-                    return new Reply(header.signResponse(response.toString()), status, null);
+                    return new Reply(sign(response), status, null);
                 } catch (RuntimeException e) {
                     request.failUnlessFailed("the request could not be finished: " + e, e);
                     return reportFailure(status);
@@ -227,11 +227,14 @@ public final class IncomingRequest {
         ConcordatException error = failure.toException(request.id, handlerError);
         Request.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);
 
-        String signed = header.signResponse(
-                failure.header(request.effects.protectedReads()).toString());
+        String signed = sign(failure.header(request.effects.protectedReads()));
         return status >= 400
                 ? new Reply(signed, status, null)
                 : new Reply(signed, failure.status(), error.getMessage());
+    }
+
+    private String sign(ReceiptsHeader response) {
+        return header.signResponse(response.withUnavailable(request.unavailable).toString());
     }
 
     private List<Ticket> withChangedTickets(Ticket own) {

@@ -129,6 +129,12 @@ public final class OutgoingCall implements AutoCloseable {
         } catch (Exchange.NotAccepted e) {
             request.checkTimeout();
             throw request.fail(e.failure);
+        } catch (IOException e) {
+            boolean wasCancelled = closed.get() || Thread.currentThread().isInterrupted();
+            if (!wasCancelled) {
+                request.unavailable = true;
+            }
+            throw e;
         }
 
         // A service lists its own ticket first. If that is new, this call has begun the hold, and must end it.

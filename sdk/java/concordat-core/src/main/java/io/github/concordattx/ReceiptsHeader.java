@@ -13,8 +13,15 @@ import java.util.stream.Collectors;
  * @param reads the participants where a protected read has ended
  * @param participant where a failure happened, or ""
  * @param readOnly whether the tickets stand for no write
+ * @param unavailable whether a database or service could not take part in the request or its calls
  */
-record ReceiptsHeader(String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
+record ReceiptsHeader(
+        String value,
+        List<String> reads,
+        String participant,
+        List<Ticket> tickets,
+        boolean readOnly,
+        boolean unavailable) {
     static final String NONE = "none";
     static final String BUSY = "busy";
     static final String ELSEWHERE = "elsewhere ";
@@ -24,6 +31,14 @@ record ReceiptsHeader(String value, List<String> reads, String participant, List
     static final ReceiptsHeader MISSING = of("");
     /** Stands for a signed header whose parameters cannot be read. */
     static final ReceiptsHeader MALFORMED = of("malformed");
+
+    ReceiptsHeader(String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
+        this(value, reads, participant, tickets, readOnly, false);
+    }
+
+    ReceiptsHeader withUnavailable(boolean isUnavailable) {
+        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, isUnavailable);
+    }
 
     static ReceiptsHeader of(String value) {
         return new ReceiptsHeader(value, List.of(), "", List.of(), false);
@@ -46,7 +61,8 @@ record ReceiptsHeader(String value, List<String> reads, String participant, List
                     parseParticipants(parameters.getOrDefault("read", "")),
                     Receipt.isParticipant(participant) ? participant : "",
                     Ticket.parseAll(parameters.getOrDefault("hold", "")),
-                    parameters.containsKey("read-only"));
+                    parameters.containsKey("read-only"),
+                    parameters.containsKey("unavailable"));
         } catch (IllegalArgumentException e) {
             return of(value).isFailure() ? of(value) : MALFORMED;
         }
@@ -82,6 +98,7 @@ record ReceiptsHeader(String value, List<String> reads, String participant, List
         return value
                 + (reads.isEmpty() ? "" : ";read=" + String.join("+", reads))
                 + (participant.isEmpty() ? "" : ";participant=" + participant)
+                + (unavailable ? ";unavailable" : "")
                 + (tickets.isEmpty() ? "" : ";hold=" + Ticket.join(tickets))
                 + (readOnly && !tickets.isEmpty() ? ";read-only" : "");
     }

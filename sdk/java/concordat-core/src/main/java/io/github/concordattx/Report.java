@@ -37,9 +37,10 @@ final class Report {
     }
 
     /** The function has thrown an exception of its own. */
-    void functionFailed(Throwable error) {
+    void functionFailed(Request request, Throwable error) {
         boolean cancelled = Thread.currentThread().isInterrupted() || error instanceof InterruptedException;
-        set(cancelled ? "CANCELED" : "APPLICATION_ERROR", "", true);
+        String kind = request.unavailable ? "UNAVAILABLE" : "APPLICATION_ERROR";
+        set(cancelled ? "CANCELED" : kind, "", true);
     }
 
     void runFailed(Request request, ConcordatException error) {
@@ -51,7 +52,9 @@ final class Report {
         } else if (request.timedOut) {
             set("RUN_TIMEOUT", "", true);
         } else if (request.failure != null) {
-            set(request.failure.kind().name(), request.failure.participant(), true);
+            Failure.Kind kind = request.failure.kind();
+            boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.unavailable;
+            set(isOutage ? "UNAVAILABLE" : kind.name(), request.failure.participant(), true);
         } else {
             boolean mayCommit = error instanceof ConcordatException.UnknownOutcome;
             set("CLUSTER_ERROR", "", !mayCommit);

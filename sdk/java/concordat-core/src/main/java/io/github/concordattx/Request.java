@@ -53,6 +53,9 @@ final class Request {
     /** The hold of this service that the request is a call of, or null. */
     volatile Hold hold;
 
+    /** A database or service could not take part. That is no failure of the run: only the report depends on it. */
+    volatile boolean unavailable;
+
     volatile Isolation isolation;
     volatile boolean called;
     volatile boolean triedToPrepare;

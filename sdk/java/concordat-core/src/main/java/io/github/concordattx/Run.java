@@ -65,7 +65,7 @@ final class Run {
             if (request.failure != null && e instanceof Exception) {
                 throw failed(e);
             }
-            report.functionFailed(e);
+            report.functionFailed(request, e);
             throw e;
         }
 

@@ -24,8 +24,17 @@ record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, 
 
     static final int MAX_LIST = 64;
 
-    private static final Set<String> KNOWN_PARAMETERS =
-            Set.of("timeout", "lock-timeout", "expires", "call", "hold", "end", "read", "participant", "read-only");
+    private static final Set<String> KNOWN_PARAMETERS = Set.of(
+            "timeout",
+            "lock-timeout",
+            "expires",
+            "call",
+            "hold",
+            "end",
+            "read",
+            "participant",
+            "read-only",
+            "unavailable");
     private static final Pattern END = Pattern.compile("prepare|drop");
     private static final long CLOCK_SKEW = 30_000;
     private static final String SEPARATOR = ";sig=";
