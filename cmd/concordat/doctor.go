@@ -232,7 +232,7 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 		}
 		for _, alert := range st.GetAlerts() {
 			level := levelAdvice
-			if strings.HasPrefix(alert, "split ") { // data are wrong, and no other check shows it
+			if name, _, _ := strings.Cut(alert, " "); name == "split" || name == "outage" { // no other check shows these
 				level = levelBroken
 			}
 			list = append(list, finding{about, level, "alert", alert, "concordat alerts list"})

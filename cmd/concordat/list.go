@@ -33,9 +33,10 @@ func newTxListCommand(a *app) *cobra.Command {
 		Long: `List the transactions in the cluster's log, followed by the latest interactive transactions.
 
 To learn why a transaction rolled back, use --failed. It lists the recent interactive
-transactions that rolled back or were retried, for example after a deadlock. The leader
-keeps those in memory, so a failover empties that list. In JSON they appear only with
---failed or --interactive; jsonl then prints one Interactive per line.
+transactions that rolled back or were retried, for example after a deadlock. A run whose
+caller died appears as ABANDONED once its timeout has passed, if it had a prepared branch.
+The leader keeps all those in memory, so a failover empties that list. In JSON they appear
+only with --failed or --interactive; jsonl then prints one Interactive per line.
 
 Any node can list its log, even without a leader, so that list may be out of date. A
 transaction must match all filters, and any one of the given states. The state
@@ -158,8 +159,9 @@ func appendLatestInteractive(ctx context.Context, c *client.Client, t *text, par
 func appendInteractive(t *text, list []explain.Interactive) {
 	t.header("ID", "STATE", "AGE", "NAME", "CALLER", "DURATION", "RETRIES", "FAILURE")
 	for _, i := range list {
-		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, explain.SecondsText(i.Seconds), i.Retries,
-			i.Failure+explain.IfSet(" at %s", i.Participant))
+		isReported := i.Caller != "" // only the caller knows its duration and retries
+		t.row(i.ID, i.State, explain.DurationText(time.Since(i.Ended)), i.Name, i.Caller, when(isReported, explain.SecondsText(i.Seconds)),
+			when(isReported, fmt.Sprint(i.Retries)), i.Failure+explain.IfSet(" at %s", i.Participant))
 	}
 }
 

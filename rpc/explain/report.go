@@ -10,16 +10,16 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// RolledBack is the State of an interactive transaction whose caller has reported a rollback. Unlike an aborted
+// RolledBack is the State of an interactive transaction that rolled back before its Submit. Unlike an aborted
 // transaction, it has no record in the log, and its id is still free.
 const RolledBack = "ROLLED_BACK"
 
 // Interactive is a recent interactive transaction. The field comments appear in docs/reference/cli.md.
 type Interactive struct {
 	ID          string    `json:"id"`     // Of its last run.
-	State       string    `json:"state"`  // COMMITTED, ABORTED or UNKNOWN according to the log, or ROLLED_BACK according to the caller.
+	State       string    `json:"state"`  // COMMITTED, ABORTED or UNKNOWN according to the log, or ROLLED_BACK if the log does not have it.
 	Name        string    `json:"name"`   // Its name in the application.
-	Caller      string    `json:"caller"` // The identity that ran it.
+	Caller      string    `json:"caller"` // The identity that ran it. For an ABANDONED run it is unknown, like the name, the duration and the retries.
 	Ended       time.Time `json:"ended"`
 	Seconds     float64   `json:"seconds"` // The duration of all its runs.
 	Retries     uint32    `json:"retries"`
@@ -70,7 +70,9 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	},
 	pb.Report_APPLICATION_ERROR: {
 		"an error of the application",
-		"The transaction's function returned an error or threw an exception. The cluster is not told the message: look in the application's log.",
+		"The transaction's function returned an error or threw an exception. The cluster is not told the message: look in the application's log. " +
+			"To find it there by this id, log the id inside the function, in the caller or a service: it is CurrentID in Go, " +
+			"currentId in Java and TypeScript, and current_id in Python. A traceback of Python shows it too.",
 	},
 	pb.Report_DEADLOCK: {
 		"a deadlock",
@@ -108,7 +110,8 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	},
 	pb.Report_ROLLBACK_ONLY: {
 		"something that forbids a commit",
-		"For example, the code sent COMMIT itself, or a service refused the call because its CONCORDAT_SIGNING_KEYS differ. " +
+		"Either the caller or a service asked for the rollback, with SetRollbackOnly (setRollbackOnly, set_rollback_only) or by failing in a nested " +
+			"transaction function, or its code did something that cannot be part of the transaction, such as sending COMMIT itself. " +
 			"A retry does not help. The application's error names the cause and the remedy.",
 	},
 	pb.Report_RUN_TIMEOUT: {
@@ -123,6 +126,16 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 		"an error of the cluster",
 		"The cluster rejected a request or did not answer. The application's error has the reason, and 'concordat doctor' checks the cluster.",
 	},
+	pb.Report_UNAVAILABLE: {
+		"a database or service that could not take part",
+		"A database could not be reached, or refused to begin or prepare a branch: 'concordat doctor' checks the databases. Or a service did not answer, " +
+			"or refused the call because its CONCORDAT_SIGNING_KEYS differ. The application's error has the details.",
+	},
+	pb.Report_ABANDONED: {
+		"a caller that left a prepared branch",
+		"The caller neither committed nor rolled back before the run's timeout: it has probably crashed, been killed or lost the connection to the cluster. " +
+			"The agents roll back all branches of the run. Look in the caller's log.",
+	},
 }
 
 // describeReport adds what the caller has reported. The report replaces the summary only if the cluster knows nothing of the id.
@@ -135,8 +148,16 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 	}
 	cause := failure.cause + IfSet(" at %s", report.GetParticipant())
 
+	isRolledBack := e.State == Unknown && len(e.PreparedAt) == 0 && !t.GetLogged()
 	switch {
-	case e.State == Unknown && len(e.PreparedAt) == 0 && !t.GetLogged():
+	case isRolledBack && report.GetFailure() == pb.Report_ABANDONED:
+		e.State = RolledBack
+		if agentsRemember := len(e.Timeline) > 0; !agentsRemember { // otherwise the summary names the branches
+			e.Summary = "its caller did not submit it in time, so it was rolled back."
+		}
+		e.addEvent("finish", t.GetEndedAt(), "the agent of %s found a branch that had outlived its timeout; the id is still free", report.GetParticipant())
+		e.Advice = nil
+	case isRolledBack:
 		e.State = RolledBack
 		e.Summary = "its caller reports that it rolled back because of " + cause + "."
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id is still free")

@@ -264,6 +264,11 @@ const (
 	Report_CANCELED Report_Failure = 11
 	// The cluster rejected a request or did not answer.
 	Report_CLUSTER_ERROR Report_Failure = 12
+	// A database or a service could not take part: it could not be reached, or refused to begin or prepare a branch.
+	Report_UNAVAILABLE Report_Failure = 13
+	// The caller neither submitted nor released the run, so its prepared branches were rolled back at its timeout.
+	// The leader records this itself, and ignores it in a caller's report.
+	Report_ABANDONED Report_Failure = 14
 )
 
 // Enum value maps for Report_Failure.
@@ -282,6 +287,8 @@ var (
 		10: "RUN_TIMEOUT",
 		11: "CANCELED",
 		12: "CLUSTER_ERROR",
+		13: "UNAVAILABLE",
+		14: "ABANDONED",
 	}
 	Report_Failure_value = map[string]int32{
 		"FAILURE_UNSPECIFIED":   0,
@@ -297,6 +304,8 @@ var (
 		"RUN_TIMEOUT":           10,
 		"CANCELED":              11,
 		"CLUSTER_ERROR":         12,
+		"UNAVAILABLE":           13,
+		"ABANDONED":             14,
 	}
 )
 
@@ -1067,7 +1076,7 @@ func (x *ListReportsResponse) GetMore() bool {
 type ReportedTransaction struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
-	// The authenticated identity that sent the report.
+	// The authenticated identity that sent the report; empty for an abandoned run.
 	Caller string `protobuf:"bytes,2,opt,name=caller,proto3" json:"caller,omitempty"`
 	// When the leader decided the transaction or learned of its rollback.
 	EndedAt *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=ended_at,json=endedAt,proto3" json:"ended_at,omitempty"`
@@ -3812,13 +3821,13 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04held\x18\x05 \x01(\bR\x04heldB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
-	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xcc\x03\n" +
+	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xec\x03\n" +
 	"\x06Report\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x125\n" +
 	"\bduration\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\bduration\x12\x18\n" +
 	"\aretries\x18\x03 \x01(\rR\aretries\x126\n" +
 	"\afailure\x18\x04 \x01(\x0e2\x1c.concordat.v1.Report.FailureR\afailure\x12 \n" +
-	"\vparticipant\x18\x05 \x01(\tR\vparticipant\"\x82\x02\n" +
+	"\vparticipant\x18\x05 \x01(\tR\vparticipant\"\xa2\x02\n" +
 	"\aFailure\x12\x17\n" +
 	"\x13FAILURE_UNSPECIFIED\x10\x00\x12\x15\n" +
 	"\x11APPLICATION_ERROR\x10\x01\x12\f\n" +
@@ -3833,7 +3842,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\vRUN_TIMEOUT\x10\n" +
 	"\x12\f\n" +
 	"\bCANCELED\x10\v\x12\x11\n" +
-	"\rCLUSTER_ERROR\x10\f\"M\n" +
+	"\rCLUSTER_ERROR\x10\f\x12\x0f\n" +
+	"\vUNAVAILABLE\x10\r\x12\r\n" +
+	"\tABANDONED\x10\x0e\"M\n" +
 	"\rReportRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12,\n" +
 	"\x06report\x18\x02 \x01(\v2\x14.concordat.v1.ReportR\x06report\"\x10\n" +

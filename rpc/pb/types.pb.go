@@ -530,7 +530,7 @@ func (x *Reason) GetMessage() string {
 type Alert struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The kind of alert. Nodes raise undelivered, preparing, needs_operator, stale_endpoint, lost_decision,
-	// disk_reserve, history_lost, quarantined, split, stranger, join and agent.
+	// disk_reserve, history_lost, quarantined, split, outage, stranger, join and agent.
 	// Participants raise in_doubt, settle, forgotten, mismatch, generation, instance and nodes. Both raise certificate.
 	Name     string         `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Severity Alert_Severity `protobuf:"varint,2,opt,name=severity,proto3,enum=concordat.v1.Alert_Severity" json:"severity,omitempty"`

@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 func (env *testEnv) report(caller pb.CoordinatorClient, id string, report *pb.Report) error {
@@ -70,13 +71,124 @@ func TestReports(t *testing.T) {
 		env.step("each kind of failure has its own advice", func() {
 			advice := map[string]bool{}
 			for kind, name := range pb.Report_Failure_name {
+				if pb.Report_Failure(kind) == pb.Report_ABANDONED {
+					continue // no caller can report it
+				}
 				env.must(env.report(web, "web-"+name, &pb.Report{Failure: pb.Report_Failure(kind)}))
 				e, err := explain.Transaction(env.ctx(), env.client, "web-"+name, true)
 				if err != nil || e.State != explain.RolledBack || advice[e.Advice[0].Text] {
 					t.Fatalf("%s is explained as %+v, %v", name, e, err)
 				}
 				advice[e.Advice[0].Text] = true
+				if pb.Report_Failure(kind) == pb.Report_ROLLBACK_ONLY && !strings.Contains(e.Advice[0].Text, "set_rollback_only") {
+					t.Errorf("the advice omits the most likely cause: %s", e.Advice[0].Text)
+				}
 			}
+		})
+	})
+}
+
+// A caller that dies sends no report.
+func TestAbandonedRunsAreListed(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		web, failed := env.tenant("web", 0), &pb.ListReportsRequest{Failed: true}
+
+		env.step("a run is listed once, however many branches it has left", func() {
+			r := env.begin("web-1")
+			env.await(appdb.RolledBack, r.abandon("bank"), r.abandon("bank"))
+			env.await(appdb.RolledBack, r.abandon("shop"))
+			env.wantInteractive(failed, "web-1 ROLLED_BACK  ABANDONED bank")
+
+			e, err := explain.Transaction(env.ctx(), env.client, "web-1", true)
+			if err != nil || e.State != explain.RolledBack || !strings.Contains(e.Advice[0].Text, "crashed") {
+				t.Errorf("it is explained as %+v, %v", e, err)
+			}
+		})
+		env.step("the report of a caller that was only slow replaces the entry", func() {
+			elapse(time.Second)
+			env.must(env.report(web, "web-1", &pb.Report{Failure: pb.Report_RUN_TIMEOUT}))
+			env.wantInteractive(failed, "web-1 ROLLED_BACK client/web RUN_TIMEOUT")
+		})
+		env.step("a caller cannot say that a run was abandoned", func() {
+			env.must(env.report(web, "web-2", &pb.Report{Failure: pb.Report_ABANDONED}))
+			env.wantInteractive(&pb.ListReportsRequest{Id: "web-2"}, "web-2 ROLLED_BACK client/web")
+		})
+	})
+}
+
+func TestOutage(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		honest, other := env.coordinator(0), env.tenant("other", 0) // the first is operator/admin, like mustCommit
+
+		ids := 0
+		newID := func(prefix string) string { ids++; return fmt.Sprint(prefix, "-", ids) }
+		fail := func(failure pb.Report_Failure) {
+			env.must(env.report(honest, newID("shop"), &pb.Report{Failure: failure, Participant: "bank"}))
+		}
+		commit := func() {
+			req := env.begin(newID("shop"), "bank").request()
+			req.Report = &pb.Report{}
+			env.mustCommit(req)
+		}
+		forAMinute := func(work func()) {
+			for range 20 {
+				work()
+				elapse(3 * time.Second)
+			}
+		}
+		wantSummary := func(want string) {
+			t.Helper()
+			if got := env.alert("outage", "").GetSummary(); (got == "") != (want == "") || !strings.Contains(got, want) {
+				t.Fatalf("the alert says %q, want %q", got, want)
+			}
+		}
+
+		env.step("what the application has decided is no fault, even if nothing commits", func() {
+			forAMinute(func() { fail(pb.Report_APPLICATION_ERROR); fail(pb.Report_ROLLBACK_ONLY); fail(pb.Report_CANCELED) })
+			wantSummary("")
+		})
+		env.step("faults among as many commits are no outage, and neither is one burst", func() {
+			forAMinute(func() { fail(pb.Report_UNAVAILABLE); commit() })
+			for range 100 {
+				fail(pb.Report_UNAVAILABLE)
+			}
+			elapse(time.Minute)
+			wantSummary("")
+			forAMinute(commit)
+		})
+		env.step("declined payments do not hide an outage", func() {
+			forAMinute(func() {
+				fail(pb.Report_UNAVAILABLE)
+				fail(pb.Report_APPLICATION_ERROR)
+				fail(pb.Report_APPLICATION_ERROR)
+			})
+			wantSummary("operator/admin reports 20 faults, against 0 commits, most recently UNAVAILABLE at bank")
+		})
+		env.step("commits end it", func() {
+			forAMinute(commit)
+			wantSummary("")
+		})
+		env.step("a caller's reports count only against itself, and the commits of another do not hide them", func() {
+			forAMinute(func() {
+				env.must(env.report(other, newID("other"), &pb.Report{Name: "client/innocent", Failure: pb.Report_RUN_TIMEOUT}))
+				commit()
+				commit()
+			})
+			wantSummary("commit: client/other reports 20 faults, against 0 commits, most recently RUN_TIMEOUT")
+		})
+		env.step("silence ends it", func() {
+			elapse(5 * time.Minute)
+			wantSummary("")
+		})
+		env.step("callers that keep dying are an outage too", func() {
+			forAMinute(func() { env.await(appdb.RolledBack, env.begin(newID("shop")).abandon("bank")) })
+			wantSummary("participant/bank reports 20 faults, against 0 commits, most recently ABANDONED at bank")
+			forAMinute(commit)
+			wantSummary("")
 		})
 	})
 }

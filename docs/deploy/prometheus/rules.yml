@@ -229,6 +229,16 @@ groups:
           description: '{{ $value | humanizePercentage }} of the decided transactions were aborted by timeouts or other faults.'
           action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
+      # A transaction that fails before its commit has no decision, so concordat_fault_aborts cannot see it.
+      - alert: concordat_outage
+        expr: max by (cluster) (concordat_alerts{kind="outage"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Interactive transactions of cluster {{ $labels.cluster }} fail before their commit.
+          description: An application has had more faults than commits for longer than --alert-after. Its own errors, such as a declined payment, do not count.
+          action: Run 'concordat alerts list' for the application and the kind of fault, and 'concordat doctor'.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#outage
       - alert: concordat_slow_decisions
         expr: concordat:decision_seconds:p99_5m > 1
         for: 10m

@@ -31,13 +31,14 @@ const (
 	alertHistory     = "history_lost"   // a participant has recorded more than the log has, and no operator has acknowledged it
 	alertQuarantined = "quarantined"    // a participant has claimed that a second time (ADR 0050)
 	alertSplit       = "split"          // a marker contradicts the log, and no operator has acknowledged it
+	alertOutage      = "outage"         // most interactive transactions of a caller fail before their commit (ADR 0073)
 )
 
 // Severities has the severity of each of a leader's alerts.
 var Severities = map[string]pb.Alert_Severity{
 	alertUndelivered: pb.Alert_WARNING, alertPreparing: pb.Alert_WARNING, alertEndpoint: pb.Alert_WARNING,
 	alertOperator: pb.Alert_CRITICAL, alertLost: pb.Alert_CRITICAL, alertHistory: pb.Alert_CRITICAL, alertQuarantined: pb.Alert_CRITICAL,
-	alertSplit: pb.Alert_CRITICAL,
+	alertSplit: pb.Alert_CRITICAL, alertOutage: pb.Alert_CRITICAL,
 }
 
 // alertKey identifies an alert of one source.
@@ -171,7 +172,7 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 			alerts = append(alerts, c.alerts()...)
 		}
 	}
-	return alerts
+	return append(alerts, l.outages.alerts(l.Config.AlertAfter)...)
 }
 
 func newAlert(name, participant, summary, action string) *pb.Alert {

@@ -299,5 +299,12 @@ func (l *Leadership) refuseTimedOut(ctx context.Context, participant string, bra
 	if len(runs) == 0 {
 		return nil
 	}
-	return l.refuseRuns(ctx, "", causeTimedOut, runs...)
+	if err := l.refuseRuns(ctx, "", causeTimedOut, runs...); err != nil {
+		return err
+	}
+
+	for _, r := range runs {
+		l.reportAbandoned(participant, r.GetId(), r.GetRun())
+	}
+	return nil
 }

@@ -49,6 +49,7 @@ type Leadership struct {
 	backlog   backlog
 	heldRuns  recent[heldRun]
 	reports   *reports
+	outages   outages
 	reach     sync.Map // twophase.Reach by participant, for drivers: they must not take mu
 
 	mu           sync.Mutex // guards the fields below

@@ -20,6 +20,7 @@ import (
 
 // An interactive transaction that rolls back before its Submit leaves no record in the log. So that developers can
 // find it, callers send reports, and the leader keeps the latest ones in memory. No decision depends on them.
+// A caller that dies sends none, so the leader adds one when an agent finds the branches of such a run.
 
 const (
 	// The leader keeps this many reports of each caller. Transactions that rolled back, that committed after a retry and
@@ -32,12 +33,16 @@ const (
 
 // reports holds the latest reports.
 type reports struct {
-	rolledBack, retried, committed recent[*reported]
+	rolledBack, retried, committed recent[*reported] // by caller
+
+	abandoned  recent[*reported] // by the participant whose agent has found the run
+	abandoning sync.Mutex        // makes it one step to look for a run in abandoned, and to add it
 }
 
 func newReports() *reports {
 	r := &reports{}
 	r.rolledBack.perCaller, r.retried.perCaller, r.committed.perCaller = keptRollbacks, keptRetries, keptCommits
+	r.abandoned.perCaller = keptRollbacks
 	return r
 }
 
@@ -74,6 +79,7 @@ type reported struct {
 	id, caller string
 	report     *pb.Report
 	endedAt    time.Time
+	run        string // set only if the run was abandoned; its caller is unknown then
 
 	// The remaining fields are set only if the transaction was submitted.
 	outcome      pb.Outcome
@@ -87,7 +93,7 @@ func (l *Leadership) cleanReport(caller *access.Caller, r *pb.Report) *pb.Report
 	if d := r.GetDuration().AsDuration(); r.GetDuration() != nil && d >= 0 && d <= maxReportDuration {
 		clean.Duration = durationpb.New(d)
 	}
-	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known {
+	if _, known := pb.Report_Failure_name[int32(r.GetFailure())]; known && r.GetFailure() != pb.Report_ABANDONED {
 		clean.Failure = r.GetFailure()
 	}
 	// A caller must not blame a database that it may not use, nor learn from the list whether that exists.
@@ -118,6 +124,26 @@ func (l *Leadership) ReportRollback(caller *access.Caller, id string, report *pb
 	r := &reported{id: id, caller: caller.String(), report: l.cleanReport(caller, report), endedAt: time.Now()}
 	l.reports.rolledBack.add(r.caller, r)
 	l.reportCounts.addRollback(r.report.GetFailure())
+	l.outages.rolledBack(r.caller, r)
+}
+
+// reportAbandoned records a run that the leader has refused because a branch at participant outlived its timeout.
+// Several agents may find the same run, and it is recorded once.
+func (l *Leadership) reportAbandoned(participant, id, run string) {
+	if rec, _ := l.run(id, run); rec != nil { // its Submit came just before the refusal
+		return
+	}
+
+	l.reports.abandoning.Lock()
+	defer l.reports.abandoning.Unlock()
+	if known := l.reports.abandoned.find(1, func(r *reported) bool { return r.id == id && r.run == run }); len(known) > 0 {
+		return
+	}
+
+	r := &reported{id: id, run: run, report: &pb.Report{Failure: pb.Report_ABANDONED, Participant: participant}, endedAt: time.Now()}
+	l.reports.abandoned.add(participant, r)
+	l.reportCounts.addRollback(pb.Report_ABANDONED)
+	l.outages.rolledBack(sourceOfParticipant(participant), r)
 }
 
 // reportDecision keeps the report of the Submit that began t. Repeated Submits therefore add no entry.
@@ -129,6 +155,10 @@ func (l *Leadership) reportDecision(t *transaction, rec *fsm.Txn) {
 	r := &reported{id: t.id, caller: t.submitter, report: t.report, endedAt: time.Now(), outcome: OutcomeOf(rec.State), participants: t.participants}
 	if rec.Reason != nil {
 		r.reason = &pb.Reason{Code: pb.Reason_Code(rec.Reason.Code), Participant: rec.Reason.Participant}
+	}
+
+	if r.outcome == pb.Outcome_COMMIT {
+		l.outages.committed(r)
 	}
 
 	switch {
@@ -147,6 +177,7 @@ func (l *Leadership) ListReports(caller *access.Caller, req *pb.ListReportsReque
 	limit := int(req.GetLimit())
 	wanted := func(r *reported) bool { return caller.SeesID(r.id) && r.matches(req) }
 	list := append(l.reports.rolledBack.find(limit+1, wanted), l.reports.retried.find(limit+1, wanted)...)
+	list = append(list, withoutReported(l.reports.abandoned.find(limit+1, wanted), list)...)
 	if !req.GetFailed() {
 		list = append(list, l.reports.committed.find(limit+1, wanted)...)
 	}
@@ -160,6 +191,17 @@ func (l *Leadership) ListReports(caller *access.Caller, req *pb.ListReportsReque
 		})
 	}
 	return out
+}
+
+// withoutReported leaves out the abandoned runs whose callers were only slow, and have reported them since.
+func withoutReported(abandoned, reports []*reported) []*reported {
+	latest := map[string]time.Time{}
+	for _, r := range reports {
+		if r.endedAt.After(latest[r.id]) {
+			latest[r.id] = r.endedAt
+		}
+	}
+	return slices.DeleteFunc(abandoned, func(r *reported) bool { return latest[r.id].After(r.endedAt) })
 }
 
 func (r *reported) matches(req *pb.ListReportsRequest) bool {

@@ -8,13 +8,16 @@ import { card, heading, href, loaded, stateBadge, table } from '../widgets.js';
 
 const failureText = ({ failure, participant }) => failure ? format.words(failure) + (participant ? ` at ${participant}` : '') : format.dash;
 
+// Nobody has reported an abandoned run, so its caller, duration and retries are unknown.
+const ifReported = (t, value) => t.caller ? value : format.dash;
+
 const columns = [
   ['Name', 'wrap', ({ id, name }) => h('a', { href: href('transaction', { id }), title: id }, name || id)],
   ['State', 'state', (t) => stateBadge(`STATE_${t.state}`)],
   ['Last failure', 'wrap', failureText],
-  ['Retries', 'tiny dim', (t) => t.retries],
-  ['Duration', 'narrow dim', (t) => format.duration(t.seconds)],
-  ['Caller', 'medium dim optional', (t) => t.caller],
+  ['Retries', 'tiny dim', (t) => ifReported(t, t.retries)],
+  ['Duration', 'narrow dim', (t) => ifReported(t, format.duration(t.seconds))],
+  ['Caller', 'medium dim optional', (t) => ifReported(t, t.caller)],
   ['Ended', 'narrow dim optional', (t) => format.time(t.ended)],
 ];
 
@@ -45,5 +48,5 @@ export function latestFailures() {
 // The card for the view of one transaction.
 export function reportCard(t) {
   const values = { 'Name': t.name, 'Caller': t.caller, 'Duration': format.duration(t.seconds), 'Retries': t.retries, 'Last failure': failureText(t) };
-  return card('What its caller reports', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
+  return t.caller !== '' && card('What its caller reports', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
 }
