@@ -215,7 +215,7 @@ var submitCases = []Case{
 		c.Transaction(k.add()).OK()
 		k.is(c, "2")
 	}},
-	{Name: "cluster/a refused payload aborts the run", Layer: ProtocolRule, Run: func(c *C) {
+	{Name: "cluster/a refused payload aborts the run", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		r := c.Transaction(x.Add(1), c.Call(y.Add(1)), votesNo).Fails("aborted", "unheard-of")
 		c.Check(r.Error.Code != "", "the abort has no code: %v", r.Message)
@@ -361,7 +361,7 @@ var endCases = []Case{
 		x.Becomes(101)
 		y.Becomes(101)
 	}},
-	{Name: "cluster/a caller rolls back itself if no try was sent", Layer: DatabaseRule, Run: func(c *C) {
+	{Name: "cluster/a caller rolls back itself if no try was sent", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := &nodeProxy{c: c, requests: map[string][]*Message{}}
 		server := c.listen(func(request *Message) *Message {
