@@ -35,6 +35,8 @@ import org.springframework.util.ReflectionUtils;
 @Import(HttpClientConfiguration.Customizers.class)
 final class HttpClientConfiguration {
     private static final String BOOT = "org.springframework.boot.";
+    private static final boolean WEB_CLIENT =
+            SpringHook.isPresent("org.springframework.web.reactive.function.client.WebClient");
 
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
@@ -51,7 +53,7 @@ final class HttpClientConfiguration {
                     register(registry, place + "RestTemplateCustomizer", ConcordatInterceptor::addTo);
                 }
             }
-            if (SpringHook.isPresent("org.springframework.web.reactive.function.client.WebClient")) {
+            if (WEB_CLIENT) {
                 for (String place : List.of("web.reactive.function.client.", "webclient.")) {
                     register(registry, place + "WebClientCustomizer", ConcordatExchangeFilter::addTo);
                 }
@@ -87,7 +89,8 @@ final class HttpClientConfiguration {
     @Bean
     static BeanPostProcessor concordatTransports(ConfigurableListableBeanFactory beans) {
         Class<?> factoryBuilder = bootType("http.client.ClientHttpRequestFactoryBuilder");
-        Class<?> connectorBuilder = bootType("http.client.reactive.ClientHttpConnectorBuilder");
+        // Spring Boot has this builder whenever Reactor is present, but its adapter needs WebFlux.
+        Class<?> connectorBuilder = WEB_CLIENT ? bootType("http.client.reactive.ClientHttpConnectorBuilder") : null;
         return new BeanPostProcessor() {
             @Override
             public Object postProcessAfterInitialization(Object bean, String name) {
