@@ -5,6 +5,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"sync/atomic"
 )
 
 func init() {
@@ -110,12 +111,28 @@ var typeScriptCases = []Case{
 		set := c.Dialect("SET default_transaction_isolation = 'serializable'", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE")
 		c.Transaction(x.Read(), Exec("a", set), Begin("a", x.Add(1))).Fails("rollback-only", "isolation")
 	}},
-	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit", Only: "typeorm+*", Run: func(c *C) {
+	{Name: "TypeScript/a subscriber of TypeORM waits for the global commit, and gets the query runner that has committed", Only: "typeorm+*", Run: func(c *C) {
 		app, x := c.StartApp(c.Pools, "TYPEORM_SUBSCRIBER=1"), c.Row("a")
 		hooked := func(callback Step) Step { return Begin("a", x.Add(1), AfterCommit(callback).With("framework", true)) }
 
 		c.PostTo(app, "/run", nil, Transaction(hooked(c.Never("a hook after a rollback")), Fail(500))).Fails("other", "failed on purpose")
-		c.PostTo(app, "/run", nil, Transaction(hooked(c.Then(func() { x.Is(101) })))).OK()
+
+		for i, inService := range []bool{false, true} {
+			var ran atomic.Bool
+			work := hooked(c.Then(func() {
+				x.Is(int64(101 + i))
+				ran.Store(true)
+			}))
+			if inService {
+				work = app.Call(work)
+			}
+			c.PostTo(app, "/run", nil, Transaction(work)).OK()
+			c.Eventually("the hook has run", ran.Load)
+		}
+		c.Eventually("the hook's connection is back in its pool", func() bool {
+			n, err := app.InUse(c.Context())
+			return err == nil && n == 0
+		})
 	}},
 	{Name: "TypeScript/test mode needs no cluster and no key", Run: func(c *C) {
 		pools := c.Pools

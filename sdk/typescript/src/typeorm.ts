@@ -6,15 +6,19 @@ import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
 import { drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { markWrapped } from "./globals.js";
+import { checkVersion } from "./versions.js";
 
 /**
  * Makes a DataSource of the type `postgres`, `mysql` or `mariadb` take part in transactions, and returns it. It may be
  * initialized before or afterwards. If it is strict, initialize it in `local`.
  *
- * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. Its event then has a new query
- * runner, with the `data` of the original one. The query cache is neither read nor filled.
+ * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. Its event has the query runner
+ * that has committed, which then has another connection. The query cache is neither read nor filled.
+ *
+ * @throws {TypeError} for another type, for replication, or for an unsupported version of TypeORM or its driver
  */
 export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSource {
+  checkVersion("typeorm");
   const { type, replication } = dataSource.options as { type: string; replication?: unknown };
   if (!["postgres", "mysql", "mariadb"].includes(type) || replication) {
     throw new TypeError(`the DataSource must be postgres, mysql or mariadb, without replication; got ${type}`);
@@ -68,10 +72,23 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
     const scopes = runner.isTransactionActive ? request.openScopes : [];
     const { data } = runner;
 
-    const run = async () => {
-      const later = Object.assign(dataSource.createQueryRunner(), { data }); // the original is released by now
-      await later.broadcaster.broadcast("AfterTransactionCommit").finally(() => later.release());
-    };
-    request.addCallback(run, scopes);
+    request.addCallback(() => broadcastLater(dataSource, runner, data), scopes);
   };
+}
+
+/**
+ * Subscribers recognize a transaction by its query runner, and may query through it. By the global commit it has lost
+ * the branch's connection, and is usually released. So it borrows the connection of a new runner for the event.
+ */
+async function broadcastLater(dataSource: DataSource, runner: QueryRunner, data: QueryRunner["data"]): Promise<void> {
+  const lender = dataSource.createQueryRunner();
+  const before = { connect: runner.connect, data: runner.data, isReleased: runner.isReleased };
+  Object.assign(runner, { connect: () => lender.connect(), data, isReleased: false });
+
+  try {
+    await runner.broadcaster.broadcast("AfterTransactionCommit");
+  } finally {
+    Object.assign(runner, before, { isReleased: before.isReleased || runner.isReleased });
+    await lender.release();
+  }
 }

@@ -283,9 +283,13 @@ const typeorm: Open = async (config, options) => {
   await local(() => dataSource.initialize());
 
   // A subscriber gives every transaction a callback, and so a receipt. Only the cases that ask for it get one.
+  // It knows a transaction by its query runner, as the event bus of Vendure does, and uses that runner's data.
+  const begun = new WeakSet<object>();
   if (process.env.TYPEORM_SUBSCRIBER) {
     dataSource.subscribers.push({
+      afterTransactionStart: ({ queryRunner }) => void begun.add(queryRunner),
       async afterTransactionCommit({ manager, queryRunner }) {
+        if (!begun.has(queryRunner) || manager !== queryRunner.manager) return;
         await manager.query("SELECT 1");
         await queryRunner.data.callback?.();
       },
