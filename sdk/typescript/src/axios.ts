@@ -4,12 +4,17 @@ import { urlToHttpOptions } from "node:url";
 import type { AxiosError, AxiosInstance, AxiosRequestConfig, AxiosResponse, InternalAxiosRequestConfig } from "axios";
 import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
 import { watchBody } from "./response-body.js";
+import { checkVersion } from "./versions.js";
 
 /**
  * Makes the requests of an axios instance, or of `axios` itself, take part in transactions, and returns it. The rules
  * are those of this library's `fetch`. It adds an interceptor, which `axios.create()` does not pass on: wrap each instance.
+ *
+ * @throws {TypeError} for an unsupported version of axios
  */
 export function wrap<Axios extends { interceptors: object; create: unknown }>(axios: Axios): Axios {
+  checkVersion("axios", (axios as { VERSION?: string }).VERSION); // an instance has no VERSION
+
   // The types of axios for ESM and for CommonJS are not assignable to each other.
   const instance = axios as unknown as AxiosInstance;
 

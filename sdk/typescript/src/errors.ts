@@ -80,12 +80,6 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
 }
 
 /** For a dependency that lacks a private part on which this library relies. */
-export function unsupportedVersion(name: string): TypeError {
-  return new TypeError(
-    `concordat cannot work with this version of ${name}; install one that its README lists as tested`,
-  );
-}
-
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message || String((error as NodeJS.ErrnoException).code) : String(error);
 }

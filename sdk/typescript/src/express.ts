@@ -1,6 +1,7 @@
 import type { IncomingMessage, ServerResponse } from "node:http";
 import { Service, type ServiceOptions } from "./adapter.js";
 import { incomingOf, intercept, serve } from "./http.js";
+import { unsupportedVersion } from "./versions.js";
 
 export type Middleware = (req: IncomingMessage, res: ServerResponse, next: (error?: unknown) => void) => void;
 
@@ -65,12 +66,11 @@ function onMount(handle: Middleware, mounted: (app: App, path: unknown) => void)
   });
 }
 
-const UNSUPPORTED = "concordat cannot work with this version of Express; install version 4 or 5";
 const watchedLayers = new WeakSet<object>();
 
 function layersOf(app: App): object[] {
   const layers = (app._router ?? app.router)?.stack;
-  if (!layers?.length) throw new TypeError(UNSUPPORTED);
+  if (!layers?.length) throw unsupportedVersion("express");
   return layers;
 }
 
@@ -81,7 +81,7 @@ function layersOf(app: App): object[] {
 function watchErrors(app: App): void {
   const layer = Object.getPrototypeOf(layersOf(app)[0]);
   const method = ["handle_error", "handleError"].find((name) => layer[name]); // in Express 4 and 5
-  if (!method) throw new TypeError(UNSUPPORTED);
+  if (!method) throw unsupportedVersion("express");
   if (watchedLayers.has(layer)) return;
 
   watchedLayers.add(layer);

@@ -1,6 +1,7 @@
 import type { FastifyInstance, FastifyPluginAsync } from "fastify";
 import { type RouteOptions, Service, type ServiceOptions, waitForCallbacks } from "./adapter.js";
 import { incomingOf, intercept, serve } from "./http.js";
+import { checkVersion } from "./versions.js";
 
 declare module "fastify" {
   interface FastifyContextConfig {
@@ -14,6 +15,7 @@ declare module "fastify" {
  * the options with `{ config: { concordat: { … } } }`. Closing the server waits for the callbacks of `afterCommit`.
  */
 export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, options) => {
+  checkVersion("fastify", fastify.version);
   const service = new Service(options);
   if (options.serviceName) interceptFirst(fastify, service);
 

@@ -3,6 +3,7 @@ import { outside } from "./context.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { globals, markWrapped } from "./globals.js";
+import { checkVersion } from "./versions.js";
 
 interface Connection {
   /** Knex's mark for a connection that its pool must not hand out again. */
@@ -16,6 +17,7 @@ interface Connection {
  * the same instance does nothing.
  */
 export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptions = {}): K {
+  checkVersion("knex");
   const { client } = knex;
   if (!["pg", "mysql2"].includes(client.driverName)) {
     throw new TypeError(`the client of Knex must be pg or mysql2, got ${client.driverName}`);

@@ -5,10 +5,10 @@
 import type { Pool } from "pg";
 import { context } from "./context.js";
 import type { PoolOptions } from "./drivers/pool.js";
-import { unsupportedVersion } from "./errors.js";
 import { markWrapped } from "./globals.js";
 import { wrap as wrapPool } from "./pg.js";
 import type { Request } from "./request.js";
+import { checkVersion, unsupportedVersion } from "./versions.js";
 
 interface DataLoader {
   options?: object;
@@ -33,7 +33,8 @@ interface PrivateParts {
 export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, options: PoolOptions = {}): Prisma {
   const { _clientVersion: version, _engineConfig: config, _requestHandler: handler } = prisma as PrivateParts;
   const original = handler?.dataloader;
-  if (!version?.startsWith("7.") || !handler || !original?.options) throw unsupportedVersion("@prisma/client");
+  checkVersion("@prisma/client", version);
+  if (!version || !handler || !original?.options) throw unsupportedVersion("@prisma/client", version);
 
   const pool = config?.adapter?.externalPool;
   if (!pool)

@@ -242,5 +242,5 @@ test("an Express without the private parts is refused at the start", (t) => {
   t.after(() => Object.assign(layer, { handleError }));
 
   layer.handleError = undefined;
-  assert.throws(() => middleware(), /this version of Express/);
+  assert.throws(() => middleware(), /of express; it supports >=4 <6/);
 });

@@ -223,8 +223,8 @@ test("the handler of a cancelled request cannot write through a connection that 
 test("Prisma is refused at the start without a pool, or without the private parts of version 7", () => {
   const prisma = { $transaction() {}, _clientVersion: "7.0.0", _requestHandler: { dataloader: { options: {} } } };
   assert.throws(() => wrapPrisma(prisma), /new pg.Pool/);
-  assert.throws(() => wrapPrisma({ ...prisma, _clientVersion: "6.0.0" }), /this version/);
-  assert.throws(() => wrapPrisma({ ...prisma, _requestHandler: {} }), /this version/);
+  assert.throws(() => wrapPrisma({ ...prisma, _clientVersion: "6.0.0" }), /it supports >=7 <8/);
+  assert.throws(() => wrapPrisma({ ...prisma, _requestHandler: {} }), /it supports >=7 <8/);
 });
 
 test("an earlier middleware may use a wrapped pool when the response ends", async (t) => {

@@ -1,5 +1,5 @@
 import assert from "node:assert/strict";
-import { cpSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import { cpSync, mkdirSync, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { type TestContext, test } from "node:test";
@@ -49,6 +49,40 @@ test("a bundler needs no driver that the application does not import", async (t)
     write: false,
   });
   assert.deepEqual([...errors, ...warnings], []);
+});
+
+test("npm accepts any version of an optional dependency, or none", () => {
+  const { dependencies, peerDependencies, peerDependenciesMeta } = require("../package.json");
+  assert.equal(dependencies, undefined);
+  for (const [name, range] of Object.entries(peerDependencies)) {
+    assert.deepEqual([name, range, peerDependenciesMeta[name]], [name, "*", { optional: true }]);
+  }
+});
+
+test("an unsupported version matters only to its adapter, whose error names the supported range", async (t) => {
+  const directory = install(t);
+  const load = (entry: string) => require(join(directory, entry));
+  const unsupported = [
+    ["axios", "1.7.9", ">=1.9 <2", () => load("axios").wrap({})],
+    ["fastify", "4.29.0", ">=5 <6", () => load("fastify").plugin({ version: "4.29.0" }, {})],
+    ["knex", "2.5.1", ">=3 <4", () => load("knex").wrap({})],
+    ["mysql2", "3.9.8", ">=3.12 <4", () => load("mysql2").wrap({})],
+    ["pg", "9.0.0", ">=8.11 <9", () => load("pg").wrap({})],
+    ["@prisma/client", "6.19.0", ">=7 <8", () => load("prisma").wrap({ _clientVersion: "6.19.0" })],
+    ["typeorm", "0.3.9", ">=0.3.20 <2", () => load("typeorm").wrap({})],
+  ] as const;
+  for (const [name, version] of unsupported) {
+    const path = join(directory, "node_modules", name);
+    mkdirSync(path, { recursive: true });
+    writeFileSync(join(path, "package.json"), JSON.stringify({ version }));
+    writeFileSync(join(path, "index.js"), "");
+  }
+
+  load("index");
+  load("express").middleware();
+  for (const [name, version, range, use] of unsupported) {
+    await assert.rejects(async () => use(), new RegExp(`version ${version} of ${name}; it supports ${range},`));
+  }
 });
 
 test("ESM and CommonJS share one copy, and so one context", async () => {

@@ -4,8 +4,8 @@ import type { EventEmitter } from "node:events";
 import { promisify } from "node:util";
 import type * as mysql from "mysql2";
 import { bind } from "../context.js";
-import { unsupportedVersion } from "../errors.js";
 import { globals, markWrapped } from "../globals.js";
+import { checkVersion, unsupportedVersion } from "../versions.js";
 import { keepContext, refuseEscapes } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
@@ -110,6 +110,7 @@ export const mysql2Driver: Driver<mysql.Connection> = {
 };
 
 export function instrumentMysql2(module: object): void {
+  checkVersion("mysql2");
   const { Connection, Pool } = module as { Connection?: ConnectionClass; Pool?: { prototype: object } };
   if (!Connection?.createQuery || !Pool) throw unsupportedVersion("mysql2");
 

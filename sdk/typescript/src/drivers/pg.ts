@@ -2,6 +2,7 @@
 
 import type { Client, Pool, PoolClient, QueryResult } from "pg";
 import { globals, markWrapped } from "../globals.js";
+import { checkVersion } from "../versions.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
@@ -70,6 +71,7 @@ export const pgDriver: Driver<Client> = {
 };
 
 export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): void {
+  checkVersion("pg");
   if (!markWrapped(pg.Client)) return;
 
   keepContext(pg.Pool.prototype, "connect");
