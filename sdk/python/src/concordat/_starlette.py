@@ -16,13 +16,13 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from . import in_transaction
+from . import _versions, in_transaction
 from .adapters import Arrival, add_background_task, report_exception
 
 
 def install() -> None:
     if "__call__" not in vars(Response) or not hasattr(Response(), "background"):
-        raise RuntimeError("concordat needs Starlette 1.x: this version sends responses in another way")
+        raise RuntimeError(f"{_versions.needs('starlette')}, which sends responses in another way")
     _watch_exceptions()
 
     classes = [Response]

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from . import local
+from . import _versions, local
 from .adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, ServiceOptions, must_send
 
 if TYPE_CHECKING:
@@ -38,6 +38,7 @@ class Middleware:
         self.app = app
         self._service = Service(**options)
         if "starlette" in sys.modules:
+            _versions.check("starlette")
             from . import _starlette
 
             _starlette.install()

@@ -5,8 +5,12 @@ Every PostgreSQL, MariaDB and MySQL database then takes part. An entry of DATABA
 and "LOCAL" keeps the database out of all runs.
 """
 
-from . import _connections
-from ._middleware import Middleware
+from .. import _versions
+
+_versions.check("django")
+
+from . import _connections  # noqa: E402
+from ._middleware import Middleware  # noqa: E402
 
 __all__ = ["Middleware"]
 

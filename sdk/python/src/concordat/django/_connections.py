@@ -28,6 +28,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from .. import _versions
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection
 from .._driver import Lease, PoolTimeoutError
@@ -56,7 +57,7 @@ def _extend(wrapper: Any) -> Any:
         return wrapper
 
     if missing := [name for name in (*_blank_state(), "_close", "_set_autocommit") if not hasattr(wrapper, name)]:
-        raise ImproperlyConfigured(f"concordat needs Django 5.2 to 6.1: this DatabaseWrapper lacks {missing}")
+        raise ImproperlyConfigured(f"{_versions.needs('django')}, whose DatabaseWrapper lacks {missing}")
     wrapper.__class__ = _with_mixin(wrapper.__class__)
     wrapper._init_mixin()
     return wrapper

@@ -4,7 +4,11 @@ Importing this package adds listeners to all engines and sessions, which do noth
 a statement that would commit alone, such as one of an engine that is not wrapped.
 """
 
-from . import _sessions  # noqa: F401
-from ._engines import wrap
+from .. import _versions
+
+_versions.check("sqlalchemy")
+
+from . import _sessions  # noqa: E402, F401
+from ._engines import wrap  # noqa: E402
 
 __all__ = ["wrap"]
