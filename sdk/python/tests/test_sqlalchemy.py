@@ -15,6 +15,7 @@ from support import handle, signed
 
 import concordat.sqlalchemy
 import concordat.testing
+from concordat._request import current
 
 
 def test_an_engine_stays_wrapped_after_dispose() -> None:
@@ -99,6 +100,31 @@ def test_a_commit_listener_waits_for_the_global_commit_and_hears_nothing_of_a_fa
     assert concordat.Client().run(lambda: shop.order(7)).value == []
     assert shop.announced == [7]
     assert shop.order(8) == [7, 8]
+
+
+@pytest.mark.parametrize("in_service", [False, True])
+@concordat.testing.enable()
+def test_a_commit_listener_gets_a_session_of_the_applications_class(in_service: bool, tmp_path: Path) -> None:
+    class TenantSession(Session):
+        def __init__(self, tenant: str) -> None:
+            super().__init__(shop.session.bind)
+            self.tenant = tenant
+
+        def summary(self) -> str:
+            return f"{self.tenant}: {len(self.info['orders'])}"
+
+    shop, heard = Shop(tmp_path), []
+    shop.session = TenantSession("acme")
+    sqlalchemy.event.listen(shop.session, "after_commit", lambda session: heard.append(session.summary()))
+
+    @concordat.transaction
+    def order() -> None:
+        if in_service and (request := current()):  # there, the response precedes the listeners
+            concordat.after_commit(lambda: [hook() for hook in request.after_response])
+        shop.order(7)
+
+    order()
+    assert heard == ["acme: 1"]
 
 
 @concordat.testing.enable()

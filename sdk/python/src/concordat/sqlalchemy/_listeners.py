@@ -123,7 +123,10 @@ class CommitListeners:
         if not self._at_commits or self._at_commits[-1] == self._initial:
             return
 
-        self._argument = Session(self._session.bind)
+        # The listeners cannot get the session itself, which may serve another request on its thread by then. Theirs has
+        # the same class. That class's own __init__ may need arguments, and what it has set is among the collected data.
+        self._argument = object.__new__(type(self._session))
+        Session.__init__(self._argument, self._session.bind)
         vars(self._argument).update(self._at_commits[-1])
         for name in _collected(self._session):
             del vars(self._session)[name]
