@@ -362,7 +362,7 @@ func (d *database) takeFault(text string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for statement, err := range d.faults {
-		if strings.HasPrefix(text, statement) {
+		if strings.HasPrefix(text, statement) || strings.Contains(text, "; "+statement) {
 			delete(d.faults, statement)
 			return err
 		}

@@ -122,6 +122,14 @@ var pythonCases = []Case{
 		x.Is(x.Balance())
 		y.Is(x.Balance())
 	}},
+	{Name: "Python/psycopg2's functions in C accept a cursor of the run", Only: "sqlalchemy-psycopg2+*", BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		replace := []Step{Exec("a", fmt.Sprint("DELETE FROM accounts WHERE id = ", x.ID)), x.Insert(7).With("op", "psycopg2_helpers")}
+		c.Request(append(replace, Fail(500))...).Fails("other", "failed on purpose")
+		x.Is(100)
+		c.Request(replace...).OK()
+		x.Is(7)
+	}},
 	{Name: "Python/a redirect after a write fails with advice", Run: func(c *C) {
 		x := c.Row("a")
 		service := c.Listen(func(request *Message) *Message {

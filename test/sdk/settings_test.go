@@ -83,7 +83,33 @@ func setLocalTenant(pool, tenant string) Step {
 	return Exec(pool, "SET LOCAL app.tenant = '"+tenant+"'")
 }
 
+// readOnlyTransactions are the ways to run a step in a read-only local transaction of PostgreSQL.
+var readOnlyTransactions = []func(db string, step Step) Step{
+	func(db string, step Step) Step { return Begin(db, step).With("read_only", true) },
+	func(db string, step Step) Step { return Begin(db, Exec(db, "SET TRANSACTION READ ONLY"), step) },
+	func(db string, step Step) Step {
+		return Begin(db, Exec(db, "SET LOCAL transaction_read_only = on"), step)
+	},
+}
+
 var tenantCases = []Case{
+	{Name: "L6/read-only ends with its local transaction, however that has asked for it", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		for _, readOnly := range readOnlyTransactions {
+			x := c.Row("a")
+			c.Request(x.Add(1), readOnly("a", x.Read())).OK("101")
+			c.Request(readOnly("a", x.Read())).OK("101")
+			c.Request(readOnly("a", x.Read()), x.Add(1)).OK("101")
+			c.Request(x.Add(1), readOnly("a", x.Exec(1))).Fails(Any, "read-only")
+			x.Is(102)
+		}
+	}},
+	{Name: "H3/leaks: read-only reaches neither the next call nor the prepare", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		for _, readOnly := range readOnlyTransactions {
+			y := c.Row("b")
+			c.Holding(c.Call(readOnly("b", y.Read())), c.Call(y.Add(1)), c.Call(readOnly("b", y.Read()))).OK("101")
+			y.Is(101)
+		}
+	}},
 	{Name: "L6/a tenant of row-level security ends with its local transaction", On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, set := range []Step{
 			setLocalTenant("a", "alice"),

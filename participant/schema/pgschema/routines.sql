@@ -336,7 +336,8 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.setting_changes(wanted jsonb, caller_path text)
 RETURNS TABLE (setting text, old_value text, new_value text) SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RETURN QUERY SELECT key, present, value
+	-- PostgreSQL refuses to turn read-only off. It ends by itself, with the savepoint of the application's transaction.
+	RETURN QUERY SELECT key, present, CASE WHEN key = 'transaction_read_only' AND present = 'on' THEN present ELSE value END
 	FROM jsonb_each_text(wanted), LATERAL (SELECT CASE key WHEN 'search_path' THEN caller_path ELSE current_setting(key, true) END) AS p (present)
 	WHERE value IS DISTINCT FROM present
 	ORDER BY key <> 'session_authorization', key <> 'role';

@@ -100,7 +100,7 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 
 func (p postgresProtocol) prepare(ctx context.Context) error {
 	b := p.b
-	err := p.end(ctx, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
+	err := p.keep(ctx, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
 	if err != nil {
 		b.pool.lastReceipt.Store(nil)
 	}
@@ -109,7 +109,13 @@ func (p postgresProtocol) prepare(ctx context.Context) error {
 
 // endRead commits, because a rollback would undo the application's changes to the session.
 func (p postgresProtocol) endRead(ctx context.Context) error {
-	return p.end(ctx, "CALL concordat.end_read_only_branch()", "COMMIT")
+	return p.keep(ctx, "CALL concordat.end_read_only_branch()", "COMMIT")
+}
+
+// keep is end for statements that keep the branch's work. They must not run in the savepoint of the last local
+// transaction, which may have made itself read-only. That ends only with its savepoint.
+func (p postgresProtocol) keep(ctx context.Context, statements ...string) error {
+	return p.end(ctx, append(p.b.releaseTxSavepoint(), statements...)...)
 }
 
 func (p postgresProtocol) rollback(ctx context.Context) error { return p.end(ctx, "ROLLBACK") }

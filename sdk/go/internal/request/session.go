@@ -132,16 +132,10 @@ func (tx *Tx) suspendSettings() error {
 }
 
 // endSettings ends the settings of the current transaction when it commits. That cannot wait for the next transaction,
-// because the prepare must not run read-only or under a local role either.
+// because the prepare must not run under a local role either.
 func (tx *Tx) endSettings() error {
-	b := tx.Branch
-	var statements []string
-	if tx.settings.saved {
-		statements = append(statements, restoreSettings)
+	if !tx.settings.saved {
+		return nil
 	}
-	if tx.readOnly && b.postgres {
-		statements = append(statements, "RELEASE SAVEPOINT "+txSavepoint)
-		b.savepoint = absent
-	}
-	return b.send(statements...)
+	return tx.Branch.send(restoreSettings)
 }

@@ -70,6 +70,9 @@ class Database:
     def wait(self, future: futures.Future[None], seconds: float) -> None:
         futures.wait([future], seconds)
 
+    def note_unsent_statement(self) -> None:
+        """Called for a statement that the library has carried out itself, so the driver does not see it."""
+
     def interrupter(self, connection: Any) -> Callable[[], object] | None:
         """Return what ends the statement that is about to run, if the driver can."""
         return connection.cancel if self.dialect == "postgres" else None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import re
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
@@ -87,7 +89,12 @@ class Connection:
         # An unbuffered or server-side cursor would block the other statements of the request, or the prepare.
         args = tuple(arg for arg in args if self.branch.database.blocks and _is_buffered(arg))
         options = {key: value for key, value in options.items() if key not in ("name", "server_side")}
-        return Cursor(self, self._driver.cursor(*args, **options))
+        cursor = self._driver.cursor(*args, **options)
+
+        psycopg2 = sys.modules.get("psycopg2.extensions")
+        if psycopg2 and isinstance(cursor, psycopg2.cursor):
+            return _psycopg2_cursor_class(psycopg2.cursor)(self, cursor)
+        return Cursor(self, cursor)
 
     def execute(self, *args: Any, **options: Any) -> Cursor:
         cursor = self.cursor()
@@ -204,6 +211,9 @@ class Cursor:
     def __iter__(self) -> Iterator[Any]:
         yield from self._cursor
 
+    def __next__(self) -> Any:
+        return next(self._cursor)
+
     def __enter__(self) -> Cursor:
         return self
 
@@ -213,6 +223,7 @@ class Cursor:
     def execute(self, query: Any, *args: Any, **options: Any) -> Any:
         statement = vars(self)["_last"] = self._analyze(query, args[0] if args else options.get("params"))
         if self._connection.control(statement):
+            self._connection.branch.database.note_unsent_statement()
             return None
         return self._run(statement, self._cursor.execute, query, *args, **options)
 
@@ -257,3 +268,27 @@ class Cursor:
         if self._connection.on_statement:
             self._connection.on_statement(statement, (method.__name__, args, options))
         return self if result is self._cursor else result
+
+
+@functools.cache
+def _psycopg2_cursor_class(base: Any) -> type[Cursor]:
+    """Return a Cursor that is also a cursor of psycopg2, whose functions in C accept nothing else.
+
+    They use it to quote names, as in composed SQL, and to register types. All else goes to the wrapped cursor.
+    """
+    own = {*vars(Cursor), *Cursor.__annotations__, *vars(object)}
+
+    class Psycopg2Cursor(Cursor, base):  # type: ignore[misc]
+        def __init__(self, connection: Connection, cursor: Any) -> None:
+            Cursor.__init__(self, connection, cursor)
+            base.__init__(self, cursor.connection)
+
+            # register_type writes to the types of this object, and the wrapped cursor must convert its rows with them.
+            if cursor.string_types is None:
+                cursor.string_types = {}
+            base.string_types.__set__(self, cursor.string_types)
+
+        def __getattribute__(self, name: str) -> Any:
+            return object.__getattribute__(self, name) if name in own else self.__getattr__(name)
+
+    return Psycopg2Cursor

@@ -236,6 +236,21 @@ class Database:
             if step.get("end") != "nothing":
                 await done(connection.commit())
 
+    async def psycopg2_helpers(self, scope, step):
+        """Insert an account with composed SQL, and read it back with a type that only this cursor has."""
+        from psycopg2 import extensions, extras, sql
+
+        with self.engines[step["db"]].begin() as connection, connection.connection.cursor() as cursor:
+            insert = sql.SQL("INSERT INTO {} VALUES %s").format(sql.Identifier("accounts"))
+            extras.execute_values(cursor, insert, [(step["row"], step["n"])])
+
+            bigint = 20
+            extensions.register_type(extensions.new_type((bigint,), "MARKED", lambda text, _: f"<{text}>"), cursor)
+            select = sql.SQL("SELECT balance FROM accounts WHERE id = {}").format(sql.Literal(step["row"]))
+            cursor.execute(select.as_string(cursor))
+            if (row := next(cursor)) != (f"<{step['n']}>",):
+                raise AssertionError(f"the cursor's own type has not converted {row}")
+
     async def shared(self, scope, step):
         """Run steps with one session, and commit it after them, as a dependency does."""
         async with entered(self.Session(self.engines["a"], expire_on_commit=False)) as session:

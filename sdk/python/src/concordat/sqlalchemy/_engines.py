@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import sqlalchemy.pool
 from sqlalchemy import Engine, NullPool, Pool, PoolResetState, QueuePool, exc, util
 
+from .. import _versions
 from .._branch import Branch
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection, CursorCall
@@ -97,7 +98,7 @@ def _check_private_parts(engine: Engine) -> None:
         parts += [(engine.pool, "_timeout"), (engine.pool, "_max_overflow")]
 
     if missing := [name for owner, name in parts if not hasattr(owner, name)]:
-        raise RuntimeError(f"concordat needs SQLAlchemy 2.0 or 2.1: version {sqlalchemy.__version__} lacks {missing}")
+        raise RuntimeError(f"{_versions.needs('sqlalchemy')}, which lacks {missing}")
 
 
 class _Engine(Database):
@@ -171,6 +172,9 @@ class _AsyncEngine(_Engine):
 
     def wait(self, future: Future[None], seconds: float) -> None:
         util.await_only(asyncio.wait([asyncio.wrap_future(future)], timeout=seconds))
+
+    def note_unsent_statement(self) -> None:
+        util.await_only(asyncio.sleep(0))  # SQLAlchemy raises AwaitRequired after a statement that has awaited nothing
 
     def interrupter(self, connection: Any) -> Callable[[], object] | None:
         task = asyncio.current_task()
