@@ -8,6 +8,7 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"testing"
@@ -30,6 +31,9 @@ type object struct {
 			Metadata struct{ Labels, Annotations map[string]string }
 			Spec     podSpec
 		}
+		JobTemplate struct {
+			Spec struct{ Template struct{ Spec podSpec } }
+		}
 		VolumeClaimTemplates []struct{ Metadata named }
 	}
 }
@@ -37,17 +41,25 @@ type object struct {
 type named struct{ Name string }
 
 type podSpec struct {
-	TerminationGracePeriodSeconds int
-	Containers                    []struct {
+	TerminationGracePeriodSeconds         int
+	PriorityClassName, ServiceAccountName string
+	SecurityContext                       struct{ RunAsUser, FSGroup int }
+	Containers                            []struct {
 		Args                          []string
 		Env                           []struct{ Name, Value string }
 		ReadinessProbe, LivenessProbe probe
-		VolumeMounts                  []struct{ Name, MountPath string }
+		VolumeMounts                  []struct{ Name, MountPath, SubPathExpr string }
 	}
 	Volumes []struct {
 		Name      string
-		Projected struct{ Sources []map[string]named } // by kind
+		Projected struct{ Sources []map[string]projection } // by kind
 	}
+}
+
+// projection is a Secret or a ConfigMap in a volume. Without Items, each key becomes a file of its name.
+type projection struct {
+	Name  string
+	Items []struct{ Key, Path string }
 }
 
 type probe struct {
@@ -132,27 +144,57 @@ func (k *kubernetes) get(kind, name string) (o object) {
 	return o
 }
 
-// prepare does the work of a kubelet: it writes a pod's Secrets and ConfigMaps to the directory of host, and returns
-// its command line and variables.
-func (k *kubernetes) prepare(host string, pod podSpec) (args, env []string) {
+// files returns the content of a projected volume, by path. Other volumes are empty.
+func (k *kubernetes) files(pod podSpec, volume string) map[string]string {
+	files := map[string]string{}
 	for _, v := range pod.Volumes {
+		if v.Name != volume {
+			continue
+		}
 		for _, source := range v.Projected.Sources {
-			for kind, ref := range source {
-				for file, text := range k.get(kind, ref.Name).Data {
-					if kind == "secret" {
-						decoded, err := base64.StdEncoding.DecodeString(text)
-						must(k.t, err)
-						text = string(decoded)
-					}
-					path := filepath.Join(k.dir, host, pod.mountPath(k.t, v.Name), file)
-					must(k.t, os.RemoveAll(path))
-					writeFile(k.t, path, k.servers.Replace(text))
-				}
+			for kind, p := range source {
+				maps.Copy(files, k.project(kind, p))
+			}
+		}
+	}
+	return files
+}
+
+func (k *kubernetes) project(kind string, p projection) map[string]string {
+	data := k.get(kind, p.Name).Data
+	if kind == "secret" {
+		for key, text := range data {
+			decoded, err := base64.StdEncoding.DecodeString(text)
+			must(k.t, err)
+			data[key] = string(decoded)
+		}
+	}
+	if len(p.Items) == 0 {
+		return data
+	}
+
+	selected := map[string]string{}
+	for _, item := range p.Items {
+		selected[item.Path] = data[item.Key]
+	}
+	return selected
+}
+
+// prepare does the work of a kubelet: it writes what a pod's container sees of its Secrets and ConfigMaps to the
+// directory of host, and returns its command line and variables.
+func (k *kubernetes) prepare(host string, pod podSpec) (args, env []string) {
+	name, _, _ := strings.Cut(host, ".")
+	for _, mount := range pod.Containers[0].VolumeMounts {
+		subPath := strings.ReplaceAll(mount.SubPathExpr, "$(POD_NAME)", name)
+		for file, text := range k.files(pod, mount.Name) {
+			if subPath == "" || subPath == file {
+				path := filepath.Join(k.dir, host, mount.MountPath, strings.TrimPrefix(file, subPath))
+				must(k.t, os.RemoveAll(path))
+				writeFile(k.t, path, k.servers.Replace(text))
 			}
 		}
 	}
 
-	name, _, _ := strings.Cut(host, ".")
 	localize := func(word string) string {
 		return k.hosts.localize(host, k.dir, k.nodes, []string{strings.ReplaceAll(word, "$(POD_NAME)", name)})[0]
 	}
@@ -213,6 +255,10 @@ func TestChart(t *testing.T) {
 		k.awaitProbe(host, pod.Containers[0].ReadinessProbe, "status 200")
 	}
 
+	k.checkOwnKeys()
+	k.checkBackup()
+	k.checkCompanyValues()
+	k.checkTLSSecrets()
 	k.checkUpgrades(set)
 	k.checkMaintenance()
 }
@@ -234,6 +280,75 @@ func (k *kubernetes) checkAvailability(set object) {
 	}
 }
 
+// wantOneKey checks that the container of host sees exactly one private key.
+func (k *kubernetes) wantOneKey(host string) {
+	if keys := strings.Fields(k.shell("cd " + host + " && grep -rl 'PRIVATE KEY' etc run")); len(keys) != 1 {
+		k.t.Errorf("%s sees the keys %v", host, keys)
+	}
+}
+
+func (k *kubernetes) checkOwnKeys() {
+	for _, host := range k.nodes {
+		k.wantOneKey(host)
+	}
+}
+
+func (k *kubernetes) checkBackup() {
+	k.shell(blocks(k.t, "kubernetes.md", "chart: jobs")[0])
+	k.shell(upgrade + "&& mkdir -p backup/data")
+	k.complete("backup", k.get("cronjob", "concordat-backup").Spec.JobTemplate.Spec.Template.Spec, "/dev/null")
+
+	// The API server has no ServiceMonitors. But the files and the name that this one has must be enough for a scrape.
+	monitor := k.shell(`helm template concordat "$CHART" --values values.yaml --set serviceMonitor.enabled=true --show-only templates/servicemonitor.yaml`)
+	setting := func(pattern string) string { return regexp.MustCompile(pattern).FindStringSubmatch(monitor)[1] }
+	secret := k.project("secret", projection{Name: setting(`ca: .*name: "(.*)"`)})
+	for _, field := range []string{"ca", "cert", "keySecret"} {
+		writeFile(k.t, filepath.Join(k.dir, "scrape", field), secret[setting(field+`: .*key: ([\w.-]+)`)])
+	}
+	k.shell(fmt.Sprintf("cd scrape && curl -sf --noproxy '*' --cacert ca --cert cert --key keySecret --resolve %[1]s:7201:%[2]s -H Host:%[2]s -o /dev/null https://%[1]s:7201/metrics",
+		setting(`serverName: (\S+)`), k.hosts.ip(k.nodes[0])))
+}
+
+// checkCompanyValues checks that the values which a company's cluster demands reach the pods.
+func (k *kubernetes) checkCompanyValues() {
+	k.shell(upgrade + "--set enabled=true,podLabels.team=a,priorityClassName=high,serviceAccountName=b,podSecurityContext.runAsUser=1000,podSecurityContext.fsGroup=null " +
+		"--set 'extraVolumes[0].name=ca,extraVolumes[0].configMap.name=ca,extraVolumeMounts[0].name=ca,extraVolumeMounts[0].mountPath=/ca'")
+	template := k.get("statefulset", "concordat").Spec.Template
+	pod := template.Spec
+	got := fmt.Sprintln(template.Metadata.Labels["team"], pod.PriorityClassName, pod.ServiceAccountName, pod.SecurityContext, pod.mountPath(k.t, "ca"))
+	if want := "a high b {1000 0} /ca\n"; got != want {
+		k.t.Errorf("got %q, want %q", got, want)
+	}
+
+	// The pod that restores has another name than its node, whose identity it needs.
+	k.shell(blocks(k.t, "kubernetes.md", "chart: csi")[0])
+	out := k.shell(`helm template parent "$CHART" --values values.yaml --values csi.yaml --set fullnameOverride=tx,maintenance.task=restore | tee csi.out
+		kubectl create --dry-run=server -f csi.out`)
+	if !strings.Contains(out, "/node/${POD_NAME}\n") || !strings.Contains(out, "/node/tx-0\n") {
+		k.t.Errorf("the pods do not ask the CSI driver for their nodes' identities:\n%s", out)
+	}
+}
+
+// checkTLSSecrets starts a node from Secrets in the form that cert-manager writes.
+func (k *kubernetes) checkTLSSecrets() {
+	k.shell(`for pod in concordat-{0,1,2}; do
+		openssl x509 -in credentials/node-$pod.pem -out tls.crt
+		openssl pkey -in credentials/node-$pod.pem -out tls.key
+		kubectl create secret generic $pod-tls --type kubernetes.io/tls --from-file tls.crt --from-file tls.key --from-file ca.crt=credentials/ca.pem
+	done`)
+	k.shell(upgrade + "--set credentials.source=tlsSecrets")
+
+	// It is another process than the running concordat-1, so it gets a machine of its own, from which it reaches no peer.
+	const host = "concordat-1.elsewhere"
+	pod, running := k.get("statefulset", "concordat").Spec.Template.Spec, k.nodes
+	k.nodes = nil
+	args, env := k.prepare(host, pod)
+	k.nodes = running
+	run(k.t, host, args, env)
+	k.awaitProbe(host, pod.Containers[0].LivenessProbe, "status 200")
+	k.wantOneKey(host)
+}
+
 func (k *kubernetes) checkUpgrades(installed object) {
 	k.shell(upgrade + "--set bootstrapSecret=concordat-bootstrap,databases.hotels.postgres=host=hotels")
 	if jobs := k.shell("kubectl get jobs -o name"); jobs != "" {
@@ -243,22 +358,24 @@ func (k *kubernetes) checkUpgrades(installed object) {
 		k.t.Error("a new database does not restart the pods")
 	}
 
-	for value, want := range map[string]string{"databases.seats.postgres=postgres://agent:secret@db/seats": "has a password", "databases.seats.pasword-file=x": "pasword-file"} {
+	for value, want := range map[string]string{
+		"databases.seats.postgres=postgres://agent:secret@db/seats": "has a password", "databases.seats.pasword-file=x": "pasword-file",
+		"secret=concordat-nodes": "must differ",
+	} {
 		if out, err := tryShell(k.t, k.dir, upgrade+"--set "+value, k.env...); err == nil || !strings.Contains(out, want) {
 			k.t.Errorf("%s is not refused: %s", value, out)
 		}
 	}
 }
 
-// checkMaintenance runs the pods that restore, inspect and recover, all on one new volume.
+// checkMaintenance runs the pods that restore, inspect and recover, all on one new volume. It restores what checkBackup has saved.
 func (k *kubernetes) checkMaintenance() {
-	k.shell("concordat backup monday.backup --credentials credentials --nodes " + k.hosts.ip(k.nodes[0]) + ":7001")
 	for _, step := range []struct{ task, want string }{{"restore", "as generation 2"}, {"inspect", "concordat-0"}, {"recover", "only member of generation 3"}} {
 		k.shell(upgrade + "--set maintenance.task=" + step.task)
 		if n := k.get("statefulset", "concordat").Spec.Replicas; n != 0 {
 			k.t.Errorf("%d nodes run during the task %s", n, step.task)
 		}
-		if log := k.complete("volume", k.get("pod", "concordat-0-"+step.task).Spec.podSpec, "monday.backup"); !strings.Contains(log, step.want) {
+		if log := k.complete("volume", k.get("pod", "concordat-0-"+step.task).Spec.podSpec, "backup/data/concordat.backup"); !strings.Contains(log, step.want) {
 			k.t.Errorf("the task %s does not print %q:\n%s", step.task, step.want, log)
 		}
 	}

@@ -5,18 +5,16 @@ cluster where an operator must restore the old one.
 It is no post-install hook: with --wait, Helm runs hooks after the pods are ready, which they are only after the bootstrap.
 */}}
 {{- if and .Release.IsInstall .Values.bootstrapSecret (not .Values.maintenance.task) }}
-{{- $nodes := list }}
-{{- range until (int .Values.replicas) }}
-  {{- $nodes = append $nodes (printf "%s-%d.%s:7001" $.Release.Name . (include "concordat.domain" $)) }}
-{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-bootstrap
+  name: {{ include "concordat.name" . }}-bootstrap
 spec:
   backoffLimit: 0 # the command itself waits for the nodes
   activeDeadlineSeconds: 900
   template:
+    metadata:
+      labels: {{ toJson .Values.podLabels }}
     spec:
       {{- include "concordat.pod" . | nindent 6 }}
       restartPolicy: Never
@@ -27,8 +25,8 @@ spec:
             - cluster
             - bootstrap
             - --deadline=10m
-            - --credentials=/etc/concordat/operator-admin.pem
-            - --nodes={{ join "," $nodes }}
+            - --credentials={{ include "concordat.credentials.ofJob" (list . "operator-admin.pem") }}
+            - --nodes={{ include "concordat.nodes" . }}
           volumeMounts:
             - {name: config, mountPath: /etc/concordat, readOnly: true}
       volumes:

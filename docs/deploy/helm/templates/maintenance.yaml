@@ -1,6 +1,6 @@
 {{- /* Runs one command on the volume of a stopped node. See docs/operate/kubernetes.md. */}}
 {{- $task := .Values.maintenance.task }}
-{{- $node := printf "%s-%d" .Release.Name (int .Values.maintenance.node) }}
+{{- $node := printf "%s-%d" (include "concordat.name" .) (int .Values.maintenance.node) }}
 {{- if eq $task "restore" }}
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -17,6 +17,7 @@ apiVersion: v1
 kind: Pod
 metadata:
   name: {{ $node }}-{{ $task }}
+  labels: {{ toJson .Values.podLabels }}
 spec:
   {{- include "concordat.pod" . | nindent 2 }}
   restartPolicy: Never
@@ -24,21 +25,17 @@ spec:
     - name: {{ $task }}
       {{- include "concordat.container" . | nindent 6 }}
       {{- if eq $task "restore" }}
-      args: [restore, "-", "--id={{ $node }}", --data-dir=/data/node, "--credentials=/etc/concordat/node-{{ $node }}.pem"]
+      args: [restore, "-", "--id={{ $node }}", --data-dir=/data/node, "--credentials={{ include "concordat.credentials.path" . }}"]
       stdin: true
       stdinOnce: true
       {{- else }}
-      args: [cluster, recover, --data-dir=/data/node, "--credentials=/etc/concordat/node-{{ $node }}.pem", "--dry-run={{ eq $task "inspect" }}"]
+      args: [cluster, recover, --data-dir=/data/node, "--credentials={{ include "concordat.credentials.path" . }}", "--dry-run={{ eq $task "inspect" }}"]
       {{- end }}
       volumeMounts:
         - {name: data, mountPath: /data}
-        - {name: config, mountPath: /etc/concordat, readOnly: true}
+        {{- include "concordat.credentials.mounts" (list . $node) | nindent 8 }}
   volumes:
     - name: data
       persistentVolumeClaim: {claimName: "data-{{ $node }}"}
-    - name: config
-      projected:
-        defaultMode: 0440
-        sources:
-          - secret: {name: {{ quote .Values.secret }}}
+    {{- include "concordat.credentials.volume" (list . $node) | nindent 4 }}
 {{- end }}

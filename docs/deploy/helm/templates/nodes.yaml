@@ -1,7 +1,7 @@
 {{- $domain := include "concordat.domain" . }}
 {{- $peers := list }}
 {{- range until (int .Values.replicas) }}
-  {{- $pod := printf "%s-%d" $.Release.Name . }}
+  {{- $pod := printf "%s-%d" (include "concordat.name" $) . }}
   {{- $peers = append $peers (printf "%s=%s.%s:7101" $pod $pod $domain) }}
 {{- end }}
 {{- range $name, $database := .Values.databases }}
@@ -12,7 +12,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "concordat.name" . }}
 data:
   databases.yaml: |
     {{- toYaml .Values.databases | nindent 4 }}
@@ -20,7 +20,8 @@ data:
 apiVersion: v1
 kind: Service
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "concordat.name" . }}
+  labels: {{ include "concordat.selector" . }}
 spec:
   clusterIP: None
   # The nodes find each other by these names before any of them is ready.
@@ -34,7 +35,7 @@ spec:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "concordat.name" . }}
 spec:
   maxUnavailable: 1
   selector:
@@ -43,9 +44,10 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "concordat.name" . }}
+  annotations: {{ toJson .Values.statefulSetAnnotations }}
 spec:
-  serviceName: {{ .Release.Name }}
+  serviceName: {{ include "concordat.name" . }}
   replicas: {{ if .Values.maintenance.task }}0{{ else }}{{ .Values.replicas }}{{ end }}
   minReadySeconds: 10 # lets a node catch up before a rolling update stops the next
   podManagementPolicy: Parallel # no node is ready until a majority is running
@@ -56,7 +58,7 @@ spec:
     matchLabels: {{ include "concordat.selector" . }}
   template:
     metadata:
-      labels: {{ include "concordat.selector" . }}
+      labels: {{ merge (include "concordat.selector" . | fromYaml) .Values.podLabels | toJson }}
       annotations:
         checksum/databases: {{ toYaml .Values.databases | sha256sum | quote }} # a new list restarts the pods
         {{- with .Values.podAnnotations }}
@@ -65,6 +67,7 @@ spec:
     spec:
       {{- include "concordat.pod" . | nindent 6 }}
       terminationGracePeriodSeconds: 30
+      topologySpreadConstraints: {{ toJson .Values.topologySpreadConstraints }}
       {{- if .Values.spreadOver }}
       affinity:
         podAntiAffinity:
@@ -88,7 +91,7 @@ spec:
             - --http-advertise=$(POD_NAME).{{ $domain }}:7201
           env:
             - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-            - {name: CONCORDAT_CREDENTIALS, value: "/etc/concordat/node-$(POD_NAME).pem"}
+            - {name: CONCORDAT_CREDENTIALS, value: {{ include "concordat.credentials.path" . }}}
             - {name: CONCORDAT_DATABASES_FILE, value: /etc/concordat/databases.yaml}
             {{- with .Values.env }}
             {{- toYaml . | nindent 12 }}
@@ -104,13 +107,23 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /data}
             - {name: config, mountPath: /etc/concordat, readOnly: true}
+            {{- include "concordat.credentials.mounts" (list . "$(POD_NAME)") | nindent 12 }}
+            {{- with .Values.extraVolumeMounts }}
+            {{- toYaml . | nindent 12 }}
+            {{- end }}
       volumes:
         - name: config
           projected:
             defaultMode: 0440
             sources:
-              - secret: {name: {{ quote .Values.secret }}}
-              - configMap: {name: {{ quote .Release.Name }}}
+              {{- with .Values.secret }}
+              - secret: {name: {{ quote . }}}
+              {{- end }}
+              - configMap: {name: {{ include "concordat.name" . | quote }}}
+        {{- include "concordat.credentials.volume" (list . "${POD_NAME}") | nindent 8 }}
+        {{- with .Values.extraVolumes }}
+        {{- toYaml . | nindent 8 }}
+        {{- end }}
   volumeClaimTemplates:
     - metadata: {name: data}
       spec:
