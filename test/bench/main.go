@@ -42,7 +42,7 @@ var experiments = []experiment{
 	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
 	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
 	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
-	{"holds", holds, false},
+	{"holds", holds, false}, {idleDatabasesName, idleDatabases, false},
 	{agentsName + "postgres", func(ctx context.Context, b *bench) { agents(ctx, b, b.postgres) }, false},
 	{agentsName + "mariadb", func(ctx context.Context, b *bench) { agents(ctx, b, func() *server { return b.mariaDB(ctx) }) }, false},
 	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
@@ -56,6 +56,7 @@ type settings struct {
 	Brief             bool // measure only what trees are compared by
 	Rounds            int
 	InDoubt, Outcomes int
+	Databases         int
 	Warmup, Duration  time.Duration
 }
 
@@ -143,6 +144,7 @@ func parse(args []string) (o options, err error) {
 	flags.IntVar(&o.Rounds, "rounds", 9, "how often everything is measured")
 	flags.IntVar(&o.InDoubt, "in-doubt", 100_000, "transactions in the backlog")
 	flags.IntVar(&o.Outcomes, "outcomes", fsm.DefaultRetentionOutcomes, "outcomes that the nodes keep in the experiment retention")
+	flags.IntVar(&o.Databases, "databases", 50, "databases in the experiment "+idleDatabasesName)
 	flags.DurationVar(&o.Warmup, "warmup", 250*time.Millisecond, "warm-up time before each measurement")
 	flags.DurationVar(&o.Duration, "duration", time.Second, "length of each measurement")
 	if err := flags.Parse(args); err != nil {

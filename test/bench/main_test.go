@@ -47,7 +47,7 @@ func TestQuickRun(t *testing.T) {
 				figures := filepath.Join(dir, e.name+".json")
 				args := []string{
 					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", filepath.Join(dir, e.name+".md"),
-					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-in-doubt", "200", "-outcomes", "500",
+					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-in-doubt", "200", "-outcomes", "500", "-databases", "2",
 				}
 				if slices.Contains([]string{"submit", "idle", "backlog"}, e.name) {
 					args = append(args, "-base", base)

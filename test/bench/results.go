@@ -41,6 +41,11 @@ const (
 	untilUnlocked  = "s until no row is locked"
 	stillLocked    = "rows that stay locked"
 
+	openConnections = "connections" // of idle databases
+	statementRate   = "statements a second"
+	writeRate       = "writes a second"
+	nodesShare      = "% of a core, all nodes"
+
 	commitRate         = "commits a second" // under contention
 	failedTransactions = "failed"
 
