@@ -60,6 +60,27 @@ func (h *hosting) awaitIdle() {
 	})
 }
 
+// checkLimits commits more transactions at once than an agent may have connections. Those stay open for some seconds,
+// so the count afterwards shows the peak.
+func (h *hosting) checkLimits(limits map[string]int64) {
+	var all []*submission
+	for i := range 24 {
+		id := fmt.Sprint("limited-", i)
+		all = append(all, h.submit(h.Client, id, sqlBranch(pg, marking(pg, id)), sqlBranch(maria, marking(maria, id))))
+	}
+	for _, s := range all {
+		h.wantCommitted(s.wait(h.T))
+	}
+
+	for n, links := range h.links {
+		for kind, limit := range limits {
+			if open := links[kind].open.Load(); open > limit {
+				h.T.Errorf("%s has %d connections to %s, want at most %d", n.ID, open, kind, limit)
+			}
+		}
+	}
+}
+
 // Idle databases are left nearly alone, but an orphan is still found. The agents have the lowest limits of connections.
 func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
 	h := planHosting(t)
@@ -74,6 +95,7 @@ func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
 	h.prepare(3 * time.Second) // never submitted, so the leader calls no agent
 	h.nothingPrepared(cluster.Patience)
 	h.commitBothKinds()
+	h.checkLimits(map[string]int64{pg: 4, maria: 8})
 	h.awaitOutput("doctor --all", `(?s)the agents of postgres keep up to 4 .* about 12 if all are busy; its max_connections is 300`)
 	h.awaitOutput("doctor --all", `(?s)the agents of mariadb keep up to 4 .* about 24 if all are busy`)
 
