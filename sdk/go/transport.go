@@ -160,7 +160,7 @@ func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context
 
 func reply(req *http.Request, resp *http.Response, err error) Reply {
 	if err != nil {
-		return Reply{Describe: func() string { return req.Method + " " + req.URL.Redacted() + ": " + err.Error() }}
+		return Reply{Describe: func() string { return describeRequest(req) + ": " + err.Error() }}
 	}
 	return Reply{Status: effectiveStatus(resp.StatusCode, resp.Header), Receipts: resp.Header[ReceiptsHeader], Describe: func() string { return describe(req, resp) }}
 }
@@ -172,9 +172,15 @@ func readAndClose(resp *http.Response) []byte {
 	return start
 }
 
+// describeRequest names a request in an error. It leaves out the user and the query of the URL, which may be secret.
+func describeRequest(req *http.Request) string {
+	public := url.URL{Scheme: req.URL.Scheme, Host: req.URL.Host, Path: req.URL.Path, RawPath: req.URL.RawPath}
+	return req.Method + " " + public.String()
+}
+
 // describe consumes a response that the application will not get.
 func describe(req *http.Request, resp *http.Response) string {
-	text := req.Method + " " + req.URL.Redacted() + ": " + resp.Status
+	text := describeRequest(req) + ": " + resp.Status
 	if resp.StatusCode >= http.StatusBadRequest && resp.Header.Get("Content-Encoding") == "" {
 		text += ": " + strings.TrimSpace(string(readAndClose(resp)))
 	}

@@ -7,7 +7,32 @@ import (
 	"time"
 )
 
+const secretInQuery = "hunter2"
+
+func keepsSecret(c *C, r Result) {
+	c.Helper()
+	c.Check(!strings.Contains(r.Error.Message, secretInQuery), "the error shows the query string: %s", r.Error.Message)
+}
+
 var headerCases = []Case{
+	{Name: "headers/an error about a call leaves out the query string of its URL", Once: true, Run: func(c *C) {
+		const query = "/pay?key=" + secretInQuery
+		answers := func(response *Message) string { return c.Listen(func(*Message) *Message { return response }) + query }
+
+		keepsSecret(c, c.Transaction(Call(answers(Reply(200)))).Fails("missing-receipt", "/pay"))
+		keepsSecret(c, c.Transaction(Call(answers(Reply(500, "failed rollback-only")))).Fails("rollback-only"))
+
+		elsewhere := &Message{Status: http.StatusTemporaryRedirect, Header: http.Header{"Location": {answers(Reply(200))}}}
+		keepsSecret(c, c.Transaction(Call(answers(elsewhere))))
+
+		// The service is gone before the prepare. Some HTTP clients put the URL into their own error then.
+		gone := c.listen(func(*Message) *Message {
+			response := Reply(200, "none;hold="+foreignTicket("stock"))
+			response.Header = http.Header{"Connection": {"close"}}
+			return response
+		}, nil)
+		keepsSecret(c, c.Script(Holding(Call(gone.URL+query), c.Then(gone.Close)).With("max_retries", 0)).Fails("conflict"))
+	}},
 	{Name: "headers/a transaction commits in the caller and in a service", Run: func(c *C) {
 		x, y := c.Rows()
 		r := c.Transaction(x.Add(-10), c.Call(y.Add(10)), c.Then(func() { x.Is(100); y.Is(100) })).OK()
