@@ -61,6 +61,7 @@ type Client struct {
 	keys      header.Keys
 	tracer    Tracer
 	suspects  suspects
+	detector  failureDetector
 	test      *testCluster // nil except in test mode
 
 	mu         sync.Mutex
@@ -76,12 +77,13 @@ type status struct {
 	Index     string `json:"index"`
 	IDPrefix  string `json:"id_prefix"`
 	Leader    string `json:"leader"`
+	Term      uint64 `json:"term,string"`
 	Ready     bool   `json:"ready"`
 	ClusterID string `json:"cluster_id"`
 	Timeline  string `json:"timeline"`
 
-	node string
-	at   time.Time
+	address string // the URL that has answered, which may be a load balancer's
+	at      time.Time
 }
 
 // search is one round of asking the nodes, which concurrent callers share.
@@ -112,7 +114,9 @@ func NewClient(config Config) (*Client, error) {
 	c := &Client{token: config.Token, keys: keys, tracer: orNoTracer(config.Tracer)}
 	for _, node := range config.Nodes {
 		u, err := url.Parse(node)
-		switch {
+		switch public, _, hasQuery := strings.Cut(node, "?"); {
+		case hasQuery: // it may be secret, and errors name the node
+			return nil, fmt.Errorf("concordat: remove the query string from the URL of the node %s", public)
 		case err != nil || u.Host == "" || u.Scheme != "https" && u.Scheme != "http":
 			return nil, fmt.Errorf("concordat: the node %q is not a URL such as https://HOST:7201", node)
 		case u.Scheme == "http" && config.Token != "":
@@ -141,6 +145,12 @@ func NewClient(config Config) (*Client, error) {
 // Close closes the client's connections. Runs in progress finish, and new ones fail.
 func (c *Client) Close() {
 	c.close()
+	c.closeIdleConnections()
+}
+
+// closeIdleConnections makes the next requests connect again. Behind a load balancer, that is the only way to be rid
+// of the connections that lead to a dead machine.
+func (c *Client) closeIdleConnections() {
 	if c.transport != nil {
 		(&http.Client{Transport: c.transport}).CloseIdleConnections()
 	}
@@ -279,12 +289,7 @@ func (c *Client) ask(s *search, failed string) {
 	answers := make(chan answer, len(c.nodes))
 	for _, node := range c.nodes {
 		go func() {
-			st := &status{node: node, at: time.Now()}
-			err := c.try(context.Background(), statusTimeout, node+"/v1/cluster", "", nil, st)
-			if err == nil && st.Leader == "" && !st.Ready {
-				err = &tryError{status: http.StatusServiceUnavailable, Message: node + " knows no leader"}
-				err.Details.Reason = "NO_LEADER"
-			}
+			st, err := c.statusAt(node)
 			answers <- answer{st, err}
 		}()
 	}
@@ -300,9 +305,9 @@ func (c *Client) ask(s *search, failed string) {
 				if s.err == nil || s.err.permanent() || a.err.status != 0 && !a.err.permanent() {
 					s.err = a.err
 				}
-			case a.Ready && a.node != failed:
+			case a.Ready && a.address != failed:
 				s.status, waiting = a.status, 0
-			case s.status == nil || s.status.node == failed:
+			case s.status == nil || s.status.address == failed:
 				s.status, enough = a.status, time.After(100*time.Millisecond)
 			}
 		}
@@ -317,13 +322,35 @@ func (c *Client) ask(s *search, failed string) {
 	close(s.done)
 }
 
-// forget makes the client ask the nodes again, unless it has done so since st. failed is a node to avoid, or empty.
-func (c *Client) forget(st *status, failed string) {
+// statusAt asks one address for its Status. It fails unless that node can take a call to a leader.
+func (c *Client) statusAt(address string) (*status, *tryError) {
+	st := &status{address: address, at: time.Now()}
+	if err := c.try(context.Background(), statusTimeout, address+"/v1/cluster", "", nil, st); err != nil {
+		return st, err
+	}
+
+	err := &tryError{status: http.StatusServiceUnavailable}
+	switch {
+	case st.Leader == "" && !st.Ready:
+		err.Message, err.Details.Reason = address+" knows no leader", "NO_LEADER"
+	case st.ClusterID == "": // it has not applied its log yet, and every node would reject a call without the id
+		err.Message, err.Details.Reason = address+" is still starting", "NOT_READY"
+	default:
+		return st, nil
+	}
+	return st, err
+}
+
+// forget makes the client ask the nodes again, unless it has done so since st; it then returns false. failed is a node
+// to avoid, or empty.
+func (c *Client) forget(st *status, failed string) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.status == st {
-		c.status, c.failed = nil, failed
+	if c.status != st {
+		return false
 	}
+	c.status, c.failed = nil, failed
+	return true
 }
 
 // pause waits between tries, and returns false if ctx ends first.
@@ -408,7 +435,10 @@ func (c *Client) do(ctx context.Context, st *status, call *call, out *response) 
 				st = now
 			}
 			*out = response{}
-			if err = c.try(ctx, tryTimeout, now.node+call.path, st.ClusterID+"/"+st.Timeline, body, out); err == nil {
+			watched, stop := c.watch(ctx, now)
+			err = c.try(watched, tryTimeout, now.address+call.path, st.ClusterID+"/"+st.Timeline, body, out)
+			stop()
+			if err == nil {
 				call.sent = true
 				return nil
 			}
@@ -420,7 +450,7 @@ func (c *Client) do(ctx context.Context, st *status, call *call, out *response) 
 				return err
 			}
 			if !errors.Is(ctx.Err(), context.Canceled) {
-				c.forget(now, now.node)
+				c.forget(now, now.address)
 			}
 		}
 

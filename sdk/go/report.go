@@ -100,7 +100,7 @@ func (t *transaction) reportRollback(ctx context.Context) {
 
 	body, _ := json.Marshal(submission{Report: t.report()}) // strings and numbers always work
 	send := func() {
-		_ = t.try(context.WithoutCancel(ctx), reportTimeout, st.node+"/v1/transactions/"+t.id+":report", st.ClusterID+"/"+st.Timeline, body, &struct{}{})
+		_ = t.try(context.WithoutCancel(ctx), reportTimeout, st.address+"/v1/transactions/"+t.id+":report", st.ClusterID+"/"+st.Timeline, body, &struct{}{})
 	}
 	if canceled(ctx) {
 		go send()

@@ -325,10 +325,12 @@ func (r Result) Says(words ...string) Result {
 // Listen serves h until the case ends, and returns its URL.
 func (c *C) Listen(h Handler) string { return c.listen(h, nil).URL }
 
+func (c *C) listen(h Handler, config *tls.Config) *httptest.Server { return c.serve(h, config) }
+
 var usedURLs sync.Map
 
-// listen starts a server at a URL that no case has had before: an application keeps its clients, and repeats a Release in the background.
-func (c *C) listen(h Handler, config *tls.Config) *httptest.Server {
+// serve starts a server at a URL that no case has had before: an application keeps its clients, and repeats a Release in the background.
+func (c *C) serve(h http.Handler, config *tls.Config) *httptest.Server {
 	for {
 		server := httptest.NewUnstartedServer(h)
 		c.Cleanup(server.Close)

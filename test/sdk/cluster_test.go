@@ -145,7 +145,7 @@ func (k counter) is(c *C, want string) {
 // votesNo is a payload that its participant refuses.
 var votesNo = Payload(kv, `{"ops": [{"op": "unheard-of"}]}`)
 
-var clusterCases = slices.Concat(submitCases, endCases, nodeCases)
+var clusterCases = slices.Concat(submitCases, endCases, nodeCases, detectorCases)
 
 // slowCases wait for the fixed times of sdk/README.md.
 var slowCases = []Case{
@@ -463,6 +463,10 @@ var nodeCases = []Case{
 			}, nil).URL)
 		}
 		commitsWith(c, client)
+	}},
+	{Name: "cluster/the URL of a node has no query string, and the error does not show it", Once: true, Run: func(c *C) {
+		client := Client{Nodes: []string{proxy(c, nil).client.Nodes[0] + "?key=" + secretInQuery}}
+		keepsSecret(c, c.Script(Transaction().With("client", client)).Fails(Any, "query string"))
 	}},
 	{Name: "cluster/a client follows no redirect", Once: true, Run: func(c *C) {
 		elsewhere := c.Listen(func(*Message) *Message { c.Error("the client has followed a redirect"); return nil })

@@ -27,6 +27,7 @@ const (
 	core    = library + "internal/request/"
 
 	clientFile, commitFile, transactionFile = library + "client.go", library + "commit.go", library + "transaction.go"
+	detectorFile                            = library + "detector.go"
 	middlewareFile, headerFile              = library + "middleware.go", library + "internal/header/header.go"
 	requestFile, branchFile, statementFile  = core + "request.go", core + "branch.go", core + "statement.go"
 	txFile, overlapFile                     = core + "tx.go", core + "overlap.go"
@@ -97,6 +98,10 @@ var faults = []fault{
 		Postgres, "L7/a service's callback waits for the decision, even if it only read", "before the decision"},
 	{"a run starts while a Submit is unanswered", unless(clientFile, "c.unanswered > 0"),
 		Postgres, "L8/no run starts while a Submit is unanswered", "a run has started"},
+	{"a try waits for a dead leader", unless(detectorFile, "news.Leader != old.Leader"),
+		Postgres, "cluster/a Submit follows a failover behind a load balancer", "the try has ended only after"},
+	{"a node that lags ends a try", also(detectorFile, "news.Term > old.Term"),
+		Postgres, "cluster/slow votes share one failure detector, and are not given up", "was given up"},
 	{"a chosen id is not looked up before the first run", replace(transactionFile, "else if !t.submitted", "else if (!FAULT || t.retries > 0) && !t.submitted"),
 		Postgres, "L10/a chosen id commits once", "want 0 runs"},
 	{"a caller rolls back after a rejection", before(commitFile, "failed := ", "r.Settle(false)"),

@@ -107,7 +107,7 @@ with socket.create_server(("127.0.0.1", 0)) as listener:
 
     def node(environ, start):
         start("200 OK", [])
-        return [b'{"ready": true, "index": "1"}']
+        return [b'{"cluster_id": "c", "ready": true, "index": "1"}']
 
     gevent.pywsgi.WSGIServer(socket.socket(fileno=listener.detach()), node, log=None).start()
     gevent.joinall([gevent.spawn(client.run, int) for _ in range(2)], raise_error=True)

@@ -1,22 +1,13 @@
 // Finding a node, and repeating a call.
 
+import { FailureDetector } from "./detector.js";
 import { ConcordatError } from "./errors.js";
+import { type Status, statusAt } from "./status.js";
 import { race, sleep, within } from "./time.js";
 import { type Transport, TryError } from "./transport.js";
 
 export const TRY_TIMEOUT = 5000;
 const STATUS_AGE = 10_000;
-
-export interface Status {
-  index: string;
-  id_prefix?: string;
-  leader?: string;
-  ready?: boolean;
-  cluster_id: string;
-  timeline: string;
-  node: string;
-  at: number;
-}
 
 /** The response to a Submit, a Release or a Get. */
 export interface Answer {
@@ -43,8 +34,11 @@ export class Cluster {
   #status?: Status;
   #search?: Promise<Status | TryError>;
   #failedNode?: string;
+  readonly #detector: FailureDetector;
 
-  constructor(private readonly transport: Transport) {}
+  constructor(private readonly transport: Transport) {
+    this.#detector = new FailureDetector(transport, (status) => this.forget(status, status.node));
+  }
 
   /** Returns a Status that names a leader. Concurrent callers share one round of asking. */
   async #node(signal: AbortSignal, maxAge = Number.POSITIVE_INFINITY): Promise<Status | TryError> {
@@ -64,17 +58,13 @@ export class Cluster {
     let error = new TryError("no node has answered", 400);
     return new Promise((resolve) => {
       const answers = this.transport.nodes.map(async (node) => {
-        const at = performance.now();
-        let status = await this.transport.send<Status>(`${node}/v1/cluster`, 1000);
-        if (!(status instanceof TryError || status.leader || status.ready)) {
-          status = new TryError(`${node} knows no leader`, 503, { reason: "NO_LEADER" });
-        }
+        const status = await statusAt(this.transport, node);
         if (status instanceof TryError) {
           if (error.permanent || (status.status && !status.permanent)) error = status;
         } else if (status.ready && node !== failed) {
-          resolve({ ...status, node, at });
+          resolve(status);
         } else if (!best || best.node === failed) {
-          best = { ...status, node, at };
+          best = status;
           setTimeout(() => resolve(best ?? error), 100); // a node that hangs must not delay every run
         }
       });
@@ -82,9 +72,11 @@ export class Cluster {
     });
   }
 
-  /** Makes the client ask the nodes again, unless it has done so since that Status. */
-  forget(status: Status, failedNode?: string): void {
-    if (this.#status === status) [this.#status, this.#failedNode] = [undefined, failedNode];
+  /** Makes the client ask the nodes again, unless it has done so since that Status; it then returns false. */
+  forget(status: Status, failedNode?: string): boolean {
+    if (this.#status !== status) return false;
+    [this.#status, this.#failedNode] = [undefined, failedNode];
+    return true;
   }
 
   /** Returns the Status for a new run. It waits for a leader, or the run would leave locks that nothing can decide. */
@@ -143,7 +135,9 @@ export class Cluster {
         if (now.cluster_id === status.cluster_id) timeline = now.timeline; // another cluster must reject the call
         const url = `${now.node}/v1/transactions${path}`;
         const cluster = `${status.cluster_id}/${timeline}`;
-        const answer = await this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content);
+        const answer = await this.#detector.watch(now, signal, (signal) =>
+          this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content),
+        );
         if (!(answer instanceof TryError)) return answer;
 
         // A try that was sent and not rejected may have committed, whatever later tries say.

@@ -1,11 +1,12 @@
 // Ending a run with the cluster. This follows the table "The end of a run" of sdk/README.md.
 
-import { type Answer, type Cluster, pause, type Status, TRY_TIMEOUT, type Tries } from "./cluster.js";
+import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "./cluster.js";
 import type { Payload } from "./context.js";
 import { ConcordatError } from "./errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "./names.js";
 import type { Report } from "./report.js";
 import type { Request } from "./request.js";
+import type { Status } from "./status.js";
 import { race, within } from "./time.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
 import { TryError } from "./transport.js";

@@ -16,14 +16,26 @@ export function race<T>(promise: Promise<T>, signal: AbortSignal): Promise<T> {
 }
 
 /** Calls work with a signal that aborts after ms, or with the parent. */
-export async function within<T>(
+export function within<T>(
   ms: number,
+  parent: AbortSignal | undefined,
+  work: (signal: AbortSignal) => Promise<T>,
+): Promise<T> {
+  const expire = (controller: AbortController) =>
+    controller.abort(new DOMException(`${ms} ms have passed`, "TimeoutError"));
+  return withAlarm(ms, expire, parent, work);
+}
+
+/** Calls work with a signal that aborts with the parent. If work takes longer than ms, alarm gets its controller. */
+export async function withAlarm<T>(
+  ms: number,
+  alarm: (controller: AbortController) => void,
   parent: AbortSignal | undefined,
   work: (signal: AbortSignal) => Promise<T>,
 ): Promise<T> {
   const controller = new AbortController();
   const abort = () => controller.abort(parent?.reason);
-  const timer = setTimeout(() => controller.abort(new DOMException(`${ms} ms have passed`, "TimeoutError")), ms);
+  const timer = setTimeout(() => alarm(controller), ms);
   if (parent?.aborted) abort();
   parent?.addEventListener("abort", abort);
   try {

@@ -99,6 +99,10 @@ export class Transport {
       );
     }
     for (const node of options.nodes) {
+      // It may be secret, and errors name the node.
+      if (node.includes("?")) {
+        throw new TypeError(`remove the query string from the URL of the node ${node.split("?")[0]}`);
+      }
       if (!/^https?:\/\//.test(node) || !URL.canParse(node))
         throw new TypeError(`the node "${node}" is not a URL such as https://HOST:7201`);
       if (options.token && node.startsWith("http:")) {
@@ -127,6 +131,13 @@ export class Transport {
       "http:": agent(http.Agent, "connect", net.connect),
       "https:": agent(https.Agent, "secureConnect", (to) => tls.connect({ ...to, ...tlsOptions(options) })),
     };
+  }
+
+  /** Makes the next requests connect again. */
+  closeIdleConnections(): void {
+    for (const agent of Object.values(this.#agents)) {
+      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+    }
   }
 
   /** Sends one request; without a body it is a GET. It returns an error instead of throwing it. */

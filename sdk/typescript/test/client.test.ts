@@ -51,7 +51,7 @@ test("the code of a run knows its id", async (t) => {
 
 test("a lock timeout shortens the waits only of the same function", async (t) => {
   const client = new concordat.Client({
-    nodes: [await listen(t, (_req, res) => res.end('{"ready": true, "outcome": "COMMIT"}'))],
+    nodes: [await listen(t, (_req, res) => res.end('{"cluster_id": "c", "ready": true, "outcome": "COMMIT"}'))],
   });
   let locked = true;
   const { pool, log } = database(() => {

@@ -207,7 +207,7 @@ test("a pool that is not wrapped serves one who waits in its own context", async
 });
 
 test("the handler of a cancelled request cannot write through a connection that takes no part", async (t) => {
-  const node = await listen(t, (_req, res) => res.end('{"ready": true}'));
+  const node = await listen(t, (_req, res) => res.end('{"cluster_id": "c", "ready": true}'));
   const controller = new AbortController();
   const refused = await new Promise((resolve) => {
     const work = () => {
@@ -456,7 +456,7 @@ test("the receipts of a redirect count only if the call succeeds, and another or
 });
 
 test("a transaction that is cancelled at any statement reports success only if it has committed", async (t) => {
-  const node = await listen(t, (_req, res) => res.end('{"ready": true, "outcome": "COMMIT"}'));
+  const node = await listen(t, (_req, res) => res.end('{"cluster_id": "c", "ready": true, "outcome": "COMMIT"}'));
   const client = new concordat.Client({ nodes: [node] });
   for (let n = 1, reached = true; reached; n++) {
     const controller = new AbortController();
@@ -478,7 +478,7 @@ test("a Release arrives although it needs more than the second for which the cal
   const events = new EventEmitter();
   const node = await listen(t, (req, res) => {
     if (req.method === "POST") events.emit("release", res);
-    else res.writeHead(req.url === "/" ? 404 : 200).end('{"ready": true}');
+    else res.writeHead(req.url === "/" ? 404 : 200).end('{"cluster_id": "c", "ready": true}');
   });
   const release = once(events, "release");
   await new concordat.Client({ nodes: [node] }).transaction(() => concordat.fetch(node));

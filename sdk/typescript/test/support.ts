@@ -60,7 +60,7 @@ export async function coordinator(t: TestContext) {
   const requests: { receipts?: string[]; report?: Report }[] = [];
   const node = await listen(t, async (req, res) => {
     if (req.method === "POST") requests.push(Object(await json(req)));
-    res.end('{"ready": true, "outcome": "COMMIT"}');
+    res.end('{"cluster_id": "c", "ready": true, "outcome": "COMMIT"}');
   });
   return { requests, client: new concordat.Client({ nodes: [node] }) };
 }

@@ -9,10 +9,11 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar, overload
 
 from . import _testmode
-from ._cluster import Cluster, Node, StrPath
+from ._cluster import Cluster
 from ._errors import Error
 from ._headers import load_keys
 from ._isolation import Isolation, strictest
+from ._node import Node, StrPath
 from ._request import Request, current
 from ._runtime import Asyncio, Runtime, Threads, drive
 from ._transaction import Deadlocks, Options, Outcome, Result, Transaction, TransactionInTestMode

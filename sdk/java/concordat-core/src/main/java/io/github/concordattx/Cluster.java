@@ -29,6 +29,7 @@ import java.util.concurrent.TimeUnit;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.locks.ReentrantLock;
+import javax.net.ssl.SSLContext;
 
 /** The HTTP interface of the nodes: finds the leader, and repeats requests. Times are those of {@link Timers#now}. */
 final class Cluster {
@@ -37,16 +38,42 @@ final class Cluster {
     /** The longest pause between two tries. So a request may be given up this long before its deadline. */
     static final long MAX_PAUSE = 500;
 
+    static final long STATUS_TIMEOUT = 1000;
+
     private static final long RELEASE_WAIT = 1000;
     private static final long RELEASE_TIMEOUT = 10_000;
     private static final long REPORT_TIMEOUT = 1000;
-    private static final long STATUS_TIMEOUT = 1000;
+    /** How long a search waits for the leader once it has another node to use. */
+    private static final long LEADER_WAIT = 100;
+
     private static final long STATUS_LIFE = 10_000;
     private static final long TRY_TIMEOUT = 5000;
     private static final long MIN_TRY_TIMEOUT = 500;
 
-    /** What a node that knows the leader has said. The time is that of the question. */
-    record Status(int node, String index, String idPrefix, String cluster, long time) {}
+    /** What a node that knows the leader has said. The node is an index of the URLs. The time is that of the question. */
+    record Status(int node, String index, String idPrefix, String cluster, String leader, long term, long time) {
+        /** Returns null unless the node can take a call to a leader. */
+        static Status of(int node, Reply reply, long time) {
+            String clusterId = reply.text("/cluster_id");
+            String leader = reply.text("/leader");
+            String term = reply.text("/term");
+
+            // A node that is still starting has not applied its log. Every node would reject a call without the id.
+            boolean starting = clusterId.isEmpty();
+            boolean knowsLeader = !leader.isEmpty() || reply.isTrue("/ready");
+            if (reply.status != 200 || starting || !knowsLeader) {
+                return null;
+            }
+            return new Status(
+                    node,
+                    reply.text("/index"),
+                    reply.text("/id_prefix"),
+                    clusterId + "/" + reply.text("/timeline"),
+                    leader,
+                    term.isEmpty() ? 0 : Long.parseLong(term),
+                    time);
+        }
+    }
 
     /** What an error tells the caller to do: send the same request again, retry the transaction, or give up. */
     enum NextAction {
@@ -152,6 +179,7 @@ final class Cluster {
     private final Tracing tracing;
     private final ReentrantLock search = new ReentrantLock();
     private final AtomicInteger unansweredSubmits = new AtomicInteger();
+    private final FailureDetector detector;
     private volatile Connector connector;
 
     /** Null if the last search found no leader, or a try has failed since. */
@@ -159,12 +187,16 @@ final class Cluster {
 
     private volatile Reply searchError;
 
+    /** The node of the last failed try, which the next search avoids, or -1. */
+    private volatile int failedNode = -1;
+
     Cluster(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
         this.nodes = nodes;
         this.credentialsPath = credentialsPath;
         this.caPath = caPath;
         this.token = token;
         this.tracing = tracing;
+        this.detector = new FailureDetector(this, nodes.size());
     }
 
     /**
@@ -227,6 +259,7 @@ final class Cluster {
         }
     }
 
+    /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
     @SuppressWarnings("FutureReturnValueIgnored")
     private Status askAll(String id, long deadline) throws InterruptedException {
         http(id); // Unusable credentials fail here, on the application's thread.
@@ -235,29 +268,62 @@ final class Cluster {
         for (int i = 0; i < nodes.size(); i++) {
             int node = i;
             // The request outlives the search, so that a slow handshake can finish and serve the next one.
-            HttpRequest.Builder request = request(node, "/v1/cluster", STATUS_TIMEOUT);
-            Timers.after(0, () -> replies.add(Map.entry(node, send(node, request, null, TRY_TIMEOUT))));
+            Timers.after(0, () -> replies.add(Map.entry(node, askStatus(node, TRY_TIMEOUT))));
         }
-        Status follower = null;
+
+        long until = deadline;
+        int avoided = failedNode;
+        failedNode = -1;
+        Status best = null;
         List<Reply> errors = new ArrayList<>();
         for (int i = 0; i < nodes.size(); i++) {
-            Map.Entry<Integer, Reply> next = replies.poll(deadline - Timers.now(), TimeUnit.MILLISECONDS);
+            Map.Entry<Integer, Reply> next = replies.poll(until - Timers.now(), TimeUnit.MILLISECONDS);
             Reply reply = next == null ? null : next.getValue();
             if (reply != null && reply.status != 200) {
                 errors.add(reply);
             } else if (reply != null) {
-                String cluster = reply.text("/cluster_id") + "/" + reply.text("/timeline");
-                Status found = new Status(next.getKey(), reply.text("/index"), reply.text("/id_prefix"), cluster, time);
-                if (reply.isTrue("/ready")) {
+                Status found = Status.of(next.getKey(), reply, time);
+                if (found != null && reply.isTrue("/ready") && found.node != avoided) {
                     return found;
+                } else if (found != null && (best == null || best.node == avoided)) {
+                    best = found;
+                    until = Math.min(until, Timers.now() + LEADER_WAIT); // A node that hangs must not delay every run.
                 }
-                follower = reply.text("/leader").isEmpty() ? follower : found;
             }
         }
         // An error is final only if that of every node is.
         searchError =
                 errors.size() < nodes.size() ? null : Collections.min(errors, Comparator.comparing(Cluster::isFinal));
-        return follower;
+        return best;
+    }
+
+    Reply askStatus(int node, long timeout) {
+        return send(node, request(node, "/v1/cluster", STATUS_TIMEOUT), null, timeout, new Timers.Alarm());
+    }
+
+    /** Makes the client ask the nodes again, unless it has done so since that status; it then returns false. */
+    boolean forget(Status old) {
+        boolean current = old.equals(status);
+        if (current) {
+            failedNode = old.node;
+            status = null;
+        }
+        return current;
+    }
+
+    /** Makes the next requests connect again. An HttpClient cannot close its idle connections, so it is replaced. */
+    void reconnect() {
+        Connector last = connector;
+        connector = new Connector(last.credentials, newHttpClient(last.http.sslContext()));
+    }
+
+    private static HttpClient newHttpClient(SSLContext tls) {
+        // Nothing that handles a response blocks, so it needs no hand-over to another thread.
+        return HttpClient.newBuilder()
+                .version(HttpClient.Version.HTTP_1_1)
+                .executor(Runnable::run)
+                .sslContext(tls)
+                .build();
     }
 
     /** Returns a new HTTP client if the files have changed. While they cannot be read, the old one stays. */
@@ -266,12 +332,7 @@ final class Cluster {
         try {
             Credentials read = Credentials.read(credentialsPath, caPath);
             if (last == null || !read.equals(last.credentials)) {
-                // Nothing that handles a response blocks, so it needs no hand-over to another thread.
-                HttpClient.Builder builder = HttpClient.newBuilder()
-                        .version(HttpClient.Version.HTTP_1_1)
-                        .executor(Runnable::run);
-                connector =
-                        new Connector(read, builder.sslContext(read.toContext()).build());
+                connector = new Connector(read, newHttpClient(read.toContext()));
             }
         } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
             String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
@@ -336,7 +397,7 @@ final class Cluster {
     void report(Status start, String id, Map<String, Object> report, boolean wait) {
         Message message = message(SUBMIT + "/" + id + ":report", Map.of("report", report));
         Status target = Objects.requireNonNullElse(status, start);
-        Runnable send = () -> tryOnce(target.node, target.cluster, message, REPORT_TIMEOUT);
+        Runnable send = () -> tryOnce(target.node, target.cluster, message, REPORT_TIMEOUT, new Timers.Alarm());
         if (wait) {
             send.run();
         } else {
@@ -354,7 +415,11 @@ final class Cluster {
         try {
             for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
                 long left = message.path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
-                Reply reply = tryOnce(node, cluster, message, Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left)));
+                long timeout = Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left));
+                Reply reply;
+                try (FailureDetector.Watch watch = detector.watch(node, target)) {
+                    reply = tryOnce(node, cluster, message, timeout, watch.alarm);
+                }
                 tries.last = reply;
                 tries.sent |= reply.sent;
 
@@ -373,7 +438,7 @@ final class Cluster {
 
                 boolean leaderMayHaveChanged = !reply.rejected() || reply.action() != NextAction.FAIL;
                 if (leaderMayHaveChanged) {
-                    status = null;
+                    forget(target);
                 }
 
                 boolean worthResending = undecided || reply.action() == NextAction.RESEND;
@@ -382,9 +447,10 @@ final class Cluster {
                 }
 
                 Timers.sleep(pause);
-                target = find(null, deadline);
-                node = target != null && target.node != node ? target.node : (node + 1) % nodes.size();
-                if (target != null && !tries.unanswered) { // Only the same cluster knows what an unanswered try did.
+                Status found = find(null, deadline);
+                node = found != null ? found.node : (node + 1) % nodes.size();
+                target = Objects.requireNonNullElse(found, target);
+                if (!tries.unanswered) { // Only the same cluster knows what an unanswered try did.
                     cluster = target.cluster;
                 }
             }
@@ -395,13 +461,13 @@ final class Cluster {
         }
     }
 
-    private Reply tryOnce(int node, String cluster, Message message, long timeout) {
+    private Reply tryOnce(int node, String cluster, Message message, long timeout, Timers.Alarm alarm) {
         HttpRequest.Builder request = request(node, message.path, timeout).header("Concordat-Cluster", cluster);
         message.traceHeaders.forEach(request::header);
-        return send(node, request, message.body, timeout);
+        return send(node, request, message.body, timeout, alarm);
     }
 
-    private Reply send(int node, HttpRequest.Builder request, Json body, long timeout) {
+    private Reply send(int node, HttpRequest.Builder request, Json body, long timeout, Timers.Alarm alarm) {
         HttpClient http = http(null);
         Body publisher = new Body(BodyPublishers.ofString(Objects.toString(body, "")), new AtomicBoolean());
         if (body != null) {
@@ -409,7 +475,7 @@ final class Cluster {
         }
         // The timeout of an HttpRequest would not cover the body of the response.
         try {
-            return Reply.of(Timers.within(timeout, () -> http.send(request.build(), BodyHandlers.ofString())));
+            return Reply.of(Timers.within(timeout, alarm, () -> http.send(request.build(), BodyHandlers.ofString())));
         } catch (Exception e) {
             if (e instanceof InterruptedException) {
                 Thread.currentThread().interrupt();

@@ -208,6 +208,10 @@ public final class Concordat {
         }
 
         private static URI parseNode(String url) {
+            if (url.contains("?")) { // It may be secret, and errors name the node.
+                throw new IllegalArgumentException(
+                        "remove the query string from the URL of the node " + url.substring(0, url.indexOf('?')));
+            }
             if (!url.strip().matches("https?://.+")) {
                 throw new IllegalArgumentException(
                         "the URL of a node must start with https:// or http://: \"" + url + "\"");

@@ -68,13 +68,18 @@ final class Timers {
 
     /** Limits a wait that has no timeout of its own, by interrupting the current thread. */
     static <T, E extends Exception> T within(long millis, Work<T, E> wait) throws E, TimeoutException {
-        Alarm alarm = new Alarm();
-        Future<?> timer = TIMER.schedule(alarm::ring, millis, TimeUnit.MILLISECONDS);
+        return within(millis, new Alarm(), wait);
+    }
+
+    /** Like the other {@code within}, with an alarm of the current thread that others may ring earlier. */
+    static <T, E extends Exception> T within(long millis, Alarm alarm, Work<T, E> wait) throws E, TimeoutException {
+        Future<?> timer =
+                TIMER.schedule(() -> alarm.ring("timed out after " + millis + " ms"), millis, TimeUnit.MILLISECONDS);
         try {
             return wait.call();
         } catch (Exception e) {
             if (alarm.stop()) {
-                throw new TimeoutException("timed out after " + millis + " ms");
+                throw new TimeoutException(alarm.reason());
             }
             throw e;
         } finally {
@@ -85,22 +90,27 @@ final class Timers {
         }
     }
 
-    private static final class Alarm {
+    /** Ends a wait of the thread that has created it. */
+    static final class Alarm {
         private final Thread thread = Thread.currentThread();
         private boolean stopped;
-        private boolean rang;
+        private String reason;
 
-        synchronized void ring() {
-            if (!stopped) {
-                rang = true;
+        synchronized void ring(String why) {
+            if (!stopped && reason == null) {
+                reason = why;
                 thread.interrupt();
             }
         }
 
+        private synchronized String reason() {
+            return reason;
+        }
+
         /** Returns whether it has rung. */
-        synchronized boolean stop() {
+        private synchronized boolean stop() {
             stopped = true;
-            return rang;
+            return reason != null;
         }
     }
 }

@@ -1,0 +1,184 @@
+"""One try at one node."""
+
+from __future__ import annotations
+
+import contextvars
+import http.client
+import json
+import os
+import selectors
+import socket
+import ssl
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, TypeVar
+from urllib.parse import urlsplit
+
+from ._tracing import missing_trace_headers
+
+T = TypeVar("T")
+Json = dict[str, Any]
+StrPath = str | os.PathLike[str]
+
+STATUS_TIMEOUT = 1.0
+
+
+class TryError(Exception):
+    """A try has failed. Its status is 0 without a response."""
+
+    def __init__(self, message: str, *, sent: bool = True, status: int = 0, details: Json | None = None) -> None:
+        self.details = details or {}
+        super().__init__(f"{message} ({self.details['reason']})" if self.details.get("reason") else message)
+        self.status = status
+        self.sent = sent
+        self.unanswered = sent and self.details.get("rejected") != "true"
+
+        # An error without an action comes from the network or a proxy.
+        action = self.details.get("action")
+        self.repeatable = action == "RESEND" if action else status in (0, 429, 502, 503, 504)
+
+
+@dataclass(frozen=True)
+class Status:
+    node: Node
+    body: Json
+    asked: float
+
+    @property
+    def cluster(self) -> str:
+        return f"{self.body['cluster_id']}/{self.body['timeline']}"
+
+    def send(self, path: str, content: bytes | None, timeout: float) -> Json:
+        """Send one try. A node of another cluster, or of a restored one, rejects it."""
+        headers = {"Concordat-Cluster": self.cluster}
+        return self.node.send(f"/v1/transactions{path}", content, headers | missing_trace_headers(headers), timeout)
+
+
+class Node:
+    def __init__(self, url: str, credentials: StrPath | None, token: str | None, ca: StrPath | None) -> None:
+        if "?" in url:  # it may be secret, and errors name the node
+            raise ValueError(f"remove the query string from the URL of the node {url.partition('?')[0]}")
+        self.url = url
+        self._address = urlsplit(url)
+        if self._address.scheme not in ("http", "https") or not self._address.hostname:
+            raise ValueError(f"the node {url!r} is not a URL such as https://HOST:PORT")
+        if token and self._address.scheme == "http":
+            raise ValueError(f"a token would be readable on its way to {url}: use https://, or no token")
+        self._credentials = credentials
+        self._token = token
+        self._ca = ca
+        self._idle: list[http.client.HTTPConnection] = []
+        self._process = os.getpid()
+
+    def close(self) -> None:
+        """Close the idle connections. The next request connects again."""
+        idle, self._idle = self._idle, []
+        for connection in idle:
+            connection.close()
+
+    def status(self, timeout: float = STATUS_TIMEOUT) -> Status:
+        """Ask for the Status. Raise TryError unless the node can take a call to a leader."""
+        asked = time.monotonic()
+        body = self.send("/v1/cluster", None, {}, timeout)
+        if not body.get("leader") and not body.get("ready"):
+            raise TryError(f"{self.url} knows no leader", status=503)
+        if not body.get("cluster_id"):  # it has not applied its log, and every node would reject a call without the id
+            raise TryError(f"{self.url} is still starting", status=503)
+        return Status(self, body, asked)
+
+    def send(self, path: str, body: bytes | None, headers: dict[str, str], timeout: float) -> Json:
+        deadline = time.monotonic() + timeout
+        try:
+            connection = self._reuse() or self._connect(timeout)
+        except OSError as error:
+            raise TryError(f"{self.url}: {error}", sent=False) from error
+
+        left = max(0.001, deadline - time.monotonic())
+        headers = {**headers, "Content-Type": "application/json", "Request-Timeout": f"{int(left * 900) or 1}ms"}
+        if self._token:
+            headers["Authorization"] = f"Bearer {self._token}"
+
+        try:
+            connection.sock.settimeout(left)
+            connection.request("POST" if body else "GET", self._address.path.rstrip("/") + path, body, headers)
+            response = connection.getresponse()
+            content = response.read()
+        except (OSError, http.client.HTTPException) as error:
+            connection.close()
+            raise TryError(f"{self.url}: {error!r}") from error
+        if connection.sock:
+            self._idle.append(connection)
+
+        try:
+            answer = dict(json.loads(content))
+        except (ValueError, TypeError):
+            answer = None
+        if response.status == 200 and answer is not None:
+            return answer
+        message = (answer or {}).get("message", f"status {response.status}")
+        raise TryError(f"{self.url}: {message}", status=response.status, details=(answer or {}).get("details"))
+
+    def _reuse(self) -> http.client.HTTPConnection | None:
+        if self._process != os.getpid():  # after a fork, the connections are the parent's
+            self._process, self._idle = os.getpid(), []
+        while True:
+            try:
+                connection = self._idle.pop()
+            except IndexError:
+                return None
+            with selectors.DefaultSelector() as selector:
+                selector.register(connection.sock, selectors.EVENT_READ)
+                if not selector.select(0):
+                    return connection
+            connection.close()  # as the node has
+
+    def _connect(self, timeout: float) -> http.client.HTTPConnection:
+        connection: http.client.HTTPConnection
+        if self._address.scheme == "http":
+            connection = http.client.HTTPConnection(self._address.netloc, timeout=timeout)
+        else:
+            connection = http.client.HTTPSConnection(self._address.netloc, timeout=timeout, context=self._tls())
+        try:
+            connection.connect()
+            _verify_role(connection.sock)
+        except OSError:
+            connection.close()
+            raise
+        return connection
+
+    def _tls(self) -> ssl.SSLContext:
+        """Read the credentials again, because they are renewed."""
+        path = Path(self._credentials) if self._credentials else None
+        directory = path if path and path.is_dir() else None
+        context = ssl.create_default_context(cafile=self._ca or (directory / "ca.crt" if directory else path))
+        if directory:
+            context.load_cert_chain(directory / "tls.crt", directory / "tls.key")
+        elif path:
+            context.load_cert_chain(path)
+        return context
+
+
+def _verify_role(sock: socket.socket) -> None:
+    certificate: Any = sock.getpeercert() if isinstance(sock, ssl.SSLSocket) else {}
+    for kind, name in certificate.get("subjectAltName", ()):
+        parts = name.split("/")
+        if kind == "URI" and parts[0] == "spiffe:" and len(parts) == 5 and parts[3] != "node":
+            raise ssl.SSLCertVerificationError(f"the certificate is that of {name}, which is not a node")
+
+
+def in_background(send: Callable[[], T]) -> Future[T]:
+    """Send a request in a thread of its own, so that the caller can stop waiting. http.client cannot be interrupted."""
+    future: Future[T] = Future()
+
+    def run() -> None:
+        try:
+            future.set_result(send())
+        except BaseException as error:
+            future.set_exception(error)
+
+    threading.Thread(target=contextvars.copy_context().run, args=[run], name="concordat", daemon=True).start()
+    return future
