@@ -17,6 +17,14 @@ var afterCommitCases = []Case{
 		x.Is(105)
 		y.Is(105)
 	}},
+	{Name: "L7/a caller also waits for the agents if only the Release says COMMIT", Once: true, Run: func(c *C) {
+		x, y := c.Rows()
+		p := proxy(c, on{submit: first(c, func(request *Message) *Message { c.ToNode(request); return nodeError(500, "", "FAIL") })})
+		r := p.transaction(x.Add(1), c.Call(y.Add(1))).OK()
+		c.Check(len(p.sent(submit)) > 1 && len(r.Pending) == 0, "after %d Submits: %v", len(p.sent(submit)), r.Message)
+		x.Is(101)
+		y.Is(101)
+	}},
 	{Name: "L7/a commit that is not complete succeeds and names what is pending", Once: true, Run: func(c *C) {
 		x := c.Row("b")
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message { return c.ToNode(request).With("pending", []string{"slow"}) }})

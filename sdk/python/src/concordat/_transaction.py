@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from typing import Any, Generic, TypeVar
 
-from ._cluster import Cluster, Json, Tries
+from ._cluster import TRY_TIMEOUT, Cluster, Tries
 from ._errors import (
     AbortedError,
     AlreadyCommittedError,
@@ -29,6 +29,7 @@ from ._errors import (
 )
 from ._headers import ID, MAX_TIMEOUT, TransactionHeader, random_name
 from ._isolation import Isolation, check_level
+from ._node import Json
 from ._request import Bound, Failure, Request, current, milliseconds, participant_of
 from ._runtime import MAX_PAUSE, Backoff, Runtime
 from ._testmode import Mode, OrdinaryBranch
@@ -212,7 +213,7 @@ class Transaction:
         async def once(id: str, since: str) -> Result[None]:
             tries = Tries()
             try:
-                answer = await self._submit(id, {"since": since, "branches": branches}, tries)
+                answer = await self._submit(id, {"since": since, "branches": branches}, tries, self.deadline)
             except ClusterError as error:
                 raise (self._unknown(error) if tries.unanswered else self._failed(error)) from error.__cause__
             return self._result(id, answer)
@@ -425,19 +426,23 @@ class Transaction:
             "branches": run.payloads,
         }
         try:
-            answer = await self._submit(run.id, body, tries)
+            answer, others_awaited = await self._submit(run.id, body, tries, self.deadline), True
         except ClusterError as error:
-            answer = await self._recover(run, error, tries)
+            answer, others_awaited = await self._recover(run, error, tries), False
 
         # The decision is logged, so the caller may settle its own branches without waiting for their agents.
         committed = answer["outcome"] == "COMMIT"
         settled = await run.close(committed)
         if committed and not settled:
-            # The application's next read must see the commit, so wait for the agents after all.
+            # The agents commit them, and the cluster waits for that unless they are listed as the caller's own.
             body |= {"receipts": run.receipts + own, "own_receipts": []}
             answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
-            with suppress(ClusterError):  # the agents commit it later
-                answer |= {"pending": (), **await self._submit(run.id, body, Tries())}
+
+        # The application's next read must see the commit. A repeated Submit only waits for the agents (L7).
+        if committed and not (settled and others_awaited):
+            deadline = min(self.deadline, time.monotonic() + TRY_TIMEOUT)
+            with suppress(ClusterError):  # the agents commit the rest later
+                answer |= {"pending": (), **await self._submit(run.id, body, Tries(), deadline)}
         return self._result(run.id, answer)
 
     async def _recover(self, run: _Run, error: ClusterError, tries: Tries) -> Json:
@@ -465,9 +470,9 @@ class Transaction:
         self.cluster.doubt()  # the next run needs a new Status
         return _RetryError(error)
 
-    async def _submit(self, id: str, body: Json, tries: Tries) -> Json:
+    async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
         body = {"id": id, "wait": "COMPLETED", "chosen_id": self.chosen_id is not None, **body}
-        deadline = max(self.deadline, time.monotonic() + 1)  # a hopeless try would only make the outcome unknown
+        deadline = max(deadline, time.monotonic() + 1)  # a hopeless try would only make the outcome unknown
         tries.stop_runs = not body["branches"]  # with payloads, it may only be waiting for a slow vote
         answer = await self.cluster.call(self.runtime, id, "", body, deadline, tries)
         if answer.get("outcome") not in ("COMMIT", "ABORT"):
@@ -527,7 +532,7 @@ class TransactionInTestMode(Transaction):
     async def _release(self, run: _Run) -> str | None:
         return None
 
-    async def _submit(self, id: str, body: Json, tries: Tries) -> Json:
+    async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
         self._mode.payloads += [(branch["participant"], branch["payload"]) for branch in body["branches"]]
         return {"outcome": "COMMIT"}
 
