@@ -20,7 +20,8 @@ const connectTimeout = 500 * time.Millisecond
 // ErrConnecting is in the error of Ready if the attempt to connect has not ended yet.
 var ErrConnecting = errors.New("did not accept a connection")
 
-// Pool keeps one connection per address and expected identity. It is safe for concurrent use.
+// Pool keeps one connection per address and expected identity, and replaces one that its user has closed.
+// It is safe for concurrent use.
 type Pool struct {
 	dial DialFunc
 
@@ -56,7 +57,7 @@ func (p *Pool) get(t target, redial bool) (*Conn, error) {
 	if p.conns == nil {
 		return nil, Errorf(ReasonUnreachable, "the client is closed")
 	}
-	if old := p.conns[t]; old != nil {
+	if old := p.conns[t]; old != nil && old.GetState() != connectivity.Shutdown {
 		failed := redial && old.GetState() == connectivity.TransientFailure
 		// Redial a dead node at most once per dialBackoffBase, however many callers there are.
 		if !failed || time.Since(old.created) < dialBackoffBase {
@@ -121,7 +122,9 @@ func (p *Pool) Close() error {
 	defer p.mu.Unlock()
 	var errs []error
 	for _, c := range p.conns {
-		errs = append(errs, c.Close())
+		if c.GetState() != connectivity.Shutdown {
+			errs = append(errs, c.Close())
+		}
 	}
 	p.conns = nil
 	return errors.Join(errs...)

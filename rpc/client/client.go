@@ -23,6 +23,7 @@ type Client struct {
 
 	pool       *rpc.Pool
 	router     *router
+	detector   *failureDetector
 	listed     []string           // the addresses passed to New
 	identified atomic.Bool        // the router's cluster is that of most listed nodes
 	index      atomic.Uint64      // highest log index in any response; the since of new ids
@@ -57,6 +58,7 @@ func New(nodes []string, opts ...rpc.DialOption) (*Client, error) {
 	}
 	ctx, stop := context.WithCancel(context.Background())
 	c := &Client{pool: rpc.NewPool(rpc.Dialer(creds, opts...)), router: newRouter(nodes), listed: nodes, stop: stop}
+	c.detector = &failureDetector{pool: c.pool, router: c.router}
 	conn := invoker(c.invoke)
 	c.AccessClient, c.ClusterClient = pb.NewAccessClient(conn), pb.NewClusterClient(conn)
 	c.CoordinatorClient, c.MembershipClient = pb.NewCoordinatorClient(conn), pb.NewMembershipClient(conn)

@@ -158,6 +158,12 @@ func (n *fakeNode) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Trans
 	return reply(ctx, req)
 }
 
+// Release returns the outcome of the next reply.
+func (n *fakeNode) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.ReleaseResponse, error) {
+	resp, err := n.Submit(ctx, &pb.SubmitRequest{Id: new(req.GetId())})
+	return &pb.ReleaseResponse{Outcome: resp.GetOutcome()}, err
+}
+
 // RemoveParticipant returns the error of the next reply.
 func (n *fakeNode) RemoveParticipant(ctx context.Context, _ *pb.RemoveParticipantRequest) (*pb.ParticipantInfo, error) {
 	_, err := n.Submit(ctx, &pb.SubmitRequest{})

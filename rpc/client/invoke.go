@@ -44,7 +44,12 @@ func (c *Client) invoke(ctx context.Context, method string, req, reply any, opts
 			return err
 		}
 	}
-	err := c.onAnyNode(ctx, func(ctx context.Context, conn *rpc.Conn) error {
+
+	p := untilSilent
+	if method == pb.Coordinator_Release_FullMethodName { // like a Submit, it is what frees the locks of a run
+		p = untilNewLeader
+	}
+	err := c.retryAcrossNodes(ctx, p, func(ctx context.Context, conn *rpc.Conn) error {
 		err := conn.Invoke(ctx, method, req, reply, opts...)
 		uncertain = uncertain || mutates && err != nil && !rpc.ReasonOf(err).Definite()
 		return err

@@ -62,14 +62,14 @@ func (c *Client) Bootstrap(ctx context.Context) (resp *pb.BootstrapResponse, err
 		}
 		switch {
 		case member != "": // an empty node may not have it among its peers
-			return c.try(ctx, member, auth.AnyNode, call), false
+			return c.try(ctx, member, auth.AnyNode, untilSilent, call), false
 		case silent != nil:
 			return silent, false
 		}
-		e, _ := c.tryNext(ctx, call)
+		e, _ := c.tryNext(ctx, untilSilent, call)
 		if e != nil && e.Reason == rpc.ReasonNotLeader && rpc.CheckAddress("leader", e.LeaderAddress) == nil {
 			// The router follows no address before a cluster exists.
-			if first := c.try(ctx, e.LeaderAddress, auth.Node.Named(e.LeaderID), call); first == nil || first.Reason != rpc.ReasonUnreachable {
+			if first := c.try(ctx, e.LeaderAddress, auth.Node.Named(e.LeaderID), untilSilent, call); first == nil || first.Reason != rpc.ReasonUnreachable {
 				return first, false
 			}
 		}

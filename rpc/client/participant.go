@@ -83,7 +83,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 		return rpc.FromError(err)
 	}
 	for _, addr := range append(endpoints, c.viaListedNodes(endpoints)...) {
-		if e = c.try(ctx, addr, auth.Participant.Named(name), call); e == nil {
+		if e = c.try(ctx, addr, auth.Participant.Named(name), untilSilent, call); e == nil {
 			return nil
 		}
 		e.Participant = name
@@ -94,7 +94,7 @@ func (c *Client) tryParticipant(ctx context.Context, name string, call callFunc)
 	if e.Reason != rpc.ReasonUnreachable {
 		return e
 	}
-	relayed, _ := c.tryNext(ctx, call)
+	relayed, _ := c.tryNext(ctx, untilSilent, call)
 	if relayed == nil {
 		return nil
 	}

@@ -11,7 +11,6 @@ import (
 
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
-	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
@@ -21,12 +20,6 @@ const (
 	retryMin    = 8 * time.Millisecond
 	retryMax    = 80 * time.Millisecond
 	overloadMax = 3 * time.Second
-
-	// probeAfter is how long a try may be pending before the server is probed. A slow response alone is no
-	// failure: a Submit may take as long as its timeout.
-	probeAfter = 1500 * time.Millisecond
-	// probeTimeout is how long a healthy node may take to answer a probe.
-	probeTimeout = 300 * time.Millisecond
 )
 
 // retrier paces the tries of one call and selects the error to return if all fail. It prefers the last error from
@@ -135,7 +128,11 @@ func retryCall(ctx context.Context, nodes int, try func(context.Context) (e *rpc
 
 // onAnyNode retries an idempotent call across the nodes.
 func (c *Client) onAnyNode(ctx context.Context, call callFunc) error {
-	return retryCall(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, call) })
+	return c.retryAcrossNodes(ctx, untilSilent, call)
+}
+
+func (c *Client) retryAcrossNodes(ctx context.Context, p patience, call callFunc) error {
+	return retryCall(ctx, len(c.router.known()), func(ctx context.Context) (*rpc.Error, bool) { return c.tryNext(ctx, p, call) })
 }
 
 // onNode tries each call once at node. An address that the client has discovered must still be of its cluster.
@@ -153,7 +150,7 @@ func (c *Client) onNode(node string) invoker {
 // onPeer tries each call once at addr, where peer must answer. It may be of any cluster and timeline.
 func (c *Client) onPeer(addr string, peer auth.Identity) invoker {
 	return via(func(ctx context.Context, call callFunc) error {
-		if e := c.try(ctx, addr, peer, call); e != nil {
+		if e := c.try(ctx, addr, peer, untilSilent, call); e != nil {
 			return e
 		}
 		return nil
@@ -161,28 +158,33 @@ func (c *Client) onPeer(addr string, peer auth.Identity) invoker {
 }
 
 // tryNext tries a call once at the node that the router picks, and reports a failure to the router.
-func (c *Client) tryNext(ctx context.Context, call callFunc) (e *rpc.Error, redirected bool) {
+func (c *Client) tryNext(ctx context.Context, p patience, call callFunc) (e *rpc.Error, redirected bool) {
 	addr := c.router.pick()
-	if e = c.try(c.withCluster(ctx), addr, auth.AnyNode, call); e == nil {
+	if e = c.try(c.withCluster(ctx), addr, auth.AnyNode, p, call); e == nil {
 		return nil, false
 	}
 	return e, c.router.failed(addr, e)
 }
 
-// try sends a call to addr once. If a probe fails while the call is pending (the server is paused or partitioned),
-// it returns CONNECTION_LOST. UNREACHABLE means nothing was sent.
-func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, call callFunc) *rpc.Error {
+// try sends a call to addr once. If the detector gives the try up, it returns CONNECTION_LOST: the call may have taken
+// effect. UNREACHABLE means nothing was sent.
+func (c *Client) try(ctx context.Context, addr string, peer auth.Identity, p patience, call callFunc) *rpc.Error {
 	conn, err := c.connect(ctx, addr, peer)
 	if err != nil {
 		return rpc.FromError(err)
 	}
+
 	callCtx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	probing := time.AfterFunc(probeAfter, func() { cancel(probeUntilFailure(callCtx, conn, peer.Role)) })
-	defer probing.Stop()
+	leader := c.router.lastLeadership()
+	slow := time.AfterFunc(slowAfter, func() {
+		c.detector.attend(callCtx, &slowTry{addr: addr, conn: conn, role: peer.Role, patience: p, leader: leader, giveUp: cancel})
+	})
+	defer slow.Stop()
+
 	e := rpc.FromError(call(callCtx, conn))
-	if failure := context.Cause(callCtx); e != nil && e.Reason == rpc.ReasonCancelled && failure != nil && ctx.Err() == nil {
-		return rpc.Errorf(rpc.ReasonConnectionLost, "%s did not respond within %s and failed a probe: %w", addr, probeAfter, failure)
+	if reason := context.Cause(callCtx); e != nil && e.Reason == rpc.ReasonCancelled && reason != nil && ctx.Err() == nil {
+		return rpc.Errorf(rpc.ReasonConnectionLost, "%s gave no response, and %w", addr, reason)
 	}
 	return e
 }
@@ -210,31 +212,4 @@ func unauthenticated(e *rpc.Error) *rpc.Error {
 	final := *e
 	final.Reason, final.Message = rpc.ReasonUnauthenticated, e.Message+"; check --nodes and --credentials"
 	return &final
-}
-
-// probeUntilFailure probes a server every probeAfter. It returns the error of a probe or of ctx.
-func probeUntilFailure(ctx context.Context, conn *rpc.Conn, role auth.Role) (err error) {
-	for err == nil {
-		if err = probe(ctx, conn, role); err == nil {
-			err = retry.Sleep(ctx, probeAfter)
-		}
-	}
-	return err
-}
-
-func probe(ctx context.Context, conn *rpc.Conn, role auth.Role) error {
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
-	if role == auth.Node {
-		_, err := pb.NewClusterClient(conn).Status(ctx, &pb.StatusRequest{})
-		if rpc.ReasonOf(err) == rpc.ReasonOverloaded {
-			return nil // the node has answered
-		}
-		return err
-	}
-	_, err := pb.NewParticipantClient(conn).Describe(ctx, &pb.DescribeRequest{})
-	if rpc.ReasonOf(err) == rpc.ReasonPermissionDenied {
-		return nil // a client may read but not describe
-	}
-	return err
 }

@@ -27,8 +27,15 @@ type router struct {
 	index       uint64            // applied index of the newest status
 	addresses   map[string]string // by node id
 	leader      string            // address; empty if not known
+	leadership  leadership        // the latest that a status has named
 	next        int
 	unreachable map[string]time.Time
+}
+
+// leadership is the node that leads in a term.
+type leadership struct {
+	id   string
+	term uint64
 }
 
 func newRouter(nodes []string) *router {
@@ -40,7 +47,14 @@ func (r *router) reset(cluster string, nodes []string) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.cluster, r.nodes, r.listed, r.leader, r.index = cluster, slices.Clone(nodes), nodes, "", 0
+	r.leadership = leadership{}
 	clear(r.addresses)
+}
+
+func (r *router) lastLeadership() leadership {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.leadership
 }
 
 func (r *router) clusterValue() string {
@@ -131,6 +145,9 @@ func (r *router) update(st *pb.StatusResponse) bool {
 	defer r.mu.Unlock()
 	if r.cluster = cmp.Or(r.cluster, clusterValueOf(st)); r.cluster != clusterValueOf(st) {
 		return false
+	}
+	if st.GetLeader() != "" && st.GetTerm() >= r.leadership.term {
+		r.leadership = leadership{st.GetLeader(), st.GetTerm()}
 	}
 	hasLeader := rpc.CheckAddress("leader", st.GetLeaderRpcAddress()) == nil
 	if hasLeader && st.GetAppliedIndex() >= r.index {

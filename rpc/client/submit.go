@@ -56,7 +56,7 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...Subm
 		sent.Since = since(index, newID)
 	}
 	for {
-		e, redirected := c.tryNext(ctx, call)
+		e, redirected := c.tryNext(ctx, untilNewLeader, call)
 		if e == nil {
 			c.observeIndex(resp.GetIndex())
 			c.router.setLeader(resp.GetNode())

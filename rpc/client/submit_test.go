@@ -115,7 +115,7 @@ func TestSubmitSurvivesANodeThatFailsInMidCall(t *testing.T) {
 				failing, other, start := startNode(t, hang), startNode(t, commit), time.Now()
 				time.AfterFunc(time.Second, func() { fault(failing) })
 				mustCommit(t, clientOf(t, failing.addr, other.addr), 1)
-				if took := time.Since(start); took > probeAfter+probeTimeout+retryMax {
+				if took := time.Since(start); took > time.Second+probeInterval+statusTimeout+retryMax {
 					t.Errorf("the client waited %s", took)
 				}
 				other.expectTries(1)
@@ -155,7 +155,7 @@ func TestConcurrentCallsWhileANodeDies(t *testing.T) {
 func TestSubmitWaitsForASlowButHealthyNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		slow, other := startNode(t, func(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
-			time.Sleep(10 * probeAfter)
+			time.Sleep(15 * time.Second)
 			return commit(ctx, req)
 		}), startNode(t, commit)
 		c := clientOf(t, slow.addr, other.addr)
