@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/client"
+	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
@@ -42,15 +43,28 @@ func agents(ctx context.Context, b *bench, start func() *server) {
 		c, dsns := bed.startLedgers(ctx, db)
 		c.assignGroups(ctx)
 
-		clients := bed.connect(c.Addresses())
-		pools, interactive, _ := c.interactive(db, dsns)
+		var clients []*client.Client
+		var library *concordat.Client
+		connect := func() { clients, library = bed.connect(c.Addresses()), c.library(c.Nodes...) }
+		reconnect := func() {
+			for _, old := range clients {
+				check(old.Close())
+			}
+			library.Close()
+			connect()
+		}
+		connect()
+		pools, interactive, _ := c.interactive(db, dsns, func() *concordat.Client { return library })
 		submitted := c.system(db.name+"-submitted", func() []*client.Client { return clients }, nil, db.transfer)
 		for _, s := range []*system{interactive, submitted} {
 			s.name += shape
 			s.others = func() []int { return append(db.processes(), pids(c.others...)()...) }
 			rows = append(rows, row{s, 64, false})
 			losses = append(losses, func() {
+				// After a fault, an old client may still use a follower, which would spare it the next one.
+				reconnect()
 				c.loseLeader(ctx, s, afterKill, c.killLeader)
+				reconnect()
 				c.loseLeader(ctx, s, afterPartition, c.cutOffLeader)
 				transferred(ctx, pools)
 			})
@@ -91,7 +105,8 @@ func (c *cluster) awaitHealthy(ctx context.Context) {
 	})
 }
 
-// loseLeader measures the time from a fault to the first commit of a transfer that was due after it.
+// loseLeader measures the time from a fault to the first commit of a transfer that was due after it, and the
+// longest call.
 func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, fault func(context.Context, *local.Node) (began time.Time, repair func())) {
 	c.findLeader(ctx)
 	l := startLoad(ctx, s, sessions, transferRate)
@@ -101,8 +116,11 @@ func (c *cluster) loseLeader(ctx context.Context, s *system, condition string, f
 	began, repair := fault(ctx, c.Nodes[c.leader])
 	c.bed.addTime(s.name, condition, untilCommit, l.pauseAfter(ctx, began))
 
+	l.stop() // before the repair, so that every caller must find the new leader
+	c.bed.addTime(s.name, condition, longestCall, l.longestCall())
+	c.bed.add(s.name, condition, failedCalls, float64(l.failures))
+
 	repair()
-	l.stop()
 	c.awaitHealthy(ctx)
 	s.drain(ctx)
 }

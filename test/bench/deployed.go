@@ -22,7 +22,7 @@ func deployed(ctx context.Context, b *bench) {
 	check(errors.Join(skip.NeedsProgram("ip", "iproute2"), skip.NeedsProgram("strace", "strace")))
 	delay, db := delayLoopback(ctx), b.postgres()
 	c, dsns := b.newTestbed("deployed").startLedgers(ctx, db)
-	pools, own, services := c.interactive(db, dsns)
+	pools, own, services := c.interactive(db, dsns, c.keepLibrary())
 	systems := []*system{
 		c.overHTTP("concordat-http", pids(c.startNoopPair(ctx)...), noopBranches(noopPair, payloadBytes)),
 		db.byHand(ctx, dsns, 1), c.overHTTP("postgres-submitted", pids(), db.transfer), db.byHandInSteps(pools), own, services,

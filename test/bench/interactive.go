@@ -20,7 +20,7 @@ const inSteps, ownDatabases, twoServices = "-by-hand-in-steps", "-interactive", 
 // interactiveCost compares interactive transactions through sdk/go with a loop that sends the same statements by hand.
 func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) {
 	c, dsns := b.newTestbed("interactive").startLedgers(ctx, db)
-	pools, own, services := c.interactive(db, dsns)
+	pools, own, services := c.interactive(db, dsns, c.keepLibrary())
 	byHand := db.byHandInSteps(pools)
 	var rows []row
 	for _, n := range callers {
@@ -30,9 +30,15 @@ func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) 
 	transferred(ctx, pools)
 }
 
+// keepLibrary returns a function that always returns the same client.
+func (c *cluster) keepLibrary() func() *concordat.Client {
+	client := c.library(c.Nodes...)
+	return func() *concordat.Client { return client }
+}
+
 // interactive returns transfers over the caller's own pools, and through two services with the same pools.
-func (c *cluster) interactive(db *server, dsns [2]string) (pools [2]*sql.DB, own, services *system) {
-	b, client := c.bed, c.library(c.Nodes...)
+func (c *cluster) interactive(db *server, dsns [2]string, client func() *concordat.Client) (pools [2]*sql.DB, own, services *system) {
+	b := c.bed
 	pools = b.openPools(db, dsns)
 	var updates, calls [2]step
 	for i, pool := range pools {
@@ -46,7 +52,7 @@ func (c *cluster) interactive(db *server, dsns [2]string) (pools [2]*sql.DB, own
 	transfer := func(name string, steps [2]step) *system {
 		s := c.system(db.name+name, nil, db.processes, nil)
 		s.do = func(ctx context.Context, _ int, number uint64) error {
-			_, err := client.Transaction(ctx, func(ctx context.Context) error {
+			_, err := client().Transaction(ctx, func(ctx context.Context) error {
 				if err := steps[0](ctx, number%accounts); err != nil {
 					return err
 				}

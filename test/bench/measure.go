@@ -24,9 +24,10 @@ type load struct {
 	began time.Time
 	stop  func() // ends the load and waits for the calls that are in flight
 
-	mu      sync.Mutex // guards the fields below
-	answers []answer   // in the order of their ends
-	err     error      // the first one
+	mu       sync.Mutex // guards the fields below
+	answers  []answer   // in the order of their ends
+	err      error      // the first one
+	failures int
 }
 
 // startLoad starts a closed loop with the given number of callers, or an open loop if rate is not 0.
@@ -57,11 +58,20 @@ func (l *load) answered(since time.Duration, n int) bool {
 	return l.err != nil || len(l.answers) >= n && l.answers[len(l.answers)-n].ended >= since
 }
 
+// longestCall returns the longest time from when an operation was due until it succeeded. The load must have stopped.
+func (l *load) longestCall() (longest time.Duration) {
+	for _, a := range l.answers {
+		longest = max(longest, a.ended-a.due)
+	}
+	return longest
+}
+
 func (l *load) record(due time.Time, err error) (pause time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	if err != nil {
 		l.err = cmp.Or(l.err, err)
+		l.failures++
 		return 10 * time.Millisecond
 	}
 	l.answers = append(l.answers, answer{due.Sub(l.began), time.Since(l.began)})

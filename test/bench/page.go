@@ -87,7 +87,7 @@ func (r *results) loops() string {
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
 	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU),
-		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit), r.table(untilSettled), r.table(untilDrained),
+		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls), r.table(untilSettled), r.table(untilDrained),
 		r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
 }

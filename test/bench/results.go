@@ -28,6 +28,8 @@ const (
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
 	untilCommit    = "ms until a commit"
+	longestCall    = "ms of the longest call"
+	failedCalls    = "failed calls"
 	untilAnswer    = "ms until an answer"
 	untilSettled   = "ms until all is settled"
 	untilDrained   = "ms until the backlog is finished"
