@@ -136,19 +136,23 @@ func (a *admin) dropRest(ctx context.Context) error {
 		return err
 	}
 
+	// Only what planGrants grants. REVOKE ALL needs every privilege, which the administrator of a managed service lacks.
+	const granted = `SELECT User, Host, 'SELECT', Db, Table_name FROM mysql.tables_priv WHERE Db = ? AND FIND_IN_SET('Select', Table_priv)
+		UNION ALL SELECT User, Host, 'INSERT', Db, Table_name FROM mysql.tables_priv WHERE Db = ? AND FIND_IN_SET('Insert', Table_priv)
+		UNION ALL SELECT User, Host, 'EXECUTE', Db, '' FROM mysql.db WHERE Db = ? AND Execute_priv = 'Y'
+		UNION ALL SELECT User, Host, 'SHOW VIEW', Db, '' FROM mysql.db WHERE Db = ? AND User = ? AND Show_view_priv = 'Y'`
 	var statements []string
 	var account Account
-	var database, table string
+	var privilege, database, table string
 	revoke := func() {
 		object := "*"
 		if table != "" {
 			object = Quote(table)
 		}
-		statements = append(statements, fmt.Sprintf("REVOKE ALL PRIVILEGES ON %s.%s FROM %s", Quote(database), object, account))
+		statements = append(statements, fmt.Sprintf("REVOKE %s ON %s.%s FROM %s", privilege, Quote(database), object, account))
 	}
-	err := each(ctx, a.conn, "SELECT User, Host, Db, Table_name FROM mysql.tables_priv WHERE Db = ?"+
-		" UNION ALL SELECT User, Host, Db, '' FROM mysql.db WHERE Db = ? OR Db = ? AND User = ?",
-		[]any{&account.Name, &account.Host, &database, &table}, revoke, s.Journal(), s.Journal(), s.Database, schema.DefaultAgentUser)
+	err := each(ctx, a.conn, granted, []any{&account.Name, &account.Host, &privilege, &database, &table}, revoke,
+		s.Journal(), s.Journal(), s.Journal(), s.Database, schema.DefaultAgentUser)
 	if err != nil {
 		return err
 	}
