@@ -10,6 +10,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -198,6 +199,9 @@ func (p *planner) planApplications(ctx context.Context) error {
 				"Give the application a role of its own, or accept that with --agent-user %s", app, name)
 			p.Require(app.grantable, "--app-user: %s may not grant the role %s: use the DSN of a superuser, or of a role with its ADMIN OPTION", p.self, app)
 			p.Add("GRANT %s TO %s", app, p.agent)
+			if err := p.checkGroups(ctx, app); err != nil {
+				return err
+			}
 		}
 	}
 
@@ -208,6 +212,31 @@ WHERE rolcanlogin AND NOT rolsuper AND rolname <> ALL ($2) AND NOT `+sqlAgentCan
 		AND relnamespace IS DISTINCT FROM to_regnamespace('concordat') AND has_table_privilege(r.oid, c.oid, 'INSERT, UPDATE, DELETE'))) ORDER BY 1)`,
 		p.agent.name, append([]string{p.self.name}, p.options.AppUsers...)).Scan(&excluded)
 	p.WarnOfExcluded(excluded)
+	return err
+}
+
+// loginGroups are the roles whose members cannot log in with a password on Amazon RDS and Aurora.
+var loginGroups = []string{"rds_iam", "rds_ad"}
+
+// checkGroups looks at the roles that the agent will join through app. pg_hba.conf can choose how a role logs in by its
+// groups, also indirect ones, and roles belong to the server. So the grant could lock out the agents of other databases.
+// Only a superuser may read that file, so most groups get a warning.
+func (p *planner) checkGroups(ctx context.Context, app role) error {
+	var groups []string
+	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT g.rolname::text FROM pg_roles g
+WHERE pg_has_role($1::name, g.oid, 'MEMBER') AND g.rolname <> $1 AND NOT starts_with(g.rolname, 'pg_')
+	AND pg_has_role((SELECT oid FROM pg_roles WHERE rolname = $2), g.oid, 'MEMBER') IS NOT TRUE ORDER BY 1)`, app.name, p.agent.name).Scan(&groups)
+
+	for _, group := range groups {
+		if p.agent.exists && slices.Contains(loginGroups, group) {
+			p.Require(false, "--app-user: through %[1]s, the agent %[2]s would join %[3]s, and could no longer log in with its password, in any database of this server. "+
+				"Give this database an agent of its own with --agent-user NAME. If all agents that use %[2]s are ready to log in as members of %[3]s, "+
+				"run GRANT %[3]s TO %[2]s; and repeat this command", app, p.agent, group)
+		} else {
+			p.Warn("through %[1]s, the agent %[2]s joins %[3]s. If pg_hba.conf or a managed service has a rule for that group, "+
+				"it then decides how the agent logs in, in every database of this server. To keep databases apart, give each its own --agent-user", app, p.agent, group)
+		}
+	}
 	return err
 }
 
