@@ -35,7 +35,8 @@ func connectAdmin(ctx context.Context, dsn string) (schema.Admin, error) {
 	}
 
 	admin, err := myschema.Connect(ctx, dsn, myschema.Current)
-	if errors.Is(err, myschema.ErrDSN) || strings.HasPrefix(dsn, "mysql://") && err != nil {
+	isMalformed := err == myschema.ErrDSN // an error that wraps it names the mistake
+	if isMalformed || strings.HasPrefix(dsn, "mysql://") && err != nil {
 		err = errors.New("the DSN must have the form " + dsnForms)
 	}
 	return admin, err

@@ -45,7 +45,8 @@ type Options struct {
 	// refuses other names, unless 'concordat database setup --participant' has added them.
 	Name string
 	// DSN is the address: user:password@tcp(host:port)/database. The journal is in the database concordat_<database>,
-	// and the user must have the role of that name. 'concordat database setup' creates both.
+	// and the user must have the role of that name. 'concordat database setup' creates both. The DSN may have the
+	// options of github.com/go-sql-driver/mysql, and ssl-ca=FILE, which requires TLS with a certificate of a CA in that file.
 	DSN string
 	// ClusterID, if set, makes Open refuse a database that another cluster uses, before it writes anything.
 	ClusterID string
@@ -126,7 +127,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 	if options.writeHook == nil {
 		options.writeHook = func(write func() error) error { return write() }
 	}
-	cfg, err := parseDSN(options.DSN)
+	cfg, err := parseDSN(options.DSN, options.Password)
 	if err != nil {
 		return nil, fmt.Errorf("mysql: %w", err)
 	}
@@ -142,15 +143,6 @@ func Open(ctx context.Context, options Options) (Store, error) {
 func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	ctx, cancel := context.WithTimeout(ctx, openTimeout)
 	defer cancel()
-	if m.options.Password != nil {
-		err := cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
-			c.Passwd, err = m.options.Password(ctx)
-			return err
-		}))
-		if err != nil {
-			return err
-		}
-	}
 	control, branches := cfg.Clone(), cfg.Clone()
 	control.ClientFoundRows, control.InterpolateParams = true, true
 	control.Params["sql_safe_updates"] = "0"                            // it would refuse the statement that deletes markers
@@ -215,15 +207,12 @@ func (m *manager) Close() error {
 	return nil
 }
 
-// parseDSN validates dsn and applies the required settings. It hides driver errors, which may quote the
-// password.
-func parseDSN(dsn string) (*mysql.Config, error) {
-	cfg, err := mysql.ParseDSN(dsn)
+// parseDSN is myschema.ParseDSN with the settings that an agent requires.
+func parseDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
+	cfg, err := myschema.ParseDSN(dsn, password)
 	switch {
 	case err != nil:
-		return nil, myschema.ErrDSN
-	case cfg.DBName == "":
-		return nil, fmt.Errorf("%w: it names no database", myschema.ErrDSN)
+		return nil, err
 	case cfg.MultiStatements:
 		return nil, fmt.Errorf("%w: multiStatements is refused, since only the first statement of several would be checked", myschema.ErrDSN)
 	case cfg.AllowAllFiles:
@@ -231,13 +220,6 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 	}
 	if cfg.Net == "tcp" {
 		cfg.DialFunc = dial
-		_, port, err := net.SplitHostPort(cfg.Addr)
-		if err == nil {
-			_, err = net.LookupPort(cfg.Net, port)
-		}
-		if err != nil {
-			return nil, fmt.Errorf("%w: the port must be from 1 to 65535", myschema.ErrDSN)
-		}
 	}
 	cfg.Timeout = cmp.Or(cfg.Timeout, dialTimeout)
 	if cfg.Params == nil {
@@ -245,7 +227,6 @@ func parseDSN(dsn string) (*mysql.Config, error) {
 	}
 	// XA START fails in an implicit transaction, and lock waits must be short (P12).
 	cfg.Params["autocommit"], cfg.Params["innodb_lock_wait_timeout"] = "1", "1"
-	cfg.Logger = &mysql.NopLogger{} // its messages duplicate the returned errors
 	return cfg, nil
 }
 

@@ -76,7 +76,7 @@ func TestPasswordWithSpecialCharacters(t *testing.T) {
 			password := "sec" + string(a) + "ret" + string(b) + "wxyz"
 			for _, end := range []string{"/shop", "/shop?loc=Europe/Berlin", ""} {
 				dsn := "shop:" + password + "@tcp(127.0.0.1:3306)" + end
-				cfg, err := parseDSN(dsn)
+				cfg, err := parseDSN(dsn, nil)
 				switch {
 				case err != nil:
 					if text := err.Error(); strings.Contains(text, "sec") || strings.Contains(text, "ret") || strings.Contains(text, "wxyz") {

@@ -103,7 +103,7 @@ func TestPrintedSQLDoesTheSetup(t *testing.T) {
 		before := d.text(d.root, d.catalog())
 		script := d.plan().Script
 		d.want(d.root, d.catalog(), before)
-		if d.isPostgres && strings.Contains(script, d.options.AgentPassword) {
+		if strings.Contains(script, d.options.AgentPassword) {
 			d.Error("the script has the password")
 		}
 
@@ -217,6 +217,44 @@ func TestAdministratorWhoIsNoSuperuser(t *testing.T) {
 	d.do(d.root, "GRANT pg_signal_backend TO customer")
 	must(d, d.remove(time.Minute, false))
 	d.want(d.root, "SELECT rolname FROM pg_roles WHERE rolname LIKE 'concordat%'", "")
+}
+
+// The administrator of a managed MariaDB or MySQL server has a list of privileges, and not all of them.
+func TestAdministratorWithAListOfPrivileges(t *testing.T) {
+	d := newMySQL(t)
+	d.adminUser, d.options.AgentUser = d.name+"_customer", schema.DefaultAgentUser
+	d.do(d.root, "CREATE USER $DB_customer IDENTIFIED BY '"+myServer.Password()+"'",
+		`GRANT SELECT, INSERT, UPDATE, DELETE, CREATE, DROP, RELOAD, PROCESS, REFERENCES, INDEX, ALTER, SHOW DATABASES, CREATE TEMPORARY TABLES,
+		LOCK TABLES, EXECUTE, REPLICATION SLAVE, REPLICATION CLIENT, CREATE VIEW, SHOW VIEW, CREATE ROUTINE, ALTER ROUTINE, CREATE USER, EVENT, TRIGGER
+		/*!80000 , XA_RECOVER_ADMIN, ROLE_ADMIN */ ON *.* TO $DB_customer WITH GRANT OPTION`)
+	before := d.text(d.root, d.catalog())
+
+	d.commit(d.setUpAndServe(), d.prepare())
+	must(d, d.remove(time.Minute, false))
+	d.want(d.root, d.catalog(), before)
+}
+
+// The agent joins the groups of its applications' roles, and pg_hba.conf can treat their members differently.
+func TestSetupDoesNotLockOutTheAgentOfAnotherDatabase(t *testing.T) {
+	first, d := newPostgres(t), newPostgres(t)
+	must(first, first.setup())
+	d.options.AgentUser = first.options.AgentUser
+
+	d.do(d.root, "CREATE ROLE $DB_staff", "GRANT $DB_staff TO $DB")
+	d.mentions(d.plan().Warnings, "joins $DB_staff", "pg_hba.conf")
+
+	d.do(d.root, "CREATE ROLE rds_iam", "GRANT rds_iam TO $DB_staff")
+	defer d.do(d.root, "DROP ROLE rds_iam")
+	d.mentions(d.setup(), "would join rds_iam", "--agent-user NAME")
+	d.want(d.root, "SELECT pg_has_role('"+first.options.AgentUser+"', 'rds_iam', 'MEMBER')::text", "false")
+
+	// Both ways out that the error names.
+	d.options.AgentUser = d.name + "_agent"
+	d.mentions(d.plan().Warnings, "joins rds_iam")
+	must(d, d.plan().Err())
+	d.options.AgentUser = first.options.AgentUser
+	d.do(d.root, "GRANT rds_iam TO "+d.options.AgentUser)
+	must(d, d.setup())
 }
 
 func TestUsersOfMariaDBAreListed(t *testing.T) {

@@ -6,16 +6,11 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
-	"net"
 	"regexp"
 	"slices"
 	"strings"
-	"syscall"
 
 	"github.com/go-sql-driver/mysql"
-
-	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/participant/schema"
 )
 
 // Server describes a server, and the database and user of a session.
@@ -91,33 +86,12 @@ func (a Account) String() string {
 // Quote quotes an identifier.
 func Quote(name string) string { return "`" + strings.ReplaceAll(name, "`", "``") + "`" }
 
-// ErrDSN is returned for an invalid DSN. It never quotes the DSN.
-var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
-
-// WithAdvice adds to the error of the first connection what an administrator can do about it.
-func WithAdvice(err error, cfg *mysql.Config) error {
-	_, unknownNetwork := errors.AsType[net.UnknownNetworkError](err)
-	_, unreachable := errors.AsType[net.Error](err)
-	switch number := errorNumber(err); {
-	case unknownNetwork: // its name may be a part of the password
-		return ErrDSN
-	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
-		return participant.Transient(fmt.Errorf("%w; check the DSN, or start the server, as with 'sudo systemctl start mariadb' (or mysql)", err))
-	case unreachable, errors.Is(err, mysql.ErrInvalidConn):
-		return participant.Transient(err)
-	case number == errAccessDenied, number == errNoPassword, number == errDatabaseDenied:
-		return fmt.Errorf("%w; check the DSN's user, password and database. An agent gets its user from %s", err, schema.SetupCommand)
-	case number == errNoSuchDatabase:
-		return fmt.Errorf("%w; check the DSN or, as an administrator, run: CREATE DATABASE %s;", err, Quote(cfg.DBName))
-	}
-	return err
-}
-
 // Error numbers of MariaDB and MySQL.
 const (
 	errDatabaseDenied = 1044
 	errAccessDenied   = 1045
 	errNoSuchDatabase = 1049
+	errSyntax         = 1064
 	errTableDenied    = 1142
 	errNoSuchTable    = 1146
 	errLockTimeout    = 1205

@@ -33,11 +33,11 @@ const sqlSession = "SET NAMES utf8mb4, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_S
 
 // Connect opens a session that installs source. If a retry may succeed, the error is participant.Transient.
 func Connect(ctx context.Context, dsn string, source schema.Source) (schema.Admin, error) {
-	cfg, err := mysql.ParseDSN(dsn)
-	if err != nil || cfg.DBName == "" {
-		return nil, ErrDSN
+	cfg, err := ParseDSN(dsn, nil)
+	if err != nil {
+		return nil, err
 	}
-	cfg.Timeout, cfg.Logger = cmp.Or(cfg.Timeout, 10*time.Second), &mysql.NopLogger{}
+	cfg.Timeout = cmp.Or(cfg.Timeout, 10*time.Second)
 	connector, err := mysql.NewConnector(cfg)
 	if err != nil {
 		return nil, ErrDSN
@@ -200,8 +200,9 @@ func (p *planner) findAgents(ctx context.Context) (err error) {
 	agent.Host = cmp.Or(agent.Host, "%")
 	p.agents = []Account{agent}
 	p.CreateAgent(p.options)
-	p.Add("CREATE USER %s IDENTIFIED BY '%s'", agent, strings.NewReplacer(`\`, `\\`, `'`, `''`).Replace(p.options.AgentPassword))
-	return nil
+	identified, err := p.identified(ctx)
+	p.Add("CREATE USER %s %s", agent, identified)
+	return err
 }
 
 func (p *planner) findApplications(ctx context.Context) error {

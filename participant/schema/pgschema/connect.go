@@ -86,7 +86,7 @@ func ConnectError(err error) error {
 	return fmt.Errorf("the server refuses the connection: %v", err)
 }
 
-// WithAdvice is ConnectError with what an administrator can do about it.
+// WithAdvice is ConnectError with what an administrator can do about it. It shows no password.
 func WithAdvice(err error, c *pgx.ConnConfig) error {
 	role, database, advice := quoteName(c.User), quoteName(cmp.Or(c.Database, c.User)), ""
 	switch e, _ := errors.AsType[*pgconn.PgError](err); {
@@ -94,7 +94,8 @@ func WithAdvice(err error, c *pgx.ConnConfig) error {
 		advice = "; check the DSN, or start the server, as with 'sudo systemctl start postgresql'"
 	case e == nil:
 	case e.Code == "28000" && strings.Contains(e.Message, "pg_hba.conf"): // a missing role has the same code
-		advice = "; after a change to that file, reload the server, as with 'sudo systemctl reload postgresql'"
+		advice = "; after a change to that file, reload the server, as with 'sudo systemctl reload postgresql'. " +
+			"A line for a +group also matches an agent if one of its applications' roles is in that group"
 	case e.Code == "28P01", e.Code == "28000":
 		advice = "; an agent gets its role from " + schema.SetupCommand + ". If another role is missing, put its password in place of *** and, as an administrator, run: CREATE ROLE " + role + " LOGIN PASSWORD '***';"
 	case e.Code == "3D000":
@@ -102,5 +103,10 @@ func WithAdvice(err error, c *pgx.ConnConfig) error {
 	case e.Code == insufficientPrivilege:
 		advice = "; as an administrator, run: GRANT CONNECT ON DATABASE " + database + " TO " + role + ";"
 	}
-	return fmt.Errorf("%w%s", ConnectError(err), advice)
+
+	hosts := []string{c.Host}
+	for _, fallback := range c.Fallbacks {
+		hosts = append(hosts, fallback.Host)
+	}
+	return schema.HidePassword(fmt.Errorf("%w%s", ConnectError(err), advice), codeOf(err), hosts, c.User, c.Database)
 }

@@ -61,8 +61,8 @@ func condaMySQL() string {
 	return filepath.Join(cache, "concordat", "mysql-8.4", "bin")
 }
 
-// StartMySQL starts a new server. It uses the machine's MySQL, or else conda-forge's, since Debian has none.
-func StartMySQL(ctx context.Context) (*MariaDB, error) {
+// StartMySQL starts a new server, with further command-line options. It uses the machine's MySQL, or else conda-forge's, since Debian has none.
+func StartMySQL(ctx context.Context, options ...string) (*MariaDB, error) {
 	mysqld, err := findMySQL(ctx, append(database.Dirs(), condaMySQL()))
 	if err != nil {
 		return nil, err
@@ -71,7 +71,7 @@ func StartMySQL(ctx context.Context) (*MariaDB, error) {
 	return newMariaDB(database.Flavor{
 		Name:         "MySQL",
 		Install:      []string{mysqld, redoLog, "--initialize-insecure"},
-		Serve:        []string{mysqld, redoLog, "--mysqlx=off", "--log-bin-trust-function-creators"}, // the binary log is on by default
+		Serve:        append([]string{mysqld, redoLog, "--mysqlx=off", "--log-bin-trust-function-creators"}, options...), // the binary log is on by default
 		DropAccounts: "DROP USER root@localhost;\n",
 	}.Start(ctx))
 }

@@ -93,12 +93,12 @@ func StartPostgres(settings map[string]string) (*Postgres, error) {
 	return newPostgres(database.StartPostgres(context.Background(), all))
 }
 
-// StartMariaDB starts a new server.
-func StartMariaDB(ctx context.Context) (*MariaDB, error) {
+// StartMariaDB starts a new server, with further command-line options.
+func StartMariaDB(ctx context.Context, options ...string) (*MariaDB, error) {
 	if err := installed("mariadb-server-core"); err != nil {
 		return nil, err
 	}
-	return newMariaDB(database.StartMariaDB(ctx))
+	return newMariaDB(database.StartMariaDB(ctx, options...))
 }
 
 // OpenTemp returns a world-readable temporary directory, because servers may run as another user.

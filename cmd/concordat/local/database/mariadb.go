@@ -29,8 +29,8 @@ type Flavor struct {
 	DropAccounts string
 }
 
-// StartMariaDB initializes and starts a server. It returns a *Missing if MariaDB is not installed.
-func StartMariaDB(ctx context.Context) (*MariaDB, error) {
+// StartMariaDB initializes and starts a server, with further command-line options. It returns a *Missing if MariaDB is not installed.
+func StartMariaDB(ctx context.Context, options ...string) (*MariaDB, error) {
 	program, install, err := findMariaDB()
 	if err != nil {
 		return nil, err
@@ -39,7 +39,7 @@ func StartMariaDB(ctx context.Context) (*MariaDB, error) {
 	return Flavor{
 		Name:    "MariaDB",
 		Install: []string{install, redoLog, "--auth-root-authentication-method=normal", "--skip-test-db"},
-		Serve:   []string{program, redoLog, "--performance-schema=off"},
+		Serve:   append([]string{program, redoLog, "--performance-schema=off"}, options...),
 		DropAccounts: "DELETE FROM mysql.global_priv WHERE User IN ('', 'root');\n" +
 			"DELETE FROM mysql.proxies_priv WHERE User IN ('', 'root');\nFLUSH PRIVILEGES;\n",
 	}.Start(ctx)

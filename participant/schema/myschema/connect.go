@@ -1,0 +1,143 @@
+package myschema
+
+import (
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"errors"
+	"fmt"
+	"net"
+	"net/url"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+	"syscall"
+
+	"github.com/go-sql-driver/mysql"
+
+	"github.com/concordat-tx/concordat/participant"
+	"github.com/concordat-tx/concordat/participant/schema"
+)
+
+// ErrDSN is returned for an invalid DSN. It never quotes the DSN.
+var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
+
+// caOption is our addition to the driver's options. The driver itself can only take a CA from Go code.
+const caOption = "ssl-ca"
+
+// caPath matches the value of caOption.
+var caPath = regexp.MustCompile(`[?&]` + caOption + `=[^&]*`)
+
+// ParseDSN parses a DSN of the driver. It may also have the option ssl-ca=FILE, which requires TLS with a certificate
+// that a CA in that file has signed. Each new connection reads the file, and calls password unless that is nil.
+// The errors never quote the DSN.
+func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
+	// The driver takes the last slash for the start of the database's name.
+	dsn = caPath.ReplaceAllStringFunc(dsn, func(option string) string { return strings.ReplaceAll(option, "/", url.QueryEscape("/")) })
+	cfg, err := mysql.ParseDSN(dsn)
+	if err != nil {
+		return nil, ErrDSN
+	}
+	if err := checkConfig(cfg); err != nil {
+		return nil, fmt.Errorf("%w: %w", ErrDSN, err)
+	}
+	cfg.Logger = &mysql.NopLogger{} // its messages duplicate the returned errors
+
+	caFile, hasCA := cfg.Params[caOption]
+	delete(cfg.Params, caOption)
+	if hasCA && cfg.TLS == nil {
+		cfg.TLS = &tls.Config{} // the driver adds the server's name
+	}
+
+	return cfg, cfg.Apply(mysql.BeforeConnect(func(ctx context.Context, c *mysql.Config) (err error) {
+		if hasCA {
+			c.TLS.RootCAs, err = readCA(caFile)
+		}
+		if err == nil && password != nil {
+			c.Passwd, err = password(ctx)
+		}
+		return err
+	}))
+}
+
+// checkConfig finds the mistakes that the driver accepts.
+func checkConfig(cfg *mysql.Config) error {
+	if cfg.DBName == "" {
+		return errors.New("it names no database")
+	}
+
+	if cfg.Net == "tcp" {
+		_, port, err := net.SplitHostPort(cfg.Addr)
+		if err == nil {
+			_, err = net.LookupPort(cfg.Net, port)
+		}
+		if err != nil {
+			return errors.New("the port must be from 1 to 65535")
+		}
+	}
+
+	// The driver would send an unknown option as SET NAME = VALUE, and the server would log and quote it.
+	for name := range cfg.Params {
+		if slices.Contains([]string{"password", "passwd", "pwd", "pass"}, strings.ToLower(name)) {
+			return errors.New("the password is no option, and belongs before the @")
+		}
+	}
+
+	if _, hasCA := cfg.Params[caOption]; hasCA && cfg.TLSConfig != "" && cfg.TLSConfig != "true" {
+		return errors.New(caOption + " requires a verified certificate, so leave out the option tls")
+	}
+	return nil
+}
+
+var errCA = errors.New("the option " + caOption + " of the DSN must name a readable file with certificates in PEM format")
+
+func readCA(file string) (*x509.CertPool, error) {
+	content, err := os.ReadFile(file)
+	if e, ok := errors.AsType[*os.PathError](err); ok {
+		return nil, participant.Transient(fmt.Errorf("%w: %v", errCA, e.Err)) // without the path, which is a part of the DSN
+	}
+
+	pool := x509.NewCertPool()
+	if !pool.AppendCertsFromPEM(content) {
+		return nil, participant.Transient(errCA)
+	}
+	return pool, nil
+}
+
+// WithAdvice adds to the error of the first connection what an administrator can do about it. It shows no password.
+func WithAdvice(err error, cfg *mysql.Config) error {
+	if _, unknownNetwork := errors.AsType[net.UnknownNetworkError](err); unknownNetwork {
+		return ErrDSN // its name may be a part of the password
+	}
+
+	host, _, splitErr := net.SplitHostPort(cfg.Addr)
+	if splitErr != nil { // a socket's path
+		host = cfg.Addr
+	}
+	code := ""
+	if number := errorNumber(err); number != 0 {
+		code = fmt.Sprint(number)
+	}
+	return schema.HidePassword(advise(err, cfg), code, []string{host}, cfg.User, cfg.DBName)
+}
+
+func advise(err error, cfg *mysql.Config) error {
+	_, unreachable := errors.AsType[net.Error](err)
+	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
+	switch number := errorNumber(err); {
+	case unknownCA:
+		return fmt.Errorf("%w; to trust a private CA, name its certificate in the DSN with the option %s=FILE", err, caOption)
+	case errors.Is(err, syscall.ECONNREFUSED), errors.Is(err, syscall.ENOENT):
+		return participant.Transient(fmt.Errorf("%w; check the DSN, or start the server, as with 'sudo systemctl start mariadb' (or mysql)", err))
+	case unreachable, errors.Is(err, mysql.ErrInvalidConn):
+		return participant.Transient(err)
+	case number == errAccessDenied, number == errNoPassword, number == errDatabaseDenied:
+		return fmt.Errorf("%w; check the DSN's user, password and database. An agent gets its user from %s", err, schema.SetupCommand)
+	case number == errNoSuchDatabase:
+		return fmt.Errorf("%w; check the DSN or, as an administrator, run: CREATE DATABASE %s;", err, Quote(cfg.DBName))
+	case number == errSyntax: // the message quotes the options
+		return fmt.Errorf("the server cannot parse an option of the DSN (%d): an option that the driver does not know must set a system variable", number)
+	}
+	return err
+}
