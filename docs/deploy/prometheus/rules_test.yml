@@ -85,6 +85,23 @@ tests:
               action: Check the abort reasons per participant on the dashboard. TIMEOUT points to a slow or unreachable participant.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#fault_aborts
 
+  - name: every transaction fails before its commit
+    interval: 15s
+    input_series:
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="outage"}', values: '0x8 1x20'}
+      - {series: 'concordat_alerts{cluster="c", node="n2", kind="outage"}', values: '0x29'}
+    alert_rule_test:
+      - {eval_time: 2m, alertname: concordat_outage}
+      - eval_time: 3m
+        alertname: concordat_outage
+        exp_alerts:
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Interactive transactions of cluster c fail before their commit.
+              description: An application has had more faults than commits for longer than --alert-after. Its own errors, such as a declined payment, do not count.
+              action: Run 'concordat alerts list' for the application and the kind of fault, and 'concordat doctor'.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#outage
+
   - name: one node is behind
     interval: 1m
     input_series:

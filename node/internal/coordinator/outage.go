@@ -8,7 +8,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/rpc/alerting"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -116,9 +115,6 @@ func (o *outages) alerts(after time.Duration) []*pb.Alert {
 
 		a.Count += s.faults
 		descriptions = append(descriptions, s.describe(source))
-		if len(a.Transactions) < alerting.MaxTransactions {
-			a.Transactions = append(a.Transactions, s.latest.id)
-		}
 	}
 	if len(descriptions) == 0 {
 		return nil
