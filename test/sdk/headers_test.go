@@ -15,7 +15,7 @@ func keepsSecret(c *C, r Result) {
 }
 
 var headerCases = []Case{
-	{Name: "headers/an error about a call leaves out the query string of its URL", Once: true, Run: func(c *C) {
+	{Name: "headers/an error about a call leaves out the query string of its URL", Layer: AdapterRule, Run: func(c *C) {
 		const query = "/pay?key=" + secretInQuery
 		answers := func(response *Message) string { return c.Listen(func(*Message) *Message { return response }) + query }
 

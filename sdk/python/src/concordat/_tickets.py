@@ -33,9 +33,9 @@ class RemoteHold:
         except UndeliverableError as error:
             failure = error.failure
         except Exception as error:
-            # Only its type, because the message of an HTTP client may have the URL with its query string.
+            # Only its type, and not as the cause: the message of requests has the URL with its query string.
             problem = f"{self._delivery.target} has not answered the request to prepare: {type(error).__name__}"
-            failure = lost_hold(problem, error)
+            failure = lost_hold(problem)
 
         if failure and request.remaining() > 0:  # otherwise the cause is the run's timeout
             request.fail(failure)
