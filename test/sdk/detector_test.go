@@ -236,10 +236,13 @@ func slowVotes(c *C) {
 		view("n5", "n5", 9).With("cluster_id", "another"),
 	} {
 		client.Nodes = append(client.Nodes, c.Listen(func(request *Message) *Message {
-			if !waiting.Load() || request.Method != http.MethodGet {
-				return nil
+			switch {
+			case request.Method == http.MethodPost:
+				return inUse.serve(request) // so that a second try is counted wherever it goes
+			case waiting.Load():
+				return news
 			}
-			return news
+			return nil // so the client begins at the follower
 		}))
 	}
 
