@@ -24,12 +24,17 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	if rejected.Rejection != nil {
 		return rejected
 	}
+	for _, b := range branches {
+		if b.Application && !m.participants[b.Participant].Counts(b.Epoch) {
+			return rejection(KindOldEpoch, b.Participant)
+		}
+	}
 	m.attempts.add(attempt)
 	if c.GetRun() != "" {
 		m.noteRun(id, c.GetRun())
 	}
 	t := &Txn{
-		ID: id, Run: c.GetRun(), Submitter: c.GetSubmitter(), Attempt: attempt, State: to,
+		ID: id, Run: c.GetRun(), Name: Truncate(c.GetName(), MaxNameBytes), Submitter: c.GetSubmitter(), Attempt: attempt, State: to,
 		TimeoutMS: c.GetTimeoutMs(), BeginIndex: index, BegunMS: m.entryMS, Branches: branches,
 		MayRepeatLost: m.idsLost && !ProvesNewID(c.GetHasSince(), c.GetSince()),
 	}
@@ -39,6 +44,7 @@ func (m *Machine) applyBegin(index, term uint64, c *fsmpb.Begin) Result {
 	if OnlyApplications(c) {
 		t.State, _ = next(t.State, EventDecideCommit)
 		t.DecideIndex = index
+		t.dropEpochs()
 	}
 	return m.store(nil, t)
 }
@@ -135,7 +141,7 @@ func (m *Machine) beginBranches(c *fsmpb.Begin) (branches []Branch, rejected Res
 		// Share the registry's string to save memory.
 		branches[i] = Branch{Participant: p.Name, Digest: bd, Content: b.GetPayload()}
 		if b.GetApplication() {
-			branches[i].Application, branches[i].Vote = true, VotePrepared
+			branches[i].Application, branches[i].Vote, branches[i].Epoch = true, VotePrepared, b.GetEpoch()
 		}
 	}
 	if n := len(c.GetDigest()); n != 0 && n != DigestBytes {
@@ -156,10 +162,19 @@ func (m *Machine) applyDecide(index uint64, c *fsmpb.Decide) Result {
 	if len(c.GetVotes()) != len(old.Branches) {
 		return m.reject(id, KindVotes, fmt.Sprintf("%d votes for %d branches", len(c.GetVotes()), len(old.Branches)))
 	}
+
+	// A database has turned to another instance since it voted, and that one may lack the branch (F2).
+	reason := reasonFrom(c.GetReason())
+	if participant := m.outdatedVoter(old, c); participant != "" {
+		to, _ = next(old.State, EventDecideAbort)
+		reason = &Reason{Code: ReasonConflict, Participant: participant, Message: "the database has restarted or failed over since its vote; a retry can help"}
+	}
+
 	t := old.clone()
 	t.State, t.DecideIndex, t.DecidedAfterMS = to, index, old.sinceBegin(m.entryMS)
-	if !c.GetCommit() {
-		t.Reason = reasonFrom(c.GetReason())
+	t.dropEpochs()
+	if !to.Commit() {
+		t.Reason = reason
 		if t.MayRepeatLost {
 			t.Reason = cmp.Or(t.Reason, &Reason{})
 			t.Reason.Code = ReasonMayHaveCommitted
@@ -212,13 +227,16 @@ func (m *Machine) applyFinish(index uint64, c *fsmpb.Finish) Result {
 		case b.Settled != Unsettled: // READ_ONLY, or already given up by an operator
 		case s == uint32(Unsettled) || s > uint32(GivenUp):
 			return m.reject(id, KindUnacknowledged, b.Participant)
-		case b.Application && Settled(s) == SettledDone:
-			b.Settled, b.Content = SettledDone, nil // the digest recognizes its name
+		case Settled(s) == SettledDone, m.kept[b.Participant][id].lacks(i): // the list of lost commits reports that branch
+			if b.Settled = SettledDone; b.Application {
+				b.Content = nil // the digest recognizes its name
+			}
 		default:
 			b.Settled = Settled(s)
 		}
 	}
 	t.State, t.FinishIndex, t.FinishedAfterMS = to, index, old.sinceBegin(m.entryMS)
+	m.noteFinish(t)
 	return m.store(old, t)
 }
 
@@ -294,6 +312,7 @@ func (m *Machine) applyResolve(c *fsmpb.Resolve) Result {
 
 // The codes that the state machine sets itself.
 const (
+	ReasonConflict         ReasonCode = 2  // a retry may succeed
 	ReasonRequested        ReasonCode = 6  // a client requested the abort
 	ReasonMayHaveCommitted ReasonCode = 15 // see Txn.MayHaveCommitted
 )

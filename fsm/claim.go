@@ -66,4 +66,5 @@ func (m *Machine) applyAcknowledgeClaim(index uint64, c *fsmpb.AcknowledgeClaim)
 // run in the lost part of the log (P10).
 func (m *Machine) advanceGeneration(generation uint32, index uint64) {
 	m.generation, m.forgottenFinish, m.idsLost = generation, index, true
+	m.forgetInstances(index)
 }

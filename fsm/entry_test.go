@@ -27,6 +27,7 @@ func sample() []*fsmpb.Command {
 		d, abort("t-2", a, VoteNone), finish("t-1", a, SettledDone, HeuristicHazard), forget(1, 3, 2),
 		refuseSince("t-3", 9), giveUp("t-1", a, "seats"), acknowledge("t-1", a), remove("seats"),
 		samplePolicy(&Policy{}).Command(), audit("node/n1", "a", "OK"), claim("seats", 1, 2), acknowledgeClaim("seats", true),
+		startEpoch("bank", 2, 7), recordCheck("bank", 2, "t-1", 1), admit("bank", 2, true), raiseWatermark("bank", 2, 9), acknowledgeLosses("bank", 2),
 	}
 }
 

@@ -98,6 +98,8 @@ func newOutcome(t *Txn) outcome {
 	return o
 }
 
+func (o *outcome) committed() bool { return o.outcomeBits&1 != 0 }
+
 func (o *outcome) finishIndex() uint64 {
 	return binary.BigEndian.Uint64(append([]byte{0, 0}, o.finish[:]...))
 }
@@ -106,7 +108,7 @@ func (o *outcome) txn(id string) *Txn {
 	t := &Txn{ID: id, State: Committed, FinishIndex: o.finishIndex(), OutcomeOnly: true, digest: &Digest{}, heuristic: Heuristic(o.outcomeBits >> 5)}
 	copy(t.digest[:], o.content[:])
 	t.Refused = *t.digest == Digest{}
-	if o.outcomeBits&1 == 0 {
+	if !o.committed() {
 		t.State, t.Reason = Aborted, &Reason{Code: ReasonCode(o.outcomeBits >> 1 & maxReasonKept)}
 	}
 	return t
@@ -176,6 +178,9 @@ func (m *Machine) TxnOrOutcome(id string) *Txn {
 	if t := m.txns[id]; t != nil {
 		return t
 	}
+	if t := m.kept.dropped(id); t != nil {
+		return t
+	}
 	hash := hashID(id)
 	number, ok := m.byID.find(hash)
 	if !ok {
@@ -223,11 +228,12 @@ func (m *Machine) applyForget(forget *fsmpb.Forget) {
 	if c == nil {
 		return
 	}
+	hasDatabases := slices.ContainsFunc(m.Participants(), func(p *Participant) bool { return p.Database != nil })
 	for n := 0; n < forgetBatch && f.records.len() > 0; n++ {
 		if uint64(f.records.len()) <= c.GetRecords() && f.records.at(f.records.first).finishIndex() > c.GetUpTo() {
 			break
 		}
-		m.dropRecord()
+		m.dropRecord(hasDatabases)
 	}
 	batch := forgetBatch
 	for i := range f.submitters {
@@ -241,10 +247,13 @@ func (m *Machine) applyForget(forget *fsmpb.Forget) {
 	f.submitters = slices.DeleteFunc(f.submitters, func(o submitterOutcomes) bool { return o.len() == 0 })
 }
 
-// dropRecord drops the oldest record and gives its outcome to its submitter.
-func (m *Machine) dropRecord() {
+// dropRecord drops the oldest record and gives its outcome to its submitter. Without databases it saves the decoding.
+func (m *Machine) dropRecord(hasDatabases bool) {
 	f := &m.finished
 	r := f.records.at(f.records.first)
+	if hasDatabases && r.committed() {
+		m.keepOrForget(decodeTxn(r.encoded))
+	}
 	m.byID.remove(r.id)
 	_, _, submitter := decodeHead(r.encoded)
 	m.addOutcome(submitter, r.outcome)

@@ -198,7 +198,9 @@ func render(r Result) string {
 		fmt.Fprintf(&b, " %x", encodeTxn(r.Txn))
 	}
 	if r.Participant != nil {
-		fmt.Fprintf(&b, " %+v", *r.Participant)
+		p := *r.Participant
+		p.Database = nil // it would print as an address
+		fmt.Fprintf(&b, " %+v %+v", p, r.Participant.Database)
 	}
 	if r.Rejection != nil {
 		fmt.Fprintf(&b, " %v", r.Rejection)

@@ -22,6 +22,7 @@ const (
 	MaxResultBytes        = 64 << 10  // result of one branch on the wire
 	MaxLoggedResultBytes  = 4 << 10   // results of one transaction that Decide carries
 	MaxReasonBytes        = 512       // text of one reason; longer text is truncated
+	MaxNameBytes          = 400       // a transaction's name in the application; longer text is truncated
 	MaxEndpoints          = 16        // endpoints of one participant
 	MaxEndpointBytes      = 256       // one endpoint, host:port
 	maxNodeIDBytes        = 64        // id of a node or of the cluster

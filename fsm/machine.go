@@ -22,6 +22,7 @@ type state struct {
 	participants    map[string]*Participant
 	txns            map[string]*Txn // not finished, or waiting for an operator
 	finished        finishedTxns    // all others
+	kept            keptCommits
 	attempts        attemptSet
 	policy          *Policy
 	audit           []*AuditRecord // oldest first
@@ -37,7 +38,8 @@ type Machine struct {
 	unfinished, preparing, needOperator int
 	entryMS                             int64 // Unix time of the entry being applied, or 0
 
-	latestRuns []RunName // see LatestRuns
+	latestRuns  []RunName         // see LatestRuns
+	lastCommits map[string]uint64 // see LastCommit
 }
 
 // Result is the result of one command. Txn and Participant are the affected records after the command. They may
@@ -53,8 +55,8 @@ type Result struct {
 // New returns an empty Machine.
 func New() *Machine {
 	return &Machine{
-		state: state{version: 1, nodes: map[string]NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, policy: &Policy{}},
-		byID:  outcomeIndex{byPrefix: map[uint32]uint32{}, byHash: map[idHash]uint32{}}, unsettled: map[string]int{},
+		state: state{version: 1, nodes: map[string]NodeAddress{}, participants: map[string]*Participant{}, txns: map[string]*Txn{}, kept: keptCommits{}, policy: &Policy{}},
+		byID:  outcomeIndex{byPrefix: map[uint32]uint32{}, byHash: map[idHash]uint32{}}, unsettled: map[string]int{}, lastCommits: map[string]uint64{},
 	}
 }
 
@@ -109,6 +111,16 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return m.applyRecordSplits(k.RecordSplits), nil
 	case *fsmpb.Command_AcknowledgeSplits:
 		return m.applyAcknowledgeSplits(index, k.AcknowledgeSplits), nil
+	case *fsmpb.Command_StartEpoch:
+		return m.applyStartEpoch(k.StartEpoch), nil
+	case *fsmpb.Command_RecordCheck:
+		return m.applyRecordCheck(k.RecordCheck), nil
+	case *fsmpb.Command_Admit:
+		return m.applyAdmit(k.Admit), nil
+	case *fsmpb.Command_RaiseWatermark:
+		return m.applyRaiseWatermark(k.RaiseWatermark), nil
+	case *fsmpb.Command_AcknowledgeLosses:
+		return m.applyAcknowledgeLosses(k.AcknowledgeLosses), nil
 	case *fsmpb.Command_Resolve:
 		return m.applyResolve(k.Resolve), nil
 	case *fsmpb.Command_SetPolicy:
@@ -117,7 +129,7 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		m.AddAudit(m.entryMS, k.Audit)
 		return Result{}, nil
 	case *fsmpb.Command_RegisterParticipant:
-		return m.applyRegister(k.RegisterParticipant), nil
+		return m.applyRegister(index, k.RegisterParticipant), nil
 	case *fsmpb.Command_RemoveParticipant:
 		return m.applyRemove(k.RemoveParticipant), nil
 	case *fsmpb.Command_Claim:

@@ -29,7 +29,9 @@ func drawCommand(t *rapid.T, m *Machine, term uint64) *fsmpb.Command {
 	if x != nil && rapid.IntRange(0, 7).Draw(t, "fits") > 0 {
 		a, branches = x.Attempt, len(x.Branches)
 	}
-	switch rapid.IntRange(0, 28).Draw(t, "kind") {
+	switch rapid.IntRange(0, 36).Draw(t, "kind") {
+	case 29, 30, 31, 32, 33, 34, 35, 36:
+		return drawDatabaseCommand(t, m, id)
 	case 23, 24, 25:
 		branches := rapid.SliceOfN(rapid.SampledFrom([]string{"a=1", "a=2", "b=1", "b", "ab"}), 1, 3).Draw(t, "branches of the run")
 		return beginRun(id, rapid.SampledFrom(someRuns).Draw(t, "run"), drawAttempt(t, term), runSince, branches...)

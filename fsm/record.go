@@ -16,12 +16,12 @@ func encodeTxn(t *Txn) string {
 	w = w.number(11, uint64(t.BegunMS)).number(12, uint64(t.DecidedAfterMS)).number(13, uint64(t.FinishedAfterMS))
 	for _, b := range t.Branches {
 		branch := make(wire, 0, 64).text(1, b.Participant).bytes(2, b.Digest[:]).number(3, uint64(b.Vote)).number(4, uint64(b.Settled))
-		w = w.bytes(14, branch.flag(5, b.Truncated).flag(6, b.Application).bytes(7, b.Content).reason(8, b.Reason))
+		w = w.bytes(14, branch.flag(5, b.Truncated).flag(6, b.Application).bytes(7, b.Content).reason(8, b.Reason).number(9, uint64(b.Epoch)))
 	}
 	if t.digest != nil {
 		w = w.bytes(15, t.digest[:])
 	}
-	return string(w.attempt(16, t.First).flag(17, t.Refused).flag(18, t.Acknowledged).flag(19, t.MayRepeatLost))
+	return string(w.attempt(16, t.First).flag(17, t.Refused).flag(18, t.Acknowledged).flag(19, t.MayRepeatLost).text(20, t.Name))
 }
 
 // wire is an encoded message. Each method appends the field with the number n, unless its value is zero.
@@ -87,7 +87,7 @@ func decodeTxn(encoded string) *Txn {
 
 func txnFrom(p *fsmpb.Txn) *Txn {
 	t := &Txn{
-		ID: p.GetId(), Run: p.GetRun(), Submitter: p.GetSubmitter(), Attempt: attemptFrom(p.GetAttempt()), State: State(p.GetState()),
+		ID: p.GetId(), Run: p.GetRun(), Name: p.GetName(), Submitter: p.GetSubmitter(), Attempt: attemptFrom(p.GetAttempt()), State: State(p.GetState()),
 		Refused: p.GetRefused(), Acknowledged: p.GetAcknowledged(), MayRepeatLost: p.GetMayRepeatLost(),
 		TimeoutMS: p.GetTimeoutMs(), Reason: reasonFrom(p.GetReason()),
 		BeginIndex: p.GetBeginIndex(), DecideIndex: p.GetDecideIndex(), FinishIndex: p.GetFinishIndex(),
@@ -103,7 +103,7 @@ func txnFrom(p *fsmpb.Txn) *Txn {
 		digest, _ := DigestFrom(b.GetDigest())
 		t.Branches = append(t.Branches, Branch{
 			Participant: b.GetParticipant(), Digest: digest, Vote: Vote(b.GetVote()), Settled: Settled(b.GetSettled()),
-			Truncated: b.GetTruncated(), Application: b.GetApplication(), Content: b.GetContent(), Reason: reasonFrom(b.GetReason()),
+			Truncated: b.GetTruncated(), Application: b.GetApplication(), Epoch: b.GetEpoch(), Content: b.GetContent(), Reason: reasonFrom(b.GetReason()),
 		})
 	}
 	return t

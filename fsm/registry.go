@@ -42,12 +42,14 @@ type Participant struct {
 	// Splits names the application branches that have committed against their decision, oldest first. Only an
 	// operator's acknowledgement removes one.
 	Splits []string
+	// Database is nil unless the data are in a server that can fail over.
+	Database *Database
 }
 
 func (p *Participant) proto() *fsmpb.Participant {
 	out := &fsmpb.Participant{
 		Name: p.Name, Endpoints: p.Endpoints, Kind: p.Kind, Incarnation: p.Incarnation, PendingIncarnation: p.PendingIncarnation,
-		State: uint32(p.State), Stopped: p.Stopped, Claim: p.Claim, Splits: p.Splits,
+		State: uint32(p.State), Stopped: p.Stopped, Claim: p.Claim, Splits: p.Splits, Database: p.Database.proto(),
 	}
 	if q := p.Quarantine; q != nil {
 		out.Quarantine = &fsmpb.Quarantine{Claim: q.Claim, Since: q.Since.proto()}
@@ -58,7 +60,7 @@ func (p *Participant) proto() *fsmpb.Participant {
 func participantFrom(p *fsmpb.Participant) *Participant {
 	out := &Participant{
 		Name: p.GetName(), Endpoints: p.GetEndpoints(), Kind: p.GetKind(), Incarnation: p.GetIncarnation(), PendingIncarnation: p.GetPendingIncarnation(),
-		State: ParticipantState(p.GetState()), Stopped: p.GetStopped(), Claim: p.GetClaim(), Splits: p.GetSplits(),
+		State: ParticipantState(p.GetState()), Stopped: p.GetStopped(), Claim: p.GetClaim(), Splits: p.GetSplits(), Database: databaseFrom(p.GetDatabase()),
 	}
 	if q := p.GetQuarantine(); q != nil {
 		out.Quarantine = &Quarantine{Claim: q.GetClaim(), Since: attemptFrom(q.GetSince())}
@@ -82,7 +84,7 @@ func (m *Machine) DetachParticipants() {
 	}
 }
 
-func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
+func (m *Machine) applyRegister(index uint64, c *fsmpb.RegisterParticipant) Result {
 	if err := CheckParticipant("name", c.GetName()); err != nil {
 		return malformed(err.Error())
 	}
@@ -99,6 +101,7 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 	p := &Participant{
 		Name: c.GetName(), Endpoints: slices.Clone(c.GetEndpoints()), Kind: c.GetKind(),
 		Incarnation: c.GetIncarnation(), State: ParticipantActive, Claim: old.Claim, Quarantine: old.Quarantine, Splits: old.Splits,
+		Database: old.Database,
 	}
 	switch {
 	case old.Name == "", old.State == ParticipantRemoved && !c.GetByParticipant():
@@ -124,7 +127,11 @@ func (m *Machine) applyRegister(c *fsmpb.RegisterParticipant) Result {
 		return Result{Participant: &next, Rejection: &Rejection{Kind: KindIncarnation, Detail: detail}}
 	}
 	m.participants[p.Name] = p
-	return Result{Participant: p}
+
+	if p.Incarnation != old.Incarnation || p.Database == nil {
+		m.registerData(p.Name, c.GetDatabase(), index)
+	}
+	return Result{Participant: m.participants[p.Name]}
 }
 
 // union returns old followed by the elements of more that it lacks.

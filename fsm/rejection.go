@@ -30,6 +30,10 @@ const (
 	KindExpired RejectionKind = "expired"
 	// KindRunRefused: the run has a refusal (A3).
 	KindRunRefused RejectionKind = "run refused"
+	// KindOldEpoch: a receipt or a command is not of the current epoch of the participant's database (F2).
+	KindOldEpoch RejectionKind = "old epoch"
+	// KindLossNotAccepted: the instance lacks commits, or may lack some, and the command does not accept that (F6).
+	KindLossNotAccepted RejectionKind = "loss not accepted"
 	// KindParticipantUnknown: a branch names a participant that is not registered.
 	KindParticipantUnknown RejectionKind = "participant unknown"
 	// KindParticipantClosed: a branch names a participant that is draining or removed, or a removed one registers itself.

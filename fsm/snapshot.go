@@ -40,7 +40,7 @@ type Snapshot struct{ state }
 func (m *Machine) Snapshot() *Snapshot {
 	s := m.state
 	s.nodes, s.participants, s.txns = maps.Clone(m.nodes), maps.Clone(m.participants), maps.Clone(m.txns)
-	s.finished = m.finished.clone()
+	s.finished, s.kept = m.finished.clone(), m.kept.clone()
 	s.attempts, s.audit = slices.Clone(m.attempts), slices.Clone(m.audit)
 	return &Snapshot{s}
 }
@@ -101,6 +101,14 @@ func (s *state) items(write func(*fsmpb.Item)) {
 	for _, t := range sortedValues(s.txns) {
 		write(&fsmpb.Item{Kind: &fsmpb.Item_Txn{Txn: []byte(encodeTxn(t))}})
 	}
+	for _, participant := range slices.Sorted(maps.Keys(s.kept)) {
+		for _, c := range sortedValues(s.kept[participant]) {
+			write(&fsmpb.Item{Kind: &fsmpb.Item_KeptCommit{KeptCommit: &fsmpb.KeptCommit{
+				Participant: participant, Txn: []byte(encodeTxn(c.txn)), Dropped: c.dropped, LostBranches: c.lostBranches, LostIn: c.lostIn,
+				Acknowledged: c.acknowledged,
+			}}})
+		}
+	}
 	for _, o := range s.finished.submitters {
 		block := &fsmpb.Outcomes{Submitter: o.submitter}
 		for n := o.first; n < o.end; n++ {
@@ -142,6 +150,12 @@ func (m *Machine) restore(item *fsmpb.Item) bool {
 			return false
 		}
 		m.store(nil, txnFrom(t))
+	case *fsmpb.Item_KeptCommit:
+		c, t := k.KeptCommit, new(fsmpb.Txn)
+		if proto.Unmarshal(c.GetTxn(), t) != nil {
+			return false
+		}
+		m.kept.put(c.GetParticipant(), keptCommit{txnFrom(t), c.GetDropped(), c.GetLostBranches(), c.GetLostIn(), c.GetAcknowledged()})
 	case *fsmpb.Item_Outcomes:
 		if len(k.Outcomes.GetOutcomes())%outcomeBytes != 0 {
 			return false

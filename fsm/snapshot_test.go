@@ -36,6 +36,9 @@ func full(t testing.TB) *fixture {
 	f.apply(registerWith("c", incarnation("c-2")))
 	f.accept(samplePolicy(f.m.Policy()).Command())
 	f.accept(audit("node/n1", "a", "OK"))
+	f.addDatabase()
+	f.commitAtBank("x-lost")
+	f.failOver(0, "x-lost")
 	f.attempt() // a gap in the begun attempts
 	f.term = 2
 	f.sequence = 0

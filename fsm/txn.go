@@ -69,10 +69,12 @@ const (
 	HeuristicRollback
 	HeuristicHazard
 	GivenUp
+	// Lost: the database has lost the branch of a commit. No record has this value; see Machine.WithLosses.
+	Lost
 )
 
 // NeedsOperator reports whether an operator must acknowledge the settlement (P8).
-func (s Settled) NeedsOperator() bool { return s > SettledDone && s <= GivenUp }
+func (s Settled) NeedsOperator() bool { return s > SettledDone && s <= Lost }
 
 // ReasonCode classifies an abort. The values match the wire protocol.
 type ReasonCode uint32
@@ -89,6 +91,8 @@ type Txn struct {
 	ID string
 	// Run is the run of an interactive transaction, or "".
 	Run string
+	// Name is what the application calls the transaction, or "".
+	Name string
 	// Submitter is the identity that first submitted or aborted the id. The transaction counts against its shares (ADR 0051).
 	Submitter string
 	Attempt   Attempt
@@ -131,6 +135,8 @@ type Branch struct {
 	// Application means that an application has prepared the branch (A2). Digest is that of its Name. A participant
 	// may have several such branches, but then no other.
 	Application bool
+	// Epoch is that of an application branch's receipt, until the decision (F2).
+	Epoch uint32
 	// Content is the payload before the decision and the result after it, or the name of an application branch.
 	Content []byte
 	// Reason is why the branch voted ABORTED or was given up, or nil.
@@ -239,7 +245,7 @@ func (t *Txn) Heuristic() Heuristic {
 			return MaybeMixed
 		case b.Settled == HeuristicCommit:
 			found, committed = true, true
-		case b.Settled == HeuristicRollback:
+		case b.Settled == HeuristicRollback, b.Settled == Lost:
 			found, rolledBack = true, true
 		case b.Settled == GivenUp || b.Vote == VoteReadOnly && t.State.Commit():
 		case t.State.Commit():

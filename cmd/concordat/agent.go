@@ -30,9 +30,11 @@ import (
 
 // Help texts that several commands share.
 const (
-	backupHelp  = "To make a backup, stop the participant and copy the whole --data-dir.\n"
-	restoreHelp = `After restoring a backup, start the participant once with --new-incarnation, then run
+	backupHelp = `To make a backup, stop the participant and copy the whole --data-dir.
+After restoring a backup, start the participant once with --new-incarnation, then run
 'concordat participants add NAME --accept-incarnation'. Until then it does not vote.`
+	failoverHelp = `After a restart, failover or restore of the database, the cluster checks whether it has lost
+commits. If not, it continues. Otherwise see 'concordat participants lost-commits --help'.`
 	allowSQLHelp = `The agent executes statements only with --allow-sql. Every client whose grant names the
 participant can then do whatever the database user can. Run one participant with its own
 user for each party that you trust separately. Interactive transactions do not need the flag.
@@ -59,15 +61,15 @@ type agentFlags struct {
 	dataDir        *string // nil if the command has no --data-dir
 
 	// For SQL databases.
-	dsn            string
-	clusterID      string // known only inside a node
-	otlp           string
-	passwordFile   string
-	password       func(context.Context) (string, error) // nil without a password file
-	maxBranches    int
-	maxConnections int // 0 for the default
-	allowSQL       bool
-	synchronous    bool
+	dsn               string
+	clusterID         string // known only inside a node
+	otlp              string
+	passwordFile      string
+	password          func(context.Context) (string, error) // nil without a password file
+	maxBranches       int
+	maxConnections    int // 0 for the default
+	allowSQL          bool
+	acceptLostCommits bool
 
 	// Each kind of participant sets these.
 	checkKind func() error // validates the flags of the kind; may be nil
@@ -89,18 +91,18 @@ func newAgentFlags(a *app, cmd *cobra.Command, open opener) *agentFlags {
 	flags.StringVar(&f.MetricsListen, "metrics-listen", "", "address to serve metrics and health checks on over HTTP (default: disabled)")
 	flags.BoolVar(&f.NoRegister, "no-register", false, "do not register this participant with the cluster")
 	flags.DurationVar(&f.AlertAfter, "alert-after", f.AlertAfter, "raise an alert when a branch stays prepared, or fails to settle, for this long")
-	flags.BoolVar(&f.newIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
 	flags.DurationVar(&f.ForgetEvery, "forget-every", f.ForgetEvery, "how often to ask the cluster which journal entries can be deleted (for tests)")
 	hide(flags, "forget-every")
-	commandLineOnly(flags, "new-incarnation")
 	cmd.PreRunE = func(*cobra.Command, []string) error { return usageError(f.check(a)) }
 	cmd.RunE = func(*cobra.Command, []string) error { return prefixed("participant "+f.Name, f.run(cmd.Context(), a)) }
 	return f
 }
 
-// dataDirFlag adds the required flag --data-dir.
+// dataDirFlag adds the required flag --data-dir, and --new-incarnation for its backups.
 func (f *agentFlags) dataDirFlag(cmd *cobra.Command) {
 	f.dataDir = cmd.Flags().String("data-dir", "", "directory for the participant's data")
+	cmd.Flags().BoolVar(&f.newIncarnation, "new-incarnation", false, "mark the data as restored from a backup; it cannot vote until 'participants add --accept-incarnation'")
+	commandLineOnly(cmd.Flags(), "new-incarnation")
 }
 
 // check validates the flags and sets the logger.
@@ -192,7 +194,7 @@ func newAgentKVCommand(a *app) *cobra.Command {
 		Long: `Run a participant that stores its data in an embedded key-value store. It registers
 with the cluster at --nodes, retrying until that succeeds.
 
-` + backupHelp + restoreHelp,
+` + backupHelp,
 		Example: `  concordat agent kv --name seats --data-dir data/seats --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
@@ -207,7 +209,7 @@ func openKV(ctx context.Context, f *agentFlags) (agent.Store, error) {
 }
 
 // newSQLFlags makes cmd run a SQL participant.
-func newSQLFlags(a *app, cmd *cobra.Command, open opener, minConnections int, example string) *agentFlags {
+func newSQLFlags(a *app, cmd *cobra.Command, open opener, minConnections int, example string) {
 	f := newAgentFlags(a, cmd, open)
 	f.checkKind = func() error {
 		return cmp.Or(checkMaxConnections("--max-connections", f.maxConnections, minConnections), f.checkDatabase())
@@ -219,8 +221,8 @@ func newSQLFlags(a *app, cmd *cobra.Command, open opener, minConnections int, ex
 	flags.IntVar(&f.maxBranches, "max-branches", defaultMaxBranches, "maximum number of branches to execute concurrently, each on its own database connection")
 	flags.IntVar(&f.maxConnections, "max-connections", 0, fmt.Sprintf("maximum number of connections to the database, at least %d; a low one also lowers --max-branches (default: as many as it can use)", minConnections))
 	flags.BoolVar(&f.allowSQL, "allow-sql", false, "execute the SQL statements of callers, who can then do whatever the database user can (default: refuse all payloads)")
+	flags.BoolVar(&f.acceptLostCommits, "accept-lost-commits", false, "continue after a failover that has lost commits, if the cluster can list them all; set it on all agents (default: wait for an operator)")
 	secret(flags, "dsn", withPassword)
-	return f
 }
 
 // sqlWork returns statements if --allow-sql is set, and otherwise nil, which refuses every payload.
@@ -283,20 +285,18 @@ a statement must affect or return. Returned rows are the result of the branch.
 ` + allowSQLHelp + `Run 'concordat database setup' first. All agents of a participant must use the same role.
 Connect to PostgreSQL directly, or through a pooler in session mode.
 
-` + restoreHelp,
+` + failoverHelp,
 		Example: `  CONCORDAT_DSN=postgres://bank:secret@127.0.0.1:5432/bank concordat agent postgres --name payments \
       --allow-sql --listen 127.0.0.1:7302 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newSQLFlags(a, cmd, openPostgres, agent.MinPostgresConnections, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
-	cmd.Flags().BoolVar(&f.synchronous, "synchronous-replication", false,
-		"declare that every standby that may be promoted has all acknowledged writes, so that a failover needs no 'participants accept-instance'")
+	newSQLFlags(a, cmd, openPostgres, agent.MinPostgresConnections, "postgres://USER:PASSWORD@HOST:PORT/DATABASE")
 	return cmd
 }
 
 func openPostgres(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return postgres.Open(ctx, postgres.Options{
-		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
-		Work: sqlWork(f, postgres.Statements), SynchronousReplication: f.synchronous, ClusterID: f.clusterID,
+		Name: f.Name, DSN: f.dsn, Password: f.password, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("postgres")),
+		Work: sqlWork(f, postgres.Statements), AcceptLostCommits: f.acceptLostCommits, ClusterID: f.clusterID,
 		MaxConnections: f.maxConnections,
 	})
 }
@@ -318,28 +318,18 @@ a statement must affect or return. Returned rows are the result of the branch.
 Do not connect through a pooler: a prepared branch keeps its connection until it is settled.
 Branches cannot use non-transactional engines like MyISAM.
 
-` + restoreHelp,
+` + failoverHelp,
 		Example: `  CONCORDAT_DSN='bank:secret@tcp(127.0.0.1:3306)/bank' concordat agent mysql --name payments \
       --allow-sql --listen 127.0.0.1:7303 --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,
 	}
-	f := newSQLFlags(a, cmd, openMySQL, agent.MinMySQLConnections, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
-	synchronous := cmd.Flags().Bool("synchronous-replication", false, "") // exists to explain why it cannot be used
-	hide(cmd.Flags(), "synchronous-replication")
-	checkSQL := f.checkKind
-	f.checkKind = func() error {
-		if *synchronous {
-			return errors.New("--synchronous-replication: not available for MariaDB and MySQL, where a promoted semi-synchronous replica " +
-				"may lack acknowledged writes; after a failover, check the data and run 'concordat participants accept-instance NAME'")
-		}
-		return checkSQL()
-	}
+	newSQLFlags(a, cmd, openMySQL, agent.MinMySQLConnections, "USER:PASSWORD@tcp(HOST:PORT)/DATABASE")
 	return cmd
 }
 
 func openMySQL(ctx context.Context, f *agentFlags) (agent.Store, error) {
 	return mysql.Open(ctx, mysql.Options{
-		Name: f.Name, DSN: f.dsn, Password: f.password, NewIncarnation: f.newIncarnation, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
-		Work: sqlWork(f, mysql.Statements), ClusterID: f.clusterID, MaxConnections: f.maxConnections,
+		Name: f.Name, DSN: f.dsn, Password: f.password, MaxBranches: f.maxBranches, Logger: agent.Slog(f.Logger.Named("mysql")),
+		Work: sqlWork(f, mysql.Statements), AcceptLostCommits: f.acceptLostCommits, ClusterID: f.clusterID, MaxConnections: f.maxConnections,
 	})
 }
 
@@ -356,7 +346,7 @@ POST to a path under --url, signed with the secret. The participant's journal en
 that every reservation is confirmed or canceled, even after crashes. Run only one
 process per name, and keep its --data-dir.
 
-` + backupHelp + restoreHelp,
+` + backupHelp,
 		Example: `  concordat agent http --name seats --url http://127.0.0.1:8080 --data-dir data/seats-agent \
       --secret-file seats.secret --listen 127.0.0.1:7301 \
       --nodes 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003`,

@@ -15,7 +15,6 @@ import (
 	"syscall"
 
 	"github.com/hashicorp/go-hclog"
-	"github.com/spf13/cobra"
 	"go.yaml.in/yaml/v3"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -33,7 +32,7 @@ file. SIGHUP reloads it. A database that is down does not keep the node from sta
     mysql: concordat_agent@tcp(db2)/payments
     password-env: PAYMENTS_PASSWORD
 An entry may also have allow-sql, max-branches, max-connections and
-synchronous-replication, which mean the same as the flags of
+accept-lost-commits, which mean the same as the flags of
 'concordat agent postgres'.`
 
 // nodeAgent describes an agent that runs inside a node. It implements agent.Spec.
@@ -44,9 +43,9 @@ type nodeAgent struct {
 	// At most one DSN is set. Without any, the data are the key-value store of 'concordat dev' in kvDir.
 	postgres, mysql, kvDir string
 
-	passwordFile, passwordEnv             string
-	maxBranches, maxConnections           int
-	allowSQL, synchronous, newIncarnation bool
+	passwordFile, passwordEnv   string
+	maxBranches, maxConnections int
+	allowSQL, acceptLostCommits bool
 }
 
 func (n nodeAgent) Open(ctx context.Context, clusterID string) (agent.Store, error) {
@@ -59,7 +58,7 @@ func (n nodeAgent) Open(ctx context.Context, clusterID string) (agent.Store, err
 func (n nodeAgent) flags() *agentFlags {
 	f := &agentFlags{
 		dsn: n.postgres + n.mysql, passwordFile: n.passwordFile,
-		maxBranches: n.maxBranches, allowSQL: n.allowSQL, synchronous: n.synchronous, newIncarnation: n.newIncarnation,
+		maxBranches: n.maxBranches, allowSQL: n.allowSQL, acceptLostCommits: n.acceptLostCommits,
 	}
 	f.Name, f.Logger, f.maxConnections = n.name, n.log, n.maxConnections
 	switch {
@@ -91,7 +90,7 @@ func (n nodeAgent) passwordFromEnv(context.Context) (string, error) {
 // Summary leaves out the DSN: it may contain a password, and nodes may reach one database at different addresses.
 func (n nodeAgent) Summary() string {
 	kind := cmp.Or(when(n.postgres != "", "postgres"), when(n.mysql != "", "mysql"), "kv")
-	return fmt.Sprintf("%s, allow-sql: %t, max-branches: %d, synchronous-replication: %t", kind, n.allowSQL, n.maxBranches, n.synchronous) +
+	return fmt.Sprintf("%s, allow-sql: %t, max-branches: %d, accept-lost-commits: %t", kind, n.allowSQL, n.maxBranches, n.acceptLostCommits) +
 		when(n.maxConnections != 0, fmt.Sprint(", max-connections: ", n.maxConnections))
 }
 
@@ -129,7 +128,7 @@ var yamlLine = regexp.MustCompile(`line \d+`)
 func (n *nodeAgent) decode(file string, entry *yaml.Node) error {
 	fields := map[string]any{
 		"postgres": &n.postgres, "mysql": &n.mysql, "password-file": &n.passwordFile, "password-env": &n.passwordEnv,
-		"allow-sql": &n.allowSQL, "max-branches": &n.maxBranches, "synchronous-replication": &n.synchronous,
+		"allow-sql": &n.allowSQL, "max-branches": &n.maxBranches, "accept-lost-commits": &n.acceptLostCommits,
 		"max-connections": &n.maxConnections,
 	}
 	var values map[string]yaml.Node
@@ -162,8 +161,6 @@ func (n *nodeAgent) check() error {
 		return fmt.Errorf("%s has both password-file and password-env; keep one", n.name)
 	case n.maxBranches < 1 || n.maxBranches > 10_000:
 		return fmt.Errorf("max-branches: 1 to 10000, got %d", n.maxBranches)
-	case n.synchronous && n.mysql != "":
-		return errors.New("synchronous-replication: not available for MariaDB and MySQL, where a promoted replica may lack acknowledged writes")
 	case n.mysql != "":
 		return checkMaxConnections("max-connections", n.maxConnections, agent.MinMySQLConnections)
 	}
@@ -193,39 +190,4 @@ func onHangup(ctx context.Context, reload func()) {
 			}
 		}
 	}()
-}
-
-func newParticipantsNewIncarnationCommand(a *app) *cobra.Command {
-	cmd := &cobra.Command{
-		Use:   "new-incarnation NAME --databases-file FILE",
-		Short: "Mark a database whose agents run in the nodes as restored from a backup",
-		Long: `Mark a database as restored from a backup, as --new-incarnation does for a separate agent.
-Run it once, on the machine of any node. The nodes notice the change without a restart.
-The database then takes part in no transaction until you have checked its data and run
-'concordat participants add NAME --accept-incarnation'.`,
-		Example: "  concordat participants new-incarnation payments --databases-file /etc/concordat/databases.yaml",
-		Args:    cobra.ExactArgs(1),
-	}
-	file := cmd.Flags().String("databases-file", "", databasesFileUsage)
-	nodeSetting(cmd.Flags(), "databases-file")
-
-	cmd.RunE = func(_ *cobra.Command, args []string) error {
-		specs, err := readDatabases(*file, hclog.NewNullLogger())
-		if err != nil {
-			return usageError(err)
-		}
-		database, listed := specs[args[0]].(nodeAgent)
-		if !listed {
-			return usageErrorf("--databases-file: specify a node's file that lists the database %q", args[0])
-		}
-
-		database.newIncarnation = true
-		store, err := database.Open(cmd.Context(), "")
-		if err != nil {
-			return err
-		}
-		_, err = fmt.Fprintf(a.stdout, "%s has a new incarnation. Check its data, then run: concordat participants add %[1]s --accept-incarnation\n", args[0])
-		return errors.Join(err, store.Close())
-	}
-	return cmd
 }

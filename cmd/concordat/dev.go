@@ -362,7 +362,7 @@ func (d *dev) checkData(ctx context.Context, f *agentFlags) error {
 }
 
 // register does what an operator would: it replaces the endpoint of the last start, and accepts the data as they are.
-// It returns when the node reaches the participant and has bound its database, so that applications can name branches.
+// It returns when the node reaches the participant and has admitted its database, so that applications can name branches.
 func (d *dev) register(ctx context.Context, name, endpoint string) error {
 	ctx, cancel := context.WithTimeout(ctx, devStartTimeout)
 	defer cancel()
@@ -372,18 +372,13 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 		return err
 	}
 
-	data, err := d.operator.DescribeParticipant(ctx, name)
-	if data.GetInstance() != data.GetBoundInstance() {
-		_, err = d.operator.AcceptInstance(ctx, name, &pb.AcceptInstanceRequest{Instance: data.GetInstance()})
-	}
-	if err != nil {
-		return err
-	}
-
 	return prefixed("the node has not reached it", local.Poll(ctx, func() bool {
-		data, _ := d.operator.DescribeParticipant(ctx, name)
+		// The developer may have replaced the database while the node was stopped.
 		p, _ := findParticipant(ctx, d.operator, name)
-		return p.GetReachable() && (data.GetKind() == "kv" || data.GetClusterId() == d.clusterID)
+		if notAdmitted(p) {
+			p, _ = acceptInstance(ctx, d.operator, name, "")
+		}
+		return p.GetReachable()
 	}))
 }
 

@@ -232,7 +232,7 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 		}
 		for _, alert := range st.GetAlerts() {
 			level := levelAdvice
-			if name, _, _ := strings.Cut(alert, " "); name == "split" || name == "outage" { // no other check shows these
+			if name, _, _ := strings.Cut(alert, " "); name == "split" || name == "outage" || name == "ambiguous_primary" { // no other check shows these
 				level = levelBroken
 			}
 			list = append(list, finding{about, level, "alert", alert, "concordat alerts list"})
@@ -265,6 +265,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 		list = append(list, finding{about, levelBroken, "incarnation", "restarted with different data (" + p.GetPendingIncarnation() + ") and is excluded from transactions",
 			"check that its data is complete, then run: concordat participants add " + p.GetName() + " --accept-incarnation"})
 	}
+	list = append(list, examineLosses(p)...)
 	if p.GetUndelivered() > 0 {
 		list = append(list, finding{about, levelAdvice, "undelivered", fmt.Sprintf("has not acknowledged %d decisions", p.GetUndelivered()), "concordat tx list --participant " + p.GetName() + " --unfinished"})
 	}
@@ -274,7 +275,12 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 			return append(list, finding{about, levelBroken, "nodes", alert.GetSummary(), alert.GetAction()})
 		}
 	}
-	if err == nil && !p.GetReachable() {
+	answers := func(e *pb.EndpointState) bool { return e.GetProblem() == "" }
+	awaitsAdmission := notAdmitted(p) && slices.ContainsFunc(p.GetEndpointStates(), answers)
+	if awaitsAdmission && examineLosses(p) == nil {
+		list = append(list, finding{about, levelBroken, "admission", "the cluster has not admitted a server of its database yet", "that usually takes a second; if it lasts, run: concordat alerts list"})
+	}
+	if err == nil && !p.GetReachable() && !awaitsAdmission {
 		err = errors.New("does not answer at " + endpointsText(p))
 	}
 	if endpoints := endpointsText(p); !p.GetReachable() && strings.Contains(endpoints, "TLS handshake") {
@@ -295,10 +301,6 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 			list = append(list, finding{about, levelAdvice, "credentials", alert.GetSummary(), alert.GetAction()})
 		}
 	}
-	if d.GetInstance() != d.GetBoundInstance() {
-		list = append(list, finding{about, levelBroken, "instance", "its database is instance " + d.GetInstance() + ", but the participant is bound to " + d.GetBoundInstance(),
-			"check that it has all prepared and committed transactions, then run: concordat participants accept-instance " + p.GetName()})
-	}
 	if age := time.Duration(d.GetOldestPreparedSeconds() * float64(time.Second)); age > time.Minute {
 		list = append(list, finding{about, levelAdvice, "in doubt", fmt.Sprintf("%d branches are prepared, the oldest for %s", d.GetPrepared(), explain.DurationText(age)), "concordat tx list --participant " + p.GetName() + " --unfinished --order oldest"})
 	}
@@ -307,7 +309,7 @@ func examineParticipant(ctx context.Context, c *client.Client, p *pb.Participant
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonUnimplemented: // no database
 	case rpc.ReasonOf(err) == rpc.ReasonUnreachable: // DescribeParticipant was relayed by a node
-		if d.GetInstance() != "" {
+		if d.GetDatabase() {
 			list = append(list, finding{about, levelAdvice, "database", "was not checked, because the participant cannot be reached from here: " + rpc.FromError(err).Message,
 				"run 'concordat doctor' where " + strings.Join(p.GetEndpoints(), ", ") + " can be reached"})
 		}

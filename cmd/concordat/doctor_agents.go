@@ -73,7 +73,7 @@ func compareAgents(name string, nodes []string, agents map[string]*pb.AgentStatu
 
 		settings.add(a.GetSettings(), node)
 		if a.GetIncarnation() != "" {
-			data.add("incarnation "+a.GetIncarnation()+" on instance "+a.GetInstance(), node)
+			data.add("incarnation "+a.GetIncarnation(), node)
 		}
 	}
 

@@ -35,7 +35,7 @@ func newParticipantsCommand(a *app) *cobra.Command {
 		Example: `  concordat participants list
   concordat participants add seats --endpoint 127.0.0.1:7301`,
 	}, newParticipantsListCommand(a), newParticipantsAddCommand(a), newParticipantsRemoveCommand(a), newParticipantsAcknowledgeCommand(a),
-		newParticipantsCensusCommand(a), newParticipantsAcceptInstanceCommand(a), newParticipantsNewIncarnationCommand(a), newParticipantsConformCommand(a))
+		newParticipantsCensusCommand(a), newParticipantsLostCommitsCommand(a), newParticipantsAcceptInstanceCommand(a), newParticipantsConformCommand(a))
 }
 
 func newParticipantsListCommand(a *app) *cobra.Command {
@@ -58,7 +58,7 @@ func participantsText(list ...*pb.ParticipantInfo) *text {
 	t := table("NAME", "KIND", "STATE", "REACHABLE", "UNFINISHED", "UNDELIVERED", "ENDPOINTS", "INCARNATION")
 	for _, p := range list {
 		incarnation := p.GetIncarnation() + explain.IfSet(" (restarted with %s)", p.GetPendingIncarnation())
-		reachable := when(p.GetState() != stateRemoved, yesNo(p.GetReachable()))
+		reachable := when(p.GetState() != stateRemoved, yesNo(p.GetReachable())+when(notAdmitted(p), " (not admitted)"))
 		t.row(p.GetName(), p.GetKind(), p.GetState(), reachable, p.GetUnfinished(), p.GetUndelivered(), endpointsText(p), incarnation)
 	}
 	return t
@@ -150,41 +150,6 @@ participant is faulty or compromised: revoke and remove it instead.`,
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
 		p, err := c.AcknowledgeClaim(ctx, &pb.AcknowledgeClaimRequest{Name: args[0], LiftQuarantine: *lift})
 		return show(p, line("Acknowledged. Participant %s is %s.", p.GetName(), p.GetState())), err
-	})
-}
-
-func newParticipantsAcceptInstanceCommand(a *app) *cobra.Command {
-	cmd := a.audited(&cobra.Command{
-		Use:   "accept-instance NAME",
-		Short: "Accept a participant's new database instance after a restore or failover",
-		Long: `Accept that a participant's database is a different instance, because a backup was
-restored or a standby was promoted. The new instance may lack prepared or committed
-transactions. Until it is accepted, the participant commits the branches that it finds,
-but prepares nothing, rolls nothing back and draws no conclusion from a missing branch.
-
-First check that the database has all prepared and committed transactions ('concordat
-participants census NAME'). If it was restored to an earlier point in time, it does not:
-run 'concordat participants new-incarnation' instead, or restart a separate agent with
---new-incarnation.
-
-With --instance, the command fails if the instance has changed again since your check.`,
-		Example: `  concordat participants accept-instance payments --reason 'standby promoted'
-  concordat participants accept-instance payments --instance 7301934-2`,
-		Args: cobra.ExactArgs(1),
-	})
-	instance := cmd.Flags().String("instance", "", "id of the database instance to accept (default: the one that the participant is connected to)")
-	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		if *instance == "" {
-			d, err := c.DescribeParticipant(ctx, args[0])
-			if err != nil {
-				return nil, err
-			}
-			*instance = d.GetInstance()
-		}
-		resp, err := c.AcceptInstance(ctx, args[0], &pb.AcceptInstanceRequest{Instance: *instance})
-		t := table("PARTICIPANT", "INSTANCE", "FORMER")
-		t.row(args[0], resp.GetInstance(), resp.GetFormer())
-		return show(resp, t), err
 	})
 }
 

@@ -90,7 +90,8 @@ var outputs = map[string]outputShape{
 	"cert renew":     {"Certificates", "Certificate"},
 	"cert rotate-ca": {"Certificates", "Certificate"},
 
-	"participants accept-instance": {"Accepted", ""},
+	"participants accept-instance": {"Participant", ""},
+	"participants lost-commits":    {"LostCommits", "LostCommit"},
 }
 
 const (
@@ -178,7 +179,9 @@ var shapes = sync.OnceValue(func() []shape {
 			{"looked_at", "number", "The number of checks."},
 		}},
 		{"Finding", "The result of one check.", &finding{}},
-		{"Accepted", "An instance of a database that was accepted.", &pb.AcceptInstanceResponse{}},
+		{"Database", "The server that a participant's database is on.", &pb.DatabaseInfo{}},
+		{"LostCommits", "The commits that a database has lost.", &pb.ListLostCommitsResponse{}},
+		{"LostCommit", "A committed transaction of which a database lacks its part.", &pb.LostCommit{}},
 		{"Backup", "The contents of a backup.", &backup.Summary{}},
 		{"Items", "Keys of a KV participant.", []field{{"items", "list of Item", ""}}},
 		{"Item", "One key.", []field{

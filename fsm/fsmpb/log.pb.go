@@ -114,6 +114,11 @@ type Command struct {
 	//	*Command_RefuseRuns
 	//	*Command_RecordSplits
 	//	*Command_AcknowledgeSplits
+	//	*Command_StartEpoch
+	//	*Command_RecordCheck
+	//	*Command_Admit
+	//	*Command_RaiseWatermark
+	//	*Command_AcknowledgeLosses
 	Kind          isCommand_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -327,6 +332,51 @@ func (x *Command) GetAcknowledgeSplits() *AcknowledgeSplits {
 	return nil
 }
 
+func (x *Command) GetStartEpoch() *StartEpoch {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_StartEpoch); ok {
+			return x.StartEpoch
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetRecordCheck() *RecordCheck {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_RecordCheck); ok {
+			return x.RecordCheck
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetAdmit() *Admit {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_Admit); ok {
+			return x.Admit
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetRaiseWatermark() *RaiseWatermark {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_RaiseWatermark); ok {
+			return x.RaiseWatermark
+		}
+	}
+	return nil
+}
+
+func (x *Command) GetAcknowledgeLosses() *AcknowledgeLosses {
+	if x != nil {
+		if x, ok := x.Kind.(*Command_AcknowledgeLosses); ok {
+			return x.AcknowledgeLosses
+		}
+	}
+	return nil
+}
+
 type isCommand_Kind interface {
 	isCommand_Kind()
 }
@@ -407,6 +457,26 @@ type Command_AcknowledgeSplits struct {
 	AcknowledgeSplits *AcknowledgeSplits `protobuf:"bytes,16,opt,name=acknowledge_splits,json=acknowledgeSplits,proto3,oneof"`
 }
 
+type Command_StartEpoch struct {
+	StartEpoch *StartEpoch `protobuf:"bytes,17,opt,name=start_epoch,json=startEpoch,proto3,oneof"`
+}
+
+type Command_RecordCheck struct {
+	RecordCheck *RecordCheck `protobuf:"bytes,18,opt,name=record_check,json=recordCheck,proto3,oneof"`
+}
+
+type Command_Admit struct {
+	Admit *Admit `protobuf:"bytes,19,opt,name=admit,proto3,oneof"`
+}
+
+type Command_RaiseWatermark struct {
+	RaiseWatermark *RaiseWatermark `protobuf:"bytes,22,opt,name=raise_watermark,json=raiseWatermark,proto3,oneof"`
+}
+
+type Command_AcknowledgeLosses struct {
+	AcknowledgeLosses *AcknowledgeLosses `protobuf:"bytes,23,opt,name=acknowledge_losses,json=acknowledgeLosses,proto3,oneof"`
+}
+
 func (*Command_Establish) isCommand_Kind() {}
 
 func (*Command_Begin) isCommand_Kind() {}
@@ -444,6 +514,16 @@ func (*Command_RefuseRuns) isCommand_Kind() {}
 func (*Command_RecordSplits) isCommand_Kind() {}
 
 func (*Command_AcknowledgeSplits) isCommand_Kind() {}
+
+func (*Command_StartEpoch) isCommand_Kind() {}
+
+func (*Command_RecordCheck) isCommand_Kind() {}
+
+func (*Command_Admit) isCommand_Kind() {}
+
+func (*Command_RaiseWatermark) isCommand_Kind() {}
+
+func (*Command_AcknowledgeLosses) isCommand_Kind() {}
 
 type Attempt struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -791,7 +871,9 @@ type Begin struct {
 	// submitter is the identity that submitted the transaction.
 	Submitter string `protobuf:"bytes,9,opt,name=submitter,proto3" json:"submitter,omitempty"`
 	// run is set for an interactive transaction. It needs since.
-	Run           string `protobuf:"bytes,10,opt,name=run,proto3" json:"run,omitempty"`
+	Run string `protobuf:"bytes,10,opt,name=run,proto3" json:"run,omitempty"`
+	// name is the transaction's name in the application, by which an operator recognizes a lost commit.
+	Name          string `protobuf:"bytes,11,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -889,6 +971,13 @@ func (x *Begin) GetRun() string {
 	return ""
 }
 
+func (x *Begin) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 // Restart gives an undecided transaction a new attempt after a conflict (P12).
 type Restart struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
@@ -957,7 +1046,9 @@ type BeginBranch struct {
 	// digest is the payload's digest. If empty, it is computed from the payload.
 	Digest []byte `protobuf:"bytes,3,opt,name=digest,proto3" json:"digest,omitempty"`
 	// application: the application has prepared the branch, and payload is its name.
-	Application   bool `protobuf:"varint,4,opt,name=application,proto3" json:"application,omitempty"`
+	Application bool `protobuf:"varint,4,opt,name=application,proto3" json:"application,omitempty"`
+	// epoch is that of an application branch's receipt (F2).
+	Epoch         uint32 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1020,6 +1111,13 @@ func (x *BeginBranch) GetApplication() bool {
 	return false
 }
 
+func (x *BeginBranch) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
 type Decide struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
 	Id      string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -1027,7 +1125,9 @@ type Decide struct {
 	Commit  bool                   `protobuf:"varint,3,opt,name=commit,proto3" json:"commit,omitempty"`
 	Reason  *Reason                `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	// votes are in branch order. A branch that did not vote has vote 0.
-	Votes         []*BranchVote `protobuf:"bytes,5,rep,name=votes,proto3" json:"votes,omitempty"`
+	Votes []*BranchVote `protobuf:"bytes,5,rep,name=votes,proto3" json:"votes,omitempty"`
+	// by_operator: this replaces a decision that the cluster has lost (P14), so the epochs of the votes are unknown.
+	ByOperator    bool `protobuf:"varint,6,opt,name=by_operator,json=byOperator,proto3" json:"by_operator,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1097,13 +1197,22 @@ func (x *Decide) GetVotes() []*BranchVote {
 	return nil
 }
 
+func (x *Decide) GetByOperator() bool {
+	if x != nil {
+		return x.ByOperator
+	}
+	return false
+}
+
 type BranchVote struct {
 	state  protoimpl.MessageState `protogen:"open.v1"`
 	Vote   uint32                 `protobuf:"varint,1,opt,name=vote,proto3" json:"vote,omitempty"`
 	Reason *Reason                `protobuf:"bytes,2,opt,name=reason,proto3" json:"reason,omitempty"`
 	Result []byte                 `protobuf:"bytes,3,opt,name=result,proto3" json:"result,omitempty"`
 	// truncated: the result was too large for the log and is not available here.
-	Truncated     bool `protobuf:"varint,4,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	Truncated bool `protobuf:"varint,4,opt,name=truncated,proto3" json:"truncated,omitempty"`
+	// epoch is the one in which a database gave the vote (F2).
+	Epoch         uint32 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1164,6 +1273,13 @@ func (x *BranchVote) GetTruncated() bool {
 		return x.Truncated
 	}
 	return false
+}
+
+func (x *BranchVote) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 type Finish struct {
@@ -2075,6 +2191,8 @@ type RegisterParticipant struct {
 	Join bool `protobuf:"varint,6,opt,name=join,proto3" json:"join,omitempty"`
 	// by_participant: the participant registers itself, which cannot undo its removal.
 	ByParticipant bool `protobuf:"varint,7,opt,name=by_participant,json=byParticipant,proto3" json:"by_participant,omitempty"`
+	// database: the data are in a server that can fail over, and the participant lets the cluster check that (F1 to F7).
+	Database      bool `protobuf:"varint,8,opt,name=database,proto3" json:"database,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2154,6 +2272,13 @@ func (x *RegisterParticipant) GetJoin() bool {
 func (x *RegisterParticipant) GetByParticipant() bool {
 	if x != nil {
 		return x.ByParticipant
+	}
+	return false
+}
+
+func (x *RegisterParticipant) GetDatabase() bool {
+	if x != nil {
+		return x.Database
 	}
 	return false
 }
@@ -2339,6 +2464,350 @@ func (x *AcknowledgeClaim) GetLiftQuarantine() bool {
 	return false
 }
 
+// StartEpoch turns to an instance of a participant's database. Receipts and votes of earlier epochs no longer count (F3).
+type StartEpoch struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// It must be higher than the current one.
+	Epoch    uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Instance string `protobuf:"bytes,3,opt,name=instance,proto3" json:"instance,omitempty"`
+	// The watermark that the instance has.
+	Watermark uint64 `protobuf:"varint,4,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	// The instance's own row names it. That admits it if a new generation has forgotten the last one (F7).
+	WasAdmitted   bool `protobuf:"varint,5,opt,name=was_admitted,json=wasAdmitted,proto3" json:"was_admitted,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StartEpoch) Reset() {
+	*x = StartEpoch{}
+	mi := &file_log_proto_msgTypes[30]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StartEpoch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StartEpoch) ProtoMessage() {}
+
+func (x *StartEpoch) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[30]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StartEpoch.ProtoReflect.Descriptor instead.
+func (*StartEpoch) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{30}
+}
+
+func (x *StartEpoch) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *StartEpoch) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *StartEpoch) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *StartEpoch) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
+func (x *StartEpoch) GetWasAdmitted() bool {
+	if x != nil {
+		return x.WasAdmitted
+	}
+	return false
+}
+
+// RecordCheck records how the result of a check differs from the previous one (F4).
+type RecordCheck struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	Epoch       uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Commits     []*RecordCheck_Commit  `protobuf:"bytes,3,rep,name=commits,proto3" json:"commits,omitempty"`
+	// The check could not cover all commits since that Unix time, which is 0 if it is unknown.
+	Incomplete        bool  `protobuf:"varint,4,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	IncompleteSinceMs int64 `protobuf:"varint,5,opt,name=incomplete_since_ms,json=incompleteSinceMs,proto3" json:"incomplete_since_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *RecordCheck) Reset() {
+	*x = RecordCheck{}
+	mi := &file_log_proto_msgTypes[31]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordCheck) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordCheck) ProtoMessage() {}
+
+func (x *RecordCheck) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[31]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordCheck.ProtoReflect.Descriptor instead.
+func (*RecordCheck) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{31}
+}
+
+func (x *RecordCheck) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *RecordCheck) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *RecordCheck) GetCommits() []*RecordCheck_Commit {
+	if x != nil {
+		return x.Commits
+	}
+	return nil
+}
+
+func (x *RecordCheck) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *RecordCheck) GetIncompleteSinceMs() int64 {
+	if x != nil {
+		return x.IncompleteSinceMs
+	}
+	return 0
+}
+
+// Admit lets the instance of an epoch take part (F5).
+type Admit struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	Epoch       uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// Without this, the command is rejected after a check that has found a new loss or was incomplete (F6).
+	AcceptLoss    bool `protobuf:"varint,3,opt,name=accept_loss,json=acceptLoss,proto3" json:"accept_loss,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Admit) Reset() {
+	*x = Admit{}
+	mi := &file_log_proto_msgTypes[32]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Admit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Admit) ProtoMessage() {}
+
+func (x *Admit) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[32]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Admit.ProtoReflect.Descriptor instead.
+func (*Admit) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{32}
+}
+
+func (x *Admit) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *Admit) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Admit) GetAcceptLoss() bool {
+	if x != nil {
+		return x.AcceptLoss
+	}
+	return false
+}
+
+// RaiseWatermark records that the admitted instance has stored a watermark durably (F1).
+type RaiseWatermark struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	Participant   string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	Epoch         uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Watermark     uint64                 `protobuf:"varint,3,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RaiseWatermark) Reset() {
+	*x = RaiseWatermark{}
+	mi := &file_log_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RaiseWatermark) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RaiseWatermark) ProtoMessage() {}
+
+func (x *RaiseWatermark) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RaiseWatermark.ProtoReflect.Descriptor instead.
+func (*RaiseWatermark) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *RaiseWatermark) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *RaiseWatermark) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *RaiseWatermark) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
+// AcknowledgeLosses takes accepted losses off a participant's list (F6).
+type AcknowledgeLosses struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// Only those that were found in this epoch or an earlier one.
+	Epoch uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// If set, only this transaction.
+	Id            string `protobuf:"bytes,3,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeLosses) Reset() {
+	*x = AcknowledgeLosses{}
+	mi := &file_log_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeLosses) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeLosses) ProtoMessage() {}
+
+func (x *AcknowledgeLosses) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeLosses.ProtoReflect.Descriptor instead.
+func (*AcknowledgeLosses) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *AcknowledgeLosses) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *AcknowledgeLosses) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *AcknowledgeLosses) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 type RefuseRuns_Run struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
@@ -2352,7 +2821,7 @@ type RefuseRuns_Run struct {
 
 func (x *RefuseRuns_Run) Reset() {
 	*x = RefuseRuns_Run{}
-	mi := &file_log_proto_msgTypes[30]
+	mi := &file_log_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2364,7 +2833,7 @@ func (x *RefuseRuns_Run) String() string {
 func (*RefuseRuns_Run) ProtoMessage() {}
 
 func (x *RefuseRuns_Run) ProtoReflect() protoreflect.Message {
-	mi := &file_log_proto_msgTypes[30]
+	mi := &file_log_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2408,6 +2877,59 @@ func (x *RefuseRuns_Run) GetHasSince() bool {
 	return false
 }
 
+type RecordCheck_Commit struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Bit i is set if the instance lacks branch i. With 0, the commit is no longer lost.
+	LostBranches  uint64 `protobuf:"varint,2,opt,name=lost_branches,json=lostBranches,proto3" json:"lost_branches,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecordCheck_Commit) Reset() {
+	*x = RecordCheck_Commit{}
+	mi := &file_log_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecordCheck_Commit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecordCheck_Commit) ProtoMessage() {}
+
+func (x *RecordCheck_Commit) ProtoReflect() protoreflect.Message {
+	mi := &file_log_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecordCheck_Commit.ProtoReflect.Descriptor instead.
+func (*RecordCheck_Commit) Descriptor() ([]byte, []int) {
+	return file_log_proto_rawDescGZIP(), []int{31, 0}
+}
+
+func (x *RecordCheck_Commit) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *RecordCheck_Commit) GetLostBranches() uint64 {
+	if x != nil {
+		return x.LostBranches
+	}
+	return 0
+}
+
 var File_log_proto protoreflect.FileDescriptor
 
 const file_log_proto_rawDesc = "" +
@@ -2416,7 +2938,7 @@ const file_log_proto_rawDesc = "" +
 	"\x05Batch\x12\x12\n" +
 	"\x04term\x18\x01 \x01(\x04R\x04term\x125\n" +
 	"\bcommands\x18\x02 \x03(\v2\x19.concordat.log.v1.CommandR\bcommands\x12\x17\n" +
-	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xce\t\n" +
+	"\aunix_ms\x18\x03 \x01(\x03R\x06unixMs\"\xa7\f\n" +
 	"\aCommand\x12;\n" +
 	"\testablish\x18\x01 \x01(\v2\x1b.concordat.log.v1.EstablishH\x00R\testablish\x12/\n" +
 	"\x05begin\x18\x02 \x01(\v2\x17.concordat.log.v1.BeginH\x00R\x05begin\x122\n" +
@@ -2439,7 +2961,13 @@ const file_log_proto_rawDesc = "" +
 	"\vrefuse_runs\x18\v \x01(\v2\x1c.concordat.log.v1.RefuseRunsH\x00R\n" +
 	"refuseRuns\x12E\n" +
 	"\rrecord_splits\x18\x0f \x01(\v2\x1e.concordat.log.v1.RecordSplitsH\x00R\frecordSplits\x12T\n" +
-	"\x12acknowledge_splits\x18\x10 \x01(\v2#.concordat.log.v1.AcknowledgeSplitsH\x00R\x11acknowledgeSplitsB\x06\n" +
+	"\x12acknowledge_splits\x18\x10 \x01(\v2#.concordat.log.v1.AcknowledgeSplitsH\x00R\x11acknowledgeSplits\x12?\n" +
+	"\vstart_epoch\x18\x11 \x01(\v2\x1c.concordat.log.v1.StartEpochH\x00R\n" +
+	"startEpoch\x12B\n" +
+	"\frecord_check\x18\x12 \x01(\v2\x1d.concordat.log.v1.RecordCheckH\x00R\vrecordCheck\x12/\n" +
+	"\x05admit\x18\x13 \x01(\v2\x17.concordat.log.v1.AdmitH\x00R\x05admit\x12K\n" +
+	"\x0fraise_watermark\x18\x16 \x01(\v2 .concordat.log.v1.RaiseWatermarkH\x00R\x0eraiseWatermark\x12T\n" +
+	"\x12acknowledge_losses\x18\x17 \x01(\v2#.concordat.log.v1.AcknowledgeLossesH\x00R\x11acknowledgeLossesB\x06\n" +
 	"\x04kind\"Y\n" +
 	"\aAttempt\x12\x1e\n" +
 	"\n" +
@@ -2464,7 +2992,7 @@ const file_log_proto_rawDesc = "" +
 	"\fAnnounceNode\x121\n" +
 	"\x04node\x18\x01 \x01(\v2\x1d.concordat.log.v1.NodeAddressR\x04node\"(\n" +
 	"\fRaiseVersion\x12\x18\n" +
-	"\aversion\x18\x01 \x01(\rR\aversion\"\xa1\x02\n" +
+	"\aversion\x18\x01 \x01(\rR\aversion\"\xb5\x02\n" +
 	"\x05Begin\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x16\n" +
@@ -2476,28 +3004,33 @@ const file_log_proto_rawDesc = "" +
 	"\bbranches\x18\b \x03(\v2\x1d.concordat.log.v1.BeginBranchR\bbranches\x12\x1c\n" +
 	"\tsubmitter\x18\t \x01(\tR\tsubmitter\x12\x10\n" +
 	"\x03run\x18\n" +
-	" \x01(\tR\x03run\"}\n" +
+	" \x01(\tR\x03run\x12\x12\n" +
+	"\x04name\x18\v \x01(\tR\x04name\"}\n" +
 	"\aRestart\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12-\n" +
-	"\x04next\x18\x03 \x01(\v2\x19.concordat.log.v1.AttemptR\x04next\"\x83\x01\n" +
+	"\x04next\x18\x03 \x01(\v2\x19.concordat.log.v1.AttemptR\x04next\"\x99\x01\n" +
 	"\vBeginBranch\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x18\n" +
 	"\apayload\x18\x02 \x01(\fR\apayload\x12\x16\n" +
 	"\x06digest\x18\x03 \x01(\fR\x06digest\x12 \n" +
-	"\vapplication\x18\x04 \x01(\bR\vapplication\"\xcb\x01\n" +
+	"\vapplication\x18\x04 \x01(\bR\vapplication\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\rR\x05epoch\"\xec\x01\n" +
 	"\x06Decide\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x16\n" +
 	"\x06commit\x18\x03 \x01(\bR\x06commit\x120\n" +
 	"\x06reason\x18\x04 \x01(\v2\x18.concordat.log.v1.ReasonR\x06reason\x122\n" +
-	"\x05votes\x18\x05 \x03(\v2\x1c.concordat.log.v1.BranchVoteR\x05votes\"\x88\x01\n" +
+	"\x05votes\x18\x05 \x03(\v2\x1c.concordat.log.v1.BranchVoteR\x05votes\x12\x1f\n" +
+	"\vby_operator\x18\x06 \x01(\bR\n" +
+	"byOperator\"\x9e\x01\n" +
 	"\n" +
 	"BranchVote\x12\x12\n" +
 	"\x04vote\x18\x01 \x01(\rR\x04vote\x120\n" +
 	"\x06reason\x18\x02 \x01(\v2\x18.concordat.log.v1.ReasonR\x06reason\x12\x16\n" +
 	"\x06result\x18\x03 \x01(\fR\x06result\x12\x1c\n" +
-	"\ttruncated\x18\x04 \x01(\bR\ttruncated\"g\n" +
+	"\ttruncated\x18\x04 \x01(\bR\ttruncated\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\rR\x05epoch\"g\n" +
 	"\x06Finish\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x123\n" +
 	"\aattempt\x18\x02 \x01(\v2\x19.concordat.log.v1.AttemptR\aattempt\x12\x18\n" +
@@ -2572,7 +3105,7 @@ const file_log_proto_rawDesc = "" +
 	"\x06method\x18\x05 \x01(\tR\x06method\x12\x18\n" +
 	"\arequest\x18\x06 \x01(\tR\arequest\x12\x16\n" +
 	"\x06reason\x18\a \x01(\tR\x06reason\x12\x16\n" +
-	"\x06result\x18\b \x01(\tR\x06result\"\xd0\x01\n" +
+	"\x06result\x18\b \x01(\tR\x06result\"\xec\x01\n" +
 	"\x13RegisterParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -2580,7 +3113,8 @@ const file_log_proto_rawDesc = "" +
 	"\vincarnation\x18\x04 \x01(\tR\vincarnation\x12\x16\n" +
 	"\x06accept\x18\x05 \x01(\bR\x06accept\x12\x12\n" +
 	"\x04join\x18\x06 \x01(\bR\x04join\x12%\n" +
-	"\x0eby_participant\x18\a \x01(\bR\rbyParticipant\"E\n" +
+	"\x0eby_participant\x18\a \x01(\bR\rbyParticipant\x12\x1a\n" +
+	"\bdatabase\x18\b \x01(\bR\bdatabase\"E\n" +
 	"\x11RemoveParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\"\x94\x01\n" +
@@ -2593,7 +3127,38 @@ const file_log_proto_rawDesc = "" +
 	"\x0fseen_generation\x18\x04 \x01(\rR\x0eseenGeneration\"]\n" +
 	"\x10AcknowledgeClaim\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12'\n" +
-	"\x0flift_quarantine\x18\x02 \x01(\bR\x0eliftQuarantineB-Z+github.com/concordat-tx/concordat/fsm/fsmpbb\x06proto3"
+	"\x0flift_quarantine\x18\x02 \x01(\bR\x0eliftQuarantine\"\xa1\x01\n" +
+	"\n" +
+	"StartEpoch\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1a\n" +
+	"\binstance\x18\x03 \x01(\tR\binstance\x12\x1c\n" +
+	"\twatermark\x18\x04 \x01(\x04R\twatermark\x12!\n" +
+	"\fwas_admitted\x18\x05 \x01(\bR\vwasAdmitted\"\x94\x02\n" +
+	"\vRecordCheck\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12>\n" +
+	"\acommits\x18\x03 \x03(\v2$.concordat.log.v1.RecordCheck.CommitR\acommits\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\x04 \x01(\bR\n" +
+	"incomplete\x12.\n" +
+	"\x13incomplete_since_ms\x18\x05 \x01(\x03R\x11incompleteSinceMs\x1a=\n" +
+	"\x06Commit\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12#\n" +
+	"\rlost_branches\x18\x02 \x01(\x04R\flostBranches\"`\n" +
+	"\x05Admit\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1f\n" +
+	"\vaccept_loss\x18\x03 \x01(\bR\n" +
+	"acceptLoss\"f\n" +
+	"\x0eRaiseWatermark\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1c\n" +
+	"\twatermark\x18\x03 \x01(\x04R\twatermark\"[\n" +
+	"\x11AcknowledgeLosses\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x0e\n" +
+	"\x02id\x18\x03 \x01(\tR\x02idB-Z+github.com/concordat-tx/concordat/fsm/fsmpbb\x06proto3"
 
 var (
 	file_log_proto_rawDescOnce sync.Once
@@ -2607,7 +3172,7 @@ func file_log_proto_rawDescGZIP() []byte {
 	return file_log_proto_rawDescData
 }
 
-var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_log_proto_msgTypes = make([]protoimpl.MessageInfo, 37)
 var file_log_proto_goTypes = []any{
 	(*Batch)(nil),               // 0: concordat.log.v1.Batch
 	(*Command)(nil),             // 1: concordat.log.v1.Command
@@ -2639,7 +3204,13 @@ var file_log_proto_goTypes = []any{
 	(*RemoveParticipant)(nil),   // 27: concordat.log.v1.RemoveParticipant
 	(*Claim)(nil),               // 28: concordat.log.v1.Claim
 	(*AcknowledgeClaim)(nil),    // 29: concordat.log.v1.AcknowledgeClaim
-	(*RefuseRuns_Run)(nil),      // 30: concordat.log.v1.RefuseRuns.Run
+	(*StartEpoch)(nil),          // 30: concordat.log.v1.StartEpoch
+	(*RecordCheck)(nil),         // 31: concordat.log.v1.RecordCheck
+	(*Admit)(nil),               // 32: concordat.log.v1.Admit
+	(*RaiseWatermark)(nil),      // 33: concordat.log.v1.RaiseWatermark
+	(*AcknowledgeLosses)(nil),   // 34: concordat.log.v1.AcknowledgeLosses
+	(*RefuseRuns_Run)(nil),      // 35: concordat.log.v1.RefuseRuns.Run
+	(*RecordCheck_Commit)(nil),  // 36: concordat.log.v1.RecordCheck.Commit
 }
 var file_log_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Batch.commands:type_name -> concordat.log.v1.Command
@@ -2662,28 +3233,34 @@ var file_log_proto_depIdxs = []int32{
 	17, // 17: concordat.log.v1.Command.refuse_runs:type_name -> concordat.log.v1.RefuseRuns
 	18, // 18: concordat.log.v1.Command.record_splits:type_name -> concordat.log.v1.RecordSplits
 	19, // 19: concordat.log.v1.Command.acknowledge_splits:type_name -> concordat.log.v1.AcknowledgeSplits
-	5,  // 20: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
-	5,  // 21: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
-	2,  // 22: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
-	10, // 23: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
-	2,  // 24: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
-	2,  // 25: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
-	2,  // 26: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
-	3,  // 27: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
-	12, // 28: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
-	3,  // 29: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
-	2,  // 30: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
-	15, // 31: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
-	30, // 32: concordat.log.v1.RefuseRuns.runs:type_name -> concordat.log.v1.RefuseRuns.Run
-	2,  // 33: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
-	22, // 34: concordat.log.v1.SetPolicy.policy:type_name -> concordat.log.v1.Policy
-	23, // 35: concordat.log.v1.Policy.grants:type_name -> concordat.log.v1.Grant
-	24, // 36: concordat.log.v1.Policy.tokens:type_name -> concordat.log.v1.Token
-	37, // [37:37] is the sub-list for method output_type
-	37, // [37:37] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	30, // 20: concordat.log.v1.Command.start_epoch:type_name -> concordat.log.v1.StartEpoch
+	31, // 21: concordat.log.v1.Command.record_check:type_name -> concordat.log.v1.RecordCheck
+	32, // 22: concordat.log.v1.Command.admit:type_name -> concordat.log.v1.Admit
+	33, // 23: concordat.log.v1.Command.raise_watermark:type_name -> concordat.log.v1.RaiseWatermark
+	34, // 24: concordat.log.v1.Command.acknowledge_losses:type_name -> concordat.log.v1.AcknowledgeLosses
+	5,  // 25: concordat.log.v1.Establish.node:type_name -> concordat.log.v1.NodeAddress
+	5,  // 26: concordat.log.v1.AnnounceNode.node:type_name -> concordat.log.v1.NodeAddress
+	2,  // 27: concordat.log.v1.Begin.attempt:type_name -> concordat.log.v1.Attempt
+	10, // 28: concordat.log.v1.Begin.branches:type_name -> concordat.log.v1.BeginBranch
+	2,  // 29: concordat.log.v1.Restart.attempt:type_name -> concordat.log.v1.Attempt
+	2,  // 30: concordat.log.v1.Restart.next:type_name -> concordat.log.v1.Attempt
+	2,  // 31: concordat.log.v1.Decide.attempt:type_name -> concordat.log.v1.Attempt
+	3,  // 32: concordat.log.v1.Decide.reason:type_name -> concordat.log.v1.Reason
+	12, // 33: concordat.log.v1.Decide.votes:type_name -> concordat.log.v1.BranchVote
+	3,  // 34: concordat.log.v1.BranchVote.reason:type_name -> concordat.log.v1.Reason
+	2,  // 35: concordat.log.v1.Finish.attempt:type_name -> concordat.log.v1.Attempt
+	15, // 36: concordat.log.v1.Forget.retention:type_name -> concordat.log.v1.Retention
+	35, // 37: concordat.log.v1.RefuseRuns.runs:type_name -> concordat.log.v1.RefuseRuns.Run
+	2,  // 38: concordat.log.v1.Resolve.attempt:type_name -> concordat.log.v1.Attempt
+	22, // 39: concordat.log.v1.SetPolicy.policy:type_name -> concordat.log.v1.Policy
+	23, // 40: concordat.log.v1.Policy.grants:type_name -> concordat.log.v1.Grant
+	24, // 41: concordat.log.v1.Policy.tokens:type_name -> concordat.log.v1.Token
+	36, // 42: concordat.log.v1.RecordCheck.commits:type_name -> concordat.log.v1.RecordCheck.Commit
+	43, // [43:43] is the sub-list for method output_type
+	43, // [43:43] is the sub-list for method input_type
+	43, // [43:43] is the sub-list for extension type_name
+	43, // [43:43] is the sub-list for extension extendee
+	0,  // [0:43] is the sub-list for field type_name
 }
 
 func init() { file_log_proto_init() }
@@ -2711,6 +3288,11 @@ func file_log_proto_init() {
 		(*Command_RefuseRuns)(nil),
 		(*Command_RecordSplits)(nil),
 		(*Command_AcknowledgeSplits)(nil),
+		(*Command_StartEpoch)(nil),
+		(*Command_RecordCheck)(nil),
+		(*Command_Admit)(nil),
+		(*Command_RaiseWatermark)(nil),
+		(*Command_AcknowledgeLosses)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2718,7 +3300,7 @@ func file_log_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_log_proto_rawDesc), len(file_log_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   31,
+			NumMessages:   37,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

@@ -41,6 +41,7 @@ type Item struct {
 	//	*Item_Txn
 	//	*Item_Outcomes
 	//	*Item_Record
+	//	*Item_KeptCommit
 	Kind          isItem_Kind `protobuf_oneof:"kind"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -155,6 +156,15 @@ func (x *Item) GetRecord() *Record {
 	return nil
 }
 
+func (x *Item) GetKeptCommit() *KeptCommit {
+	if x != nil {
+		if x, ok := x.Kind.(*Item_KeptCommit); ok {
+			return x.KeptCommit
+		}
+	}
+	return nil
+}
+
 type isItem_Kind interface {
 	isItem_Kind()
 }
@@ -192,6 +202,10 @@ type Item_Record struct {
 	Record *Record `protobuf:"bytes,8,opt,name=record,proto3,oneof"`
 }
 
+type Item_KeptCommit struct {
+	KeptCommit *KeptCommit `protobuf:"bytes,9,opt,name=kept_commit,json=keptCommit,proto3,oneof"`
+}
+
 func (*Item_Header) isItem_Kind() {}
 
 func (*Item_Node) isItem_Kind() {}
@@ -207,6 +221,8 @@ func (*Item_Txn) isItem_Kind() {}
 func (*Item_Outcomes) isItem_Kind() {}
 
 func (*Item_Record) isItem_Kind() {}
+
+func (*Item_KeptCommit) isItem_Kind() {}
 
 // Header has all that exists once.
 type Header struct {
@@ -329,6 +345,7 @@ type Participant struct {
 	Claim              string                 `protobuf:"bytes,8,opt,name=claim,proto3" json:"claim,omitempty"`
 	Quarantine         *Quarantine            `protobuf:"bytes,9,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	Splits             []string               `protobuf:"bytes,10,rep,name=splits,proto3" json:"splits,omitempty"`
+	Database           *Database              `protobuf:"bytes,11,opt,name=database,proto3" json:"database,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -433,6 +450,206 @@ func (x *Participant) GetSplits() []string {
 	return nil
 }
 
+func (x *Participant) GetDatabase() *Database {
+	if x != nil {
+		return x.Database
+	}
+	return nil
+}
+
+type Database struct {
+	state             protoimpl.MessageState `protogen:"open.v1"`
+	Instance          string                 `protobuf:"bytes,1,opt,name=instance,proto3" json:"instance,omitempty"`
+	Epoch             uint32                 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	AdmittedEpoch     uint32                 `protobuf:"varint,3,opt,name=admitted_epoch,json=admittedEpoch,proto3" json:"admitted_epoch,omitempty"`
+	UncheckedBelow    uint32                 `protobuf:"varint,4,opt,name=unchecked_below,json=uncheckedBelow,proto3" json:"unchecked_below,omitempty"`
+	Watermark         uint64                 `protobuf:"varint,5,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	Start             uint64                 `protobuf:"varint,6,opt,name=start,proto3" json:"start,omitempty"`
+	Forgotten         uint64                 `protobuf:"varint,7,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
+	Incomplete        bool                   `protobuf:"varint,8,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
+	IncompleteSinceMs int64                  `protobuf:"varint,9,opt,name=incomplete_since_ms,json=incompleteSinceMs,proto3" json:"incomplete_since_ms,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *Database) Reset() {
+	*x = Database{}
+	mi := &file_state_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Database) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Database) ProtoMessage() {}
+
+func (x *Database) ProtoReflect() protoreflect.Message {
+	mi := &file_state_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Database.ProtoReflect.Descriptor instead.
+func (*Database) Descriptor() ([]byte, []int) {
+	return file_state_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Database) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *Database) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Database) GetAdmittedEpoch() uint32 {
+	if x != nil {
+		return x.AdmittedEpoch
+	}
+	return 0
+}
+
+func (x *Database) GetUncheckedBelow() uint32 {
+	if x != nil {
+		return x.UncheckedBelow
+	}
+	return 0
+}
+
+func (x *Database) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
+func (x *Database) GetStart() uint64 {
+	if x != nil {
+		return x.Start
+	}
+	return 0
+}
+
+func (x *Database) GetForgotten() uint64 {
+	if x != nil {
+		return x.Forgotten
+	}
+	return 0
+}
+
+func (x *Database) GetIncomplete() bool {
+	if x != nil {
+		return x.Incomplete
+	}
+	return false
+}
+
+func (x *Database) GetIncompleteSinceMs() int64 {
+	if x != nil {
+		return x.IncompleteSinceMs
+	}
+	return 0
+}
+
+type KeptCommit struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// txn is an encoded Txn.
+	Txn           []byte `protobuf:"bytes,2,opt,name=txn,proto3" json:"txn,omitempty"`
+	Dropped       bool   `protobuf:"varint,3,opt,name=dropped,proto3" json:"dropped,omitempty"`
+	LostBranches  uint64 `protobuf:"varint,4,opt,name=lost_branches,json=lostBranches,proto3" json:"lost_branches,omitempty"`
+	LostIn        uint32 `protobuf:"varint,5,opt,name=lost_in,json=lostIn,proto3" json:"lost_in,omitempty"`
+	Acknowledged  bool   `protobuf:"varint,6,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeptCommit) Reset() {
+	*x = KeptCommit{}
+	mi := &file_state_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeptCommit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeptCommit) ProtoMessage() {}
+
+func (x *KeptCommit) ProtoReflect() protoreflect.Message {
+	mi := &file_state_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeptCommit.ProtoReflect.Descriptor instead.
+func (*KeptCommit) Descriptor() ([]byte, []int) {
+	return file_state_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *KeptCommit) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *KeptCommit) GetTxn() []byte {
+	if x != nil {
+		return x.Txn
+	}
+	return nil
+}
+
+func (x *KeptCommit) GetDropped() bool {
+	if x != nil {
+		return x.Dropped
+	}
+	return false
+}
+
+func (x *KeptCommit) GetLostBranches() uint64 {
+	if x != nil {
+		return x.LostBranches
+	}
+	return 0
+}
+
+func (x *KeptCommit) GetLostIn() uint32 {
+	if x != nil {
+		return x.LostIn
+	}
+	return 0
+}
+
+func (x *KeptCommit) GetAcknowledged() bool {
+	if x != nil {
+		return x.Acknowledged
+	}
+	return false
+}
+
 type Quarantine struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Claim         string                 `protobuf:"bytes,1,opt,name=claim,proto3" json:"claim,omitempty"`
@@ -443,7 +660,7 @@ type Quarantine struct {
 
 func (x *Quarantine) Reset() {
 	*x = Quarantine{}
-	mi := &file_state_proto_msgTypes[3]
+	mi := &file_state_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -455,7 +672,7 @@ func (x *Quarantine) String() string {
 func (*Quarantine) ProtoMessage() {}
 
 func (x *Quarantine) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[3]
+	mi := &file_state_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -468,7 +685,7 @@ func (x *Quarantine) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Quarantine.ProtoReflect.Descriptor instead.
 func (*Quarantine) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{3}
+	return file_state_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Quarantine) GetClaim() string {
@@ -496,7 +713,7 @@ type AuditRecord struct {
 
 func (x *AuditRecord) Reset() {
 	*x = AuditRecord{}
-	mi := &file_state_proto_msgTypes[4]
+	mi := &file_state_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -508,7 +725,7 @@ func (x *AuditRecord) String() string {
 func (*AuditRecord) ProtoMessage() {}
 
 func (x *AuditRecord) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[4]
+	mi := &file_state_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -521,7 +738,7 @@ func (x *AuditRecord) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AuditRecord.ProtoReflect.Descriptor instead.
 func (*AuditRecord) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{4}
+	return file_state_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *AuditRecord) GetNumber() uint64 {
@@ -556,7 +773,7 @@ type Attempts struct {
 
 func (x *Attempts) Reset() {
 	*x = Attempts{}
-	mi := &file_state_proto_msgTypes[5]
+	mi := &file_state_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -568,7 +785,7 @@ func (x *Attempts) String() string {
 func (*Attempts) ProtoMessage() {}
 
 func (x *Attempts) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[5]
+	mi := &file_state_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -581,7 +798,7 @@ func (x *Attempts) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Attempts.ProtoReflect.Descriptor instead.
 func (*Attempts) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{5}
+	return file_state_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Attempts) GetFirst() *Attempt {
@@ -610,7 +827,7 @@ type Outcomes struct {
 
 func (x *Outcomes) Reset() {
 	*x = Outcomes{}
-	mi := &file_state_proto_msgTypes[6]
+	mi := &file_state_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -622,7 +839,7 @@ func (x *Outcomes) String() string {
 func (*Outcomes) ProtoMessage() {}
 
 func (x *Outcomes) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[6]
+	mi := &file_state_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -635,7 +852,7 @@ func (x *Outcomes) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Outcomes.ProtoReflect.Descriptor instead.
 func (*Outcomes) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{6}
+	return file_state_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *Outcomes) GetSubmitter() string {
@@ -665,7 +882,7 @@ type Record struct {
 
 func (x *Record) Reset() {
 	*x = Record{}
-	mi := &file_state_proto_msgTypes[7]
+	mi := &file_state_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -677,7 +894,7 @@ func (x *Record) String() string {
 func (*Record) ProtoMessage() {}
 
 func (x *Record) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[7]
+	mi := &file_state_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -690,7 +907,7 @@ func (x *Record) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Record.ProtoReflect.Descriptor instead.
 func (*Record) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{7}
+	return file_state_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Record) GetPosition() uint64 {
@@ -737,13 +954,14 @@ type Txn struct {
 	Refused         bool                   `protobuf:"varint,17,opt,name=refused,proto3" json:"refused,omitempty"`
 	Acknowledged    bool                   `protobuf:"varint,18,opt,name=acknowledged,proto3" json:"acknowledged,omitempty"`
 	MayRepeatLost   bool                   `protobuf:"varint,19,opt,name=may_repeat_lost,json=mayRepeatLost,proto3" json:"may_repeat_lost,omitempty"`
+	Name            string                 `protobuf:"bytes,20,opt,name=name,proto3" json:"name,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Txn) Reset() {
 	*x = Txn{}
-	mi := &file_state_proto_msgTypes[8]
+	mi := &file_state_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -755,7 +973,7 @@ func (x *Txn) String() string {
 func (*Txn) ProtoMessage() {}
 
 func (x *Txn) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[8]
+	mi := &file_state_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -768,7 +986,7 @@ func (x *Txn) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Txn.ProtoReflect.Descriptor instead.
 func (*Txn) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{8}
+	return file_state_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Txn) GetId() string {
@@ -904,6 +1122,13 @@ func (x *Txn) GetMayRepeatLost() bool {
 	return false
 }
 
+func (x *Txn) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
 type Branch struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	Participant   string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
@@ -914,13 +1139,14 @@ type Branch struct {
 	Application   bool                   `protobuf:"varint,6,opt,name=application,proto3" json:"application,omitempty"`
 	Content       []byte                 `protobuf:"bytes,7,opt,name=content,proto3" json:"content,omitempty"`
 	Reason        *Reason                `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
+	Epoch         uint32                 `protobuf:"varint,9,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Branch) Reset() {
 	*x = Branch{}
-	mi := &file_state_proto_msgTypes[9]
+	mi := &file_state_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1158,7 @@ func (x *Branch) String() string {
 func (*Branch) ProtoMessage() {}
 
 func (x *Branch) ProtoReflect() protoreflect.Message {
-	mi := &file_state_proto_msgTypes[9]
+	mi := &file_state_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1171,7 @@ func (x *Branch) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Branch.ProtoReflect.Descriptor instead.
 func (*Branch) Descriptor() ([]byte, []int) {
-	return file_state_proto_rawDescGZIP(), []int{9}
+	return file_state_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *Branch) GetParticipant() string {
@@ -1004,11 +1230,18 @@ func (x *Branch) GetReason() *Reason {
 	return nil
 }
 
+func (x *Branch) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
 var File_state_proto protoreflect.FileDescriptor
 
 const file_state_proto_rawDesc = "" +
 	"\n" +
-	"\vstate.proto\x12\x10concordat.log.v1\x1a\tlog.proto\"\xad\x03\n" +
+	"\vstate.proto\x12\x10concordat.log.v1\x1a\tlog.proto\"\xee\x03\n" +
 	"\x04Item\x122\n" +
 	"\x06header\x18\x01 \x01(\v2\x18.concordat.log.v1.HeaderH\x00R\x06header\x123\n" +
 	"\x04node\x18\x02 \x01(\v2\x1d.concordat.log.v1.NodeAddressH\x00R\x04node\x12A\n" +
@@ -1017,7 +1250,9 @@ const file_state_proto_rawDesc = "" +
 	"\battempts\x18\x05 \x01(\v2\x1a.concordat.log.v1.AttemptsH\x00R\battempts\x12\x12\n" +
 	"\x03txn\x18\x06 \x01(\fH\x00R\x03txn\x128\n" +
 	"\boutcomes\x18\a \x01(\v2\x1a.concordat.log.v1.OutcomesH\x00R\boutcomes\x122\n" +
-	"\x06record\x18\b \x01(\v2\x18.concordat.log.v1.RecordH\x00R\x06recordB\x06\n" +
+	"\x06record\x18\b \x01(\v2\x18.concordat.log.v1.RecordH\x00R\x06record\x12?\n" +
+	"\vkept_commit\x18\t \x01(\v2\x1c.concordat.log.v1.KeptCommitH\x00R\n" +
+	"keptCommitB\x06\n" +
 	"\x04kind\"\xb1\x02\n" +
 	"\x06Header\x12\x1d\n" +
 	"\n" +
@@ -1031,7 +1266,7 @@ const file_state_proto_rawDesc = "" +
 	"\x10forgotten_finish\x18\x06 \x01(\x04R\x0fforgottenFinish\x12)\n" +
 	"\x10forgotten_record\x18\a \x01(\x04R\x0fforgottenRecord\x12\x19\n" +
 	"\bids_lost\x18\b \x01(\bR\aidsLost\x120\n" +
-	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\xc2\x02\n" +
+	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\xfa\x02\n" +
 	"\vParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -1045,7 +1280,28 @@ const file_state_proto_rawDesc = "" +
 	"quarantine\x18\t \x01(\v2\x1c.concordat.log.v1.QuarantineR\n" +
 	"quarantine\x12\x16\n" +
 	"\x06splits\x18\n" +
-	" \x03(\tR\x06splits\"S\n" +
+	" \x03(\tR\x06splits\x126\n" +
+	"\bdatabase\x18\v \x01(\v2\x1a.concordat.log.v1.DatabaseR\bdatabase\"\xae\x02\n" +
+	"\bDatabase\x12\x1a\n" +
+	"\binstance\x18\x01 \x01(\tR\binstance\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12%\n" +
+	"\x0eadmitted_epoch\x18\x03 \x01(\rR\radmittedEpoch\x12'\n" +
+	"\x0funchecked_below\x18\x04 \x01(\rR\x0euncheckedBelow\x12\x1c\n" +
+	"\twatermark\x18\x05 \x01(\x04R\twatermark\x12\x14\n" +
+	"\x05start\x18\x06 \x01(\x04R\x05start\x12\x1c\n" +
+	"\tforgotten\x18\a \x01(\x04R\tforgotten\x12\x1e\n" +
+	"\n" +
+	"incomplete\x18\b \x01(\bR\n" +
+	"incomplete\x12.\n" +
+	"\x13incomplete_since_ms\x18\t \x01(\x03R\x11incompleteSinceMs\"\xbc\x01\n" +
+	"\n" +
+	"KeptCommit\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x10\n" +
+	"\x03txn\x18\x02 \x01(\fR\x03txn\x12\x18\n" +
+	"\adropped\x18\x03 \x01(\bR\adropped\x12#\n" +
+	"\rlost_branches\x18\x04 \x01(\x04R\flostBranches\x12\x17\n" +
+	"\alost_in\x18\x05 \x01(\rR\x06lostIn\x12\"\n" +
+	"\facknowledged\x18\x06 \x01(\bR\facknowledged\"S\n" +
 	"\n" +
 	"Quarantine\x12\x14\n" +
 	"\x05claim\x18\x01 \x01(\tR\x05claim\x12/\n" +
@@ -1063,7 +1319,7 @@ const file_state_proto_rawDesc = "" +
 	"\x06Record\x12\x1a\n" +
 	"\bposition\x18\x01 \x01(\x04R\bposition\x12\x10\n" +
 	"\x03txn\x18\x02 \x01(\fR\x03txn\x12\x18\n" +
-	"\aoutcome\x18\x03 \x01(\fR\aoutcome\"\x9e\x05\n" +
+	"\aoutcome\x18\x03 \x01(\fR\aoutcome\"\xb2\x05\n" +
 	"\x03Txn\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1f\n" +
 	"\vbegin_index\x18\x02 \x01(\x04R\n" +
@@ -1086,7 +1342,8 @@ const file_state_proto_rawDesc = "" +
 	"\x05first\x18\x10 \x01(\v2\x19.concordat.log.v1.AttemptR\x05first\x12\x18\n" +
 	"\arefused\x18\x11 \x01(\bR\arefused\x12\"\n" +
 	"\facknowledged\x18\x12 \x01(\bR\facknowledged\x12&\n" +
-	"\x0fmay_repeat_lost\x18\x13 \x01(\bR\rmayRepeatLost\"\xfc\x01\n" +
+	"\x0fmay_repeat_lost\x18\x13 \x01(\bR\rmayRepeatLost\x12\x12\n" +
+	"\x04name\x18\x14 \x01(\tR\x04name\"\x92\x02\n" +
 	"\x06Branch\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x16\n" +
 	"\x06digest\x18\x02 \x01(\fR\x06digest\x12\x12\n" +
@@ -1095,7 +1352,8 @@ const file_state_proto_rawDesc = "" +
 	"\ttruncated\x18\x05 \x01(\bR\ttruncated\x12 \n" +
 	"\vapplication\x18\x06 \x01(\bR\vapplication\x12\x18\n" +
 	"\acontent\x18\a \x01(\fR\acontent\x120\n" +
-	"\x06reason\x18\b \x01(\v2\x18.concordat.log.v1.ReasonR\x06reasonB-Z+github.com/concordat-tx/concordat/fsm/fsmpbb\x06proto3"
+	"\x06reason\x18\b \x01(\v2\x18.concordat.log.v1.ReasonR\x06reason\x12\x14\n" +
+	"\x05epoch\x18\t \x01(\rR\x05epochB-Z+github.com/concordat-tx/concordat/fsm/fsmpbb\x06proto3"
 
 var (
 	file_state_proto_rawDescOnce sync.Once
@@ -1109,47 +1367,51 @@ func file_state_proto_rawDescGZIP() []byte {
 	return file_state_proto_rawDescData
 }
 
-var file_state_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_state_proto_msgTypes = make([]protoimpl.MessageInfo, 12)
 var file_state_proto_goTypes = []any{
 	(*Item)(nil),        // 0: concordat.log.v1.Item
 	(*Header)(nil),      // 1: concordat.log.v1.Header
 	(*Participant)(nil), // 2: concordat.log.v1.Participant
-	(*Quarantine)(nil),  // 3: concordat.log.v1.Quarantine
-	(*AuditRecord)(nil), // 4: concordat.log.v1.AuditRecord
-	(*Attempts)(nil),    // 5: concordat.log.v1.Attempts
-	(*Outcomes)(nil),    // 6: concordat.log.v1.Outcomes
-	(*Record)(nil),      // 7: concordat.log.v1.Record
-	(*Txn)(nil),         // 8: concordat.log.v1.Txn
-	(*Branch)(nil),      // 9: concordat.log.v1.Branch
-	(*NodeAddress)(nil), // 10: concordat.log.v1.NodeAddress
-	(*Policy)(nil),      // 11: concordat.log.v1.Policy
-	(*Attempt)(nil),     // 12: concordat.log.v1.Attempt
-	(*Audit)(nil),       // 13: concordat.log.v1.Audit
-	(*Reason)(nil),      // 14: concordat.log.v1.Reason
+	(*Database)(nil),    // 3: concordat.log.v1.Database
+	(*KeptCommit)(nil),  // 4: concordat.log.v1.KeptCommit
+	(*Quarantine)(nil),  // 5: concordat.log.v1.Quarantine
+	(*AuditRecord)(nil), // 6: concordat.log.v1.AuditRecord
+	(*Attempts)(nil),    // 7: concordat.log.v1.Attempts
+	(*Outcomes)(nil),    // 8: concordat.log.v1.Outcomes
+	(*Record)(nil),      // 9: concordat.log.v1.Record
+	(*Txn)(nil),         // 10: concordat.log.v1.Txn
+	(*Branch)(nil),      // 11: concordat.log.v1.Branch
+	(*NodeAddress)(nil), // 12: concordat.log.v1.NodeAddress
+	(*Policy)(nil),      // 13: concordat.log.v1.Policy
+	(*Attempt)(nil),     // 14: concordat.log.v1.Attempt
+	(*Audit)(nil),       // 15: concordat.log.v1.Audit
+	(*Reason)(nil),      // 16: concordat.log.v1.Reason
 }
 var file_state_proto_depIdxs = []int32{
 	1,  // 0: concordat.log.v1.Item.header:type_name -> concordat.log.v1.Header
-	10, // 1: concordat.log.v1.Item.node:type_name -> concordat.log.v1.NodeAddress
+	12, // 1: concordat.log.v1.Item.node:type_name -> concordat.log.v1.NodeAddress
 	2,  // 2: concordat.log.v1.Item.participant:type_name -> concordat.log.v1.Participant
-	4,  // 3: concordat.log.v1.Item.audit:type_name -> concordat.log.v1.AuditRecord
-	5,  // 4: concordat.log.v1.Item.attempts:type_name -> concordat.log.v1.Attempts
-	6,  // 5: concordat.log.v1.Item.outcomes:type_name -> concordat.log.v1.Outcomes
-	7,  // 6: concordat.log.v1.Item.record:type_name -> concordat.log.v1.Record
-	11, // 7: concordat.log.v1.Header.policy:type_name -> concordat.log.v1.Policy
-	3,  // 8: concordat.log.v1.Participant.quarantine:type_name -> concordat.log.v1.Quarantine
-	12, // 9: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
-	13, // 10: concordat.log.v1.AuditRecord.audit:type_name -> concordat.log.v1.Audit
-	12, // 11: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
-	12, // 12: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
-	14, // 13: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
-	9,  // 14: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
-	12, // 15: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
-	14, // 16: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
-	17, // [17:17] is the sub-list for method output_type
-	17, // [17:17] is the sub-list for method input_type
-	17, // [17:17] is the sub-list for extension type_name
-	17, // [17:17] is the sub-list for extension extendee
-	0,  // [0:17] is the sub-list for field type_name
+	6,  // 3: concordat.log.v1.Item.audit:type_name -> concordat.log.v1.AuditRecord
+	7,  // 4: concordat.log.v1.Item.attempts:type_name -> concordat.log.v1.Attempts
+	8,  // 5: concordat.log.v1.Item.outcomes:type_name -> concordat.log.v1.Outcomes
+	9,  // 6: concordat.log.v1.Item.record:type_name -> concordat.log.v1.Record
+	4,  // 7: concordat.log.v1.Item.kept_commit:type_name -> concordat.log.v1.KeptCommit
+	13, // 8: concordat.log.v1.Header.policy:type_name -> concordat.log.v1.Policy
+	5,  // 9: concordat.log.v1.Participant.quarantine:type_name -> concordat.log.v1.Quarantine
+	3,  // 10: concordat.log.v1.Participant.database:type_name -> concordat.log.v1.Database
+	14, // 11: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
+	15, // 12: concordat.log.v1.AuditRecord.audit:type_name -> concordat.log.v1.Audit
+	14, // 13: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
+	14, // 14: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
+	16, // 15: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
+	11, // 16: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
+	14, // 17: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
+	16, // 18: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
+	19, // [19:19] is the sub-list for method output_type
+	19, // [19:19] is the sub-list for method input_type
+	19, // [19:19] is the sub-list for extension type_name
+	19, // [19:19] is the sub-list for extension extendee
+	0,  // [0:19] is the sub-list for field type_name
 }
 
 func init() { file_state_proto_init() }
@@ -1167,6 +1429,7 @@ func file_state_proto_init() {
 		(*Item_Txn)(nil),
 		(*Item_Outcomes)(nil),
 		(*Item_Record)(nil),
+		(*Item_KeptCommit)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -1174,7 +1437,7 @@ func file_state_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_state_proto_rawDesc), len(file_state_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   10,
+			NumMessages:   12,
 			NumExtensions: 0,
 			NumServices:   0,
 		},

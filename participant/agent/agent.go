@@ -16,6 +16,8 @@ type (
 	Server              = server.Server
 	Database            = sqldb.Database
 	ApplicationDatabase = sqldb.ApplicationDatabase
+	FailoverDatabase    = sqldb.FailoverDatabase
+	Admission           = sqldb.Admission
 	ApplicationDecision = sqldb.ApplicationDecision
 	Marker              = sqldb.Marker
 	PollResult          = sqldb.PollResult
@@ -27,7 +29,7 @@ var (
 	DefaultConfig = server.DefaultConfig
 	Open          = server.Open
 	Kept          = sqldb.Kept
-	ErrInstance   = sqldb.ErrInstance
+	ErrAdmission  = sqldb.ErrAdmission
 )
 
 // See package sqldb.

@@ -1,7 +1,6 @@
 package agent
 
 import (
-	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -36,8 +35,6 @@ var (
 	errNoCluster      = errors.New("the agent connects to the database once the node belongs to a cluster")
 	errNotRegistered  = errors.New("the agent is not registered yet")
 	errNewIncarnation = errors.New("the database has a new incarnation")
-	errCopy           = errors.New("the DSN leads to a copy of the database, or to an instance that no operator has accepted yet. " +
-		"If it is a copy, correct the DSN. If it replaces the original, point all nodes to it, and see 'concordat participants accept-instance --help'")
 )
 
 // hosted is one agent inside a node.
@@ -46,8 +43,6 @@ type hosted struct {
 	spec   Spec
 	node   *Node
 	cancel context.CancelFunc // stops run
-
-	reachedOriginal bool // the DSN has led to an accepted instance at some time; only run's goroutine uses this
 
 	mu           sync.Mutex // guards the fields below
 	open         *openStore // nil while the database is not open
@@ -139,9 +134,8 @@ func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client
 	ctx, cancel := context.WithCancel(ctx)
 	o.ctx = ctx
 	registerServices(o.methods, o.server, o.store)
-	problem := a.checkNotCopy(o.store)
 	a.mu.Lock()
-	a.open, a.problem, a.unregistered = o, problem, errNotRegistered
+	a.open, a.problem, a.unregistered = o, nil, errNotRegistered
 	a.mu.Unlock()
 
 	o.users.Go(func() { a.stayRegistered(ctx, cluster, o.incarnation) })
@@ -160,7 +154,7 @@ func (a *hosted) serve(ctx context.Context, o *openStore, cluster *client.Client
 	return err
 }
 
-// followPings keeps a.problem current. It returns if the database was restored, or removed and set up again: the Server
+// followPings keeps a.problem current. It returns if the database was removed and set up again: the Server
 // serves only the incarnation that it has loaded.
 func (a *hosted) followPings(ctx context.Context, o *openStore) error {
 	for {
@@ -174,27 +168,9 @@ func (a *hosted) followPings(ctx context.Context, o *openStore) error {
 			case ping.Err != nil && !server.IsTransient(ping.Err):
 				return ping.Err
 			}
-			a.report(ctx, &a.problem, cmp.Or(ping.Err, a.checkNotCopy(o.store)))
+			a.report(ctx, &a.problem, ping.Err)
 		}
 	}
-}
-
-// checkNotCopy returns errCopy if the DSN has never led to an accepted instance. The agent can prepare nothing there,
-// so the leader should prefer another node.
-//
-// An instance that changes under a running agent is different: that is how a failover looks. A node that still reaches
-// the accepted instance then reaches the former primary, and the leader must not be sent there.
-func (a *hosted) checkNotCopy(store Store) error {
-	db, ok := store.(Database)
-	if !ok || a.reachedOriginal {
-		return nil
-	}
-
-	if now, bound := db.Instance(); now != bound {
-		return errCopy
-	}
-	a.reachedOriginal = true
-	return nil
 }
 
 // stayRegistered adds the node's endpoint to the participant whenever the registry lacks it, until ctx ends. So it is
@@ -265,9 +241,6 @@ func (a *hosted) status() *pb.AgentStatus {
 	}
 	if a.open != nil {
 		st.Incarnation = a.open.incarnation
-		if db, ok := a.open.store.(Database); ok {
-			st.Instance, _ = db.Instance()
-		}
 	}
 	return st
 }
@@ -275,7 +248,7 @@ func (a *hosted) status() *pb.AgentStatus {
 // call runs one gRPC method of the agent.
 func (a *hosted) call(ctx context.Context, method string, req any) (any, error) {
 	a.mu.Lock()
-	o, problem := a.open, a.problem
+	o := a.open
 	if o != nil {
 		o.users.Add(1)
 		defer o.users.Done()
@@ -296,14 +269,7 @@ func (a *hosted) call(ctx context.Context, method string, req any) (any, error) 
 	if o.ctx.Err() != nil { // a Prepare that was cancelled must not abort its transaction: another node repeats it
 		return nil, rpc.Errorf(rpc.ReasonConnectionLost, "the agent of %s stopped during the call", a.name)
 	}
-	if err != nil {
-		return nil, err
-	}
-
-	if r, ok := resp.(*pb.DescribeResponse); ok && errors.Is(problem, errCopy) {
-		r.DatabaseUnreachable = true
-	}
-	return resp, nil
+	return resp, err
 }
 
 // methods has the handlers of an agent's services, by full method name. They take a request that is already decoded.

@@ -22,54 +22,38 @@ import (
 
 var _ sqldb.ApplicationDatabase = (*manager)(nil)
 
-// sqlServer is the part of sqlIdentify that is cheap enough for every branch. concordat_begin_branch has the same
-// expression, and compares its value with the one that the agent has stored.
-const sqlServer = "CONCAT_WS(' ', CAST(%s AS BINARY) /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */)"
-
 // publish copies the participant's row to concordat_owner, from which applications name their branches (A1). They
-// cannot begin one while owner is empty, nor prepare one while server is not theirs.
+// cannot begin one before the first admission, nor prepare one on another instance than the admitted one.
 func (m *manager) publish(ctx context.Context, tx *sql.Tx) error {
-	var cluster, bound, identity, owner string
-	var accepted bool
+	var cluster, instance, owner string
 	o := receipt.Owner{Participant: receipt.Digest(m.options.Name)}
-	err := tx.QueryRowContext(ctx, "SELECT cluster_id, generation, epoch, instance, accepted FROM concordat_participant WHERE name = ? FOR UPDATE", m.options.Name).
-		Scan(&cluster, &o.Generation, &o.Epoch, &bound, &accepted)
+	err := tx.QueryRowContext(ctx, "SELECT cluster_id, generation, epoch, instance FROM concordat_participant WHERE name = ? FOR UPDATE", m.options.Name).
+		Scan(&cluster, &o.Generation, &o.Epoch, &instance)
 	if err != nil {
 		return err
 	}
-	if o.Cluster = receipt.Digest(cluster); accepted {
+
+	if o.Cluster = receipt.Digest(cluster); o.Epoch > 0 {
 		owner = o.String()
 	}
-	if err := tx.QueryRowContext(ctx, m.server.sqlIdentify()).Scan(&identity); err != nil {
-		return err
-	}
-	_, instance, _ := strings.Cut(identity, " ")
-	return execOn(ctx, tx, "INSERT INTO concordat_owner (participant, owner, server) VALUES (?, ?, IF(?, "+fmt.Sprintf(sqlServer, "?")+", ''))"+
-		" ON DUPLICATE KEY UPDATE owner = VALUES(owner), server = VALUES(server)", m.options.Name, owner, instance == bound, m.server.Database)
+	return execOn(ctx, tx, "INSERT INTO concordat_owner (participant, owner, instance) VALUES (?, ?, ?)"+
+		" ON DUPLICATE KEY UPDATE owner = VALUES(owner), instance = VALUES(instance)", m.options.Name, owner, instance)
 }
 
-func (m *manager) republish(ctx context.Context) error {
-	return m.write(ctx, func(tx *sql.Tx) error { return m.publish(ctx, tx) })
-}
-
-// publishAtStart is republish, unless nothing has changed: a backup may block all writes, and must not block a restart.
+// publishAtStart publishes a new participant. It writes nothing otherwise: a backup may block all writes, and must not
+// block a restart.
 func (m *manager) publishAtStart(ctx context.Context) error {
 	var published bool
-	if err := m.control.QueryRowContext(ctx, "SELECT COUNT(*) FROM concordat_owner WHERE participant = ?", m.options.Name).Scan(&published); err != nil {
+	err := m.control.QueryRowContext(ctx, "SELECT COUNT(*) FROM concordat_owner WHERE participant = ?", m.options.Name).Scan(&published)
+	if err != nil || published {
 		return err
 	}
-	if now, bound := m.Instance(); published && !m.options.NewIncarnation && now == bound {
-		return nil
-	}
-	return m.republish(ctx)
+	return m.write(ctx, func(tx *sql.Tx) error { return m.publish(ctx, tx) })
 }
 
 // PreparedApplications lists the prepared application branches. On MySQL, which XA RECOVER can crash, it lists the
 // uncommitted markers instead. These include the branches that are about to be prepared.
 func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Branch, err error) {
-	if m.checkInstance(ctx) != nil {
-		_ = m.republish(ctx) // the procedures cannot notice every restore; on failure, the next call repeats it
-	}
 	if m.owner.Load().Cluster == "" { // another process may have bound the data
 		id, err := m.Identity(ctx)
 		if err != nil || id.Binding.ClusterID == "" {
@@ -153,23 +137,31 @@ func among[B fmt.Stringer](branches []B) string {
 	return "branch IN ('" + strings.Join(names, "','") + "')"
 }
 
-// acceptedConn returns a control connection to the accepted instance, and the epoch of its data (A7).
-func (m *manager) acceptedConn(ctx context.Context) (_ *sql.Conn, epoch uint32, err error) {
+// admission is what the participant's row says about the server of one connection.
+type admission struct {
+	admitted       bool
+	uncheckedBelow uint32
+}
+
+// settlingConn returns a control connection on which decisions may be applied. Unless the cluster has named an
+// instance, the DSN may lead to a copy, so the row must name it.
+func (m *manager) settlingConn(ctx context.Context) (_ *sql.Conn, a admission, _ error) {
+	hasTarget := m.target.Instance() != ""
 	c, err := m.control.Conn(ctx)
 	if err != nil {
-		return nil, 0, err
+		return nil, a, err
 	}
-	raw := rawConn(c)
-	var bound string
-	err = c.QueryRowContext(ctx, "SELECT instance, epoch FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&bound, &epoch)
-	if err == nil && raw.instance != bound {
-		err = errors.Join(participant.Transient(errors.New("the connection leads to an instance that is not accepted")), m.checkInstance(ctx))
+
+	err = c.QueryRowContext(ctx, "SELECT instance = ?, unchecked_below FROM concordat_participant WHERE name = ?", rawConn(c).instance, m.options.Name).
+		Scan(&a.admitted, &a.uncheckedBelow)
+	if err == nil && !a.admitted && !hasTarget {
+		err = participant.Transient(errors.New(sqlbranch.NotAdmitted.Message))
 	}
 	if err != nil {
 		_ = c.Close()
-		return nil, 0, err
+		return nil, a, err
 	}
-	return c, epoch, nil
+	return c, a, nil
 }
 
 // SettleApplications applies decisions, and judges each by the branch's marker (I1).
@@ -177,7 +169,7 @@ func (m *manager) SettleApplications(ctx context.Context, decisions []sqldb.Appl
 	if len(decisions) == 0 {
 		return nil, nil
 	}
-	c, _, err := m.acceptedConn(ctx)
+	c, _, err := m.settlingConn(ctx)
 	if err != nil {
 		return nil, wrap("settle application branches", err)
 	}
@@ -225,7 +217,7 @@ var unsettled = resource.Settlement{Message: "the branch has not ended: its appl
 
 // applyDecisions settles the decisions with the indexes in share on one connection, and stores their settlements.
 func (m *manager) applyDecisions(ctx context.Context, decisions []sqldb.ApplicationDecision, share []int, settlements []resource.Settlement) error {
-	c, epoch, err := m.acceptedConn(ctx)
+	c, server, err := m.settlingConn(ctx)
 	if err != nil {
 		return err
 	}
@@ -235,10 +227,17 @@ func (m *manager) applyDecisions(ctx context.Context, decisions []sqldb.Applicat
 	for _, i := range share {
 		d := decisions[i]
 		branches = append(branches, d.Branch)
-		if !d.Commit && d.Presumed && d.Epoch != epoch {
+
+		// A restore brings committed branches back as prepared, so the cluster must have looked for those here (F5).
+		switch {
+		case d.Presumed && !server.admitted:
+			settlements[i] = sqlbranch.NotAdmitted
+			continue
+		case d.Presumed && d.Epoch < server.uncheckedBelow:
 			settlements[i] = sqldb.Kept
 			continue
 		}
+
 		settlements[i] = unsettled
 		err := m.options.writeHook(func() error { return finishApplication(ctx, c, d) })
 		raced = raced || err != nil
@@ -319,7 +318,12 @@ func (m *manager) DeleteMarkers(ctx context.Context, branches []receipt.Branch) 
 		committed, err := m.readMarkers(ctx, m.control, among(batch))
 		if err == nil && len(committed) > 0 {
 			statement := "DELETE " + table + byKey(table, slices.Collect(maps.Keys(committed))) + " ON branch = wanted"
-			err = m.options.writeHook(func() error { return execOn(ctx, m.control, statement) })
+			err = m.write(ctx, func(tx *sql.Tx) error {
+				if err := m.checkWatermark(ctx, tx); err != nil {
+					return err
+				}
+				return execOn(ctx, tx, statement)
+			})
 		}
 		if err != nil {
 			return wrap("delete markers", err)

@@ -43,6 +43,7 @@ func newApplication(t testing.TB) *application {
 		fmt.Sprintf("GRANT SELECT, INSERT, UPDATE, DELETE ON %s.* TO %[1]sapp@'127.0.0.1'", name))
 	must(t, mariaDB.Setup(t.Context(), name, schema.Options{AgentUser: name, AppUsers: []string{name + "app"}}))
 	a.m, a.db = open(t, a.options), connect(t, a.dsn)
+	branchtest.Admit(t, a.m, branchtest.Binding)
 	return a
 }
 
@@ -426,30 +427,6 @@ func TestCensusShowsApplicationBranches(t *testing.T) {
 	a.mustRefuse("no agent serves this database")
 }
 
-func TestBranchesBeginOnlyUnderAnAcceptedIncarnation(t *testing.T) {
-	t.Parallel()
-	a := newApplication(t)
-	old, decided, former := a.prepare(), a.prepare(), a.m
-	a.options.NewIncarnation = true
-	m, err := newManager(t.Context(), a.options)
-	must(t, err)
-	defer m.Close()
-	a.mustRefuse("its incarnation is not accepted")
-	branchtest.Bind(t, former) // a process that has not seen the new incarnation
-	a.mustRefuse("its incarnation is not accepted")
-	must(t, m.Bind(t.Context(), resource.Binding{ClusterID: "c1", Generation: 2, Term: 1}))
-	fresh := a.prepare()
-	if fresh.Epoch != old.Epoch+1 || fresh.Generation != 2 {
-		t.Errorf("%s follows %s", fresh, old)
-	}
-	if st := a.mustSettle(sqldb.Kept.Settled, presumedAbortOf(old)); st[0] != sqldb.Kept {
-		t.Errorf("got %v, want Kept", st[0])
-	}
-	a.mustSettle(done, presumedAbortOf(fresh), commitOf(decided))
-	a.mustList(old)
-	a.mustSettle(done, abortOf(old))
-}
-
 // InnoDB shows a commit before it flushes it. The settings stretch that moment. Killing the server would not lose a
 // log that is only not flushed, so the test compares positions in the log.
 func TestConfirmedCommitIsDurable(t *testing.T) {
@@ -475,39 +452,20 @@ func TestConfirmedCommitIsDurable(t *testing.T) {
 	}
 }
 
-// A detached branch survives a crash. On a copy of the data it waits for an operator.
-func TestApplicationBranchesAfterCrashAndRestore(t *testing.T) {
+// A detached branch survives a crash.
+func TestApplicationBranchesAfterCrash(t *testing.T) {
 	a := newApplication(t)
-	made := time.Now().Unix()
-	crashed, undone, old, decided := a.prepare(), a.prepare(), a.prepare(), a.prepare()
+	crashed, undone := a.prepare(), a.prepare()
 	running := a.start(a.conn())
 	must(t, errors.Join(mariaDB.Kill(), mariaDB.Restart(t.Context())))
 	a.m, a.db = open(t, a.options), connect(t, a.dsn)
-	a.mustList(crashed, undone, old, decided)
+	a.mustList(crashed, undone)
 	mustHaveOutcome(t, a.db, crashed, "prepared")
+
+	branchtest.Admit(t, a.m, branchtest.Binding)
 	a.mustSettle(done, commitOf(crashed), presumedAbortOf(undone), presumedAbortOf(running))
 	mustCount(t, a.db, crashed.ID, 1)
 	mustCount(t, a.db, undone.ID, 0)
-
-	must(t, mariaDB.Stop())
-	replaceDataByCopy(t, made)
-	must(t, mariaDB.Restart(t.Context()))
-	a.db = connect(t, a.dsn)
-	if mariaDB.IsMySQL() { // on the same machine and port, only the agent can tell a copy of MariaDB
-		a.mustRefuse("accept-instance")
-	}
-	eventually.NoError(t, func() error { _, err := a.m.Identity(t.Context()); return err }) // it reconnects
-	a.mustList(old, decided)
-	a.mustRefuse("accept-instance")
-	for _, d := range []sqldb.ApplicationDecision{commitOf(crashed), commitOf(decided), abortOf(old)} {
-		_, err := a.m.SettleApplications(t.Context(), []sqldb.ApplicationDecision{d})
-		branchtest.MustBeTransient(t, err, "an operator must accept it")
-	}
-	branchtest.Accept(t, open(t, a.options)) // in another process
-	if st := a.mustSettle(sqldb.Kept.Settled, presumedAbortOf(old)); st[0] != sqldb.Kept {
-		t.Errorf("got %v, want Kept", st[0])
-	}
-	a.mustSettle(done, commitOf(decided), abortOf(old), presumedAbortOf(a.prepare()))
 	a.mustList()
 }
 

@@ -75,9 +75,6 @@ func (m *manager) commitPrepared(ctx context.Context, branch resource.Ref) (st r
 
 // rollBackPrepared rolls back the prepared branch of s.
 func (m *manager) rollBackPrepared(ctx context.Context, s sqlbranch.View) (st resource.Settlement, err error) {
-	if err := m.checkInstance(ctx); err != nil {
-		return st, err
-	}
 	// Store the intent first, to distinguish this rollback from a manual one after a crash.
 	intent := s.BranchOverlay().StartRollback()
 	if err := m.write(ctx, func(tx *sql.Tx) error { return m.replaceOverlay(ctx, tx, s.Overlay, intent) }); err != nil {
@@ -88,9 +85,6 @@ func (m *manager) rollBackPrepared(ctx context.Context, s sqlbranch.View) (st re
 
 // settleAbsent handles a branch that appears neither prepared nor committed. It locks the entry to be certain (I3).
 func (m *manager) settleAbsent(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
-	if err := m.checkInstance(ctx); err != nil {
-		return st, err
-	}
 	decide := func(e resource.JournalEntry) resource.JournalEntry {
 		v := d.On(e, ref)
 		st = resource.Settlement{Settled: v.Settled, Message: v.Message}
@@ -120,9 +114,6 @@ func (m *manager) settleAbsent(ctx context.Context, ref resource.Ref, d sqlbranc
 
 // undo rolls back a branch marked RollbackStarted and folds its overlay. Getting the entry lock proves that it is gone.
 func (m *manager) undo(ctx context.Context, branch resource.Ref) error {
-	if err := m.checkInstance(ctx); err != nil {
-		return err
-	}
 	if err := m.finish(ctx, branch, sqlbranch.Rollback); err != nil {
 		return err
 	}

@@ -9,6 +9,7 @@ import (
 	"sync"
 	"sync/atomic"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
@@ -21,6 +22,8 @@ type connector struct {
 	m         *manager
 	oneUse    bool   // the connections are for branches, and the pool closes each after its first use
 	isolation string // the level of the sessions, unless they are for branches
+	// anyInstance lets the connections reach another server than the manager's target.
+	anyInstance bool
 }
 
 func (k *connector) Connect(ctx context.Context) (driver.Conn, error) {
@@ -43,7 +46,7 @@ func (k *connector) setUp(ctx context.Context, c *conn) error {
 	server := k.m.server
 	statements := []string{"SET ROLE " + server.Role()}
 	if k.oneUse {
-		current, err := c.queryText(ctx, "SELECT COALESCE(CURRENT_ROLE(), '')")
+		current, err := c.queryText(ctx, "SELECT COALESCE(CURRENT_ROLE(), 'NONE')")
 		if err != nil {
 			return err
 		}
@@ -58,7 +61,10 @@ func (k *connector) setUp(ctx context.Context, c *conn) error {
 			return err
 		}
 	}
-	return k.m.identify(ctx, c)
+	if err := k.m.identify(ctx, c); err != nil || k.anyInstance {
+		return err
+	}
+	return k.m.checkNewConnection(ctx, c)
 }
 
 // driverConn lists the interfaces that the driver's connections implement.
@@ -79,10 +85,11 @@ type driverConn interface {
 type conn struct {
 	driverConn
 	oneUse     bool
-	session    uint64       // CONNECTION_ID()
-	instance   string       // see sqlIdentify
-	workRoles  string       // see server.workRoles
-	unfinished atomic.Int32 // statements that are running, and rows that are open; they may yet fail
+	session    uint64            // CONNECTION_ID()
+	instance   string            // see sqlIdentify
+	target     *sqlbranch.Target // nil if the connection may stay on its instance in any case
+	workRoles  string            // see server.workRoles
+	unfinished atomic.Int32      // statements that are running, and rows that are open; they may yet fail
 
 	mu     sync.Mutex               // guards the fields below
 	check  func(query string) error // nil unless a Work is running
@@ -165,6 +172,9 @@ func (c *conn) record(err error) error {
 
 // statement checks query, calls f to execute it, and records the error.
 func statement[T any](c *conn, query string, f func() (T, error)) (result T, err error) {
+	if c.outdated() {
+		return result, c.record(driver.ErrBadConn)
+	}
 	if err = c.admit(query); err == nil {
 		defer c.begin()()
 		result, err = f()
@@ -172,8 +182,19 @@ func statement[T any](c *conn, query string, f func() (T, error)) (result T, err
 	return result, c.record(err)
 }
 
+// outdated reports whether the cluster has turned to another instance than that of c (F2).
+func (c *conn) outdated() bool { return c.target != nil && c.target.Check(c.instance) != nil }
+
 // IsValid reports whether the pool may reuse the connection.
-func (c *conn) IsValid() bool { return !c.oneUse && c.driverConn.IsValid() }
+func (c *conn) IsValid() bool { return !c.oneUse && !c.outdated() && c.driverConn.IsValid() }
+
+// ResetSession is called before the pool reuses the connection.
+func (c *conn) ResetSession(ctx context.Context) error {
+	if c.outdated() {
+		return driver.ErrBadConn
+	}
+	return c.driverConn.ResetSession(ctx)
+}
 
 // CheckNamedValue converts an argument. If that fails, so does its statement.
 func (c *conn) CheckNamedValue(v *driver.NamedValue) error {

@@ -6,19 +6,15 @@ import (
 	"crypto/rand"
 	"database/sql"
 	"errors"
-	"fmt"
 	"maps"
 	"slices"
-	"strconv"
-	"strings"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
 )
 
-// enroll creates the participant's row if it is missing, and applies Options.NewIncarnation.
+// enroll creates the participant's row if it is missing.
 func (m *manager) enroll(ctx context.Context) error {
 	id, err := m.Identity(ctx)
 	missing := errors.Is(err, sql.ErrNoRows)
@@ -28,11 +24,9 @@ func (m *manager) enroll(ctx context.Context) error {
 			defer unlock()
 		}
 	}
-	if renew := m.options.NewIncarnation; err == nil && (missing || renew) {
+	if err == nil && missing {
 		err = m.options.writeHook(func() error {
-			return execOn(ctx, m.control, "INSERT INTO concordat_participant (name, incarnation) VALUES (?, ?)"+
-				" ON DUPLICATE KEY UPDATE incarnation = IF(?, VALUES(incarnation), incarnation), epoch = epoch + ?, accepted = accepted AND NOT ?",
-				m.options.Name, rand.Text(), renew, renew, renew)
+			return execOn(ctx, m.control, "INSERT INTO concordat_participant (name, incarnation) VALUES (?, ?) ON DUPLICATE KEY UPDATE name = name", m.options.Name, rand.Text())
 		})
 		if err == nil {
 			id, err = m.Identity(ctx)
@@ -102,11 +96,6 @@ func (m *manager) Bind(ctx context.Context, b resource.Binding) error {
 		if err := m.bind(ctx, tx, b); err != nil {
 			return err
 		}
-		// The leader has accepted the incarnation that Open read. Another process may have replaced it.
-		err := execOn(ctx, tx, "UPDATE concordat_participant SET accepted = TRUE WHERE name = ? AND incarnation = ?", m.options.Name, m.incarnation)
-		if err != nil {
-			return err
-		}
 		return m.publish(ctx, tx)
 	})
 	if err == nil {
@@ -155,74 +144,4 @@ func (m *manager) Reset(ctx context.Context) error {
 		}
 		return nil
 	}))
-}
-
-// sqlIdentify returns the session id and a value that distinguishes this server's data from a copy. MySQL has
-// @@server_uuid, which backups omit. MariaDB's @@server_uid depends only on machine and port, so the query adds
-// the creation time of a table file, in UTC. Only MariaDB executes /*M! … */, and only MySQL /*!80000 … */.
-// The name of the database distinguishes a copy on the same server.
-func (s server) sqlIdentify() string {
-	return fmt.Sprintf("/*M! SET STATEMENT time_zone = '+00:00' FOR */ SELECT CONCAT_WS(' ', CONNECTION_ID(), '%s' /*M!101101 , @@server_uid */"+
-		" /*M! , @@datadir, (SELECT create_time FROM information_schema.tables WHERE table_schema = _utf8 X'%x' AND table_name = 'concordat_participant') */"+
-		" /*!80000 , @@server_uuid */)", s.Role(), s.Journal())
-}
-
-// identify records the session id of c and which server it reached.
-func (m *manager) identify(ctx context.Context, c *conn) error {
-	text, err := c.queryText(ctx, m.server.sqlIdentify())
-	if err != nil {
-		return fmt.Errorf("identify the server: %w", err)
-	}
-	id, server, _ := strings.Cut(text, " ")
-	m.instances.Store(server, "")
-	c.instance = server
-	c.session, err = strconv.ParseUint(id, 10, 64)
-	return err
-}
-
-// bindInstance loads the bound instance. New data is bound to the current server.
-func (m *manager) bindInstance(ctx context.Context) error {
-	if err := m.readBoundInstance(ctx); err != nil {
-		return err
-	}
-	if now, bound := m.Instance(); bound == "" {
-		return m.AcceptInstance(ctx, now)
-	}
-	return nil // if they differ, the runtime alerts
-}
-
-func (m *manager) readBoundInstance(ctx context.Context) error {
-	var bound string
-	err := m.control.QueryRowContext(ctx, "SELECT instance FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&bound)
-	if err == nil {
-		m.instances.Store("", bound)
-	}
-	return err
-}
-
-// checkInstance returns an error while the server is not accepted.
-func (m *manager) checkInstance(ctx context.Context) error {
-	return m.instances.Check(m.options.Name, func() error { return m.readBoundInstance(ctx) })
-}
-
-// Instance returns the server that the newest connection reached and the one that the data is bound to.
-func (m *manager) Instance() (now, bound string) { return m.instances.Load() }
-
-// AcceptInstance binds the data to instance. It returns sqldb.ErrInstance unless that is the current one.
-func (m *manager) AcceptInstance(ctx context.Context, instance string) error {
-	if now, _ := m.Instance(); instance != now {
-		return sqldb.ErrInstance
-	}
-	err := m.write(ctx, func(tx *sql.Tx) error {
-		err := execOn(ctx, tx, "UPDATE concordat_participant SET epoch = epoch + (instance NOT IN ('', ?)), instance = ? WHERE name = ?",
-			instance, instance, m.options.Name)
-		if err != nil {
-			return err
-		}
-		return m.publish(ctx, tx)
-	})
-	if err == nil {
-		err = m.readBoundInstance(ctx)
-	}
-	return wrap("accept the instance", err)
 }

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"database/sql"
+	"database/sql/driver"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -60,8 +61,10 @@ type Options struct {
 	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least
 	// 8. The default is 3 × MaxBranches + 17, or 23 without a Work. Unused connections close within 5 s.
 	MaxConnections int
-	// NewIncarnation marks the data as restored from a backup. An operator must then accept it.
-	NewIncarnation bool
+	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
+	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the
+	// participant. See docs/operate/failover.md.
+	AcceptLostCommits bool
 	// Logger receives warnings about the database. The default is slog.Default().
 	Logger *slog.Logger
 	// writeHook wraps every durable write, so that tests can inject crashes.
@@ -86,13 +89,14 @@ type manager struct {
 	// branches supplies a new connection for each branch. poller is for Poll, and control for everything else.
 	branches, poller, control *sql.DB
 	sizes                     poolSizes
+	plain                     driver.Connector // makes the connections of control, before they are set up
 
 	limiter      *sqlbranch.Limiter
 	sessions     sessions
 	known        sqlbranch.PreparedSet // under their current attempts
 	transactions transactionList
 	unsafeTables unsafeTables
-	instances    sqlbranch.Instances
+	target       sqlbranch.Target
 	finished     sqlbranch.Cursor
 	firstSeen    firstSeen
 	otherFormat  atomic.Pointer[string] // the XID that checkFormat has warned about
@@ -172,6 +176,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	control.Params["wait_timeout"] = controlWaitTimeout
 	m.control = pool(control, m.sizes.control, connector{isolation: "READ COMMITTED"})
 	m.control.SetConnMaxIdleTime(controlIdleTime)
+	m.plain, _ = mysql.NewConnector(control) // pool has reported the error
 	m.poller = pool(control, pollConnections, connector{isolation: "READ UNCOMMITTED"})
 	m.poller.SetConnMaxIdleTime(controlIdleTime)
 	m.branches = pool(branches, m.sizes.branches(), connector{oneUse: true})
@@ -181,7 +186,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 	if err := m.server.Verify(ctx, m.control); err != nil {
 		return err
 	}
-	for _, step := range []func(context.Context) error{m.checkServer, m.checkCluster, m.enroll, m.bindInstance, m.publishAtStart} {
+	for _, step := range []func(context.Context) error{m.checkServer, m.checkCluster, m.enroll, m.publishAtStart} {
 		if err := step(ctx); err != nil {
 			return err
 		}

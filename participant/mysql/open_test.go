@@ -2,18 +2,12 @@ package mysql
 
 import (
 	"context"
-	"errors"
 	"log/slog"
-	"os/exec"
 	"strings"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"github.com/concordat-tx/concordat/participant"
-	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/branchtest"
-	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // Open explains each misconfiguration and never reveals the password. Only an unreachable server is transient.
@@ -108,57 +102,12 @@ func TestPasswordChanges(t *testing.T) {
 	}
 }
 
-// A restored copy only commits prepared branches until an operator accepts it.
-func TestRestoredCopyMustBeAccepted(t *testing.T) {
+// A branch runs with the variables of the DSN.
+func TestBranchHasTheVariablesOfTheDSN(t *testing.T) {
+	t.Parallel()
 	dsn, _ := newDatabase(t)
-	options := Options{Name: "p", DSN: dsn + "?time_zone=%27%2B05%3A30%27"} // must not affect the instance
-	m := open(t, options)
-	made := time.Now().Unix()
-	committed, doomed, missing := sqlWork("a", 1, plain("SELECT 1")), sqlWork("b", 2, plain("SELECT 1")), sqlWork("c", 3)
-	mustPrepare(t, m, committed)
-	mustPrepare(t, m, doomed)
-	restart := func(before func()) {
-		t.Helper()
-		must(t, errors.Join(m.Close(), mariaDB.Stop()))
-		before()
-		must(t, mariaDB.Restart(t.Context()))
-		m = open(t, options)
-	}
-	restart(func() {})
-	if now, bound := m.Instance(); now != bound {
-		t.Fatalf("a restart changed the instance from %q to %q", bound, now)
-	}
-	restart(func() { replaceDataByCopy(t, made) })
-	if now, bound := m.Instance(); now == bound {
-		t.Fatal("a copy of the data has the same instance as the original")
-	}
-	mustSettle(t, m.Commit, committed, done)
-	_, errRollback := m.Rollback(t.Context(), doomed.Ref)
-	_, errTombstone := m.Rollback(t.Context(), missing.Ref)
-	_, errCommit := m.Commit(t.Context(), missing.Ref)
-	for _, err := range []error{errRollback, errTombstone, errCommit} {
-		branchtest.MustBeTransient(t, err, "an operator must accept it")
-	}
-	mustAbort(t, m, sqlWork("d", 4, plain("SELECT 1")), pb.Reason_INCARNATION, "an operator must accept it")
-	mustHold(t, m, doomed)
-	branchtest.Accept(t, open(t, options)) // in another process
-	mustSettle(t, m.Rollback, doomed, done)
-	if v := mustPrepare(t, m, sqlWork("d", 4, plain("SELECT @@session.time_zone"))); !strings.Contains(v, "+05:30") {
+	m := open(t, Options{DSN: dsn + "?time_zone=%27%2B05%3A30%27"})
+	if v := mustRun(t, m, next(plain("SELECT @@session.time_zone"))); !strings.Contains(v, "+05:30") {
 		t.Errorf("the session's time zone: %s", v)
-	}
-}
-
-// replaceDataByCopy restores the stopped server from a backup of itself. Its newest tables are from the Unix time made.
-func replaceDataByCopy(t *testing.T, made int64) {
-	t.Helper()
-	eventually.NoError(t, func() error { // creation times have a resolution of one second
-		if time.Now().Unix() == made {
-			return errors.New("the tables were created in this second")
-		}
-		return nil
-	})
-	// MySQL keeps its server_uuid in auto.cnf, which backups omit.
-	if out, err := exec.Command("sh", "-c", "cp -a $0 $0.copy && rm -r $0 && mv $0.copy $0 && rm -f $0/auto.cnf", mariaDB.Dir()).CombinedOutput(); err != nil {
-		t.Fatalf("%v: %s", err, out)
 	}
 }

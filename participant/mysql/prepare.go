@@ -88,9 +88,6 @@ func (m *manager) repeatVote(ctx context.Context, branch resource.Ref) (resource
 
 // execute waits for a slot, runs the branch and returns its vote.
 func (m *manager) execute(ctx context.Context, w participant.Work) (vote resource.Vote, err error) {
-	if err := m.checkInstance(ctx); err != nil {
-		return resource.Aborted(pb.Reason_INCARNATION, err.Error()), nil
-	}
 	return m.limiter.Run(ctx, w, func() (resource.Vote, error) {
 		result, err := m.executeBranch(ctx, w)
 		if err != nil {

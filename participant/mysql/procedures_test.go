@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // stateOf returns the session's system variables, and the user variables of the procedures.
@@ -27,7 +28,9 @@ func stateOf(t testing.TB, c *sql.Conn) map[string]string {
 	return state
 }
 
-var userVariables = strings.Join(regexp.MustCompile(`@concordat_\w+`).FindAllString(myschema.Current.Routines, -1), ", ")
+// userVariables omits @concordat_instance, which describes the server and stays for the session's next branch.
+var userVariables = strings.Join(slices.DeleteFunc(regexp.MustCompile(`@concordat_\w+`).FindAllString(myschema.Current.Routines, -1),
+	func(name string) bool { return name == "@concordat_instance" }), ", ")
 
 func mustHaveState(t testing.TB, c *sql.Conn, want map[string]string) {
 	t.Helper()
@@ -341,7 +344,7 @@ func TestBeginNeedsOneRegisteredParticipant(t *testing.T) {
 		_, err := call(c, run+"'"+name+"'")
 		mustSignal(t, err, "YC002", message)
 	}
-	open(t, second)
+	branchtest.Admit(t, open(t, second), branchtest.Binding)
 	b, err := call(c, run+"'"+long+"'")
 	if err != nil || b.Participant != receipt.Digest(long) {
 		t.Errorf("got %s, %v", b, err)

@@ -137,6 +137,12 @@ func (m *manager) Forget(ctx context.Context, floor rpc.Attempt, refs []resource
 	}
 	prepared := sqlbranch.ByID(maps.Keys(list))
 	err = m.write(ctx, func(tx *sql.Tx) error {
+		if len(refs) > 0 {
+			if err := m.checkWatermark(ctx, tx); err != nil {
+				return err
+			}
+		}
+
 		idle := slices.DeleteFunc(slices.Sorted(maps.Keys(byID)), func(id string) bool { return len(prepared[id]) > 0 })
 		for ids := range slices.Chunk(idle, maxKeys) {
 			if err := m.deleteEntries(ctx, tx, ids, floor, byID); err != nil {

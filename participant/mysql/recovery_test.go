@@ -135,7 +135,7 @@ func TestForeignBranchesAreNotTouched(t *testing.T) {
 	for name, want := range map[string]float64{
 		"concordat_database_prepared ours": 1, "concordat_database_prepared foreign": 1, "concordat_database_up": 1,
 		"concordat_database_prepared other_participant": 1, "concordat_database_prepared other_cluster": 1,
-		"concordat_database_instance_changed": 0, "concordat_mysql_pinned_sessions": 1,
+		"concordat_mysql_pinned_sessions": 1,
 	} {
 		if got, ok := shown[name]; !ok || got < want || got > want && !strings.Contains(name, "other") { // other tests may leave some
 			t.Errorf("%s is %v (present: %v), want %v", name, got, ok, want)

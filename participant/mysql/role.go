@@ -15,8 +15,8 @@ import (
 // workRoles returns the argument of SET ROLE that restores the roles of a new session, given its CURRENT_ROLE().
 // It omits the journal's role, which a server may activate at login.
 func (s server) workRoles(current string) string {
-	if s.MariaDB { // one name without quotes, or nothing
-		if current == "" || current == s.Role() {
+	if s.MariaDB { // one name without quotes, or NONE
+		if current == "NONE" || current == s.Role() {
 			return "NONE"
 		}
 		return myschema.Quote(current)

@@ -260,7 +260,7 @@ func TestNoSessionStateReachesAnotherBranch(t *testing.T) {
 		"library": {library, "leave"},
 	} {
 		t.Run(form, func(t *testing.T) {
-			m := open(t, Options{Name: form, DSN: dsn + "?time_zone=%27%2B03:00%27", Work: test.work, MaxBranches: 1})
+			m := open(t, Options{DSN: dsn + "?time_zone=%27%2B03:00%27", Work: test.work, MaxBranches: 1})
 			before := mustRun(t, m, next(sessionState()...))
 			mustRun(t, m, branchtest.NextRaw(test.leave))
 			eventually.NoError(t, func() error { // the server frees the lock just after the connection has closed

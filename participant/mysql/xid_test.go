@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // rotateBinaryLog hides the XIDs that were used so far from MySQL's crash recovery, which reads only the last file.
@@ -30,6 +31,7 @@ func TestApplicationBranchSurvivesACrashAfterASubmittedOne(t *testing.T) {
 
 	crashServer(t)
 
+	branchtest.Admit(t, a.m, branchtest.Binding)
 	a.mustSettle(done, commitOf(prepared))
 	mustCount(t, a.db, prepared.ID, 1)
 }

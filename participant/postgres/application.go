@@ -20,10 +20,9 @@ import (
 var _ sqldb.ApplicationDatabase = (*store)(nil)
 
 const (
-	// sqlAccepted reports whether the instance and the incarnation of a participant's row are accepted.
-	sqlAccepted = `owner IS NOT NULL AND instance = ` + sqlInstance
-	sqlEpoch    = `SELECT ` + sqlAccepted + `, epoch, (pg_current_wal_flush_lsn() - '0/0')::bigint, current_setting('synchronous_standby_names') = ''
-FROM concordat.participant WHERE name = $1`
+	// sqlAdmitted reports whether a participant's row names this instance.
+	sqlAdmitted   = `instance = ` + sqlInstance
+	sqlPresumable = `SELECT ` + sqlAdmitted + `, unchecked_below FROM concordat.participant WHERE name = $1`
 	// sqlPreparers returns the prepared ones of the branches $1, each with its role as setRole takes it.
 	sqlPreparers = `SELECT gid, coalesce(nullif(pg_get_userbyid(ownerid), current_user), '') FROM pg_catalog.pg_prepared_xact()
 WHERE gid = ANY($1) AND dbid = ` + sqlThisDatabase
@@ -35,12 +34,10 @@ WHERE gid = ANY($1) AND dbid = ` + sqlThisDatabase
 ORDER BY branch LIMIT $3`
 )
 
-var errNotAccepted = participant.Transient(errors.New("the new instance or incarnation of the database is not accepted: 'concordat doctor' says how to accept it"))
+var errNotAdmitted = participant.Transient(errors.New(sqlbranch.NotAdmitted.Message))
 
 // PreparedApplications lists the prepared application branches of this cluster and participant.
 func (s *store) PreparedApplications(ctx context.Context) (branches []receipt.Branch, err error) {
-	_ = s.checkInstance() // an operator may have accepted a new instance at another endpoint, which ends the alert here
-
 	if s.cluster.Load() == nil { // another endpoint may have bound the data
 		if _, err := s.Identity(ctx); err != nil {
 			return nil, err
@@ -65,9 +62,9 @@ func (s *store) listApplications(ctx context.Context, conn *pgx.Conn) ([]receipt
 }
 
 // queryBranches returns the application branches among the names that a query selects.
-func queryBranches(ctx context.Context, conn *pgx.Conn, sql string) (branches []receipt.Branch, err error) {
+func queryBranches(ctx context.Context, conn *pgx.Conn, sql string, args ...any) (branches []receipt.Branch, err error) {
 	var name string
-	rows, _ := conn.Query(ctx, sql) // ForEachRow returns the error
+	rows, _ := conn.Query(ctx, sql, args...) // ForEachRow returns the error
 	_, err = pgx.ForEachRow(rows, []any{&name}, func() error {
 		if b, ok := receipt.ParseBranch(name); ok {
 			branches = append(branches, b)
@@ -87,52 +84,39 @@ type applicationCall struct {
 
 // SettleApplications applies decisions. Branches that their callers have settled need one round trip together.
 func (s *store) SettleApplications(ctx context.Context, decisions []sqldb.ApplicationDecision) ([]resource.Settlement, error) {
-	if err := s.checkInstance(); err != nil {
-		return nil, err
-	}
 	results := make([]resource.Settlement, len(decisions))
 	calls := make([]*applicationCall, len(decisions))
 	for i, d := range decisions {
 		calls[i] = &applicationCall{ApplicationDecision: d, result: &results[i]}
 	}
-	prepared, state, err := s.confirm(ctx, calls)
+	prepared, err := s.confirm(ctx, calls)
 	if err == nil && len(prepared) > 0 {
 		err = s.options.writeHook(func() error {
 			s.finishApplications(ctx, prepared)
 			return nil
 		})
 		if gone := slices.DeleteFunc(prepared, func(c *applicationCall) bool { return !c.gone }); err == nil && len(gone) > 0 {
-			_, _, err = s.confirm(ctx, gone)
+			_, err = s.confirm(ctx, gone)
 		}
 	}
 	if err != nil {
 		return nil, err
 	}
-	if slices.Contains(results, resource.Done) {
-		s.witness.reached(state.position, state.alone)
-	}
 	return results, nil
 }
 
-// serverState is the row of sqlEpoch.
-type serverState struct {
-	epoch    uint32
-	position uint64 // see history
-	alone    bool
-}
-
-// scan reads the state, and fails unless the instance and the incarnation are accepted.
-func (st *serverState) scan(row pgx.Row) error {
-	var accepted bool
-	if err := row.Scan(&accepted, &st.epoch, &st.position, &st.alone); err != nil || accepted {
-		return err
+// scanAdmitted reads the row of sqlPresumable, and fails unless the instance is admitted.
+func scanAdmitted(row pgx.Row) (uncheckedBelow uint32, _ error) {
+	var admitted bool
+	if err := row.Scan(&admitted, &uncheckedBelow); err != nil || admitted {
+		return uncheckedBelow, err
 	}
-	return errNotAccepted
+	return 0, errNotAdmitted
 }
 
 // confirm sets the results of the branches that are not prepared, and returns the others. It reads the markers after
 // the list, in a statement with a new snapshot (A5).
-func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared []*applicationCall, state serverState, err error) {
+func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared []*applicationCall, err error) {
 	branches := make([]string, len(calls))
 	for i, c := range calls {
 		branches[i] = c.Name
@@ -140,7 +124,12 @@ func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared
 	roles, marked := map[string]string{}, map[string]bool{}
 	var name, role string
 	batch := &pgx.Batch{}
-	batch.Queue(sqlEpoch, s.options.Name).QueryRow(state.scan)
+	if s.target.Instance() == "" { // the DSN may lead to a copy
+		batch.Queue(sqlPresumable, s.options.Name).QueryRow(func(row pgx.Row) error {
+			_, err := scanAdmitted(row)
+			return err
+		})
+	}
 	batch.Queue(sqlPreparers, branches).Query(func(rows pgx.Rows) error {
 		_, err := pgx.ForEachRow(rows, []any{&name, &role}, func() error { roles[name] = role; return nil })
 		return err
@@ -149,15 +138,9 @@ func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared
 		_, err := pgx.ForEachRow(rows, []any{&name}, func() error { marked[name] = true; return nil })
 		return err
 	})
-	err = s.withControl(ctx, func(conn *pgx.Conn) error {
-		err := conn.SendBatch(ctx, batch).Close()
-		if err == nil && s.options.SynchronousReplication && len(roles) < len(calls) {
-			err = s.awaitStandby(ctx, conn) // a caller may have committed without waiting for it
-		}
-		return err
-	})
+	err = s.withControl(ctx, func(conn *pgx.Conn) error { return conn.SendBatch(ctx, batch).Close() })
 	if err != nil {
-		return nil, state, wrap("read the state of application branches", err)
+		return nil, wrap("read the state of application branches", err)
 	}
 	for _, c := range calls {
 		var listed bool
@@ -167,7 +150,7 @@ func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared
 			*c.result = sqlbranch.Judge(c.Commit, marked[c.Name])
 		}
 	}
-	return prepared, state, nil
+	return prepared, nil
 }
 
 // finishApplications settles prepared branches on separate sessions, so that they share WAL syncs. A failure is the
@@ -191,23 +174,25 @@ func (s *store) finishApplication(ctx context.Context, c *applicationCall) (none
 		return none, err
 	}
 	defer conn.Release()
-	if err := s.checkInstance(); err != nil { // after acquire: a new connection may reach another instance
-		return none, err
-	}
-	d := sqlbranch.Commit
-	if !c.Commit {
-		// A restore brings committed branches back as prepared, so the session that rolls back checks for one (A7).
-		var state serverState
+
+	// A restore brings committed branches back as prepared. So the session that rolls back makes sure that the cluster
+	// has looked for those on its server (F5).
+	if c.Presumed {
 		if err := setRole(ctx, conn.Conn(), ""); err != nil {
 			return none, err
 		}
-		if err := state.scan(conn.QueryRow(ctx, sqlEpoch, s.options.Name)); err != nil {
+		uncheckedBelow, err := scanAdmitted(conn.QueryRow(ctx, sqlPresumable, s.options.Name))
+		if err != nil {
 			return none, err
 		}
-		if c.Presumed && c.Epoch != state.epoch {
+		if c.Epoch < uncheckedBelow {
 			return sqldb.Kept, nil
 		}
-		d = sqlbranch.Rollback
+	}
+
+	d := sqlbranch.Rollback
+	if c.Commit {
+		d = sqlbranch.Commit
 	}
 	switch err := s.finishAs(ctx, conn.Conn(), c.role, d, "'"+c.Name+"'"); {
 	case isCode(err, insufficientPrivilege):
@@ -251,7 +236,12 @@ func (s *store) queryMarkers(ctx context.Context, conn *pgx.Conn, after string, 
 
 // DeleteMarkers deletes markers. It does not wait for the disk: a marker that comes back is deleted again.
 func (s *store) DeleteMarkers(ctx context.Context, branches []receipt.Branch) error {
-	return s.withControl(ctx, func(conn *pgx.Conn) error { return s.deleteMarkers(ctx, conn, names(branches)) })
+	return s.withControl(ctx, func(conn *pgx.Conn) error {
+		if err := s.checkWatermark(ctx, conn); err != nil {
+			return err
+		}
+		return s.deleteMarkers(ctx, conn, names(branches))
+	})
 }
 
 func (s *store) deleteMarkers(ctx context.Context, conn *pgx.Conn, branches []string) error {

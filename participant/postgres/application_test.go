@@ -17,7 +17,6 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
-	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // app is a connection of an application. It sends the statements of sdk/README.md.
@@ -126,13 +125,6 @@ func mustDecide(t testing.TB, s *store, d sqldb.ApplicationDecision, want pb.Set
 		t.Fatalf("%+v: %v, %v; want %s", d, got, err, want)
 	}
 	return got[0]
-}
-
-func mustKeep(t testing.TB, s *store, b receipt.Branch) {
-	t.Helper()
-	if got := mustDecide(t, s, abortOf(b, true), pb.Settled_SETTLED_UNSPECIFIED); got != sqldb.Kept {
-		t.Errorf("a presumed abort of %s: %v", b, got)
-	}
 }
 
 // mustList compares the names of branches, in any order.
@@ -294,74 +286,6 @@ func TestMarkerPlans(t *testing.T) {
 		}
 		return nil
 	}))
-}
-
-// acceptAgain accepts the instance that is accepted already.
-func acceptAgain(t *testing.T, s *store) {
-	now, _ := s.Instance()
-	must(t, s.AcceptInstance(within(t), now))
-}
-
-func TestNewIncarnationRaisesTheEpoch(t *testing.T) {
-	t.Parallel()
-	b := newFixture(t, server)
-	a, _ := b.newApp(true)
-	old, err := b.open(within(t), Options{})
-	must(t, err)
-	a.begin("k").fails(sqlName, "YC002", "has not accepted participant suite")
-	branchtest.Bind(t, old)
-	kept, aborted, committed := a.begin("a").prepare(), a.begin("b").prepare(), a.begin("c").prepare()
-
-	a.begin("k")
-	s := mustOpen(t, Options{DSN: b.dsn, NewIncarnation: true})
-	branchtest.Bind(t, old) // a fence for the former incarnation says nothing about this one
-	acceptAgain(t, s)       // nor does accepting the instance
-	a.fails(sqlName, "YC002", "new incarnation")
-	for _, endpoint := range []*store{old, s} {
-		_, err = endpoint.SettleApplications(within(t), []sqldb.ApplicationDecision{commitOf(committed)})
-		branchtest.MustBeTransient(t, err, "not accepted")
-	}
-
-	must(t, s.Bind(within(t), resource.Binding{ClusterID: "c1", Generation: 40, Term: 1}))
-	young := a.begin("k").prepare()
-	if want := (receipt.Owner{Cluster: receipt.Digest("c1"), Participant: receipt.Digest("suite"), Generation: 40, Epoch: kept.Epoch + 1}); young.Owner != want {
-		t.Errorf("the owner is %+v, want %+v", young.Owner, want)
-	}
-	mustKeep(t, s, kept)
-	mustKeep(t, old, kept)
-	mustDecide(t, s, abortOf(young, true), done)
-	mustDecide(t, s, abortOf(aborted, false), done)
-	mustDecide(t, s, commitOf(committed), done)
-	mustList(t, kept)(s.PreparedApplications(within(t)))
-}
-
-// A restored copy has a branch as prepared that the original has committed.
-func TestRestoredInstanceRaisesTheEpoch(t *testing.T) {
-	primary := exclusiveServer(t, fast)
-	b, s := openStoreOn(t, primary, Options{})
-	branch := app{t, b.direct()}.begin("k").prepare()
-	restored := newStandby(t, primary)
-	do(t, connect(t, restored.AdminDSN("postgres")), "SELECT pg_promote()")
-	mustDecide(t, s, commitOf(branch), done)
-
-	dsn := restored.DSN(b.name, b.name)
-	a := app{t, connect(t, dsn)}
-	a.begin("other").fails(sqlName, "YC002", "accept-instance suite") // before any agent has seen the copy
-	s = mustOpen(t, Options{DSN: dsn})
-	branchtest.Bind(t, s)
-	a.begin("other").fails(sqlName, "YC002", "accept-instance suite")
-	for _, d := range []sqldb.ApplicationDecision{commitOf(branch), abortOf(branch, false), abortOf(branch, true)} {
-		_, err := s.SettleApplications(within(t), []sqldb.ApplicationDecision{d})
-		branchtest.MustBeTransient(t, err, "accept-instance")
-	}
-	branchtest.Accept(t, s)
-	acceptAgain(t, s)
-	mustKeep(t, s, branch)
-	if young := a.begin("other").prepare(); young.Epoch != branch.Epoch+1 {
-		t.Errorf("the epoch went from %d to %d", branch.Epoch, young.Epoch)
-	}
-	mustDecide(t, s, commitOf(branch), done)
-	a.want("SELECT n::text FROM counts WHERE key = 'k'", "1")
 }
 
 func TestApplicationBranchesInTheCensus(t *testing.T) {

@@ -141,9 +141,6 @@ func (s *store) refuseBatch(refs map[string]resource.Ref) (confirmed map[resourc
 
 // runBatch runs do on a control session. If do fails, nothing is confirmed and settle retries each branch.
 func (s *store) runBatch(d sqlbranch.Decision, do func(context.Context, *pgx.Conn) (map[resource.Ref]bool, error)) (confirmed map[resource.Ref]bool) {
-	if d == sqlbranch.Rollback && s.checkInstance() != nil {
-		return nil
-	}
 	ctx, cancel := context.WithTimeout(context.Background(), batchTimeout)
 	defer cancel()
 	err := s.withControl(ctx, func(conn *pgx.Conn) (err error) {

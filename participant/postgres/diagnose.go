@@ -28,31 +28,26 @@ const sqlServerSettings = `SELECT current_setting('server_version'), current_set
 	session_user = current_user OR pg_has_role('pg_signal_backend', 'USAGE')`
 
 // sqlStandbys counts the connected synchronous standbys, including any whose state the role may not see.
-const sqlStandbys = `SELECT current_setting('synchronous_standby_names'), current_setting('synchronous_commit') = 'local',
+const sqlStandbys = `SELECT current_setting('synchronous_standby_names'),
 	(SELECT count(*) FROM pg_catalog.pg_stat_replication WHERE coalesce(sync_state IN ('sync', 'quorum'), true))::int`
 
 // standbysRequired matches the number in FIRST 2 (a, b, c), ANY 2 (a, b, c) and 2 (a, b, c).
 var standbysRequired = regexp.MustCompile(`^\s*(?:(?i:FIRST|ANY)\s+)?(\d+)\s*\(`)
 
-// checkStandbys checks that the synchronous standbys are connected, and that there are any if the operator says so.
+// checkStandbys checks that the synchronous standbys are connected.
 func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
 	var names string
-	var local bool
 	var connected int
-	if err := conn.QueryRow(ctx, sqlStandbys).Scan(&names, &local, &connected); err != nil {
+	if err := conn.QueryRow(ctx, sqlStandbys).Scan(&names, &connected); err != nil {
 		return fmt.Errorf("count synchronous standbys: %w", err)
 	}
 	need := 1
 	if n := standbysRequired.FindStringSubmatch(names); n != nil {
 		need, _ = strconv.Atoi(n[1]) // digits
 	}
-	ok := names == "" || local || connected >= need
+	ok := names == "" || connected >= need
 	problem := fmt.Sprintf("synchronous_standby_names is %q, but only %d of %d standbys are connected: every prepare and commit blocks", names, connected, need)
 	hint := "start the standby, or stop requiring it: ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()"
-	if names == "" && s.options.SynchronousReplication {
-		ok, problem = false, "replication is declared synchronous, but synchronous_standby_names is empty: a failover may lose commits"
-		hint = "start a standby and name it in synchronous_standby_names, or remove --synchronous-replication"
-	}
 	f.Check(ok, pb.Finding_BROKEN, "synchronous standbys", "none is missing", problem, hint)
 	return nil
 }
@@ -134,11 +129,11 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 	if err != nil {
 		return err
 	}
-	var accepted, closed bool
+	var admitted, closed bool
 	var participants, stuck, excluded, granted []string
 	batch := &pgx.Batch{}
-	batch.Queue(`SELECT `+sqlAccepted+`, closed, ARRAY(SELECT name FROM concordat.participant ORDER BY name) FROM concordat.participant WHERE name = $1`, s.options.Name).
-		QueryRow(func(row pgx.Row) error { return row.Scan(&accepted, &closed, &participants) })
+	batch.Queue(`SELECT `+sqlAdmitted+`, closed, ARRAY(SELECT name FROM concordat.participant ORDER BY name) FROM concordat.participant WHERE name = $1`, s.options.Name).
+		QueryRow(func(row pgx.Row) error { return row.Scan(&admitted, &closed, &participants) })
 	batch.Queue(sqlRoles, names(branches)).QueryRow(func(row pgx.Row) error { return row.Scan(&stuck, &excluded, &granted) })
 	if err := conn.SendBatch(ctx, batch).Close(); err != nil {
 		return fmt.Errorf("check the roles: %w", err)
@@ -159,8 +154,8 @@ func (s *store) diagnoseApplications(ctx context.Context, conn *pgx.Conn, f *sql
 	}
 	f.Check(len(stuck)+len(excluded) == 0, level, "application roles",
 		"the agent can settle the branches and end the expired sessions of every role that may write", problem, hint)
-	f.Check(accepted, pb.Finding_ADVICE, "application branches", ready,
-		"applications cannot prepare branches: the cluster has not accepted this participant, or its new instance or incarnation", "concordat participants list")
+	f.Check(admitted, pb.Finding_ADVICE, "application branches", ready,
+		"applications cannot prepare branches: the cluster has not admitted this server", "concordat alerts")
 	f.Check(!executesSQL || len(granted) == 0, pb.Finding_ADVICE, "roles of submitted SQL", "submitted SQL can act as no other login role",
 		"the agent runs with --allow-sql, so its callers can act as "+strings.Join(granted, ", "),
 		"remove --allow-sql, and execute submitted SQL in a second participant with a role of its own: 'concordat database setup --participant NAME --agent-user ROLE'")

@@ -137,13 +137,12 @@ func TestCapacityIsAVote(t *testing.T) {
 
 // Commit returns a transient error while another session is committing the branch.
 func TestBusyBranchIsTransient(t *testing.T) {
-	// The standby does not exist, so a session with synchronous_commit = on blocks in COMMIT PREPARED.
-	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_standby_names": "'nobody'", "synchronous_commit": "local"})
+	p := exclusiveServer(t, fast)
 	b, s := openStoreOn(t, p, Options{})
 	w := work("t", 1, addOne("k"))
 	mustPrepare(t, s, w)
 	direct := connect(t, b.dsn)
-	do(t, direct, "SET synchronous_commit = on")
+	requireStandbys(t, p, "nobody") // so that COMMIT PREPARED blocks
 	ended := make(chan error, 1)
 	go func() {
 		_, err := direct.Exec(within(t), "COMMIT PREPARED '"+s.owner().GID(w.Ref)+"'", pgx.QueryExecModeSimpleProtocol)
@@ -156,6 +155,7 @@ func TestBusyBranchIsTransient(t *testing.T) {
 	if err := <-ended; err != nil {
 		t.Error(err)
 	}
+	requireStandbys(t, p, "")
 	mustSettle(t, s.Commit, w, done)
 	b.mustCount("k", 1)
 }

@@ -2,17 +2,17 @@ package postgres
 
 import (
 	"context"
-	"errors"
 	"fmt"
-	"log/slog"
 	"net"
-	"os"
-	"path/filepath"
+	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
+	"time"
 
-	"github.com/concordat-tx/concordat/participant"
+	"github.com/jackc/pgx/v5"
+
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
@@ -20,67 +20,157 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// A promoted standby commits prepared branches, but rejects rollbacks and new branches until it is accepted.
+// awaitReplay waits until a standby has replayed all of the primary's log.
+func awaitReplay(t *testing.T, primary *dbserver.Postgres) {
+	admin := connect(t, primary.AdminDSN("postgres"))
+	eventually.True(t, "the standby has caught up", func() bool {
+		return number(t, admin, "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_lsn()") > 0
+	})
+}
+
+// mustReach checks which instances a Store lists, in the order of its hosts.
+func mustReach(ctx context.Context, t *testing.T, s *store, testWrite string, want ...string) {
+	t.Helper()
+	resp, err := s.ListInstances(ctx, &pb.ListInstancesRequest{Reconnect: true, TestWrite: testWrite})
+	var got []string
+	for _, i := range resp.GetInstances() {
+		got = append(got, i.GetName())
+	}
+	if err != nil || !slices.Equal(got, want) {
+		t.Errorf("the instances are %q, %v; want %q", got, err, want)
+	}
+}
+
+// A standby is promoted while its primary stays up, and remains the first host of the DSN.
 func TestStandbyPromotion(t *testing.T) {
 	primary := exclusiveServer(t, fast)
-	b, s := openStoreOn(t, primary, Options{})
-	ctx := within(t)
+	b, first := openStoreOn(t, primary, Options{})
+	ctx, former := within(t), branchtest.Instance(t, first).GetName()
 	standby := newStandby(t, primary)
+	moved := standby.DSN(b.name, b.name)
+	s := mustOpen(t, Options{DSN: strings.Replace(b.dsn, primary.Address(), primary.Address()+","+standby.Address(), 1)})
+	s.Use(former)
+
 	committed, doomed := work("a", 1, addOne("a")), work("b", 2, addOne("b"))
 	mustPrepare(t, s, committed)
 	mustPrepare(t, s, doomed)
-	admin := connect(t, primary.AdminDSN("postgres"))
-	eventually.NoError(t, func() error {
-		if number(t, admin, "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_lsn()") == 0 {
-			return errors.New("the standby has not caught up")
-		}
-		return nil
-	})
-	moved := standby.DSN(b.name, b.name)
+	onFormer := app{t, b.direct()}
+	decided, orphan := onFormer.begin("decided").prepare(), onFormer.begin("orphan").prepare()
+	awaitReplay(t, primary)
 	branchtest.MustBeTransient(t, tryOpen(t, Options{Name: "suite", DSN: moved}), "standby")
-	must(t, primary.Kill())
+	mustReach(ctx, t, s, "", former)
+
 	do(t, connect(t, standby.AdminDSN("postgres")), "SELECT pg_promote()")
-	b.crash()
-	b.dsn, b.conn = moved, nil
-	s, err := b.open(ctx, Options{})
-	must(t, err)
-	if found, known := s.Instance(); found == known || known[:strings.IndexByte(known, '/')] != found[:strings.IndexByte(found, '/')] {
-		t.Errorf("instance %s, bound to %s; want another timeline of the same system", found, known)
+	onPromoted := app{t, connect(t, moved)}
+	promoted := onPromoted.text("SELECT concordat.instance()")
+	mustReach(ctx, t, s, "", former, promoted)
+	if data, _, _ := strings.Cut(former, "/"); promoted == former || !strings.HasPrefix(promoted, data+"/") {
+		t.Errorf("the instances are %s and %s; want two starts of the same data", former, promoted)
 	}
+	onPromoted.begin("k").fails(sqlName, "40001", "not admitted")
+
+	s.Use(promoted)
 	mustHold(t, s, committed, doomed)
 	mustSettle(t, s.Commit, committed, done)
-	b.mustCount("a", 1)
-	_, err = s.Rollback(ctx, doomed.Ref)
-	branchtest.MustBeTransient(t, err, "accept-instance")
-	mustAbort(t, s, work("c", 3, addOne("b")), pb.Reason_FAILED)
-	branchtest.Accept(t, s)
+	mustDecide(t, s, commitOf(decided), done)
+	mustDecide(t, s, abortOf(orphan, true), pb.Settled_SETTLED_UNSPECIFIED)
+
+	must(t, s.Admit(ctx, sqldb.Admission{Binding: branchtest.Binding, Instance: promoted, Epoch: orphan.Epoch + 1}))
 	mustSettle(t, s.Rollback, doomed, done)
-	mustPrepare(t, s, work("c", 3, addOne("b")))
-	mustSettle(t, s.Rollback, work("c", 3, addOne("b")), done)
-	must(t, primary.Restart(context.Background())) // for the clean-up
-}
+	mustDecide(t, s, abortOf(orphan, true), done)
+	mustRun(t, s, work("c", 3, addOne("b")))
+	mustDecide(t, s, commitOf(onPromoted.begin("k").prepare()), done)
+	onPromoted.want("SELECT string_agg(key || n, ' ' ORDER BY key) FROM counts", "a1 b1 decided1 k1")
 
-// router sends the connections of a Store to one server after another.
-type router struct {
-	mu      sync.Mutex // guards the fields below
-	address string
-	proc    *process
-}
-
-func (r *router) dial(ctx context.Context, network, _ string) (net.Conn, error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return r.proc.dial(ctx, network, r.address)
-}
-
-// to closes all connections and sends new ones to p.
-func (r *router) to(p *dbserver.Postgres) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.proc != nil {
-		r.proc.kill()
+	// None of that has reached the former primary. Its receipts have the old epoch, by which the cluster rejects them.
+	onFormer.want("SELECT count(*)::text FROM counts", "0")
+	mustHold(t, first, committed, doomed)
+	if stale := onFormer.begin("k").prepare(); stale.Epoch != orphan.Epoch {
+		t.Errorf("the former primary has prepared %s, want epoch %d", stale, orphan.Epoch)
 	}
-	r.address, r.proc = p.Address(), &process{}
+}
+
+// A host that drops packets hides no other host, and delays no connection to the instance in use.
+func TestSilentHostOfTheDSN(t *testing.T) {
+	t.Parallel()
+	b, first := openStore(t, Options{})
+	instance := branchtest.Instance(t, first).GetName()
+
+	const other = "127.0.0.1:1"
+	var silent atomic.Bool
+	dial := func(ctx context.Context, network, address string) (net.Conn, error) {
+		if address == other && silent.Load() {
+			<-ctx.Done()
+		}
+		return new(net.Dialer).DialContext(ctx, network, address)
+	}
+	s := mustOpen(t, Options{DSN: strings.Replace(b.dsn, server.Address(), other+","+server.Address(), 1) + "?connect_timeout=3600", dial: dial})
+	silent.Store(true)
+
+	eventually.True(t, "the second host is listed before the deadline", func() bool {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
+		defer cancel()
+		resp, err := s.ListInstances(ctx, &pb.ListInstancesRequest{Reconnect: true})
+		return err == nil && ctx.Err() == nil && len(resp.GetInstances()) == 1
+	})
+	s.Use(instance)
+	mustRun(t, s, next(addOne("k")))
+}
+
+// A primary that has lost its synchronous standby still answers queries. It must not keep the cluster from the next one.
+func TestPrimaryWithoutItsStandbyFailsTheTestWrite(t *testing.T) {
+	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_commit": "local"})
+	_, s := openStoreOn(t, p, Options{})
+	instance, admin := branchtest.Instance(t, s).GetName(), connect(t, p.AdminDSN("postgres"))
+	mustReach(within(t), t, s, instance, instance)
+
+	standby := newStandby(t, p)
+	requireStandbys(t, p, "*")
+	defer requireStandbys(t, p, "")
+	mustReach(within(t), t, s, instance, instance)
+
+	must(t, standby.Kill())
+	mustReach(within(t), t, s, "", instance)
+	mustReach(within(t), t, s, "another instance", instance)
+
+	ctx, giveUp := context.WithCancel(within(t))
+	var look sync.WaitGroup
+	look.Go(func() { mustReach(ctx, t, s, instance) })
+	defer look.Wait()
+	defer giveUp()
+	awaitSyncRep(t, admin, 1)
+}
+
+// awaitSyncRep waits until n sessions wait for a synchronous standby.
+func awaitSyncRep(t *testing.T, admin *pgx.Conn, n int) {
+	t.Helper()
+	eventually.True(t, fmt.Sprint(n, " sessions wait for the standby"), func() bool {
+		return number(t, admin, "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'") == n
+	})
+}
+
+// Votes and the watermark wait for a synchronous standby, even where the sessions' own setting would not.
+func TestWritesWaitForAStandbyThatIsDown(t *testing.T) {
+	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_commit": "local"})
+	b, s := openStoreOn(t, p, Options{})
+	instance, admin := branchtest.Instance(t, s), connect(t, p.AdminDSN("postgres"))
+	a := app{t, b.direct()}
+	branch := a.begin("application").mark(false)
+	requireStandbys(t, p, "*")
+
+	var writes sync.WaitGroup
+	defer writes.Wait()
+	defer requireStandbys(t, p, "")
+	writes.Go(func() { a.do("PREPARE TRANSACTION '" + branch.Name + "'") })
+	writes.Go(func() { mustPrepare(t, s, next(addOneNoResult("submitted"))) })
+	awaitSyncRep(t, admin, 2)
+	writes.Go(func() {
+		must(t, s.Admit(within(t), sqldb.Admission{Binding: branchtest.Binding, Instance: instance.GetName(), Epoch: instance.GetEpoch(), Watermark: 1}))
+	})
+	awaitSyncRep(t, admin, 3)
+
+	newStandby(t, p)
+	writes.Wait()
 }
 
 func newStandby(t *testing.T, primary *dbserver.Postgres) *dbserver.Postgres {
@@ -101,225 +191,18 @@ func requireStandbys(t *testing.T, p *dbserver.Postgres, names string) {
 	do(t, admin, "CHECKPOINT") // the checkpointer publishes the setting
 }
 
-// With SynchronousReplication, a Store continues on a promoted synchronous standby, and on no other server.
-func TestSynchronousReplication(t *testing.T) {
-	t.Parallel()
-	primary, err := dbserver.StartPostgres(fast)
-	must(t, err)
-	t.Cleanup(func() { must(t, primary.Close()) })
-	name, dsn := newDatabase(t, primary)
-	do(t, connect(t, dsn), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
-	var route router
-	var log lockedBuffer
-	route.to(primary)
-	open := func() *store {
-		return mustOpen(t, Options{DSN: dsn, SynchronousReplication: true, dial: route.dial, Logger: slog.New(slog.NewTextHandler(&log, &slog.HandlerOptions{Level: slog.LevelDebug}))})
-	}
-	// run prepares and commits a branch. It repeats while the Store finds that its connections are closed.
-	run := func(s *store) (w participant.Work) {
-		eventually.NoError(t, func() error {
-			w = next(addOneNoResult("k"))
-			v, err := s.Prepare(within(t), w)
-			if err == nil && v.Kind != pb.Vote_VOTE_PREPARED {
-				t.Fatalf("voted %v", v)
-			}
-			return err
-		})
-		branchtest.MustSettleSoon(t, s.Commit, w, done)
-		return w
-	}
-	// refused checks that s, once it has reached p, prepares nothing and gives the reason.
-	refused := func(s *store, p *dbserver.Postgres, reason string) {
-		t.Helper()
-		route.to(p)
-		eventually.NoError(t, func() error {
-			v, err := s.Prepare(within(t), next(addOneNoResult("k")))
-			if v.Kind == pb.Vote_VOTE_PREPARED {
-				t.Fatalf("a branch is prepared on a server of which the Store should say %q", reason)
-			}
-			if said := fmt.Sprint(err, log.String()); !strings.Contains(said, reason) {
-				return fmt.Errorf("want %q in %s", reason, said)
-			}
-			return nil
-		})
-	}
-	promote := func(p *dbserver.Postgres) { do(t, connect(t, p.AdminDSN("postgres")), "SELECT pg_promote()") }
-	// copyNow returns a stopped standby that receives nothing more.
-	copyNow := func() *dbserver.Postgres {
-		p := newStandby(t, primary)
-		do(t, connect(t, p.AdminDSN("postgres")), "ALTER SYSTEM SET primary_conninfo = 'host=127.0.0.1 port=1'", "ALTER SYSTEM SET restore_command = 'false'")
-		must(t, p.Stop())
-		return p
-	}
-
-	asynchronous := open()
-	if !strings.Contains(log.String(), "synchronous_standby_names is empty") {
-		t.Errorf("no warning about the declaration at the start: %s", log.String())
-	}
-	branchtest.Bind(t, asynchronous)
-	run(asynchronous)
-	complete, lagging, overlooked, archived, copied := copyNow(), copyNow(), copyNow(), copyNow(), copyNow()
-	recovered := newStandby(t, primary)
-	do(t, connect(t, recovered.AdminDSN("postgres")), "ALTER SYSTEM SET recovery_target_name = 'monday'", "ALTER SYSTEM SET recovery_target_action = 'promote'")
-	must(t, recovered.Stop())
-	must(t, os.Rename(filepath.Join(archived.Dir(), "standby.signal"), filepath.Join(archived.Dir(), "recovery.signal")))
-	must(t, os.Remove(filepath.Join(copied.Dir(), "standby.signal")))
-	for _, p := range []*dbserver.Postgres{complete, lagging, overlooked, archived, copied, recovered} {
-		must(t, p.Restart(within(t)))
-	}
-	promote(complete)
-	promote(lagging)
-	promote(overlooked)
-	do(t, connect(t, primary.AdminDSN("postgres")), "SELECT pg_create_restore_point('monday')", "CHECKPOINT")
-	recovering := connect(t, recovered.AdminDSN("postgres"))
-	eventually.NoError(t, func() error { // until it has ended its recovery
-		_, err := recovering.Exec(within(t), "SELECT pg_current_wal_lsn()")
-		return err
-	})
-	refused(asynchronous, complete, "synchronous_standby_names was empty")
-
-	standby := newStandby(t, primary)
-	requireStandbys(t, primary, "*")
-	route.to(primary)
-	s, other := open(), open()
-	run(other)
-	run(s)
-	committed, doomed := next(addOne("a")), next(addOne("b"))
-	mustPrepare(t, s, committed)
-	mustPrepare(t, s, doomed)
-	a, confirming := app{t, connect(t, dsn)}, open()
-	mustDecide(t, confirming, commitOf(a.begin("application").prepare()), done)
-	busy := open()
-	mustDecide(t, busy, commitOf(a.begin("busy").prepare()), done)
-	orphan := a.begin("orphan").prepare()
-	refused(other, copied, "its WAL ends before")
-	refused(confirming, copied, "its WAL ends before") // it has prepared nothing itself
-	refused(s, archived, "restored from an archive")
-	refused(s, recovered, "recovery target")
-	refused(s, lagging, "it lacks a branch")
-	if now, bound := open().Instance(); now == bound {
-		t.Error("a restart has made the Store accept a standby that it had refused")
-	}
-
-	route.to(overlooked)
-	checkOverruling(t, open(), busy)
-
-	must(t, primary.Kill())
-	promote(standby)
-	route.to(standby)
-	run(s)
-	mustSettle(t, s.Commit, committed, done)
-	mustSettle(t, s.Rollback, doomed, done)
-	mustDecide(t, s, abortOf(orphan, true), done) // the epoch is the same
-	a = app{t, connect(t, standby.DSN(name, name))}
-	mustDecide(t, s, commitOf(a.begin("orphan").prepare()), done)
-	if n := number(t, a.conn, "SELECT sum(n) FROM counts"); n != 8 {
-		t.Errorf("the new primary has %d commits, want 8", n)
-	}
-
-	must(t, primary.Restart(within(t)))
-	refused(s, primary, "a former primary")
-}
-
-// checkOverruling begins when an idle agent has reached a lagging standby first. The busy one overrules it, and an
-// operator overrules both.
-func checkOverruling(t *testing.T, idle, busy *store) {
-	awaitVerdict := func(s *store, what string, accepts bool) {
-		t.Helper()
-		eventually.True(t, what, func() bool {
-			_, err := s.Identity(within(t))
-			return err == nil && (s.checkInstance() == nil) == accepts
-		})
-	}
-	awaitVerdict(idle, "the idle agent accepts the standby", true)
-	awaitVerdict(busy, "the busy agent refuses the standby", false)
-	awaitVerdict(idle, "the idle agent follows the busy one", false)
-	branchtest.Accept(t, idle)
-	awaitVerdict(busy, "the busy agent follows the operator", true)
-}
-
-// A file-level copy has the instance of its original. The one agent that knows a missing branch stops the others too.
-func TestOlderCopyStopsAllAgents(t *testing.T) {
-	t.Parallel()
-	primary, err := dbserver.StartPostgres(fast)
-	must(t, err)
-	t.Cleanup(func() { must(t, primary.Close()) })
-	_, dsn := newDatabase(t, primary)
-	do(t, connect(t, dsn), "CREATE TABLE counts (key text PRIMARY KEY, n bigint NOT NULL)")
-	var route router
-	route.to(primary)
-	options := Options{DSN: dsn, dial: route.dial}
-	busy, idle := mustOpen(t, options), mustOpen(t, options)
-	branchtest.Bind(t, busy)
-
-	copied := newStandby(t, primary)
-	must(t, copied.Stop())
-	must(t, os.Remove(filepath.Join(copied.Dir(), "standby.signal")))
-	must(t, copied.Restart(within(t)))
-	do(t, connect(t, primary.AdminDSN("postgres")), "CHECKPOINT", "SELECT pg_switch_wal()") // beyond what the copy writes itself
-	lost := next(addOne("a"))
-	mustPrepare(t, busy, lost)
-	mustSettle(t, busy.Commit, lost, done)
-
-	awaitIdle := func(what string, accepts bool) {
-		t.Helper()
-		eventually.True(t, what, func() bool {
-			_, err := idle.Identity(within(t))
-			return err == nil && (idle.checkInstance() == nil) == accepts
-		})
-	}
-	awaitRefusal := func() {
-		t.Helper()
-		eventually.True(t, "the busy agent refuses the copy", func() bool {
-			_, err := busy.Identity(within(t))
-			return participant.IsTransient(err) && strings.Contains(err.Error(), "its WAL ends before")
-		})
-	}
-	route.to(copied)
-	awaitIdle("the idle agent cannot tell the copy from the original", true)
-	awaitRefusal()
-	awaitIdle("the idle agent follows the busy one", false)
-	mustAbort(t, idle, next(addOne("b")), pb.Reason_FAILED)
-	if mustOpen(t, options).checkInstance() == nil {
-		t.Error("a restarted agent accepts the copy")
-	}
-
-	options.NewIncarnation = true
-	mustOpen(t, options)
-	awaitRefusal()
-	awaitIdle("the busy agent does not overrule the operator", true)
-}
-
-// lockedBuffer is a log that a test reads while it is written.
-type lockedBuffer struct {
-	mu   sync.Mutex
-	text strings.Builder
-}
-
-func (b *lockedBuffer) Write(p []byte) (int, error) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.Write(p)
-}
-
-func (b *lockedBuffer) String() string {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return b.text.String()
-}
-
 // PostgreSQL has several ways to report a write that no standby has. None of them leads to a vote or an acknowledgement.
+// The exception is a commit by the application itself: if the standby lacks it, the check after a failover repeats it (F4).
 func TestNoAnswerBeforeTheStandby(t *testing.T) {
 	p := exclusiveServer(t, map[string]string{"fsync": "off", "synchronous_commit": "local", "client_min_messages": "error"})
-	options := Options{SynchronousReplication: true, Work: execute}
+	options := Options{Work: execute}
 	b, first := openStoreOn(t, p, options)
 	committed := branchtest.NextRaw("INSERT INTO counts VALUES ('committed', 1)")
 	mustPrepare(t, first, committed)
 	options.DSN = b.dsn
 	s := mustOpen(t, options)
 	mustHold(t, s, committed)
-	caller := app{t, b.direct()}
-	own, foreign := caller.begin("own").prepare(), caller.begin("foreign").prepare()
+	application := app{t, b.direct()}.begin("application").prepare()
 	admin := connect(t, p.AdminDSN(b.name))
 	requireStandbys(t, p, "nobody")
 	defer requireStandbys(t, p, "")
@@ -352,11 +235,8 @@ func TestNoAnswerBeforeTheStandby(t *testing.T) {
 		_, err := s.Commit(ctx, committed.Ref)
 		return err == nil
 	})
-	caller.do("COMMIT PREPARED '" + own.Name + "'") // it does not wait, because synchronous_commit is local
-	for statement, d := range map[string]sqldb.ApplicationDecision{"KEY SHARE": commitOf(own), "COMMIT PREPARED": commitOf(foreign)} {
-		cancelWaits(statement, func(ctx context.Context) bool {
-			_, err := s.SettleApplications(ctx, []sqldb.ApplicationDecision{d})
-			return err == nil
-		})
-	}
+	cancelWaits("COMMIT PREPARED", func(ctx context.Context) bool {
+		_, err := s.SettleApplications(ctx, []sqldb.ApplicationDecision{commitOf(application)})
+		return err == nil
+	})
 }

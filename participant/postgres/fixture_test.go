@@ -87,7 +87,7 @@ func rollBackAll(t testing.TB, p *dbserver.Postgres, name string) {
 	}
 }
 
-// openStore opens a Store on a new database of the shared server and binds it to a cluster.
+// openStore opens a Store on a new database of the shared server and admits it to a cluster.
 func openStore(t testing.TB, o Options) (*fixture, *store) {
 	t.Helper()
 	return openStoreOn(t, server, o)
@@ -98,7 +98,7 @@ func openStoreOn(t testing.TB, p *dbserver.Postgres, o Options) (*fixture, *stor
 	b := newFixture(t, p)
 	s, err := b.open(within(t), o)
 	must(t, err)
-	branchtest.Bind(t, s)
+	branchtest.Admit(t, s, branchtest.Binding)
 	return b, s
 }
 

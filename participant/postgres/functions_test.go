@@ -147,9 +147,10 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 	admin := connect(t, server.AdminDSN(b.name))
 	for _, c := range []struct{ change, undo, code, text string }{
 		{"REVOKE " + role + " FROM " + b.name, "GRANT " + role + " TO " + b.name, "YC002", "GRANT"},
-		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "accept-instance"},
+		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "a copy"},
+		{"UPDATE concordat.participant SET instance = instance || 'x'", "UPDATE concordat.participant SET instance = left(instance, -1)", "40001", "not admitted"},
 		{"UPDATE concordat.participant SET owner = owner || '1'", "SELECT", "40001", "outdated"},
-		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not accepted"},
+		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not admitted"},
 	} {
 		do(t, admin, c.change)
 		a.begin("k").fails(sqlMark(build()), c.code, c.text)
@@ -258,15 +259,12 @@ func TestMarkBranchMakesThePrepareDurable(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
 	a, _ := b.newApp(true)
-	for synchronous, local := range map[bool]string{false: "local", true: "on"} {
-		mustOpen(t, Options{DSN: b.dsn, SynchronousReplication: synchronous})
-		for session, want := range map[string]string{"off": "on", "local": local, "remote_apply": "remote_apply"} {
-			a.do("SET synchronous_commit = " + session)
-			a.begin("k").mark(false)
-			a.want("SHOW synchronous_commit", want)
-			a.do("ROLLBACK")
-			a.want("SHOW synchronous_commit", session)
-		}
+	for session, want := range map[string]string{"off": "on", "local": "on", "remote_apply": "remote_apply"} {
+		a.do("SET synchronous_commit = " + session)
+		a.begin("k").mark(false)
+		a.want("SHOW synchronous_commit", want)
+		a.do("ROLLBACK")
+		a.want("SHOW synchronous_commit", session)
 	}
 }
 
@@ -406,8 +404,8 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	a, _ := b.newApp(true)
 	addParticipants(t, b.name, "other")
 	other := mustOpen(t, Options{Name: "other", DSN: b.dsn})
-	mustFind(t, other, "application branches", pb.Finding_ADVICE, "has not accepted")
-	branchtest.Bind(t, other)
+	mustFind(t, other, "application branches", pb.Finding_ADVICE, "has not admitted")
+	branchtest.Admit(t, other, branchtest.Binding)
 	mustFind(t, s, "application branches", pb.Finding_FINE, "one of other, suite")
 	named := func(name string) app {
 		a.do("BEGIN", "CALL concordat.begin_branch('"+newRun()+"', 60000, 1000, false, '"+name+"', 1)", sqlAdd("k"))

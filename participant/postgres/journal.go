@@ -105,6 +105,12 @@ func (s *store) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 // forgetFree raises the floor, drops references from unlocked entries, and removes their ids from byID.
 func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, byID map[string][]resource.Ref) error {
 	name, ids := s.options.Name, slices.Sorted(maps.Keys(byID))
+	if len(ids) > 0 {
+		if err := s.checkWatermark(ctx, tx.Conn()); err != nil {
+			return err
+		}
+	}
+
 	lock := &pgx.Batch{}
 	lock.Queue(`UPDATE concordat.participant SET floor = $2 WHERE name = $1 AND floor < $2`, name, sqlbranch.EncodeAttempt(floor))
 	entries := s.queueBodies(lock, sqlLockEntries, ids)
@@ -140,6 +146,9 @@ func (s *store) forgetHeld(ctx context.Context, floor rpc.Attempt, id string, re
 	return s.withID(ctx, id, func(conn *pgx.Conn, view sqlbranch.View) error {
 		if view.Entry.Held == nil {
 			return nil // settled concurrently; Finished will list the references again
+		}
+		if err := s.checkWatermark(ctx, conn); err != nil {
+			return err
 		}
 		return s.putOverlay(ctx, conn, view.BranchOverlay().Forget(floor, refs))
 	})

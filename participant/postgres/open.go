@@ -10,7 +10,6 @@ import (
 	"time"
 
 	"github.com/jackc/pgx/v5"
-	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
@@ -49,9 +48,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 		options.writeHook = func(write func() error) error { return write() }
 	}
 	s := &store{options: options, sizes: sizes, refusesPayloads: refusesPayloads, connecting: make(chan struct{}, maxConnecting)}
-	if options.SynchronousReplication {
-		s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
-	}
+	s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
 	s.commits = batcher{run: s.commitBatch, maxSize: maxCommits, parallel: sizes.control / 2} // the other half is for everything else
 	s.rollbacks = batcher{run: s.rollbackBatch, maxSize: maxRollbacks, parallel: 1}
 	s.tombstones = batcher{run: s.refuseBatch, maxSize: maxTombstones, parallel: 1}
@@ -90,22 +87,8 @@ func (s *store) open(ctx context.Context) error {
 	s.work, s.settlers = s.newPool(ctx, config, s.sizes.work), s.newPool(ctx, journal, s.sizes.settlers)
 	journal.ShouldPing = func(_ context.Context, p pgxpool.ShouldPingParams) bool { return p.IdleDuration > testControlAfter }
 	s.control = s.newPool(ctx, journal, s.sizes.control)
-	id, err := s.Identity(ctx)
-	s.incarnation = id.Incarnation
+	_, err = s.Identity(ctx)
 	return err
-}
-
-// beforeConnect completes the configuration of one connection of a pool.
-func (s *store) beforeConnect(ctx context.Context, c *pgx.ConnConfig) error {
-	c.Tracer = &failures{}
-	validate := c.ValidateConnect
-	c.ValidateConnect = func(ctx context.Context, conn *pgconn.PgConn) error {
-		if err := validate(ctx, conn); err != nil {
-			return err
-		}
-		return s.rejectOutdated(ctx, conn)
-	}
-	return s.refresh(ctx, c)
 }
 
 // check validates the server and the schema on a temporary connection, and creates the participant's row.
@@ -156,20 +139,22 @@ func (s *store) checkCluster(ctx context.Context, conn *pgx.Conn) error {
 	return sqlbranch.CheckCluster(s.options.Name, s.options.ClusterID, clusters)
 }
 
-// enroll creates the participant's row if it is missing, records the role and the replication, and applies Options.NewIncarnation.
+// enroll creates the participant's row if it is missing, records the role, and reads the incarnation.
 func (s *store) enroll(ctx context.Context, conn *pgx.Conn) error {
 	if err := s.checkName(ctx, conn); err != nil {
 		return err
 	}
 	// Without a change there is no write, which would wait for a synchronous standby.
-	write := `INSERT INTO concordat.participant AS p (name, incarnation, instance, synchronous) SELECT $1::text, $2, ` + sqlInstance + `, $3::boolean
-WHERE $4 OR NOT EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND agent_role = current_user AND synchronous = $3)
-ON CONFLICT (name) DO UPDATE SET agent_role = excluded.agent_role, synchronous = excluded.synchronous`
-	if s.options.NewIncarnation {
-		write += `, incarnation = excluded.incarnation, instance = excluded.instance, epoch = p.epoch + 1, owner = NULL`
+	err := s.write(ctx, conn, `INSERT INTO concordat.participant (name, incarnation) SELECT $1::text, $2
+WHERE NOT EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND agent_role = current_user)
+ON CONFLICT (name) DO UPDATE SET agent_role = excluded.agent_role`, s.options.Name, rand.Text())
+	if err != nil {
+		return wrap("create the participant's row", err)
 	}
-	err := s.write(ctx, conn, write, s.options.Name, rand.Text(), s.options.SynchronousReplication, s.options.NewIncarnation)
-	return wrap("create the participant's row", err)
+
+	id, err := s.readIdentity(ctx, conn, "")
+	s.incarnation = id.Incarnation
+	return err
 }
 
 // checkName applies sqlbranch.CheckName. In a database without participants, it first takes a lock that lasts until conn is

@@ -11,8 +11,6 @@ import (
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/resource"
-	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // Open explains each misconfiguration and never reveals the password.
@@ -81,9 +79,6 @@ func TestIncarnations(t *testing.T) {
 	if other := open(Options{Name: "b"}); other.Incarnation == first.Incarnation {
 		t.Errorf("another participant of the same database: %+v", other)
 	}
-	if restored := open(Options{NewIncarnation: true}); restored.Incarnation == first.Incarnation {
-		t.Error("NewIncarnation kept the old incarnation")
-	}
 }
 
 func TestBindNeverLowers(t *testing.T) {
@@ -98,36 +93,5 @@ func TestBindNeverLowers(t *testing.T) {
 	}
 	if err := s.Bind(ctx, resource.Binding{ClusterID: "c2", Generation: 9}); err == nil {
 		t.Error("Bind to another cluster succeeded")
-	}
-}
-
-// On a changed instance, only commits of prepared branches and repeated votes succeed until it is accepted.
-func TestAnotherInstance(t *testing.T) {
-	b, first := openStore(t, Options{})
-	ctx := within(t)
-	held, doomed := work("held", 1, addOne("a")), work("doomed", 2, addOne("b"))
-	mustPrepare(t, first, held)
-	mustPrepare(t, first, doomed)
-	b.do("UPDATE concordat.participant SET instance = '7/00000001'")
-	s := b.second()
-	if found, known := s.Instance(); known != "7/00000001" || found == known {
-		t.Fatalf("%s, %s", known, found)
-	}
-	mustSettle(t, s.Commit, held, done)
-	mustSettle(t, s.Commit, held, done)
-	_, errRollback := s.Rollback(ctx, doomed.Ref)
-	_, errCommit := s.Commit(ctx, work("lost", 3, addOne("b")).Ref)
-	_, errTombstone := s.Rollback(ctx, work("never", 4, addOne("b")).Ref)
-	for _, err := range []error{errRollback, errCommit, errTombstone} {
-		branchtest.MustBeTransient(t, err, "accept-instance suite")
-	}
-	mustAbort(t, s, work("new", 5, addOne("b")), pb.Reason_FAILED)
-	mustPrepare(t, s, doomed) // an earlier vote is repeated
-	mustHold(t, s, doomed)
-	branchtest.Accept(t, s)
-	mustSettle(t, s.Rollback, doomed, done)
-	mustPrepare(t, s, work("new", 5, addOne("b")))
-	if found, known := b.second().Instance(); found != known {
-		t.Error("the accepted instance was not stored")
 	}
 }

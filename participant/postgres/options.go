@@ -37,14 +37,10 @@ type Options struct {
 	Password func(context.Context) (string, error)
 	// Work executes the payload of a submitted branch. If nil, such branches vote ABORTED(UNSUPPORTED).
 	Work Work
-	// NewIncarnation marks the data as restored from a backup. An operator must then accept it.
-	// Errors call it --new-incarnation.
-	NewIncarnation bool
-	// SynchronousReplication declares that every standby that may be promoted has all acknowledged writes. The Store
-	// then continues on a promoted standby without an operator, unless it sees a sign of lost writes. If the
-	// declaration is false, a failover may undo one branch of a committed transaction unnoticed.
-	// 'concordat doctor' calls it --synchronous-replication.
-	SynchronousReplication bool
+	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
+	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the
+	// participant. See docs/operate/failover.md.
+	AcceptLostCommits bool
 	// MaxBranches is how many branches execute concurrently, each on its own connection. The default is 16.
 	MaxBranches int
 	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least

@@ -65,11 +65,7 @@ func (s *store) prepareHeld(ctx context.Context, w participant.Work) (vote resou
 		v, overlay := view.OnPrepare(w.Ref, id.Binding.Floor)
 		switch v.Step {
 		case resource.Execute:
-			// Nothing is prepared. An unaccepted instance repeats earlier votes but executes no new branch.
-			if err = s.checkInstance(); err == nil {
-				return errRetry
-			}
-			vote = resource.Aborted(pb.Reason_FAILED, err.Error())
+			return errRetry
 		case resource.Reject:
 			vote = resource.Aborted(v.Code, v.Reason)
 		default:
@@ -91,9 +87,6 @@ type execution struct {
 	conn  *pgxpool.Conn
 	seed  string // see sqlSeal
 	xid   uint64 // PostgreSQL's transaction id
-	// The server's state just before PREPARE TRANSACTION; see history.
-	position uint64
-	alone    bool
 	// Whether PREPARE TRANSACTION and the session reset after it succeeded.
 	prepared, clean bool
 }
@@ -106,9 +99,6 @@ func (s *store) execute(ctx context.Context, w participant.Work) (resource.Vote,
 	}
 	x := &execution{s: s, w: w, owner: s.owner(), conn: conn, seed: strconv.FormatInt(rand.Int64(), 10)}
 	defer func() { s.release(conn, x.clean) }()
-	if s.checkInstance() != nil { // after acquire: a new connection may reach another instance
-		return resource.Vote{}, errInUse
-	}
 	if sqlbranch.SameFunc(s.options.Work, Statements) && s.configured.Load().readCommitted {
 		if vote, err := x.runPipelined(ctx); err != errStepwise {
 			return vote, err
@@ -219,13 +209,9 @@ func (x *execution) check(result []byte) error {
 
 var sealFailed = onCodes(map[string]error{codeEnded: errEnded, codeJournalWrite: errJournal})
 
-func (x *execution) readPosition(result *pgconn.ResultReader) (err error) {
+func (x *execution) readXID(result *pgconn.ResultReader) (err error) {
 	if result.NextRow() {
-		row := result.Values()
-		if x.xid, err = strconv.ParseUint(string(row[0]), 10, 64); err == nil {
-			x.position, err = strconv.ParseUint(string(row[1]), 10, 64)
-		}
-		x.alone = string(row[2]) == "t"
+		x.xid, err = strconv.ParseUint(string(result.Values()[0]), 10, 64)
 	}
 	_, end := result.Close()
 	return cmp.Or(end, err)
@@ -234,7 +220,7 @@ func (x *execution) readPosition(result *pgconn.ResultReader) (err error) {
 // queuePrepare adds the seal check and PREPARE TRANSACTION. Only its command tag shows that the branch is prepared, and
 // thus that the vote is durable.
 func (x *execution) queuePrepare(ctx context.Context, p *pipeline) {
-	p.queueOwn(ctx, handler{x.readPosition, sealFailed}, sqlCheckSeal, []byte(x.seed), []byte(x.s.unreplicated()))
+	p.queueOwn(ctx, handler{x.readXID, sealFailed}, sqlCheckSeal, []byte(x.seed))
 	p.queue(handler{read: func(result *pgconn.ResultReader) error {
 		tag, err := result.Close()
 		if x.prepared = err == nil && tag.String() == "PREPARE TRANSACTION"; !x.prepared {
@@ -282,7 +268,6 @@ func (x *execution) voteOnPrepare(ctx context.Context, result []byte, err error)
 	switch {
 	case err == nil:
 		x.s.prepared.Add(sqlbranch.Prepared{Ref: x.w.Ref, XID: x.xid})
-		x.s.witness.reached(x.position, x.alone)
 		return resource.Prepared(result), nil
 	case refused, isPgError && !fatal(e) && !x.conn.Conn().IsClosed() && e.Code != duplicateGID:
 		return x.s.voteOn(ctx, err) // the database has rolled it back

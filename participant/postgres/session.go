@@ -76,7 +76,7 @@ func (s *store) initBranchSession(ctx context.Context, conn *pgx.Conn) error {
 	if _, err := conn.Exec(ctx, "SELECT "+s.branchSettings()); err != nil {
 		return fmt.Errorf("set up the session: %w", err)
 	}
-	if err := s.readInstance(ctx, conn); err != nil || s.refusesPayloads {
+	if err := s.checkNewConnection(ctx, conn); err != nil || s.refusesPayloads {
 		return err
 	}
 
@@ -97,11 +97,11 @@ func (s *store) initJournalSession(ctx context.Context, conn *pgx.Conn) error {
 	if err := s.setJournalSettings(ctx, conn); err != nil {
 		return err
 	}
-	return s.readInstance(ctx, conn)
+	return s.checkNewConnection(ctx, conn)
 }
 
 func (s *store) setJournalSettings(ctx context.Context, conn *pgx.Conn) error {
-	_, err := conn.Exec(ctx, "SELECT "+journalSettings+", "+sqlDurable("$1", "false"), s.unreplicated())
+	_, err := conn.Exec(ctx, "SELECT "+journalSettings+", "+sqlDurable("false"))
 	return wrap("set up the session", err)
 }
 

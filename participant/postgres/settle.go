@@ -77,11 +77,6 @@ func (s *store) settle(ctx context.Context, ref resource.Ref, d sqlbranch.Decisi
 // settleOnce takes the next step. After errRetry, the caller must read the state again and repeat.
 func (s *store) settleOnce(ctx context.Context, conn *pgx.Conn, view sqlbranch.View, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
 	v := d.On(view.Entry, ref)
-	if v.Step == resource.Tombstone || v.Step == resource.Apply && d == sqlbranch.Rollback || isHazard(v) {
-		if err := s.checkInstance(); err != nil {
-			return st, err
-		}
-	}
 	switch {
 	case v.Step == resource.Apply: // the next round verifies the result
 		return st, cmp.Or(s.finish(ctx, conn, d, view.Branch), errRetry)

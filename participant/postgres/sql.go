@@ -27,9 +27,9 @@ func sqlFail(code, reason string) string { return "concordat.fail('" + code + "'
 const (
 	// sqlThisDatabase filters pg_prepared_xact(), which is cheaper than the view pg_prepared_xacts.
 	sqlThisDatabase = `(SELECT oid FROM pg_catalog.pg_database WHERE datname = current_database())`
-	// sqlInstance changes with a failover, a restore or a copy. The function concordat.instance has the same value.
+	// sqlInstance is the name of the instance. The function concordat.instance has the same value, and explains it.
 	sqlInstance = `concat_ws('.', (pg_catalog.pg_control_system()).system_identifier, ` + sqlThisDatabase + `, to_regnamespace('concordat')::oid)
-	|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)`
+	|| '/' || to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYYMMDD"T"HH24MISS.US')`
 	// sqlReadCommitted reports whether each statement of the transaction sees all earlier commits.
 	sqlReadCommitted = `pg_catalog.starts_with(pg_catalog.current_setting('transaction_isolation'), 'read ')`
 	// sqlNoWait skips the WAL sync for the current transaction, which may be a batch's implicit one.
@@ -94,20 +94,19 @@ WHERE pg_catalog.num_nonnulls(pg_catalog.set_config('lock_timeout', $4, true), p
 	THEN ` + sqlFail(codeNotNew, "stepwise execution needed") + ` END,
 	pg_catalog.set_config('lock_timeout', $5, true), pg_catalog.set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`
 	sqlSetSeal = `SELECT pg_catalog.set_config('lock_timeout', $1, true), pg_catalog.set_config('concordat.seal', ` + sqlSeal("$2") + `, true)`
-	// sqlCheckSeal fails if the branch ended the sealed transaction or wrote to the journal. Its first three columns are
-	// for readPosition.
-	sqlCheckSeal = `SELECT pg_catalog.pg_current_xact_id(), pg_catalog.pg_current_wal_insert_lsn() OPERATOR(pg_catalog.-) '0/0',
-	pg_catalog.current_setting('synchronous_standby_names')` + sqlEquals + `'',
+	// sqlCheckSeal fails if the branch ended the sealed transaction or wrote to the journal. Its first column is for
+	// readXID.
+	sqlCheckSeal = `SELECT pg_catalog.pg_current_xact_id(),
 	CASE WHEN coalesce(pg_catalog.current_setting('concordat.seal', true), '')` + sqlEquals + `'' THEN ` + sqlFail(codeEnded, "the branch ended its transaction") + `
 		WHEN pg_catalog.current_setting('concordat.seal', true)` + sqlDiffers + sqlSeal("$1") + ` THEN ` + sqlFail(codeJournalWrite, "the branch wrote to the journal") + `
-	END, ` + sqlDurable("$2", "true")
+	END, ` + sqlDurable("true")
 )
 
 // sqlDurable returns expressions that make writes wait for the disk and the synchronous standbys, and let onNotice see
-// a canceled wait. level is Store.unreplicated; local is the last argument of set_config.
-func sqlDurable(level, local string) string {
+// a canceled wait. local is the last argument of set_config.
+func sqlDurable(local string) string {
 	return `pg_catalog.set_config('synchronous_commit',
-	CASE WHEN pg_catalog.current_setting('synchronous_commit')` + sqlEquals + `ANY (ARRAY['off', ` + level + `]) THEN 'on'
+	CASE WHEN pg_catalog.current_setting('synchronous_commit')` + sqlEquals + `ANY (ARRAY['off', 'local']) THEN 'on'
 	ELSE pg_catalog.current_setting('synchronous_commit') END, ` + local + `), pg_catalog.set_config('client_min_messages', 'warning', ` + local + `)`
 }
 

@@ -44,12 +44,12 @@ type store struct {
 
 	incarnation string                 // as of Open
 	cluster     atomic.Pointer[string] // id of the bound cluster; nil if unknown
-	instances   sqlbranch.Instances
+	target      sqlbranch.Target
+	hosts       atomic.Pointer[map[string]host] // by instance, as ListInstances has last found them
 	finished    sqlbranch.Cursor
 
 	configured    atomic.Pointer[configured] // as of the newest session for branches
-	witness       witness
-	canceledWaits atomic.Uint64 // see onNotice
+	canceledWaits atomic.Uint64              // see onNotice
 }
 
 // cleanTimeout bounds cleanup and other queries that run without a caller's deadline.
@@ -191,7 +191,7 @@ func (s *store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, v
 		if err == nil {
 			err = do(conn, view)
 		}
-		if err == nil && s.options.SynchronousReplication {
+		if err == nil {
 			err = s.awaitStandby(ctx, conn)
 		}
 		unlock, cancel := context.WithTimeout(context.WithoutCancel(ctx), cleanTimeout)

@@ -204,7 +204,7 @@ func (d *database) remove(wait time.Duration, force bool) error {
 
 type agent interface {
 	postgres.Store
-	sqldb.ApplicationDatabase
+	sqldb.FailoverDatabase
 }
 
 // open opens the participant p, without a Work.
@@ -230,12 +230,12 @@ func (d *database) openFails(texts ...string) {
 	d.mentions(err, texts...)
 }
 
-// serve opens the participant, and binds it to a cluster.
+// serve opens the participant, and admits it to a cluster.
 func (d *database) serve() agent {
 	d.Helper()
 	a, err := d.open()
 	must(d, err)
-	branchtest.Bind(d, a)
+	branchtest.Admit(d, a, branchtest.Binding)
 	return a
 }
 

@@ -54,14 +54,14 @@ func TestReadOnAReplica(t *testing.T) {
 	a := d.setUpAndServe()
 	onPrimary := d.prepare()
 	defer d.commit(a, onPrimary)
-	d.do(d.root, "UPDATE $.owner SET server = 'the primary'", "SET GLOBAL read_only = ON /*!80000 , GLOBAL super_read_only = ON */")
+	d.do(d.root, "UPDATE $.owner SET instance = CONCAT(instance, 'the primary')", "SET GLOBAL read_only = ON /*!80000 , GLOBAL super_read_only = ON */")
 	defer d.do(d.root, "SET GLOBAL read_only = OFF")
 
 	session := d.connect(d.name)
 	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:"+onPrimary.Run+"', 60000, 5000, false, NULL, 1)"))
 	must(d, err)
 	d.do(session, "XA START "+xid(branch), "SAVEPOINT a", "SELECT * FROM item")
-	d.mentions(d.try(session, "CALL $.mark_branch(true)"), "YC002", "a replica")
+	d.mentions(d.try(session, "CALL $.mark_branch(true)"), "YC002", "a read-only replica")
 	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()", "CALL $.refuse_session_locks()")
 	d.want(session, d.protectedReads("'serializable'"), "")
 }

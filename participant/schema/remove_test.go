@@ -1,6 +1,7 @@
 package schema_test
 
 import (
+	"sync"
 	"testing"
 	"time"
 
@@ -27,11 +28,14 @@ func TestRemovalStopsNewBranchesAndWaitsForOpenOnes(t *testing.T) {
 
 		must(d, d.setup())
 		branch = d.prepare()
-		prepareLate := d.begin()
+		prepareLate := sync.OnceValues(d.begin())
 		removed := make(chan error, 1)
 		go func() { removed <- d.remove(time.Minute, false) }()
 		eventually.True(d, "the removal has begun", func() bool { return d.finding(a, "removal") != "" })
 		d.commit(a, branch)
+		if d.isPostgres { // the open branch has read Concordat's tables, so the removal would wait until its timeout
+			_, _ = prepareLate()
+		}
 		must(d, <-removed)
 
 		if _, err := prepareLate(); err == nil {

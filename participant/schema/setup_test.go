@@ -187,8 +187,8 @@ func TestPublicationOfAllTables(t *testing.T) {
 func TestWithheldFunctionsAreNamed(t *testing.T) {
 	d := newPostgres(t)
 	must(d, d.setup())
-	d.do(d.root, "REVOKE EXECUTE ON FUNCTION pg_current_wal_lsn, pg_control_system FROM PUBLIC")
-	d.openFails("pg_control_system(), pg_current_wal_lsn()", "managed services")
+	d.do(d.root, "REVOKE EXECUTE ON FUNCTION pg_postmaster_start_time, pg_control_system FROM PUBLIC")
+	d.openFails("pg_control_system(), pg_postmaster_start_time()", "managed services")
 
 	_, advice, _ := strings.Cut(fmt.Sprint(d.setup()), "run: ")
 	d.do(d.root, advice)

@@ -128,9 +128,23 @@ func TestCopyOnTheSameServerCannotPrepare(t *testing.T) {
 			}
 		}
 
-		copied.prepareFails("YC002", "a copy")
-		copied.serve()
-		copied.prepareFails("YC002", "a copy")
+		// The cluster never turns to a logical copy by itself, so the error is no conflict.
+		copied.wantRefusal("YC002", "a copy")
+		misled, err := copied.open()
+		must(d, err)
+		branchtest.Bind(d, misled)
+		copied.wantRefusal("YC002", "a copy")
+
+		original, found := branchtest.Instance(d, a).GetName(), branchtest.Instance(d, misled)
+		if data, _, _ := strings.Cut(original, "/"); found.GetAdmitted() || strings.HasPrefix(found.GetName(), data+"/") {
+			d.Errorf("the original is %s, and the copy %v", original, found)
+		}
+		misled.Use(original)
+		_, err = misled.Prepare(d.Context(), newWork())
+		branchtest.MustBeTransient(d, err, "the cluster uses "+original)
 		d.commit(a, d.prepare())
+
+		branchtest.Admit(d, misled, branchtest.Binding) // an operator has chosen it
+		copied.commit(misled, copied.prepare())
 	})
 }

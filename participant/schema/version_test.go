@@ -110,7 +110,7 @@ func TestUpgradeFromEveryReleasedVersion(t *testing.T) {
 			d.source = schema.MustLoad(os.DirFS(fixture(either(d, "pgschema", "myschema"), version)))
 			must(d, d.setup())
 			released := d.signatures()
-			d.do(d.root, "INSERT INTO $.participant (name, incarnation, instance, cluster_id, term) VALUES ('p', 'released', "+either(d, "$.instance()", "''")+", 'c1', 7)")
+			d.do(d.root, "INSERT INTO $.participant (name, incarnation, cluster_id, term) VALUES ('p', 'released', 'c1', 7)")
 
 			d.source = current
 			a := d.setUpAndServe()

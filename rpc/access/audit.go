@@ -54,9 +54,6 @@ func (g *Guard) audit(ctx context.Context, r *row, req any, handler func() error
 		Id: rand.Text(), Recorder: g.self.String(), Caller: c.String(), Credential: c.credentialName(),
 		Method: r.name(), Request: requestText(req), Reason: redact(reason),
 	}
-	if agent := rpc.AgentOf(ctx); agent != "" { // the recorder is a node, so nothing else names the participant
-		record.Request = fsm.Truncate(fmt.Sprintf("participant %.64q: %s", agent, record.Request), fsm.MaxAuditRequestBytes)
-	}
 
 	ctx = ownContext{ctx}
 	if r.CreatesLog {

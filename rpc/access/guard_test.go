@@ -127,8 +127,7 @@ func TestConditions(t *testing.T) {
 	check(a, "Cluster/AddParticipant", &pb.AddParticipantRequest{Name: "a"}, &pb.AddParticipantRequest{Name: "b"}, &pb.AddParticipantRequest{Name: "a", AcceptIncarnation: true})
 	check(a, "Cluster/RemoveParticipant", &pb.RemoveParticipantRequest{Name: "a", Endpoints: endpoints}, &pb.RemoveParticipantRequest{Name: "a"},
 		&pb.RemoveParticipantRequest{Name: "b", Endpoints: endpoints}, &pb.RemoveParticipantRequest{Name: "a", Endpoints: endpoints, GiveUp: true})
-	check(a, "Access/RecordAudit", &pb.AuditRecord{Recorder: "participant/a", Method: "Participant.X"},
-		&pb.AuditRecord{Recorder: "node/n1", Method: "Participant.X"}, &pb.AuditRecord{Recorder: "participant/a", Method: "Access.Revoke"})
+	check(n2, "Access/RecordAudit", &pb.AuditRecord{Recorder: "node/n2"}, &pb.AuditRecord{Recorder: "node/n1"})
 	check(n2, "Cluster/Announce", &pb.AnnounceRequest{Node: &pb.NodeInfo{Id: "n2"}}, &pb.AnnounceRequest{Node: &pb.NodeInfo{Id: "n3"}})
 	f.call(f.from("node/n9", callerKey, "node/n2 certificate:1 99999999999999"), "Cluster/Announce", &pb.AnnounceRequest{Node: &pb.NodeInfo{Id: "n2"}}, denied)
 	f.call(f.from("operator/ann"), "Cluster/WithoutARow", nil, denied)

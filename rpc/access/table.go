@@ -51,6 +51,9 @@ var table = []row{
 	{Method: pb.Cluster_AddParticipant_FullMethodName, Participant: addsOwnEndpoints, Operator: yes, Audited: true},
 	{Method: pb.Cluster_RemoveParticipant_FullMethodName, Participant: removesOwnEndpoints, Operator: yes, Audited: true},
 	{Method: pb.Cluster_AcknowledgeClaim_FullMethodName, Operator: yes, Audited: true},
+	{Method: pb.Cluster_ListLostCommits_FullMethodName, Viewer: yes, Operator: yes},
+	{Method: pb.Cluster_AcceptInstance_FullMethodName, Operator: yes, Audited: true},
+	{Method: pb.Cluster_AcknowledgeLostCommits_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_TransferLeadership_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_Announce_FullMethodName, Node: announcesItself},
 	{Method: pb.Membership_Bootstrap_FullMethodName, Operator: yes, Audited: true, CreatesLog: true},
@@ -67,7 +70,7 @@ var table = []row{
 	{Method: pb.Access_Revoke_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Access_Reinstate_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Access_ListAudit_FullMethodName, Viewer: yes, Operator: yes},
-	{Method: pb.Access_RecordAudit_FullMethodName, Node: ownRecord, Participant: ownRecord, NonMembers: true},
+	{Method: pb.Access_RecordAudit_FullMethodName, Node: ownRecord, NonMembers: true},
 
 	{Method: pb.Participant_Prepare_FullMethodName, Node: yes},
 	{Method: pb.Participant_Commit_FullMethodName, Node: yes},
@@ -78,7 +81,9 @@ var table = []row{
 	{Method: pb.Participant_ListPrepared_FullMethodName, Node: yes},
 	{Method: pb.Participant_Census_FullMethodName, Operator: yes},
 	{Method: pb.Participant_Diagnose_FullMethodName, Operator: yes},
-	{Method: pb.Participant_AcceptInstance_FullMethodName, Operator: yes, Audited: true},
+	{Method: pb.Participant_ListInstances_FullMethodName, Node: yes},
+	{Method: pb.Participant_CheckCommits_FullMethodName, Node: yes},
+	{Method: pb.Participant_Admit_FullMethodName, Node: yes},
 	{Method: pb.KV_Read_FullMethodName, Client: grantedRead, Operator: yes},
 	{Method: pb.KV_Scan_FullMethodName, Client: grantedRead, Operator: yes},
 
@@ -143,9 +148,7 @@ var (
 		return r.GetNode().GetId() == c.Name && c.certificate != nil // never forwarded
 	})
 	addsItself = when("itself", func(c call, r *pb.AddMemberRequest) bool { return r.GetNode() == c.Name })
-	ownRecord  = when("its own records", func(c call, r *pb.AuditRecord) bool {
-		return r.GetRecorder() == c.String() && (c.role == auth.Node || strings.HasPrefix(r.GetMethod(), "Participant."))
-	})
+	ownRecord  = when("its own records", func(c call, r *pb.AuditRecord) bool { return r.GetRecorder() == c.String() })
 )
 
 // grantsReceipts reports whether the grant includes the participants of all receipts.

@@ -184,6 +184,21 @@ func (c *Client) ListParticipants(ctx context.Context) ([]*pb.ParticipantInfo, e
 	return resp.GetParticipants(), err
 }
 
+// ListLostCommits returns all commits that a participant's database has lost, in the order of their decisions. It reads
+// them page by page. The state of the database is that of the first page, so the list has all losses of its epoch.
+func (c *Client) ListLostCommits(ctx context.Context, participant string) (*pb.ListLostCommitsResponse, error) {
+	all, err := c.ClusterClient.ListLostCommits(ctx, &pb.ListLostCommitsRequest{Participant: participant})
+	for err == nil && all.GetNext() != "" {
+		var page *pb.ListLostCommitsResponse
+		page, err = c.ClusterClient.ListLostCommits(ctx, &pb.ListLostCommitsRequest{Participant: participant, After: all.GetNext()})
+		all.Commits, all.Next = append(all.Commits, page.GetCommits()...), page.GetNext()
+	}
+	if err != nil {
+		return nil, err
+	}
+	return all, nil
+}
+
 // ListAlerts returns the active alerts of the cluster, nodes and participants, and the sources that did not
 // respond.
 func (c *Client) ListAlerts(ctx context.Context) (*pb.ListAlertsResponse, error) {

@@ -34,11 +34,6 @@ func (c *Client) Diagnose(ctx context.Context, participant string) (*pb.Diagnose
 	return pb.NewParticipantClient(c.onParticipant(participant)).Diagnose(ctx, &pb.DiagnoseRequest{})
 }
 
-// AcceptInstance binds a participant to a new database instance, such as a restored or promoted one.
-func (c *Client) AcceptInstance(ctx context.Context, participant string, req *pb.AcceptInstanceRequest) (*pb.AcceptInstanceResponse, error) {
-	return pb.NewParticipantClient(c.onParticipant(participant)).AcceptInstance(ctx, req)
-}
-
 // DescribeParticipant returns a participant's identity and status.
 func (c *Client) DescribeParticipant(ctx context.Context, participant string) (*pb.DescribeResponse, error) {
 	req := &pb.DescribeRequest{Fence: &pb.Fence{Participant: participant}} // lets a node relay the call

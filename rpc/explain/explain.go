@@ -178,6 +178,7 @@ func explain(t *pb.TransactionResponse, f facts, now time.Time) *Explanation {
 		e.Summary = e.unfinishedSummary(t, now)
 		e.adviseUnfinished(t, f.registry)
 	}
+	e.describeLosses(t)
 	return e
 }
 
@@ -204,6 +205,7 @@ var settledTexts = map[pb.Settled]string{
 	pb.Settled_HEURISTIC_COMMIT:   "%s was COMMITTED by hand, against or before the decision",
 	pb.Settled_HEURISTIC_ROLLBACK: "%s was ROLLED BACK by hand or by its database, against or before the decision",
 	pb.Settled_HEURISTIC_HAZARD:   "%s has no trace of the branch that it should have committed",
+	pb.Settled_LOST:               "%s has LOST its branch in a failover or restore of its database",
 	pb.Settled_GIVEN_UP:           "%s was given up by an operator: whether it applied the decision is not known",
 }
 
@@ -371,6 +373,8 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 		case len(p.GetEndpoints()) == 0:
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
 				"%s has not registered since the restore. Restart it with this cluster in --nodes. If it does not register itself:", m.Participant)
+		case p.GetDatabase() != nil && !p.GetDatabase().GetAdmitted():
+			e.advise("concordat alerts list", "The database of %s has restarted or failed over, and the cluster has not admitted it yet. If that lasts:", m.Participant)
 		case !p.GetReachable():
 			e.advise("concordat participants add "+m.Participant+" --endpoint HOST:PORT",
 				"%s does not respond at %s. Check that it is running and that the nodes can reach it. If it has moved:", m.Participant, strings.Join(p.GetEndpoints(), ", "))
@@ -396,7 +400,7 @@ func (e *Explanation) adviseUnfinished(t *pb.TransactionResponse, registry map[s
 // abortAdvice holds the advice for each abort reason.
 var abortAdvice = map[pb.Reason_Code]string{
 	pb.Reason_CONDITION:   "A condition of its payload did not hold. Nothing was changed; another transaction may be submitted.",
-	pb.Reason_CONFLICT:    "Other transactions held a lock that it needs until its deadline. Submit it again under a new id, with a longer deadline.",
+	pb.Reason_CONFLICT:    "Other transactions held a lock that it needs until its deadline, or a database has failed over. Submit it again under a new id.",
 	pb.Reason_TIMEOUT:     "A participant did not vote in time. Check whether it is down or slow, then submit again under a new id, possibly with a longer --timeout.",
 	pb.Reason_FAILED:      "The participant failed; see its log. Fix the cause, then submit again under a new id.",
 	pb.Reason_INVALID:     "The participant does not understand the payload. Correct it, then submit it under a new id.",

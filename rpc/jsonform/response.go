@@ -103,6 +103,8 @@ func (e *encoder) value(field protoreflect.FieldDescriptor, v protoreflect.Value
 		e.text = strconv.AppendUint(e.text, v.Uint(), 10)
 	case protoreflect.Uint64Kind:
 		e.text = append(strconv.AppendUint(append(e.text, '"'), v.Uint(), 10), '"')
+	case protoreflect.Int64Kind:
+		e.text = append(strconv.AppendInt(append(e.text, '"'), v.Int(), 10), '"')
 	case protoreflect.DoubleKind:
 		e.add(protojson.Marshal(wrapperspb.Double(v.Float())))
 	case protoreflect.EnumKind:

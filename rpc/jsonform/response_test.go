@@ -42,6 +42,7 @@ var samples = map[protoreflect.Kind][]any{
 	protoreflect.BoolKind:   {false, true},
 	protoreflect.Uint32Kind: {uint32(0), uint32(math.MaxUint32)},
 	protoreflect.Uint64Kind: {uint64(0), uint64(math.MaxUint64)},
+	protoreflect.Int64Kind:  {int64(0), int64(math.MinInt64)},
 	protoreflect.DoubleKind: {0.0, 0.1, -1e-9, 1e21, math.NaN(), math.Inf(1)},
 	protoreflect.EnumKind:   {protoreflect.EnumNumber(0), protoreflect.EnumNumber(1), protoreflect.EnumNumber(999)},
 }

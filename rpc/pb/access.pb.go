@@ -554,12 +554,11 @@ type AuditRecord struct {
 	// The cluster sets number, time and recorder. Numbers start at 1 and increase by 1.
 	Number uint64                 `protobuf:"varint,2,opt,name=number,proto3" json:"number,omitempty"`
 	Time   *timestamppb.Timestamp `protobuf:"bytes,3,opt,name=time,proto3" json:"time,omitempty"`
-	// The node or participant that received the request.
+	// The node that received the request.
 	Recorder string `protobuf:"bytes,4,opt,name=recorder,proto3" json:"recorder,omitempty"`
-	// The operator's identity, or "anonymous" with --insecure. The cluster cannot verify what a participant records,
-	// so its records have "participant/NAME", or "participant/NAME on behalf of CALLER".
+	// The operator's identity, or "anonymous" with --insecure.
 	Caller string `protobuf:"bytes,5,opt,name=caller,proto3" json:"caller,omitempty"`
-	// "certificate:SERIAL" or "token:ID"; in a participant's record with the prefix "reported:".
+	// "certificate:SERIAL" or "token:ID".
 	Credential string `protobuf:"bytes,6,opt,name=credential,proto3" json:"credential,omitempty"`
 	// Such as Coordinator.Resolve.
 	Method string `protobuf:"bytes,7,opt,name=method,proto3" json:"method,omitempty"`

@@ -2547,8 +2547,10 @@ type OutcomesResponse struct {
 	Outcomes []*BranchOutcome       `protobuf:"bytes,1,rep,name=outcomes,proto3" json:"outcomes,omitempty"`
 	Term     uint64                 `protobuf:"varint,2,opt,name=term,proto3" json:"term,omitempty"`
 	// Set if a leader answered.
-	Leader        bool     `protobuf:"varint,3,opt,name=leader,proto3" json:"leader,omitempty"`
-	Floor         *Attempt `protobuf:"bytes,4,opt,name=floor,proto3" json:"floor,omitempty"`
+	Leader bool     `protobuf:"varint,3,opt,name=leader,proto3" json:"leader,omitempty"`
+	Floor  *Attempt `protobuf:"bytes,4,opt,name=floor,proto3" json:"floor,omitempty"`
+	// For a database: a server must have this watermark before it forgets the finished branches (F1).
+	Watermark     uint64 `protobuf:"varint,5,opt,name=watermark,proto3" json:"watermark,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2611,6 +2613,13 @@ func (x *OutcomesResponse) GetFloor() *Attempt {
 	return nil
 }
 
+func (x *OutcomesResponse) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
 type ApplicationOutcomesRequest struct {
 	state       protoimpl.MessageState `protogen:"open.v1"`
 	ClusterId   string                 `protobuf:"bytes,1,opt,name=cluster_id,json=clusterId,proto3" json:"cluster_id,omitempty"`
@@ -2626,7 +2635,9 @@ type ApplicationOutcomesRequest struct {
 	CommittedAges []uint32 `protobuf:"varint,6,rep,packed,name=committed_ages,json=committedAges,proto3" json:"committed_ages,omitempty"`
 	// The tags of runs that have had a running branch for some time; at most 1,000. A tag is the first 16 bits of the
 	// SHA-256 of ID:RUN.
-	RunningTags   []uint32 `protobuf:"varint,7,rep,packed,name=running_tags,json=runningTags,proto3" json:"running_tags,omitempty"`
+	RunningTags []uint32 `protobuf:"varint,7,rep,packed,name=running_tags,json=runningTags,proto3" json:"running_tags,omitempty"`
+	// The epoch of the latest fence. Unless that is the admitted one, no ABORT is presumed (F2).
+	Epoch         uint32 `protobuf:"varint,8,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2710,6 +2721,13 @@ func (x *ApplicationOutcomesRequest) GetRunningTags() []uint32 {
 	return nil
 }
 
+func (x *ApplicationOutcomesRequest) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
 type ApplicationOutcomesResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The decisions of prepared branches. A branch that is in neither this list nor the next must wait.
@@ -2719,7 +2737,9 @@ type ApplicationOutcomesResponse struct {
 	// Committed branches whose markers may be deleted (A8).
 	Finished []string `protobuf:"bytes,3,rep,name=finished,proto3" json:"finished,omitempty"`
 	// ID:RUN of recent holding runs that have one of running_tags, and are decided or refused (A9).
-	EndedRuns     []string `protobuf:"bytes,4,rep,name=ended_runs,json=endedRuns,proto3" json:"ended_runs,omitempty"`
+	EndedRuns []string `protobuf:"bytes,4,rep,name=ended_runs,json=endedRuns,proto3" json:"ended_runs,omitempty"`
+	// A server must have this watermark before the markers of finished are deleted there (F1).
+	Watermark     uint64 `protobuf:"varint,5,opt,name=watermark,proto3" json:"watermark,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2780,6 +2800,13 @@ func (x *ApplicationOutcomesResponse) GetEndedRuns() []string {
 		return x.EndedRuns
 	}
 	return nil
+}
+
+func (x *ApplicationOutcomesResponse) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
 }
 
 type StatusRequest struct {
@@ -3178,8 +3205,10 @@ type ParticipantInfo struct {
 	Undelivered uint32 `protobuf:"varint,9,opt,name=undelivered,proto3" json:"undelivered,omitempty"`
 	// The state of each endpoint, in the order of endpoints.
 	EndpointStates []*EndpointState `protobuf:"bytes,11,rep,name=endpoint_states,json=endpointStates,proto3" json:"endpoint_states,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// Unset unless the data are in a server that can fail over.
+	Database      *DatabaseInfo `protobuf:"bytes,12,opt,name=database,proto3" json:"database,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *ParticipantInfo) Reset() {
@@ -3282,6 +3311,417 @@ func (x *ParticipantInfo) GetEndpointStates() []*EndpointState {
 	return nil
 }
 
+func (x *ParticipantInfo) GetDatabase() *DatabaseInfo {
+	if x != nil {
+		return x.Database
+	}
+	return nil
+}
+
+// DatabaseInfo says which server of a database the cluster uses, and what that has lost (docs/operate/failover.md).
+type DatabaseInfo struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The current instance; empty before the first.
+	Instance string `protobuf:"bytes,1,opt,name=instance,proto3" json:"instance,omitempty"`
+	// It increases with each new instance.
+	Epoch uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// The instance takes part in transactions.
+	Admitted bool `protobuf:"varint,3,opt,name=admitted,proto3" json:"admitted,omitempty"`
+	// The number of commits in ListLostCommits.
+	LostCommits uint32 `protobuf:"varint,4,opt,name=lost_commits,json=lostCommits,proto3" json:"lost_commits,omitempty"`
+	// The cluster has forgotten too much to list all losses of this instance. An operator's acceptance ends that.
+	CannotTell bool `protobuf:"varint,5,opt,name=cannot_tell,json=cannotTell,proto3" json:"cannot_tell,omitempty"`
+	// Transactions that finished before this time are checked. Unset if none are.
+	CannotTellSince *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=cannot_tell_since,json=cannotTellSince,proto3" json:"cannot_tell_since,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
+}
+
+func (x *DatabaseInfo) Reset() {
+	*x = DatabaseInfo{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DatabaseInfo) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DatabaseInfo) ProtoMessage() {}
+
+func (x *DatabaseInfo) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DatabaseInfo.ProtoReflect.Descriptor instead.
+func (*DatabaseInfo) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *DatabaseInfo) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *DatabaseInfo) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *DatabaseInfo) GetAdmitted() bool {
+	if x != nil {
+		return x.Admitted
+	}
+	return false
+}
+
+func (x *DatabaseInfo) GetLostCommits() uint32 {
+	if x != nil {
+		return x.LostCommits
+	}
+	return 0
+}
+
+func (x *DatabaseInfo) GetCannotTell() bool {
+	if x != nil {
+		return x.CannotTell
+	}
+	return false
+}
+
+func (x *DatabaseInfo) GetCannotTellSince() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CannotTellSince
+	}
+	return nil
+}
+
+type ListLostCommitsRequest struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// The `next` of the previous page.
+	After         string `protobuf:"bytes,2,opt,name=after,proto3" json:"after,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLostCommitsRequest) Reset() {
+	*x = ListLostCommitsRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLostCommitsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLostCommitsRequest) ProtoMessage() {}
+
+func (x *ListLostCommitsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLostCommitsRequest.ProtoReflect.Descriptor instead.
+func (*ListLostCommitsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *ListLostCommitsRequest) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *ListLostCommitsRequest) GetAfter() string {
+	if x != nil {
+		return x.After
+	}
+	return ""
+}
+
+type ListLostCommitsResponse struct {
+	state    protoimpl.MessageState `protogen:"open.v1"`
+	Database *DatabaseInfo          `protobuf:"bytes,1,opt,name=database,proto3" json:"database,omitempty"`
+	// At most 1,000, in the order of their decisions.
+	Commits []*LostCommit `protobuf:"bytes,2,rep,name=commits,proto3" json:"commits,omitempty"`
+	// `after` of the next page; empty if there is none.
+	Next          string `protobuf:"bytes,3,opt,name=next,proto3" json:"next,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ListLostCommitsResponse) Reset() {
+	*x = ListLostCommitsResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListLostCommitsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListLostCommitsResponse) ProtoMessage() {}
+
+func (x *ListLostCommitsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListLostCommitsResponse.ProtoReflect.Descriptor instead.
+func (*ListLostCommitsResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *ListLostCommitsResponse) GetDatabase() *DatabaseInfo {
+	if x != nil {
+		return x.Database
+	}
+	return nil
+}
+
+func (x *ListLostCommitsResponse) GetCommits() []*LostCommit {
+	if x != nil {
+		return x.Commits
+	}
+	return nil
+}
+
+func (x *ListLostCommitsResponse) GetNext() string {
+	if x != nil {
+		return x.Next
+	}
+	return ""
+}
+
+// LostCommit is a committed transaction of which a database lacks its part.
+type LostCommit struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Id    string                 `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The transaction's name in the application, if it had one.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// The identity that submitted it.
+	Caller    string                 `protobuf:"bytes,3,opt,name=caller,proto3" json:"caller,omitempty"`
+	DecidedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=decided_at,json=decidedAt,proto3" json:"decided_at,omitempty"`
+	// The participants that have committed a branch of it, or still will. That includes this one if it has lost only some
+	// of several branches.
+	CommittedAt   []string `protobuf:"bytes,5,rep,name=committed_at,json=committedAt,proto3" json:"committed_at,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *LostCommit) Reset() {
+	*x = LostCommit{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *LostCommit) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*LostCommit) ProtoMessage() {}
+
+func (x *LostCommit) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use LostCommit.ProtoReflect.Descriptor instead.
+func (*LostCommit) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *LostCommit) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *LostCommit) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *LostCommit) GetCaller() string {
+	if x != nil {
+		return x.Caller
+	}
+	return ""
+}
+
+func (x *LostCommit) GetDecidedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.DecidedAt
+	}
+	return nil
+}
+
+func (x *LostCommit) GetCommittedAt() []string {
+	if x != nil {
+		return x.CommittedAt
+	}
+	return nil
+}
+
+type AcceptInstanceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participant.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// It may be empty if the agents reach only one, or if the current one waits for an acceptance.
+	Instance string `protobuf:"bytes,2,opt,name=instance,proto3" json:"instance,omitempty"`
+	// The epoch from ListLostCommits. The losses of another epoch are not accepted, because the operator has not seen them.
+	Epoch         uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcceptInstanceRequest) Reset() {
+	*x = AcceptInstanceRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcceptInstanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcceptInstanceRequest) ProtoMessage() {}
+
+func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcceptInstanceRequest.ProtoReflect.Descriptor instead.
+func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
+}
+
+func (x *AcceptInstanceRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AcceptInstanceRequest) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *AcceptInstanceRequest) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+type AcknowledgeLostCommitsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participant.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The epoch from ListLostCommits. Losses of later epochs stay, because the operator has not seen them.
+	Epoch         uint32 `protobuf:"varint,2,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AcknowledgeLostCommitsRequest) Reset() {
+	*x = AcknowledgeLostCommitsRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AcknowledgeLostCommitsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AcknowledgeLostCommitsRequest) ProtoMessage() {}
+
+func (x *AcknowledgeLostCommitsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AcknowledgeLostCommitsRequest.ProtoReflect.Descriptor instead.
+func (*AcknowledgeLostCommitsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
+}
+
+func (x *AcknowledgeLostCommitsRequest) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *AcknowledgeLostCommitsRequest) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
 // EndpointState is the result of the leader's last probe of an endpoint.
 type EndpointState struct {
 	state   protoimpl.MessageState `protogen:"open.v1"`
@@ -3297,7 +3737,7 @@ type EndpointState struct {
 
 func (x *EndpointState) Reset() {
 	*x = EndpointState{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3309,7 +3749,7 @@ func (x *EndpointState) String() string {
 func (*EndpointState) ProtoMessage() {}
 
 func (x *EndpointState) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[36]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3322,7 +3762,7 @@ func (x *EndpointState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use EndpointState.ProtoReflect.Descriptor instead.
 func (*EndpointState) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{36}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
 }
 
 func (x *EndpointState) GetAddress() string {
@@ -3354,7 +3794,7 @@ type ListParticipantsRequest struct {
 
 func (x *ListParticipantsRequest) Reset() {
 	*x = ListParticipantsRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3366,7 +3806,7 @@ func (x *ListParticipantsRequest) String() string {
 func (*ListParticipantsRequest) ProtoMessage() {}
 
 func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[37]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3379,7 +3819,7 @@ func (x *ListParticipantsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsRequest.ProtoReflect.Descriptor instead.
 func (*ListParticipantsRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{37}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
 }
 
 type ListParticipantsResponse struct {
@@ -3391,7 +3831,7 @@ type ListParticipantsResponse struct {
 
 func (x *ListParticipantsResponse) Reset() {
 	*x = ListParticipantsResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3403,7 +3843,7 @@ func (x *ListParticipantsResponse) String() string {
 func (*ListParticipantsResponse) ProtoMessage() {}
 
 func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[38]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3416,7 +3856,7 @@ func (x *ListParticipantsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ListParticipantsResponse.ProtoReflect.Descriptor instead.
 func (*ListParticipantsResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{38}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
 }
 
 func (x *ListParticipantsResponse) GetParticipants() []*ParticipantInfo {
@@ -3440,7 +3880,7 @@ type AddParticipantRequest struct {
 
 func (x *AddParticipantRequest) Reset() {
 	*x = AddParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3452,7 +3892,7 @@ func (x *AddParticipantRequest) String() string {
 func (*AddParticipantRequest) ProtoMessage() {}
 
 func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[39]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3465,7 +3905,7 @@ func (x *AddParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AddParticipantRequest.ProtoReflect.Descriptor instead.
 func (*AddParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{39}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
 }
 
 func (x *AddParticipantRequest) GetName() string {
@@ -3510,7 +3950,7 @@ type RemoveParticipantRequest struct {
 
 func (x *RemoveParticipantRequest) Reset() {
 	*x = RemoveParticipantRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3522,7 +3962,7 @@ func (x *RemoveParticipantRequest) String() string {
 func (*RemoveParticipantRequest) ProtoMessage() {}
 
 func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[40]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[46]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3535,7 +3975,7 @@ func (x *RemoveParticipantRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RemoveParticipantRequest.ProtoReflect.Descriptor instead.
 func (*RemoveParticipantRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{40}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{46}
 }
 
 func (x *RemoveParticipantRequest) GetName() string {
@@ -3572,7 +4012,7 @@ type AcknowledgeClaimRequest struct {
 
 func (x *AcknowledgeClaimRequest) Reset() {
 	*x = AcknowledgeClaimRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3584,7 +4024,7 @@ func (x *AcknowledgeClaimRequest) String() string {
 func (*AcknowledgeClaimRequest) ProtoMessage() {}
 
 func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[41]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[47]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3597,7 +4037,7 @@ func (x *AcknowledgeClaimRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AcknowledgeClaimRequest.ProtoReflect.Descriptor instead.
 func (*AcknowledgeClaimRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{41}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{47}
 }
 
 func (x *AcknowledgeClaimRequest) GetName() string {
@@ -3622,7 +4062,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3634,7 +4074,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[42]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3647,7 +4087,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{42}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
 }
 
 type StateHashResponse struct {
@@ -3660,7 +4100,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3672,7 +4112,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[43]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3685,7 +4125,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{43}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -3712,7 +4152,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3724,7 +4164,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[44]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3737,7 +4177,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{44}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -3762,7 +4202,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -3774,7 +4214,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[45]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -3787,7 +4227,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{45}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
 }
 
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
@@ -3986,12 +4426,13 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x06COMMIT\x10\x02\x12\t\n" +
 	"\x05ABORT\x10\x03\x12\r\n" +
 	"\tFORGOTTEN\x10\x04\x12\f\n" +
-	"\bMISMATCH\x10\x05\"\xa4\x01\n" +
+	"\bMISMATCH\x10\x05\"\xc2\x01\n" +
 	"\x10OutcomesResponse\x127\n" +
 	"\boutcomes\x18\x01 \x03(\v2\x1b.concordat.v1.BranchOutcomeR\boutcomes\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +
 	"\x06leader\x18\x03 \x01(\bR\x06leader\x12+\n" +
-	"\x05floor\x18\x04 \x01(\v2\x15.concordat.v1.AttemptR\x05floor\"\xfe\x01\n" +
+	"\x05floor\x18\x04 \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12\x1c\n" +
+	"\twatermark\x18\x05 \x01(\x04R\twatermark\"\x94\x02\n" +
 	"\x1aApplicationOutcomesRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12 \n" +
@@ -4000,13 +4441,15 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\ttimed_out\x18\x04 \x03(\tR\btimedOut\x12\x1c\n" +
 	"\tcommitted\x18\x05 \x03(\tR\tcommitted\x12%\n" +
 	"\x0ecommitted_ages\x18\x06 \x03(\rR\rcommittedAges\x12!\n" +
-	"\frunning_tags\x18\a \x03(\rR\vrunningTags\"\xad\x01\n" +
+	"\frunning_tags\x18\a \x03(\rR\vrunningTags\x12\x14\n" +
+	"\x05epoch\x18\b \x01(\rR\x05epoch\"\xcb\x01\n" +
 	"\x1bApplicationOutcomesResponse\x12?\n" +
 	"\tdecisions\x18\x01 \x03(\v2!.concordat.v1.ApplicationDecisionR\tdecisions\x12\x12\n" +
 	"\x04lost\x18\x02 \x03(\tR\x04lost\x12\x1a\n" +
 	"\bfinished\x18\x03 \x03(\tR\bfinished\x12\x1d\n" +
 	"\n" +
-	"ended_runs\x18\x04 \x03(\tR\tendedRuns\"\x0f\n" +
+	"ended_runs\x18\x04 \x03(\tR\tendedRuns\x12\x1c\n" +
+	"\twatermark\x18\x05 \x01(\x04R\twatermark\"\x0f\n" +
 	"\rStatusRequest\"\x97\x01\n" +
 	"\bNodeInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12!\n" +
@@ -4047,7 +4490,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x10former_addresses\x18\x16 \x03(\tR\x0fformerAddresses\x12\x1b\n" +
 	"\tid_prefix\x18& \x01(\tR\bidPrefix\x12\x14\n" +
 	"\x05index\x181 \x01(\x04R\x05index\x12\x1a\n" +
-	"\btimeline\x180 \x01(\tR\btimeline\"\xe6\x02\n" +
+	"\btimeline\x180 \x01(\tR\btimeline\"\x9e\x03\n" +
 	"\x0fParticipantInfo\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -4060,7 +4503,38 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"unfinished\x12\x1c\n" +
 	"\treachable\x18\b \x01(\bR\treachable\x12 \n" +
 	"\vundelivered\x18\t \x01(\rR\vundelivered\x12D\n" +
-	"\x0fendpoint_states\x18\v \x03(\v2\x1b.concordat.v1.EndpointStateR\x0eendpointStates\"l\n" +
+	"\x0fendpoint_states\x18\v \x03(\v2\x1b.concordat.v1.EndpointStateR\x0eendpointStates\x126\n" +
+	"\bdatabase\x18\f \x01(\v2\x1a.concordat.v1.DatabaseInfoR\bdatabase\"\xe8\x01\n" +
+	"\fDatabaseInfo\x12\x1a\n" +
+	"\binstance\x18\x01 \x01(\tR\binstance\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12\x1a\n" +
+	"\badmitted\x18\x03 \x01(\bR\badmitted\x12!\n" +
+	"\flost_commits\x18\x04 \x01(\rR\vlostCommits\x12\x1f\n" +
+	"\vcannot_tell\x18\x05 \x01(\bR\n" +
+	"cannotTell\x12F\n" +
+	"\x11cannot_tell_since\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\x0fcannotTellSince\"P\n" +
+	"\x16ListLostCommitsRequest\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x14\n" +
+	"\x05after\x18\x02 \x01(\tR\x05after\"\x99\x01\n" +
+	"\x17ListLostCommitsResponse\x126\n" +
+	"\bdatabase\x18\x01 \x01(\v2\x1a.concordat.v1.DatabaseInfoR\bdatabase\x122\n" +
+	"\acommits\x18\x02 \x03(\v2\x18.concordat.v1.LostCommitR\acommits\x12\x12\n" +
+	"\x04next\x18\x03 \x01(\tR\x04next\"\xa6\x01\n" +
+	"\n" +
+	"LostCommit\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
+	"\x06caller\x18\x03 \x01(\tR\x06caller\x129\n" +
+	"\n" +
+	"decided_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tdecidedAt\x12!\n" +
+	"\fcommitted_at\x18\x05 \x03(\tR\vcommittedAt\"]\n" +
+	"\x15AcceptInstanceRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\binstance\x18\x02 \x01(\tR\binstance\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch\"I\n" +
+	"\x1dAcknowledgeLostCommitsRequest\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05epoch\x18\x02 \x01(\rR\x05epoch\"l\n" +
 	"\rEndpointState\x12\x18\n" +
 	"\aaddress\x18\x01 \x01(\tR\aaddress\x12\x18\n" +
 	"\aproblem\x18\x02 \x01(\tR\aproblem\x12'\n" +
@@ -4119,14 +4593,17 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
 	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse\x12j\n" +
-	"\x13ApplicationOutcomes\x12(.concordat.v1.ApplicationOutcomesRequest\x1a).concordat.v1.ApplicationOutcomesResponse2\xe7\x06\n" +
+	"\x13ApplicationOutcomes\x12(.concordat.v1.ApplicationOutcomesRequest\x1a).concordat.v1.ApplicationOutcomesResponse2\x83\t\n" +
 	"\aCluster\x12C\n" +
 	"\x06Status\x12\x1b.concordat.v1.StatusRequest\x1a\x1c.concordat.v1.StatusResponse\x12a\n" +
 	"\x10ListParticipants\x12%.concordat.v1.ListParticipantsRequest\x1a&.concordat.v1.ListParticipantsResponse\x12U\n" +
 	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12T\n" +
 	"\x0eAddParticipant\x12#.concordat.v1.AddParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12Z\n" +
 	"\x11RemoveParticipant\x12&.concordat.v1.RemoveParticipantRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12X\n" +
-	"\x10AcknowledgeClaim\x12%.concordat.v1.AcknowledgeClaimRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12L\n" +
+	"\x10AcknowledgeClaim\x12%.concordat.v1.AcknowledgeClaimRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12^\n" +
+	"\x0fListLostCommits\x12$.concordat.v1.ListLostCommitsRequest\x1a%.concordat.v1.ListLostCommitsResponse\x12T\n" +
+	"\x0eAcceptInstance\x12#.concordat.v1.AcceptInstanceRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12d\n" +
+	"\x16AcknowledgeLostCommits\x12+.concordat.v1.AcknowledgeLostCommitsRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12L\n" +
 	"\tStateHash\x12\x1e.concordat.v1.StateHashRequest\x1a\x1f.concordat.v1.StateHashResponse\x12O\n" +
 	"\n" +
 	"ListAlerts\x12\x1f.concordat.v1.ListAlertsRequest\x1a .concordat.v1.ListAlertsResponse\x12g\n" +
@@ -4146,175 +4623,192 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 46)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
-	(Wait)(0),                           // 0: concordat.v1.Wait
-	(Results)(0),                        // 1: concordat.v1.Results
-	(Heuristic)(0),                      // 2: concordat.v1.Heuristic
-	(Order)(0),                          // 3: concordat.v1.Order
-	(Report_Failure)(0),                 // 4: concordat.v1.Report.Failure
-	(WatchEvent_Kind)(0),                // 5: concordat.v1.WatchEvent.Kind
-	(BranchOutcome_Answer)(0),           // 6: concordat.v1.BranchOutcome.Answer
-	(*Branch)(nil),                      // 7: concordat.v1.Branch
-	(*SubmitRequest)(nil),               // 8: concordat.v1.SubmitRequest
-	(*ReleaseRequest)(nil),              // 9: concordat.v1.ReleaseRequest
-	(*ReleaseResponse)(nil),             // 10: concordat.v1.ReleaseResponse
-	(*Report)(nil),                      // 11: concordat.v1.Report
-	(*ReportRequest)(nil),               // 12: concordat.v1.ReportRequest
-	(*ReportResponse)(nil),              // 13: concordat.v1.ReportResponse
-	(*ListReportsRequest)(nil),          // 14: concordat.v1.ListReportsRequest
-	(*ListReportsResponse)(nil),         // 15: concordat.v1.ListReportsResponse
-	(*ReportedTransaction)(nil),         // 16: concordat.v1.ReportedTransaction
-	(*GetRequest)(nil),                  // 17: concordat.v1.GetRequest
-	(*CheckRequest)(nil),                // 18: concordat.v1.CheckRequest
-	(*CheckResponse)(nil),               // 19: concordat.v1.CheckResponse
-	(*AbortRequest)(nil),                // 20: concordat.v1.AbortRequest
-	(*ResolveRequest)(nil),              // 21: concordat.v1.ResolveRequest
-	(*BranchStatus)(nil),                // 22: concordat.v1.BranchStatus
-	(*TransactionResponse)(nil),         // 23: concordat.v1.TransactionResponse
-	(*ListRequest)(nil),                 // 24: concordat.v1.ListRequest
-	(*ListResponse)(nil),                // 25: concordat.v1.ListResponse
-	(*WatchRequest)(nil),                // 26: concordat.v1.WatchRequest
-	(*WatchEvent)(nil),                  // 27: concordat.v1.WatchEvent
-	(*RetryRequest)(nil),                // 28: concordat.v1.RetryRequest
-	(*RetryResponse)(nil),               // 29: concordat.v1.RetryResponse
-	(*ListAlertsRequest)(nil),           // 30: concordat.v1.ListAlertsRequest
-	(*ListAlertsResponse)(nil),          // 31: concordat.v1.ListAlertsResponse
-	(*TransferLeadershipRequest)(nil),   // 32: concordat.v1.TransferLeadershipRequest
-	(*TransferLeadershipResponse)(nil),  // 33: concordat.v1.TransferLeadershipResponse
-	(*OutcomesRequest)(nil),             // 34: concordat.v1.OutcomesRequest
-	(*BranchOutcome)(nil),               // 35: concordat.v1.BranchOutcome
-	(*OutcomesResponse)(nil),            // 36: concordat.v1.OutcomesResponse
-	(*ApplicationOutcomesRequest)(nil),  // 37: concordat.v1.ApplicationOutcomesRequest
-	(*ApplicationOutcomesResponse)(nil), // 38: concordat.v1.ApplicationOutcomesResponse
-	(*StatusRequest)(nil),               // 39: concordat.v1.StatusRequest
-	(*NodeInfo)(nil),                    // 40: concordat.v1.NodeInfo
-	(*StatusResponse)(nil),              // 41: concordat.v1.StatusResponse
-	(*ParticipantInfo)(nil),             // 42: concordat.v1.ParticipantInfo
-	(*EndpointState)(nil),               // 43: concordat.v1.EndpointState
-	(*ListParticipantsRequest)(nil),     // 44: concordat.v1.ListParticipantsRequest
-	(*ListParticipantsResponse)(nil),    // 45: concordat.v1.ListParticipantsResponse
-	(*AddParticipantRequest)(nil),       // 46: concordat.v1.AddParticipantRequest
-	(*RemoveParticipantRequest)(nil),    // 47: concordat.v1.RemoveParticipantRequest
-	(*AcknowledgeClaimRequest)(nil),     // 48: concordat.v1.AcknowledgeClaimRequest
-	(*StateHashRequest)(nil),            // 49: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),           // 50: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),             // 51: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),            // 52: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),         // 53: google.protobuf.Duration
-	(Outcome)(0),                        // 54: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),       // 55: google.protobuf.Timestamp
-	(*Reason)(nil),                      // 56: concordat.v1.Reason
-	(Vote)(0),                           // 57: concordat.v1.Vote
-	(Settled)(0),                        // 58: concordat.v1.Settled
-	(State)(0),                          // 59: concordat.v1.State
-	(*Attempt)(nil),                     // 60: concordat.v1.Attempt
-	(*Alert)(nil),                       // 61: concordat.v1.Alert
-	(*BranchRef)(nil),                   // 62: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),         // 63: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),         // 64: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),        // 65: concordat.v1.ListPreparedResponse
+	(Wait)(0),                             // 0: concordat.v1.Wait
+	(Results)(0),                          // 1: concordat.v1.Results
+	(Heuristic)(0),                        // 2: concordat.v1.Heuristic
+	(Order)(0),                            // 3: concordat.v1.Order
+	(Report_Failure)(0),                   // 4: concordat.v1.Report.Failure
+	(WatchEvent_Kind)(0),                  // 5: concordat.v1.WatchEvent.Kind
+	(BranchOutcome_Answer)(0),             // 6: concordat.v1.BranchOutcome.Answer
+	(*Branch)(nil),                        // 7: concordat.v1.Branch
+	(*SubmitRequest)(nil),                 // 8: concordat.v1.SubmitRequest
+	(*ReleaseRequest)(nil),                // 9: concordat.v1.ReleaseRequest
+	(*ReleaseResponse)(nil),               // 10: concordat.v1.ReleaseResponse
+	(*Report)(nil),                        // 11: concordat.v1.Report
+	(*ReportRequest)(nil),                 // 12: concordat.v1.ReportRequest
+	(*ReportResponse)(nil),                // 13: concordat.v1.ReportResponse
+	(*ListReportsRequest)(nil),            // 14: concordat.v1.ListReportsRequest
+	(*ListReportsResponse)(nil),           // 15: concordat.v1.ListReportsResponse
+	(*ReportedTransaction)(nil),           // 16: concordat.v1.ReportedTransaction
+	(*GetRequest)(nil),                    // 17: concordat.v1.GetRequest
+	(*CheckRequest)(nil),                  // 18: concordat.v1.CheckRequest
+	(*CheckResponse)(nil),                 // 19: concordat.v1.CheckResponse
+	(*AbortRequest)(nil),                  // 20: concordat.v1.AbortRequest
+	(*ResolveRequest)(nil),                // 21: concordat.v1.ResolveRequest
+	(*BranchStatus)(nil),                  // 22: concordat.v1.BranchStatus
+	(*TransactionResponse)(nil),           // 23: concordat.v1.TransactionResponse
+	(*ListRequest)(nil),                   // 24: concordat.v1.ListRequest
+	(*ListResponse)(nil),                  // 25: concordat.v1.ListResponse
+	(*WatchRequest)(nil),                  // 26: concordat.v1.WatchRequest
+	(*WatchEvent)(nil),                    // 27: concordat.v1.WatchEvent
+	(*RetryRequest)(nil),                  // 28: concordat.v1.RetryRequest
+	(*RetryResponse)(nil),                 // 29: concordat.v1.RetryResponse
+	(*ListAlertsRequest)(nil),             // 30: concordat.v1.ListAlertsRequest
+	(*ListAlertsResponse)(nil),            // 31: concordat.v1.ListAlertsResponse
+	(*TransferLeadershipRequest)(nil),     // 32: concordat.v1.TransferLeadershipRequest
+	(*TransferLeadershipResponse)(nil),    // 33: concordat.v1.TransferLeadershipResponse
+	(*OutcomesRequest)(nil),               // 34: concordat.v1.OutcomesRequest
+	(*BranchOutcome)(nil),                 // 35: concordat.v1.BranchOutcome
+	(*OutcomesResponse)(nil),              // 36: concordat.v1.OutcomesResponse
+	(*ApplicationOutcomesRequest)(nil),    // 37: concordat.v1.ApplicationOutcomesRequest
+	(*ApplicationOutcomesResponse)(nil),   // 38: concordat.v1.ApplicationOutcomesResponse
+	(*StatusRequest)(nil),                 // 39: concordat.v1.StatusRequest
+	(*NodeInfo)(nil),                      // 40: concordat.v1.NodeInfo
+	(*StatusResponse)(nil),                // 41: concordat.v1.StatusResponse
+	(*ParticipantInfo)(nil),               // 42: concordat.v1.ParticipantInfo
+	(*DatabaseInfo)(nil),                  // 43: concordat.v1.DatabaseInfo
+	(*ListLostCommitsRequest)(nil),        // 44: concordat.v1.ListLostCommitsRequest
+	(*ListLostCommitsResponse)(nil),       // 45: concordat.v1.ListLostCommitsResponse
+	(*LostCommit)(nil),                    // 46: concordat.v1.LostCommit
+	(*AcceptInstanceRequest)(nil),         // 47: concordat.v1.AcceptInstanceRequest
+	(*AcknowledgeLostCommitsRequest)(nil), // 48: concordat.v1.AcknowledgeLostCommitsRequest
+	(*EndpointState)(nil),                 // 49: concordat.v1.EndpointState
+	(*ListParticipantsRequest)(nil),       // 50: concordat.v1.ListParticipantsRequest
+	(*ListParticipantsResponse)(nil),      // 51: concordat.v1.ListParticipantsResponse
+	(*AddParticipantRequest)(nil),         // 52: concordat.v1.AddParticipantRequest
+	(*RemoveParticipantRequest)(nil),      // 53: concordat.v1.RemoveParticipantRequest
+	(*AcknowledgeClaimRequest)(nil),       // 54: concordat.v1.AcknowledgeClaimRequest
+	(*StateHashRequest)(nil),              // 55: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),             // 56: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),               // 57: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),              // 58: concordat.v1.AnnounceResponse
+	(*durationpb.Duration)(nil),           // 59: google.protobuf.Duration
+	(Outcome)(0),                          // 60: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 61: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 62: concordat.v1.Reason
+	(Vote)(0),                             // 63: concordat.v1.Vote
+	(Settled)(0),                          // 64: concordat.v1.Settled
+	(State)(0),                            // 65: concordat.v1.State
+	(*Attempt)(nil),                       // 66: concordat.v1.Attempt
+	(*Alert)(nil),                         // 67: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 68: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 69: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),           // 70: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),          // 71: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	7,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	53, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	59, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	11, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	54, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	53, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	60, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	59, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
 	11, // 7: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
 	16, // 8: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	55, // 9: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	54, // 10: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	61, // 9: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	60, // 10: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
 	11, // 11: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	56, // 12: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	62, // 12: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
 	23, // 13: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	54, // 14: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	57, // 15: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	56, // 16: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	58, // 17: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	53, // 18: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	59, // 19: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	54, // 20: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	56, // 21: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	60, // 14: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	63, // 15: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	62, // 16: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	64, // 17: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	59, // 18: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	65, // 19: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	60, // 20: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	62, // 21: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
 	22, // 22: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
 	1,  // 23: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	60, // 24: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	60, // 25: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	55, // 26: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	55, // 27: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	55, // 28: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	66, // 24: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	66, // 25: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	61, // 26: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	61, // 27: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	61, // 28: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
 	2,  // 29: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	59, // 30: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	65, // 30: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
 	3,  // 31: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	53, // 32: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	59, // 32: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
 	23, // 33: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	59, // 34: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	65, // 34: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
 	5,  // 35: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
 	23, // 36: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	61, // 37: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	62, // 38: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	62, // 39: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	67, // 37: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	68, // 38: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	68, // 39: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
 	6,  // 40: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
 	35, // 41: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	60, // 42: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	63, // 43: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	66, // 42: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	69, // 43: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
 	40, // 44: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
-	43, // 45: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
-	42, // 46: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	40, // 47: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	8,  // 48: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	17, // 49: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	18, // 50: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	24, // 51: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	26, // 52: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	20, // 53: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	9,  // 54: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	12, // 55: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	14, // 56: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	21, // 57: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	28, // 58: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	34, // 59: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	37, // 60: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	39, // 61: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	44, // 62: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	64, // 63: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	46, // 64: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	47, // 65: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	48, // 66: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	49, // 67: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	30, // 68: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	32, // 69: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	51, // 70: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	23, // 71: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	23, // 72: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	19, // 73: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	25, // 74: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	27, // 75: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	23, // 76: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	10, // 77: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	13, // 78: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	15, // 79: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	23, // 80: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	29, // 81: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	36, // 82: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	38, // 83: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	41, // 84: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	45, // 85: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	65, // 86: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	42, // 87: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 88: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 89: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	50, // 90: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	31, // 91: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	33, // 92: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	52, // 93: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	71, // [71:94] is the sub-list for method output_type
-	48, // [48:71] is the sub-list for method input_type
-	48, // [48:48] is the sub-list for extension type_name
-	48, // [48:48] is the sub-list for extension extendee
-	0,  // [0:48] is the sub-list for field type_name
+	49, // 45: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
+	43, // 46: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
+	61, // 47: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	43, // 48: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
+	46, // 49: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
+	61, // 50: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	42, // 51: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
+	40, // 52: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	8,  // 53: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	17, // 54: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	18, // 55: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	24, // 56: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	26, // 57: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	20, // 58: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	9,  // 59: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	12, // 60: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	14, // 61: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	21, // 62: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	28, // 63: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	34, // 64: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	37, // 65: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	39, // 66: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	50, // 67: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	70, // 68: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	52, // 69: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	53, // 70: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	54, // 71: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	44, // 72: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	47, // 73: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	48, // 74: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	55, // 75: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	30, // 76: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	32, // 77: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	57, // 78: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	23, // 79: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	23, // 80: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	19, // 81: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	25, // 82: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	27, // 83: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	23, // 84: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	10, // 85: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	13, // 86: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	15, // 87: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	23, // 88: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	29, // 89: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	36, // 90: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	38, // 91: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	41, // 92: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	51, // 93: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	71, // 94: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	42, // 95: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 96: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 97: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	45, // 98: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	42, // 99: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	42, // 100: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	56, // 101: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	31, // 102: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	33, // 103: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	58, // 104: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	79, // [79:105] is the sub-list for method output_type
+	53, // [53:79] is the sub-list for method input_type
+	53, // [53:53] is the sub-list for extension type_name
+	53, // [53:53] is the sub-list for extension extendee
+	0,  // [0:53] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -4333,7 +4827,7 @@ func file_concordat_v1_coordinator_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   46,
+			NumMessages:   52,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

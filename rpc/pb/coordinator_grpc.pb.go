@@ -633,16 +633,19 @@ var Coordinator_ServiceDesc = grpc.ServiceDesc{
 }
 
 const (
-	Cluster_Status_FullMethodName             = "/concordat.v1.Cluster/Status"
-	Cluster_ListParticipants_FullMethodName   = "/concordat.v1.Cluster/ListParticipants"
-	Cluster_ListPrepared_FullMethodName       = "/concordat.v1.Cluster/ListPrepared"
-	Cluster_AddParticipant_FullMethodName     = "/concordat.v1.Cluster/AddParticipant"
-	Cluster_RemoveParticipant_FullMethodName  = "/concordat.v1.Cluster/RemoveParticipant"
-	Cluster_AcknowledgeClaim_FullMethodName   = "/concordat.v1.Cluster/AcknowledgeClaim"
-	Cluster_StateHash_FullMethodName          = "/concordat.v1.Cluster/StateHash"
-	Cluster_ListAlerts_FullMethodName         = "/concordat.v1.Cluster/ListAlerts"
-	Cluster_TransferLeadership_FullMethodName = "/concordat.v1.Cluster/TransferLeadership"
-	Cluster_Announce_FullMethodName           = "/concordat.v1.Cluster/Announce"
+	Cluster_Status_FullMethodName                 = "/concordat.v1.Cluster/Status"
+	Cluster_ListParticipants_FullMethodName       = "/concordat.v1.Cluster/ListParticipants"
+	Cluster_ListPrepared_FullMethodName           = "/concordat.v1.Cluster/ListPrepared"
+	Cluster_AddParticipant_FullMethodName         = "/concordat.v1.Cluster/AddParticipant"
+	Cluster_RemoveParticipant_FullMethodName      = "/concordat.v1.Cluster/RemoveParticipant"
+	Cluster_AcknowledgeClaim_FullMethodName       = "/concordat.v1.Cluster/AcknowledgeClaim"
+	Cluster_ListLostCommits_FullMethodName        = "/concordat.v1.Cluster/ListLostCommits"
+	Cluster_AcceptInstance_FullMethodName         = "/concordat.v1.Cluster/AcceptInstance"
+	Cluster_AcknowledgeLostCommits_FullMethodName = "/concordat.v1.Cluster/AcknowledgeLostCommits"
+	Cluster_StateHash_FullMethodName              = "/concordat.v1.Cluster/StateHash"
+	Cluster_ListAlerts_FullMethodName             = "/concordat.v1.Cluster/ListAlerts"
+	Cluster_TransferLeadership_FullMethodName     = "/concordat.v1.Cluster/TransferLeadership"
+	Cluster_Announce_FullMethodName               = "/concordat.v1.Cluster/Announce"
 )
 
 // ClusterClient is the client API for Cluster service.
@@ -663,6 +666,13 @@ type ClusterClient interface {
 	// AcknowledgeClaim records that an operator has dealt with a participant's claim of lost history. That ends the
 	// alert history_lost, and the participant's next claim starts a generation again. Without a claim it does nothing.
 	AcknowledgeClaim(ctx context.Context, in *AcknowledgeClaimRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
+	// ListLostCommits returns one page of the commits that a participant's database has lost in a failover or restore.
+	ListLostCommits(ctx context.Context, in *ListLostCommitsRequest, opts ...grpc.CallOption) (*ListLostCommitsResponse, error)
+	// AcceptInstance lets a database continue although it has lost commits, or the cluster cannot tell. For another
+	// instance than the current one it only chooses that instance, which continues if the check finds no loss.
+	AcceptInstance(ctx context.Context, in *AcceptInstanceRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
+	// AcknowledgeLostCommits takes accepted losses off the list, once an operator has repaired them.
+	AcknowledgeLostCommits(ctx context.Context, in *AcknowledgeLostCommitsRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// StateHash returns a hash of this node's current replicated state.
 	StateHash(ctx context.Context, in *StateHashRequest, opts ...grpc.CallOption) (*StateHashResponse, error)
 	// ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
@@ -741,6 +751,36 @@ func (c *clusterClient) AcknowledgeClaim(ctx context.Context, in *AcknowledgeCla
 	return out, nil
 }
 
+func (c *clusterClient) ListLostCommits(ctx context.Context, in *ListLostCommitsRequest, opts ...grpc.CallOption) (*ListLostCommitsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ListLostCommitsResponse)
+	err := c.cc.Invoke(ctx, Cluster_ListLostCommits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) AcceptInstance(ctx context.Context, in *AcceptInstanceRequest, opts ...grpc.CallOption) (*ParticipantInfo, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ParticipantInfo)
+	err := c.cc.Invoke(ctx, Cluster_AcceptInstance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) AcknowledgeLostCommits(ctx context.Context, in *AcknowledgeLostCommitsRequest, opts ...grpc.CallOption) (*ParticipantInfo, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ParticipantInfo)
+	err := c.cc.Invoke(ctx, Cluster_AcknowledgeLostCommits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) StateHash(ctx context.Context, in *StateHashRequest, opts ...grpc.CallOption) (*StateHashResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StateHashResponse)
@@ -799,6 +839,13 @@ type ClusterServer interface {
 	// AcknowledgeClaim records that an operator has dealt with a participant's claim of lost history. That ends the
 	// alert history_lost, and the participant's next claim starts a generation again. Without a claim it does nothing.
 	AcknowledgeClaim(context.Context, *AcknowledgeClaimRequest) (*ParticipantInfo, error)
+	// ListLostCommits returns one page of the commits that a participant's database has lost in a failover or restore.
+	ListLostCommits(context.Context, *ListLostCommitsRequest) (*ListLostCommitsResponse, error)
+	// AcceptInstance lets a database continue although it has lost commits, or the cluster cannot tell. For another
+	// instance than the current one it only chooses that instance, which continues if the check finds no loss.
+	AcceptInstance(context.Context, *AcceptInstanceRequest) (*ParticipantInfo, error)
+	// AcknowledgeLostCommits takes accepted losses off the list, once an operator has repaired them.
+	AcknowledgeLostCommits(context.Context, *AcknowledgeLostCommitsRequest) (*ParticipantInfo, error)
 	// StateHash returns a hash of this node's current replicated state.
 	StateHash(context.Context, *StateHashRequest) (*StateHashResponse, error)
 	// ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
@@ -834,6 +881,15 @@ func (UnimplementedClusterServer) RemoveParticipant(context.Context, *RemovePart
 }
 func (UnimplementedClusterServer) AcknowledgeClaim(context.Context, *AcknowledgeClaimRequest) (*ParticipantInfo, error) {
 	return nil, status.Error(codes.Unimplemented, "method AcknowledgeClaim not implemented")
+}
+func (UnimplementedClusterServer) ListLostCommits(context.Context, *ListLostCommitsRequest) (*ListLostCommitsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListLostCommits not implemented")
+}
+func (UnimplementedClusterServer) AcceptInstance(context.Context, *AcceptInstanceRequest) (*ParticipantInfo, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcceptInstance not implemented")
+}
+func (UnimplementedClusterServer) AcknowledgeLostCommits(context.Context, *AcknowledgeLostCommitsRequest) (*ParticipantInfo, error) {
+	return nil, status.Error(codes.Unimplemented, "method AcknowledgeLostCommits not implemented")
 }
 func (UnimplementedClusterServer) StateHash(context.Context, *StateHashRequest) (*StateHashResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StateHash not implemented")
@@ -976,6 +1032,60 @@ func _Cluster_AcknowledgeClaim_Handler(srv interface{}, ctx context.Context, dec
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_ListLostCommits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListLostCommitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).ListLostCommits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_ListLostCommits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).ListLostCommits(ctx, req.(*ListLostCommitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_AcceptInstance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcceptInstanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).AcceptInstance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_AcceptInstance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).AcceptInstance(ctx, req.(*AcceptInstanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_AcknowledgeLostCommits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AcknowledgeLostCommitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).AcknowledgeLostCommits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_AcknowledgeLostCommits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).AcknowledgeLostCommits(ctx, req.(*AcknowledgeLostCommitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_StateHash_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(StateHashRequest)
 	if err := dec(in); err != nil {
@@ -1078,6 +1188,18 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AcknowledgeClaim",
 			Handler:    _Cluster_AcknowledgeClaim_Handler,
+		},
+		{
+			MethodName: "ListLostCommits",
+			Handler:    _Cluster_ListLostCommits_Handler,
+		},
+		{
+			MethodName: "AcceptInstance",
+			Handler:    _Cluster_AcceptInstance_Handler,
+		},
+		{
+			MethodName: "AcknowledgeLostCommits",
+			Handler:    _Cluster_AcknowledgeLostCommits_Handler,
 		},
 		{
 			MethodName: "StateHash",

@@ -503,7 +503,6 @@ type AgentStatus struct {
 	Settings string `protobuf:"bytes,2,opt,name=settings,proto3" json:"settings,omitempty"`
 	// Which data the agent has opened, as in DescribeResponse. Empty while the database is not open.
 	Incarnation string `protobuf:"bytes,3,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
-	Instance    string `protobuf:"bytes,4,opt,name=instance,proto3" json:"instance,omitempty"`
 	// Why the agent cannot serve the database, and for how long. Empty if it can.
 	Problem        string  `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
 	ProblemSeconds float64 `protobuf:"fixed64,6,opt,name=problem_seconds,json=problemSeconds,proto3" json:"problem_seconds,omitempty"`
@@ -558,13 +557,6 @@ func (x *AgentStatus) GetSettings() string {
 func (x *AgentStatus) GetIncarnation() string {
 	if x != nil {
 		return x.Incarnation
-	}
-	return ""
-}
-
-func (x *AgentStatus) GetInstance() string {
-	if x != nil {
-		return x.Instance
 	}
 	return ""
 }
@@ -631,12 +623,11 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\n" +
 	"blocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x16\n" +
 	"\x06blocks\x18\x04 \x03(\tR\x06blocks\x12\x16\n" +
-	"\x06splits\x18\x05 \x03(\tR\x06splits\"\xbe\x01\n" +
+	"\x06splits\x18\x05 \x03(\tR\x06splits\"\xa2\x01\n" +
 	"\vAgentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +
-	"\vincarnation\x18\x03 \x01(\tR\vincarnation\x12\x1a\n" +
-	"\binstance\x18\x04 \x01(\tR\binstance\x12\x18\n" +
+	"\vincarnation\x18\x03 \x01(\tR\vincarnation\x12\x18\n" +
 	"\aproblem\x18\x05 \x01(\tR\aproblem\x12'\n" +
 	"\x0fproblem_seconds\x18\x06 \x01(\x01R\x0eproblemSeconds2\xa5\x01\n" +
 	"\n" +

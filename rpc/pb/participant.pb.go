@@ -954,28 +954,31 @@ func (x *ConnectionLimits) GetAgent() uint32 {
 	return 0
 }
 
-type AcceptInstanceRequest struct {
+type ListInstancesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The instance to accept, from DescribeResponse.instance.
-	Instance      string `protobuf:"bytes,1,opt,name=instance,proto3" json:"instance,omitempty"`
+	// Make a new connection to each of the database's addresses. Otherwise use an open one.
+	Reconnect bool `protobuf:"varint,1,opt,name=reconnect,proto3" json:"reconnect,omitempty"`
+	// With reconnect: leave this instance out unless it commits a write in time. A primary that has lost its synchronous
+	// standby does not.
+	TestWrite     string `protobuf:"bytes,2,opt,name=test_write,json=testWrite,proto3" json:"test_write,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AcceptInstanceRequest) Reset() {
-	*x = AcceptInstanceRequest{}
+func (x *ListInstancesRequest) Reset() {
+	*x = ListInstancesRequest{}
 	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AcceptInstanceRequest) String() string {
+func (x *ListInstancesRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AcceptInstanceRequest) ProtoMessage() {}
+func (*ListInstancesRequest) ProtoMessage() {}
 
-func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
+func (x *ListInstancesRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_concordat_v1_participant_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -987,40 +990,55 @@ func (x *AcceptInstanceRequest) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AcceptInstanceRequest.ProtoReflect.Descriptor instead.
-func (*AcceptInstanceRequest) Descriptor() ([]byte, []int) {
+// Deprecated: Use ListInstancesRequest.ProtoReflect.Descriptor instead.
+func (*ListInstancesRequest) Descriptor() ([]byte, []int) {
 	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{13}
 }
 
-func (x *AcceptInstanceRequest) GetInstance() string {
+func (x *ListInstancesRequest) GetReconnect() bool {
 	if x != nil {
-		return x.Instance
+		return x.Reconnect
+	}
+	return false
+}
+
+func (x *ListInstancesRequest) GetTestWrite() string {
+	if x != nil {
+		return x.TestWrite
 	}
 	return ""
 }
 
-type AcceptInstanceResponse struct {
-	state         protoimpl.MessageState `protogen:"open.v1"`
-	Instance      string                 `protobuf:"bytes,1,opt,name=instance,proto3" json:"instance,omitempty"`
-	Former        string                 `protobuf:"bytes,2,opt,name=former,proto3" json:"former,omitempty"`
+// Instance is one database on one writable server, from a start of that server to its end.
+type Instance struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// DATA/START, at most 128 bytes. DATA differs where the server reveals a logical copy, such as a restored dump.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The participant's row names this instance as the admitted one.
+	Admitted bool `protobuf:"varint,2,opt,name=admitted,proto3" json:"admitted,omitempty"`
+	// The rest of that row.
+	Epoch     uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	Watermark uint64 `protobuf:"varint,4,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	// The leader's Unix time at that watermark, in milliseconds; 0 without a watermark.
+	WatermarkMs   int64 `protobuf:"varint,5,opt,name=watermark_ms,json=watermarkMs,proto3" json:"watermark_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AcceptInstanceResponse) Reset() {
-	*x = AcceptInstanceResponse{}
+func (x *Instance) Reset() {
+	*x = Instance{}
 	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AcceptInstanceResponse) String() string {
+func (x *Instance) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AcceptInstanceResponse) ProtoMessage() {}
+func (*Instance) ProtoMessage() {}
 
-func (x *AcceptInstanceResponse) ProtoReflect() protoreflect.Message {
+func (x *Instance) ProtoReflect() protoreflect.Message {
 	mi := &file_concordat_v1_participant_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1032,23 +1050,357 @@ func (x *AcceptInstanceResponse) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AcceptInstanceResponse.ProtoReflect.Descriptor instead.
-func (*AcceptInstanceResponse) Descriptor() ([]byte, []int) {
+// Deprecated: Use Instance.ProtoReflect.Descriptor instead.
+func (*Instance) Descriptor() ([]byte, []int) {
 	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{14}
 }
 
-func (x *AcceptInstanceResponse) GetInstance() string {
+func (x *Instance) GetName() string {
 	if x != nil {
-		return x.Instance
+		return x.Name
 	}
 	return ""
 }
 
-func (x *AcceptInstanceResponse) GetFormer() string {
+func (x *Instance) GetAdmitted() bool {
 	if x != nil {
-		return x.Former
+		return x.Admitted
+	}
+	return false
+}
+
+func (x *Instance) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Instance) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
+func (x *Instance) GetWatermarkMs() int64 {
+	if x != nil {
+		return x.WatermarkMs
+	}
+	return 0
+}
+
+type ListInstancesResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// At most 16.
+	Instances []*Instance `protobuf:"bytes,1,rep,name=instances,proto3" json:"instances,omitempty"`
+	// This process is configured to continue after a loss that the cluster can name (F6).
+	AcceptLostCommits bool `protobuf:"varint,2,opt,name=accept_lost_commits,json=acceptLostCommits,proto3" json:"accept_lost_commits,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
+}
+
+func (x *ListInstancesResponse) Reset() {
+	*x = ListInstancesResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ListInstancesResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ListInstancesResponse) ProtoMessage() {}
+
+func (x *ListInstancesResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ListInstancesResponse.ProtoReflect.Descriptor instead.
+func (*ListInstancesResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
+}
+
+func (x *ListInstancesResponse) GetInstances() []*Instance {
+	if x != nil {
+		return x.Instances
+	}
+	return nil
+}
+
+func (x *ListInstancesResponse) GetAcceptLostCommits() bool {
+	if x != nil {
+		return x.AcceptLostCommits
+	}
+	return false
+}
+
+// CommittedBranch is a branch of a transaction with the decision COMMIT.
+type CommittedBranch struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For an application branch, the digest is that of its name, which the log does not retain.
+	Branch *BranchRef `protobuf:"bytes,1,opt,name=branch,proto3" json:"branch,omitempty"`
+	// The run of an application branch; empty for a submitted one.
+	Run           string `protobuf:"bytes,2,opt,name=run,proto3" json:"run,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CommittedBranch) Reset() {
+	*x = CommittedBranch{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CommittedBranch) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CommittedBranch) ProtoMessage() {}
+
+func (x *CommittedBranch) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CommittedBranch.ProtoReflect.Descriptor instead.
+func (*CommittedBranch) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
+}
+
+func (x *CommittedBranch) GetBranch() *BranchRef {
+	if x != nil {
+		return x.Branch
+	}
+	return nil
+}
+
+func (x *CommittedBranch) GetRun() string {
+	if x != nil {
+		return x.Run
 	}
 	return ""
+}
+
+type CheckCommitsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
+	// At most 1,000.
+	Branches      []*CommittedBranch `protobuf:"bytes,2,rep,name=branches,proto3" json:"branches,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckCommitsRequest) Reset() {
+	*x = CheckCommitsRequest{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckCommitsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckCommitsRequest) ProtoMessage() {}
+
+func (x *CheckCommitsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckCommitsRequest.ProtoReflect.Descriptor instead.
+func (*CheckCommitsRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
+}
+
+func (x *CheckCommitsRequest) GetFence() *Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *CheckCommitsRequest) GetBranches() []*CommittedBranch {
+	if x != nil {
+		return x.Branches
+	}
+	return nil
+}
+
+type CheckCommitsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// One for each branch, in the same order: true if it is now committed on the instance, false if the instance lacks it.
+	Committed     []bool `protobuf:"varint,1,rep,packed,name=committed,proto3" json:"committed,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckCommitsResponse) Reset() {
+	*x = CheckCommitsResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckCommitsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckCommitsResponse) ProtoMessage() {}
+
+func (x *CheckCommitsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckCommitsResponse.ProtoReflect.Descriptor instead.
+func (*CheckCommitsResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
+}
+
+func (x *CheckCommitsResponse) GetCommitted() []bool {
+	if x != nil {
+		return x.Committed
+	}
+	return nil
+}
+
+type AdmitRequest struct {
+	state     protoimpl.MessageState `protogen:"open.v1"`
+	Fence     *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
+	Watermark uint64                 `protobuf:"varint,2,opt,name=watermark,proto3" json:"watermark,omitempty"`
+	// The leader's Unix time in milliseconds, for display.
+	WatermarkMs int64 `protobuf:"varint,3,opt,name=watermark_ms,json=watermarkMs,proto3" json:"watermark_ms,omitempty"`
+	// No presumed abort applies to the application branches of lower epochs (F6).
+	UncheckedBelow uint32 `protobuf:"varint,4,opt,name=unchecked_below,json=uncheckedBelow,proto3" json:"unchecked_below,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
+}
+
+func (x *AdmitRequest) Reset() {
+	*x = AdmitRequest{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdmitRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdmitRequest) ProtoMessage() {}
+
+func (x *AdmitRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdmitRequest.ProtoReflect.Descriptor instead.
+func (*AdmitRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
+}
+
+func (x *AdmitRequest) GetFence() *Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *AdmitRequest) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
+func (x *AdmitRequest) GetWatermarkMs() int64 {
+	if x != nil {
+		return x.WatermarkMs
+	}
+	return 0
+}
+
+func (x *AdmitRequest) GetUncheckedBelow() uint32 {
+	if x != nil {
+		return x.UncheckedBelow
+	}
+	return 0
+}
+
+type AdmitResponse struct {
+	state         protoimpl.MessageState `protogen:"open.v1"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *AdmitResponse) Reset() {
+	*x = AdmitResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *AdmitResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*AdmitResponse) ProtoMessage() {}
+
+func (x *AdmitResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use AdmitResponse.ProtoReflect.Descriptor instead.
+func (*AdmitResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
 }
 
 // Fence identifies the sender and the intended receiver of a request from the cluster. The receiver rejects the
@@ -1067,13 +1419,18 @@ type Fence struct {
 	// Every lower attempt of the same generation is finished or can never begin. The receiver may use this as the
 	// floor and forget the settled branches below it (P8). Set in requests with decisions, if known; never above floor.
 	FinishedBelow *Attempt `protobuf:"bytes,7,opt,name=finished_below,json=finishedBelow,proto3" json:"finished_below,omitempty"`
+	// For a database: the only instance on which the request may be executed, and its epoch (F2).
+	Instance string `protobuf:"bytes,8,opt,name=instance,proto3" json:"instance,omitempty"`
+	Epoch    uint32 `protobuf:"varint,9,opt,name=epoch,proto3" json:"epoch,omitempty"`
+	// For a database: a server must have this watermark before it forgets the branches below finished_below (F1).
+	Watermark     uint64 `protobuf:"varint,10,opt,name=watermark,proto3" json:"watermark,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1085,7 +1442,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[15]
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1098,7 +1455,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{15}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *Fence) GetClusterId() string {
@@ -1150,6 +1507,27 @@ func (x *Fence) GetFinishedBelow() *Attempt {
 	return nil
 }
 
+func (x *Fence) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *Fence) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
+}
+
+func (x *Fence) GetWatermark() uint64 {
+	if x != nil {
+		return x.Watermark
+	}
+	return 0
+}
+
 // BranchRef identifies one branch of one attempt. A request whose reference does not match the receiver's branch
 // has no effect.
 type BranchRef struct {
@@ -1166,7 +1544,7 @@ type BranchRef struct {
 
 func (x *BranchRef) Reset() {
 	*x = BranchRef{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1178,7 +1556,7 @@ func (x *BranchRef) String() string {
 func (*BranchRef) ProtoMessage() {}
 
 func (x *BranchRef) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[16]
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1191,7 +1569,7 @@ func (x *BranchRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRef.ProtoReflect.Descriptor instead.
 func (*BranchRef) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{16}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *BranchRef) GetId() string {
@@ -1237,7 +1615,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1249,7 +1627,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[17]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1262,7 +1640,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{17}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *PrepareRequest) GetFence() *Fence {
@@ -1318,7 +1696,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1330,7 +1708,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[18]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1343,7 +1721,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{18}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *PrepareResponse) GetBranch() *BranchRef {
@@ -1398,7 +1776,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1410,7 +1788,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[19]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1423,7 +1801,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{19}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CommitRequest) GetFence() *Fence {
@@ -1450,7 +1828,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1462,7 +1840,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[20]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1475,7 +1853,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *RollbackRequest) GetFence() *Fence {
@@ -1504,7 +1882,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1516,7 +1894,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1529,7 +1907,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *SettleResponse) GetBranch() *BranchRef {
@@ -1565,7 +1943,7 @@ type BranchDecision struct {
 
 func (x *BranchDecision) Reset() {
 	*x = BranchDecision{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1577,7 +1955,7 @@ func (x *BranchDecision) String() string {
 func (*BranchDecision) ProtoMessage() {}
 
 func (x *BranchDecision) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1590,7 +1968,7 @@ func (x *BranchDecision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchDecision.ProtoReflect.Descriptor instead.
 func (*BranchDecision) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *BranchDecision) GetBranch() *BranchRef {
@@ -1618,7 +1996,7 @@ type SettleBatchRequest struct {
 
 func (x *SettleBatchRequest) Reset() {
 	*x = SettleBatchRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1630,7 +2008,7 @@ func (x *SettleBatchRequest) String() string {
 func (*SettleBatchRequest) ProtoMessage() {}
 
 func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1643,7 +2021,7 @@ func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchRequest.ProtoReflect.Descriptor instead.
 func (*SettleBatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SettleBatchRequest) GetFence() *Fence {
@@ -1671,7 +2049,7 @@ type SettleBatchResponse struct {
 
 func (x *SettleBatchResponse) Reset() {
 	*x = SettleBatchResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +2061,7 @@ func (x *SettleBatchResponse) String() string {
 func (*SettleBatchResponse) ProtoMessage() {}
 
 func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +2074,7 @@ func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchResponse.ProtoReflect.Descriptor instead.
 func (*SettleBatchResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *SettleBatchResponse) GetDone() []bool {
@@ -1721,7 +2099,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1733,7 +2111,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1746,7 +2124,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DescribeRequest) GetFence() *Fence {
@@ -1792,10 +2170,8 @@ type DescribeResponse struct {
 	OldestPreparedSeconds float64 `protobuf:"fixed64,8,opt,name=oldest_prepared_seconds,json=oldestPreparedSeconds,proto3" json:"oldest_prepared_seconds,omitempty"`
 	// The participant's active alerts; optional.
 	Alerts []*Alert `protobuf:"bytes,9,rep,name=alerts,proto3" json:"alerts,omitempty"`
-	// The current database instance, and the instance that the data is bound to. While they differ, the participant
-	// rolls nothing back and does not trust the absence of a branch; see AcceptInstance. Empty without a database.
-	Instance      string `protobuf:"bytes,10,opt,name=instance,proto3" json:"instance,omitempty"`
-	BoundInstance string `protobuf:"bytes,11,opt,name=bound_instance,json=boundInstance,proto3" json:"bound_instance,omitempty"`
+	// The data are in a server that can fail over. The cluster then uses the participant only while an instance is admitted.
+	Database bool `protobuf:"varint,10,opt,name=database,proto3" json:"database,omitempty"`
 	// The highest floor received; unset before the first. A leader compares generation, term and floor with its log
 	// to detect lost history (P14).
 	Floor *Attempt `protobuf:"bytes,13,opt,name=floor,proto3" json:"floor,omitempty"`
@@ -1809,7 +2185,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1821,7 +2197,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1834,7 +2210,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DescribeResponse) GetName() string {
@@ -1900,18 +2276,11 @@ func (x *DescribeResponse) GetAlerts() []*Alert {
 	return nil
 }
 
-func (x *DescribeResponse) GetInstance() string {
+func (x *DescribeResponse) GetDatabase() bool {
 	if x != nil {
-		return x.Instance
+		return x.Database
 	}
-	return ""
-}
-
-func (x *DescribeResponse) GetBoundInstance() string {
-	if x != nil {
-		return x.BoundInstance
-	}
-	return ""
+	return false
 }
 
 func (x *DescribeResponse) GetFloor() *Attempt {
@@ -1952,7 +2321,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2333,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2346,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Orphan) GetId() string {
@@ -2020,7 +2389,7 @@ type SettleApplicationsResponse_Result struct {
 
 func (x *SettleApplicationsResponse_Result) Reset() {
 	*x = SettleApplicationsResponse_Result{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[28]
+	mi := &file_concordat_v1_participant_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2032,7 +2401,7 @@ func (x *SettleApplicationsResponse_Result) String() string {
 func (*SettleApplicationsResponse_Result) ProtoMessage() {}
 
 func (x *SettleApplicationsResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[28]
+	mi := &file_concordat_v1_participant_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2137,12 +2506,34 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x06server\x18\x01 \x01(\tR\x06server\x12'\n" +
 	"\x0fmax_connections\x18\x02 \x01(\rR\x0emaxConnections\x12\x1a\n" +
 	"\breserved\x18\x03 \x01(\rR\breserved\x12\x14\n" +
-	"\x05agent\x18\x04 \x01(\rR\x05agent\"3\n" +
-	"\x15AcceptInstanceRequest\x12\x1a\n" +
-	"\binstance\x18\x01 \x01(\tR\binstance\"L\n" +
-	"\x16AcceptInstanceResponse\x12\x1a\n" +
-	"\binstance\x18\x01 \x01(\tR\binstance\x12\x16\n" +
-	"\x06former\x18\x02 \x01(\tR\x06former\"\x89\x02\n" +
+	"\x05agent\x18\x04 \x01(\rR\x05agent\"S\n" +
+	"\x14ListInstancesRequest\x12\x1c\n" +
+	"\treconnect\x18\x01 \x01(\bR\treconnect\x12\x1d\n" +
+	"\n" +
+	"test_write\x18\x02 \x01(\tR\ttestWrite\"\x91\x01\n" +
+	"\bInstance\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
+	"\badmitted\x18\x02 \x01(\bR\badmitted\x12\x14\n" +
+	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12\x1c\n" +
+	"\twatermark\x18\x04 \x01(\x04R\twatermark\x12!\n" +
+	"\fwatermark_ms\x18\x05 \x01(\x03R\vwatermarkMs\"}\n" +
+	"\x15ListInstancesResponse\x124\n" +
+	"\tinstances\x18\x01 \x03(\v2\x16.concordat.v1.InstanceR\tinstances\x12.\n" +
+	"\x13accept_lost_commits\x18\x02 \x01(\bR\x11acceptLostCommits\"T\n" +
+	"\x0fCommittedBranch\x12/\n" +
+	"\x06branch\x18\x01 \x01(\v2\x17.concordat.v1.BranchRefR\x06branch\x12\x10\n" +
+	"\x03run\x18\x02 \x01(\tR\x03run\"{\n" +
+	"\x13CheckCommitsRequest\x12)\n" +
+	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x129\n" +
+	"\bbranches\x18\x02 \x03(\v2\x1d.concordat.v1.CommittedBranchR\bbranches\"4\n" +
+	"\x14CheckCommitsResponse\x12\x1c\n" +
+	"\tcommitted\x18\x01 \x03(\bR\tcommitted\"\xa3\x01\n" +
+	"\fAdmitRequest\x12)\n" +
+	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x12\x1c\n" +
+	"\twatermark\x18\x02 \x01(\x04R\twatermark\x12!\n" +
+	"\fwatermark_ms\x18\x03 \x01(\x03R\vwatermarkMs\x12'\n" +
+	"\x0funchecked_below\x18\x04 \x01(\rR\x0euncheckedBelow\"\x0f\n" +
+	"\rAdmitResponse\"\xd9\x02\n" +
 	"\x05Fence\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -2153,7 +2544,11 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\vparticipant\x18\x04 \x01(\tR\vparticipant\x12+\n" +
 	"\x05floor\x18\x05 \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12 \n" +
 	"\vincarnation\x18\x06 \x01(\tR\vincarnation\x12<\n" +
-	"\x0efinished_below\x18\a \x01(\v2\x15.concordat.v1.AttemptR\rfinishedBelow\"\x86\x01\n" +
+	"\x0efinished_below\x18\a \x01(\v2\x15.concordat.v1.AttemptR\rfinishedBelow\x12\x1a\n" +
+	"\binstance\x18\b \x01(\tR\binstance\x12\x14\n" +
+	"\x05epoch\x18\t \x01(\rR\x05epoch\x12\x1c\n" +
+	"\twatermark\x18\n" +
+	" \x01(\x04R\twatermark\"\x86\x01\n" +
 	"\tBranchRef\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12/\n" +
 	"\aattempt\x18\x02 \x01(\v2\x15.concordat.v1.AttemptR\aattempt\x12 \n" +
@@ -2199,7 +2594,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\n" +
 	"NodesEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\x83\x04\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\"\xdc\x03\n" +
 	"\x10DescribeResponse\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x12\n" +
 	"\x04kind\x18\x02 \x01(\tR\x04kind\x12 \n" +
@@ -2213,9 +2608,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\bprepared\x18\a \x01(\rR\bprepared\x126\n" +
 	"\x17oldest_prepared_seconds\x18\b \x01(\x01R\x15oldestPreparedSeconds\x12+\n" +
 	"\x06alerts\x18\t \x03(\v2\x13.concordat.v1.AlertR\x06alerts\x12\x1a\n" +
-	"\binstance\x18\n" +
-	" \x01(\tR\binstance\x12%\n" +
-	"\x0ebound_instance\x18\v \x01(\tR\rboundInstance\x12+\n" +
+	"\bdatabase\x18\n" +
+	" \x01(\bR\bdatabase\x12+\n" +
 	"\x05floor\x18\r \x01(\v2\x15.concordat.v1.AttemptR\x05floor\x12.\n" +
 	"\aorphans\x18\x0e \x03(\v2\x14.concordat.v1.OrphanR\aorphans\x121\n" +
 	"\x14database_unreachable\x18\x1e \x01(\bR\x13databaseUnreachable\"\xb9\x01\n" +
@@ -2224,7 +2618,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +
 	"\x0ftimeout_seconds\x18\x03 \x01(\x01R\x0etimeoutSeconds\x123\n" +
 	"\x13rolled_back_seconds\x18\x04 \x01(\x01H\x00R\x11rolledBackSeconds\x88\x01\x01B\x16\n" +
-	"\x14_rolled_back_seconds2\xaf\x06\n" +
+	"\x14_rolled_back_seconds2\xc5\a\n" +
 	"\vParticipant\x12F\n" +
 	"\aPrepare\x12\x1c.concordat.v1.PrepareRequest\x1a\x1d.concordat.v1.PrepareResponse\x12C\n" +
 	"\x06Commit\x12\x1b.concordat.v1.CommitRequest\x1a\x1c.concordat.v1.SettleResponse\x12G\n" +
@@ -2234,8 +2628,10 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\fListPrepared\x12!.concordat.v1.ListPreparedRequest\x1a\".concordat.v1.ListPreparedResponse\x12g\n" +
 	"\x12SettleApplications\x12'.concordat.v1.SettleApplicationsRequest\x1a(.concordat.v1.SettleApplicationsResponse\x12C\n" +
 	"\x06Census\x12\x1b.concordat.v1.CensusRequest\x1a\x1c.concordat.v1.CensusResponse\x12I\n" +
-	"\bDiagnose\x12\x1d.concordat.v1.DiagnoseRequest\x1a\x1e.concordat.v1.DiagnoseResponse\x12[\n" +
-	"\x0eAcceptInstance\x12#.concordat.v1.AcceptInstanceRequest\x1a$.concordat.v1.AcceptInstanceResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
+	"\bDiagnose\x12\x1d.concordat.v1.DiagnoseRequest\x1a\x1e.concordat.v1.DiagnoseResponse\x12X\n" +
+	"\rListInstances\x12\".concordat.v1.ListInstancesRequest\x1a#.concordat.v1.ListInstancesResponse\x12U\n" +
+	"\fCheckCommits\x12!.concordat.v1.CheckCommitsRequest\x1a\".concordat.v1.CheckCommitsResponse\x12@\n" +
+	"\x05Admit\x12\x1a.concordat.v1.AdmitRequest\x1a\x1b.concordat.v1.AdmitResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
 var (
 	file_concordat_v1_participant_proto_rawDescOnce sync.Once
@@ -2250,7 +2646,7 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(PreparedTransaction_Owner)(0),            // 0: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),                        // 1: concordat.v1.Finding.Level
@@ -2267,93 +2663,108 @@ var file_concordat_v1_participant_proto_goTypes = []any{
 	(*Finding)(nil),                           // 12: concordat.v1.Finding
 	(*DiagnoseResponse)(nil),                  // 13: concordat.v1.DiagnoseResponse
 	(*ConnectionLimits)(nil),                  // 14: concordat.v1.ConnectionLimits
-	(*AcceptInstanceRequest)(nil),             // 15: concordat.v1.AcceptInstanceRequest
-	(*AcceptInstanceResponse)(nil),            // 16: concordat.v1.AcceptInstanceResponse
-	(*Fence)(nil),                             // 17: concordat.v1.Fence
-	(*BranchRef)(nil),                         // 18: concordat.v1.BranchRef
-	(*PrepareRequest)(nil),                    // 19: concordat.v1.PrepareRequest
-	(*PrepareResponse)(nil),                   // 20: concordat.v1.PrepareResponse
-	(*CommitRequest)(nil),                     // 21: concordat.v1.CommitRequest
-	(*RollbackRequest)(nil),                   // 22: concordat.v1.RollbackRequest
-	(*SettleResponse)(nil),                    // 23: concordat.v1.SettleResponse
-	(*BranchDecision)(nil),                    // 24: concordat.v1.BranchDecision
-	(*SettleBatchRequest)(nil),                // 25: concordat.v1.SettleBatchRequest
-	(*SettleBatchResponse)(nil),               // 26: concordat.v1.SettleBatchResponse
-	(*DescribeRequest)(nil),                   // 27: concordat.v1.DescribeRequest
-	(*DescribeResponse)(nil),                  // 28: concordat.v1.DescribeResponse
-	(*Orphan)(nil),                            // 29: concordat.v1.Orphan
-	(*SettleApplicationsResponse_Result)(nil), // 30: concordat.v1.SettleApplicationsResponse.Result
-	nil,             // 31: concordat.v1.DescribeRequest.NodesEntry
-	(Outcome)(0),    // 32: concordat.v1.Outcome
-	(*Attempt)(nil), // 33: concordat.v1.Attempt
-	(Vote)(0),       // 34: concordat.v1.Vote
-	(*Reason)(nil),  // 35: concordat.v1.Reason
-	(Settled)(0),    // 36: concordat.v1.Settled
-	(*Alert)(nil),   // 37: concordat.v1.Alert
+	(*ListInstancesRequest)(nil),              // 15: concordat.v1.ListInstancesRequest
+	(*Instance)(nil),                          // 16: concordat.v1.Instance
+	(*ListInstancesResponse)(nil),             // 17: concordat.v1.ListInstancesResponse
+	(*CommittedBranch)(nil),                   // 18: concordat.v1.CommittedBranch
+	(*CheckCommitsRequest)(nil),               // 19: concordat.v1.CheckCommitsRequest
+	(*CheckCommitsResponse)(nil),              // 20: concordat.v1.CheckCommitsResponse
+	(*AdmitRequest)(nil),                      // 21: concordat.v1.AdmitRequest
+	(*AdmitResponse)(nil),                     // 22: concordat.v1.AdmitResponse
+	(*Fence)(nil),                             // 23: concordat.v1.Fence
+	(*BranchRef)(nil),                         // 24: concordat.v1.BranchRef
+	(*PrepareRequest)(nil),                    // 25: concordat.v1.PrepareRequest
+	(*PrepareResponse)(nil),                   // 26: concordat.v1.PrepareResponse
+	(*CommitRequest)(nil),                     // 27: concordat.v1.CommitRequest
+	(*RollbackRequest)(nil),                   // 28: concordat.v1.RollbackRequest
+	(*SettleResponse)(nil),                    // 29: concordat.v1.SettleResponse
+	(*BranchDecision)(nil),                    // 30: concordat.v1.BranchDecision
+	(*SettleBatchRequest)(nil),                // 31: concordat.v1.SettleBatchRequest
+	(*SettleBatchResponse)(nil),               // 32: concordat.v1.SettleBatchResponse
+	(*DescribeRequest)(nil),                   // 33: concordat.v1.DescribeRequest
+	(*DescribeResponse)(nil),                  // 34: concordat.v1.DescribeResponse
+	(*Orphan)(nil),                            // 35: concordat.v1.Orphan
+	(*SettleApplicationsResponse_Result)(nil), // 36: concordat.v1.SettleApplicationsResponse.Result
+	nil,             // 37: concordat.v1.DescribeRequest.NodesEntry
+	(Outcome)(0),    // 38: concordat.v1.Outcome
+	(*Attempt)(nil), // 39: concordat.v1.Attempt
+	(Vote)(0),       // 40: concordat.v1.Vote
+	(*Reason)(nil),  // 41: concordat.v1.Reason
+	(Settled)(0),    // 42: concordat.v1.Settled
+	(*Alert)(nil),   // 43: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	32, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
-	17, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
+	38, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
+	23, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
 	2,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
-	30, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
+	36, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
 	7,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
-	18, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
+	24, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
 	0,  // 6: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	33, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	39, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
 	9,  // 8: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
 	1,  // 9: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
 	12, // 10: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
 	14, // 11: concordat.v1.DiagnoseResponse.connection_limits:type_name -> concordat.v1.ConnectionLimits
-	33, // 12: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	33, // 13: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	33, // 14: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
-	17, // 15: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
-	18, // 16: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	33, // 17: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
-	18, // 18: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	34, // 19: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	35, // 20: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
-	17, // 21: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
-	18, // 22: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
-	17, // 23: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
-	18, // 24: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
-	18, // 25: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	36, // 26: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
-	18, // 27: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
-	32, // 28: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
-	17, // 29: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
-	24, // 30: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
-	17, // 31: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	31, // 32: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
-	37, // 33: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	33, // 34: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	29, // 35: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
-	36, // 36: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
-	19, // 37: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	21, // 38: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	22, // 39: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	25, // 40: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
-	27, // 41: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	5,  // 42: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	3,  // 43: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
-	8,  // 44: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	11, // 45: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	15, // 46: concordat.v1.Participant.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	20, // 47: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	23, // 48: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	23, // 49: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	26, // 50: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
-	28, // 51: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	6,  // 52: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	4,  // 53: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
-	10, // 54: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	13, // 55: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	16, // 56: concordat.v1.Participant.AcceptInstance:output_type -> concordat.v1.AcceptInstanceResponse
-	47, // [47:57] is the sub-list for method output_type
-	37, // [37:47] is the sub-list for method input_type
-	37, // [37:37] is the sub-list for extension type_name
-	37, // [37:37] is the sub-list for extension extendee
-	0,  // [0:37] is the sub-list for field type_name
+	16, // 12: concordat.v1.ListInstancesResponse.instances:type_name -> concordat.v1.Instance
+	24, // 13: concordat.v1.CommittedBranch.branch:type_name -> concordat.v1.BranchRef
+	23, // 14: concordat.v1.CheckCommitsRequest.fence:type_name -> concordat.v1.Fence
+	18, // 15: concordat.v1.CheckCommitsRequest.branches:type_name -> concordat.v1.CommittedBranch
+	23, // 16: concordat.v1.AdmitRequest.fence:type_name -> concordat.v1.Fence
+	39, // 17: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	39, // 18: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	39, // 19: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	23, // 20: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
+	24, // 21: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
+	39, // 22: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	24, // 23: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
+	40, // 24: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	41, // 25: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	23, // 26: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
+	24, // 27: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
+	23, // 28: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
+	24, // 29: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
+	24, // 30: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
+	42, // 31: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	24, // 32: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
+	38, // 33: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
+	23, // 34: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
+	30, // 35: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
+	23, // 36: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
+	37, // 37: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	43, // 38: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	39, // 39: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	35, // 40: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
+	42, // 41: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
+	25, // 42: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	27, // 43: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	28, // 44: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	31, // 45: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
+	33, // 46: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	5,  // 47: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	3,  // 48: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
+	8,  // 49: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	11, // 50: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	15, // 51: concordat.v1.Participant.ListInstances:input_type -> concordat.v1.ListInstancesRequest
+	19, // 52: concordat.v1.Participant.CheckCommits:input_type -> concordat.v1.CheckCommitsRequest
+	21, // 53: concordat.v1.Participant.Admit:input_type -> concordat.v1.AdmitRequest
+	26, // 54: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	29, // 55: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	29, // 56: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	32, // 57: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
+	34, // 58: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	6,  // 59: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	4,  // 60: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
+	10, // 61: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	13, // 62: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	17, // 63: concordat.v1.Participant.ListInstances:output_type -> concordat.v1.ListInstancesResponse
+	20, // 64: concordat.v1.Participant.CheckCommits:output_type -> concordat.v1.CheckCommitsResponse
+	22, // 65: concordat.v1.Participant.Admit:output_type -> concordat.v1.AdmitResponse
+	54, // [54:66] is the sub-list for method output_type
+	42, // [42:54] is the sub-list for method input_type
+	42, // [42:42] is the sub-list for extension type_name
+	42, // [42:42] is the sub-list for extension extendee
+	0,  // [0:42] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -2362,14 +2773,14 @@ func file_concordat_v1_participant_proto_init() {
 		return
 	}
 	file_concordat_v1_types_proto_init()
-	file_concordat_v1_participant_proto_msgTypes[27].OneofWrappers = []any{}
+	file_concordat_v1_participant_proto_msgTypes[33].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   30,
+			NumMessages:   36,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -31,7 +31,9 @@ const (
 	Participant_SettleApplications_FullMethodName = "/concordat.v1.Participant/SettleApplications"
 	Participant_Census_FullMethodName             = "/concordat.v1.Participant/Census"
 	Participant_Diagnose_FullMethodName           = "/concordat.v1.Participant/Diagnose"
-	Participant_AcceptInstance_FullMethodName     = "/concordat.v1.Participant/AcceptInstance"
+	Participant_ListInstances_FullMethodName      = "/concordat.v1.Participant/ListInstances"
+	Participant_CheckCommits_FullMethodName       = "/concordat.v1.Participant/CheckCommits"
+	Participant_Admit_FullMethodName              = "/concordat.v1.Participant/Admit"
 )
 
 // ParticipantClient is the client API for Participant service.
@@ -62,9 +64,14 @@ type ParticipantClient interface {
 	Census(ctx context.Context, in *CensusRequest, opts ...grpc.CallOption) (*CensusResponse, error)
 	// Diagnose checks the database and its settings. It changes nothing.
 	Diagnose(ctx context.Context, in *DiagnoseRequest, opts ...grpc.CallOption) (*DiagnoseResponse, error)
-	// AcceptInstance records an operator's confirmation that a new database instance (after a restore or failover)
-	// contains every branch that the old one had prepared or committed.
-	AcceptInstance(ctx context.Context, in *AcceptInstanceRequest, opts ...grpc.CallOption) (*AcceptInstanceResponse, error)
+	// ListInstances returns the writable servers that the process reaches (F3 of docs/design/failover.md). A participant
+	// must implement this method and the next two if it sets DescribeResponse.database.
+	ListInstances(ctx context.Context, in *ListInstancesRequest, opts ...grpc.CallOption) (*ListInstancesResponse, error)
+	// CheckCommits looks for the branches of commits on the fence's instance, and commits those that are prepared (F4).
+	CheckCommits(ctx context.Context, in *CheckCommitsRequest, opts ...grpc.CallOption) (*CheckCommitsResponse, error)
+	// Admit stores the fence's instance and epoch, and a new watermark, on that instance (F1, F5). It must not respond
+	// before they are durable. It fails if the instance has a later epoch, or lacks the fence's watermark.
+	Admit(ctx context.Context, in *AdmitRequest, opts ...grpc.CallOption) (*AdmitResponse, error)
 }
 
 type participantClient struct {
@@ -165,10 +172,30 @@ func (c *participantClient) Diagnose(ctx context.Context, in *DiagnoseRequest, o
 	return out, nil
 }
 
-func (c *participantClient) AcceptInstance(ctx context.Context, in *AcceptInstanceRequest, opts ...grpc.CallOption) (*AcceptInstanceResponse, error) {
+func (c *participantClient) ListInstances(ctx context.Context, in *ListInstancesRequest, opts ...grpc.CallOption) (*ListInstancesResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(AcceptInstanceResponse)
-	err := c.cc.Invoke(ctx, Participant_AcceptInstance_FullMethodName, in, out, cOpts...)
+	out := new(ListInstancesResponse)
+	err := c.cc.Invoke(ctx, Participant_ListInstances_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *participantClient) CheckCommits(ctx context.Context, in *CheckCommitsRequest, opts ...grpc.CallOption) (*CheckCommitsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CheckCommitsResponse)
+	err := c.cc.Invoke(ctx, Participant_CheckCommits_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *participantClient) Admit(ctx context.Context, in *AdmitRequest, opts ...grpc.CallOption) (*AdmitResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(AdmitResponse)
+	err := c.cc.Invoke(ctx, Participant_Admit_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -203,9 +230,14 @@ type ParticipantServer interface {
 	Census(context.Context, *CensusRequest) (*CensusResponse, error)
 	// Diagnose checks the database and its settings. It changes nothing.
 	Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error)
-	// AcceptInstance records an operator's confirmation that a new database instance (after a restore or failover)
-	// contains every branch that the old one had prepared or committed.
-	AcceptInstance(context.Context, *AcceptInstanceRequest) (*AcceptInstanceResponse, error)
+	// ListInstances returns the writable servers that the process reaches (F3 of docs/design/failover.md). A participant
+	// must implement this method and the next two if it sets DescribeResponse.database.
+	ListInstances(context.Context, *ListInstancesRequest) (*ListInstancesResponse, error)
+	// CheckCommits looks for the branches of commits on the fence's instance, and commits those that are prepared (F4).
+	CheckCommits(context.Context, *CheckCommitsRequest) (*CheckCommitsResponse, error)
+	// Admit stores the fence's instance and epoch, and a new watermark, on that instance (F1, F5). It must not respond
+	// before they are durable. It fails if the instance has a later epoch, or lacks the fence's watermark.
+	Admit(context.Context, *AdmitRequest) (*AdmitResponse, error)
 	mustEmbedUnimplementedParticipantServer()
 }
 
@@ -243,8 +275,14 @@ func (UnimplementedParticipantServer) Census(context.Context, *CensusRequest) (*
 func (UnimplementedParticipantServer) Diagnose(context.Context, *DiagnoseRequest) (*DiagnoseResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Diagnose not implemented")
 }
-func (UnimplementedParticipantServer) AcceptInstance(context.Context, *AcceptInstanceRequest) (*AcceptInstanceResponse, error) {
-	return nil, status.Error(codes.Unimplemented, "method AcceptInstance not implemented")
+func (UnimplementedParticipantServer) ListInstances(context.Context, *ListInstancesRequest) (*ListInstancesResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListInstances not implemented")
+}
+func (UnimplementedParticipantServer) CheckCommits(context.Context, *CheckCommitsRequest) (*CheckCommitsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method CheckCommits not implemented")
+}
+func (UnimplementedParticipantServer) Admit(context.Context, *AdmitRequest) (*AdmitResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Admit not implemented")
 }
 func (UnimplementedParticipantServer) mustEmbedUnimplementedParticipantServer() {}
 func (UnimplementedParticipantServer) testEmbeddedByValue()                     {}
@@ -429,20 +467,56 @@ func _Participant_Diagnose_Handler(srv interface{}, ctx context.Context, dec fun
 	return interceptor(ctx, in, info, handler)
 }
 
-func _Participant_AcceptInstance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(AcceptInstanceRequest)
+func _Participant_ListInstances_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ListInstancesRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
 	if interceptor == nil {
-		return srv.(ParticipantServer).AcceptInstance(ctx, in)
+		return srv.(ParticipantServer).ListInstances(ctx, in)
 	}
 	info := &grpc.UnaryServerInfo{
 		Server:     srv,
-		FullMethod: Participant_AcceptInstance_FullMethodName,
+		FullMethod: Participant_ListInstances_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(ParticipantServer).AcceptInstance(ctx, req.(*AcceptInstanceRequest))
+		return srv.(ParticipantServer).ListInstances(ctx, req.(*ListInstancesRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Participant_CheckCommits_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CheckCommitsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).CheckCommits(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_CheckCommits_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).CheckCommits(ctx, req.(*CheckCommitsRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Participant_Admit_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(AdmitRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).Admit(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_Admit_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).Admit(ctx, req.(*AdmitRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -491,8 +565,16 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 			Handler:    _Participant_Diagnose_Handler,
 		},
 		{
-			MethodName: "AcceptInstance",
-			Handler:    _Participant_AcceptInstance_Handler,
+			MethodName: "ListInstances",
+			Handler:    _Participant_ListInstances_Handler,
+		},
+		{
+			MethodName: "CheckCommits",
+			Handler:    _Participant_CheckCommits_Handler,
+		},
+		{
+			MethodName: "Admit",
+			Handler:    _Participant_Admit_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

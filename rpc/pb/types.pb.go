@@ -204,6 +204,8 @@ const (
 	Settled_HEURISTIC_HAZARD Settled = 4
 	// An operator waived the acknowledgement.
 	Settled_GIVEN_UP Settled = 5
+	// The database has lost the branch of a commit in a failover or restore. Only the cluster reports this.
+	Settled_LOST Settled = 6
 )
 
 // Enum value maps for Settled.
@@ -215,6 +217,7 @@ var (
 		3: "HEURISTIC_ROLLBACK",
 		4: "HEURISTIC_HAZARD",
 		5: "GIVEN_UP",
+		6: "LOST",
 	}
 	Settled_value = map[string]int32{
 		"SETTLED_UNSPECIFIED": 0,
@@ -223,6 +226,7 @@ var (
 		"HEURISTIC_ROLLBACK":  3,
 		"HEURISTIC_HAZARD":    4,
 		"GIVEN_UP":            5,
+		"LOST":                6,
 	}
 )
 
@@ -530,8 +534,8 @@ func (x *Reason) GetMessage() string {
 type Alert struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The kind of alert. Nodes raise undelivered, preparing, needs_operator, stale_endpoint, lost_decision,
-	// disk_reserve, history_lost, quarantined, split, outage, stranger, join and agent.
-	// Participants raise in_doubt, settle, forgotten, mismatch, generation, instance and nodes. Both raise certificate.
+	// disk_reserve, history_lost, quarantined, split, outage, lost_commits, ambiguous_primary, stranger, join and agent.
+	// Participants raise in_doubt, settle, forgotten, mismatch, generation and nodes. Both raise certificate.
 	Name     string         `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Severity Alert_Severity `protobuf:"varint,2,opt,name=severity,proto3,enum=concordat.v1.Alert_Severity" json:"severity,omitempty"`
 	// The origin: "cluster", "node/ID" or "participant/NAME".
@@ -721,14 +725,15 @@ const file_concordat_v1_types_proto_rawDesc = "" +
 	"\x13OUTCOME_UNSPECIFIED\x10\x00\x12\n" +
 	"\n" +
 	"\x06COMMIT\x10\x01\x12\t\n" +
-	"\x05ABORT\x10\x02*\x86\x01\n" +
+	"\x05ABORT\x10\x02*\x90\x01\n" +
 	"\aSettled\x12\x17\n" +
 	"\x13SETTLED_UNSPECIFIED\x10\x00\x12\x10\n" +
 	"\fSETTLED_DONE\x10\x01\x12\x14\n" +
 	"\x10HEURISTIC_COMMIT\x10\x02\x12\x16\n" +
 	"\x12HEURISTIC_ROLLBACK\x10\x03\x12\x14\n" +
 	"\x10HEURISTIC_HAZARD\x10\x04\x12\f\n" +
-	"\bGIVEN_UP\x10\x05B*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
+	"\bGIVEN_UP\x10\x05\x12\b\n" +
+	"\x04LOST\x10\x06B*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
 var (
 	file_concordat_v1_types_proto_rawDescOnce sync.Once

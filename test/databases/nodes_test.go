@@ -395,22 +395,17 @@ func TestNodesGuardTheirAgents(t *testing.T) {
 	h.awaitEndpoints(pg, 3, 0)
 }
 
-// All nodes follow a database to another instance and to another incarnation, without a restart.
-func TestNodesFollowARestoredDatabase(t *testing.T) {
+// All nodes follow a database to another incarnation, without a restart.
+func TestNodesFollowANewIncarnation(t *testing.T) {
 	h := startHosting(t)
 
-	// For an agent, a failover is a new connection to an instance that is not the bound one.
-	dbs[pg].execute(t, "UPDATE concordat.participant SET instance = '1-1'")
-	h.setLinks(linkReset, h.Nodes...)
-	h.awaitEndpoints(pg, 3, 0)
-	h.setLinks(linkUp, h.Nodes...)
-	h.awaitAll() // they count as healthy, or else the leader would prefer a node that still reaches the former primary
-	h.awaitOutput("alerts list", "instance +participant/postgres")
-	h.awaitOutput("participants accept-instance postgres", "1-1")
-	h.awaitOutput("alerts list", "No alerts")
+	schema, err := dbs[maria].text(within(t), "SELECT CONCAT('concordat_', DATABASE())")
+	must(t, err)
+	dbs[pg].execute(t, "UPDATE concordat.participant SET incarnation = 'new'")
+	_, err = mariaDB.Admin().ExecContext(within(t), "UPDATE "+schema[0]+".concordat_participant SET incarnation = 'new'")
+	must(t, err)
 
 	for _, kind := range databases {
-		h.awaitOutput("participants new-incarnation "+kind+" --databases-file "+h.Nodes[0].DatabasesFile, "has a new incarnation")
 		h.awaitEndpoints(kind, 3, 0)
 		h.awaitOutput("participants add "+kind+" --accept-incarnation", "active")
 	}
@@ -454,12 +449,11 @@ func TestNodeThatListsACopyIsAvoided(t *testing.T) {
 	h.commitBothKinds()
 	copies := listOfCopies(t)
 
-	// For a while only the copies answer. The leader must not stay with them afterwards.
+	// For a while only the copies answer. The leader must not turn to them, nor stay with their node afterwards.
 	h.setLinks(linkReset, h.Nodes...)
 	h.list(h.Nodes[0], copies)
 	for _, kind := range databases {
-		h.awaitOutput("doctor", "node/n1, database "+kind+": the DSN leads to a copy")
-		h.awaitEndpoints(kind, 3, 0)
+		h.awaitOutput("alerts list", "ambiguous_primary .* participant "+kind+": its agents reach a logical copy")
 	}
 	h.setLinks(linkUp, h.Nodes...)
 	for _, kind := range databases {
@@ -467,13 +461,13 @@ func TestNodeThatListsACopyIsAvoided(t *testing.T) {
 	}
 	h.commitBothKinds()
 
-	// If the copies are meant to replace the originals, the advice of doctor works.
+	// The copies are meant to replace the originals. They lack the last commits, which takes a second acceptance.
 	for _, n := range h.Nodes[1:] {
 		h.list(n, copies)
 	}
 	for _, kind := range databases {
-		h.awaitOutput("doctor", "(?s)(database "+kind+": the DSN leads to a copy.*){3}")
-		h.awaitOutput("participants accept-instance "+kind, "FORMER")
+		h.awaitOutput("participants accept-instance "+kind, "is chosen, but it may lack commits")
+		h.awaitOutput("participants accept-instance "+kind, kind+" continues")
 	}
 	h.awaitAll()
 }
@@ -519,17 +513,16 @@ func TestNodesRefuseDatabasesOfAnotherCluster(t *testing.T) {
 	owner, stranger := startHosting(t), planNodes(t)
 	owner.commitBothKinds()
 	for _, n := range stranger.Nodes {
-		sameName := stranger.entry(n, pg) + "  synchronous-replication: true\n"
-		stranger.list(n, sameName+"other-"+stranger.entry(n, pg)+"other-"+stranger.entry(n, maria))
+		stranger.list(n, stranger.entry(n, pg)+"other-"+stranger.entry(n, pg)+"other-"+stranger.entry(n, maria))
 	}
 	stranger.StartAll()
 	for _, name := range []string{pg, "other-" + pg, "other-" + maria} {
 		stranger.awaitOutput("doctor", "database "+name+": .*belongs to another cluster.*Nothing was changed")
 	}
 
-	rows, err := dbs[pg].text(within(t), "SELECT name || ' ' || synchronous FROM concordat.participant")
+	rows, err := dbs[pg].text(within(t), "SELECT name FROM concordat.participant")
 	must(t, err)
-	if want := []string{pg + " false"}; !slices.Equal(rows, want) {
+	if want := []string{pg}; !slices.Equal(rows, want) {
 		t.Errorf("the participants are %q, want %q", rows, want)
 	}
 	owner.commitBothKinds()

@@ -123,7 +123,7 @@ func (env *applicationEnv) markers(database string) int {
 func (env *applicationEnv) ask(req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
 	conn := env.dial(env.members[env.leader()].address, auth.Participant.Named("bank"))
 	defer conn.Close()
-	req.Participant = "bank"
+	req.Participant, req.Epoch = "bank", env.info("bank").GetDatabase().GetEpoch()
 	return pb.NewCoordinatorClient(conn).ApplicationOutcomes(env.ctx(), req)
 }
 
@@ -551,6 +551,7 @@ func TestApplicationBranchesOfALostHistory(t *testing.T) {
 		fresh := env.begin("fresh", "bank")
 		env.mustCommit(fresh.request())
 		env.awaitFinished()
+		elapse(5 * time.Second) // for the watermark
 		resp, err := env.ask(&pb.ApplicationOutcomesRequest{Committed: []string{nameOf(half.receipts[0]), nameOf(fresh.receipts[0])}})
 		if !slices.Equal(resp.GetFinished(), []string{nameOf(fresh.receipts[0])}) {
 			t.Errorf("the markers that may go: %v, %v", resp, err)
@@ -579,36 +580,6 @@ func TestAgentRevealsAnOlderCopy(t *testing.T) {
 		env.participants["shop"].start()
 		env.awaitWaiting(r.receipts[1], late)
 		env.wantError(r.submit(), rpc.ReasonWrongGeneration)
-	})
-}
-
-// A7, after a database was restored with branches that had committed.
-func TestApplicationBranchesOfARestoredDatabase(t *testing.T) {
-	t.Parallel()
-	inVirtualTime(t, func(t *testing.T) {
-		env := newApplicationEnv(t, options{node: func(c *node.Config) { c.Retention.Count = 1 }})
-		bank := env.dbs["bank"]
-		dropped, recorded, released := env.begin("dropped", "bank"), env.begin("recorded", "bank"), env.begin("released", "bank")
-		restore := bank.Backup()
-		for _, r := range []*testRun{dropped, recorded} {
-			env.mustCommit(r.request())
-			env.awaitFinished()
-		}
-		env.waitUntil("the first record is dropped", func() bool { return env.state(0, dropped.id) == nil })
-		restore()
-		instance, _ := bank.Instance()
-		env.must(bank.AcceptInstance(env.ctx(), instance))
-		env.await(appdb.Committed, recorded.receipts...)
-
-		_, err := env.ask(&pb.ApplicationOutcomesRequest{TimedOut: []string{nameOf(dropped.receipts[0]), nameOf(released.receipts[0])}})
-		env.must(err)
-		env.awaitWaiting(dropped.receipts[0], released.receipts[0])
-		env.awaitAlert("lost_decision", "bank")
-		released.release(pb.Outcome_ABORT)
-		env.await(appdb.RolledBack, released.receipts...)
-		env.wantError(env.commitRun(dropped.id, ""), rpc.ReasonConflictingState, "--run "+dropped.run) // the outcome may be another run's
-		env.must(env.commitRun(dropped.id, dropped.run))
-		env.want(appdb.Committed, dropped.receipts...)
 	})
 }
 
@@ -691,6 +662,9 @@ func TestShareOfForgedReceipts(t *testing.T) {
 
 // forgeReceipt returns a receipt that no database has returned.
 func (env *testEnv) forgeReceipt(participant, id, run string) string {
-	owner := receipt.Owner{Cluster: receipt.Digest(env.status().GetClusterId()), Participant: receipt.Digest(participant), Generation: env.generation()}
+	owner := receipt.Owner{
+		Cluster: receipt.Digest(env.status().GetClusterId()), Participant: receipt.Digest(participant),
+		Generation: env.generation(), Epoch: env.info(participant).GetDatabase().GetEpoch(),
+	}
 	return fmt.Sprintf("%s=%s:%s:%s:1000:ffffffffffff", participant, id, run, owner)
 }

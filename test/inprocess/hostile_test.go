@@ -390,13 +390,8 @@ func TestRequestsOfALiar(t *testing.T) {
 	inVirtualTime(t, func(t *testing.T) {
 		env := newEnv(t, options{})
 		l := env.addLiar()
-		_, err := l.client.RecordAudit(env.ctx(), &pb.AuditRecord{
-			Id: "1", Recorder: "participant/liar", Caller: "operator/ann", Credential: "certificate:1", Method: "Participant.AcceptInstance", Result: forgery,
-		})
-		env.must(err)
-		if r := env.newestAudit(); r.GetCaller() != "participant/liar on behalf of operator/ann" || r.GetCredential() != "reported:certificate:1" || strings.Contains(r.GetResult(), "\n") {
-			t.Errorf("the record is %v", r)
-		}
+		_, err := l.client.RecordAudit(env.ctx(), &pb.AuditRecord{Id: "1", Recorder: "participant/liar", Caller: "operator/ann", Method: "Cluster.AcceptInstance"})
+		env.wantError(err, rpc.ReasonPermissionDenied)
 		for _, endpoints := range [][]string{{"a\x1b:1"}, {strings.Repeat("a", 300) + ":1"}, slices.Repeat([]string{"a:1"}, 17)} {
 			_, err = l.client.RemoveParticipant(env.ctx(), &pb.RemoveParticipantRequest{Name: "liar", Endpoints: endpoints})
 			env.wantError(err, rpc.ReasonInvalidArgument, "endpoints")

@@ -283,8 +283,6 @@ type sharedStore struct{ kv.Store }
 
 func (sharedStore) Census(context.Context) (*pb.CensusResponse, error) { return nil, nil }
 func (sharedStore) Diagnose(context.Context) ([]*pb.Finding, error)    { return nil, nil }
-func (sharedStore) Instance() (now, bound string)                      { return "", "" }
-func (sharedStore) AcceptInstance(context.Context, string) error       { return nil }
 
 // A process that serves shared data deregisters its endpoint when it stops. The last endpoint remains until
 // another process registers.

@@ -95,8 +95,7 @@ func TestMarkersThatShowNoSplit(t *testing.T) {
 		refuseAndRestore := func() {
 			env.await(appdb.RolledBack, r.abandon("shop"))
 			restore()
-			instance, _ := bank.Instance()
-			env.must(bank.AcceptInstance(env.ctx(), instance))
+			env.acceptIfAsked("bank")
 			env.awaitNoEvidence()
 		}
 

@@ -153,5 +153,6 @@ var bugs = []bug{
 	}},
 	{"marker-deleted-early", "A8", "a marker is deleted before its run is finished", []overlay.Edit{
 		overlay.Replace("node/internal/coordinator/markers.go", `m.RunUnfinished(b.ID, b.Run):`, `m.RunUnfinished(b.ID, b.Run) && !mutants.On("marker-deleted-early"):`),
+		overlay.Replace("fsm/database.go", `return !t.State.Finished() ||`, `if !t.State.Finished() && mutants.On("marker-deleted-early") { return false }; return !t.State.Finished() ||`),
 	}},
 }

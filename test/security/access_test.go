@@ -179,7 +179,7 @@ func auditLog(t *testing.T, e env) {
 	c, token := e.clientOf(ann), e.token(ann)
 	e.send(token, "POST", "/v1/participants/seats:retry", "", "Concordat-Reason", "Störung").Expect(t, http.StatusOK)
 	e.must(e.clientOf(shop).Abort(e.ctx(), &pb.AbortRequest{Id: "shop-x"})) // not an operator
-	_, _ = c.AcceptInstance(access.WithReason(e.ctx(), "restored"), "seats", &pb.AcceptInstanceRequest{Instance: "7"})
+	_, _ = c.AcceptInstance(access.WithReason(e.ctx(), "restored"), &pb.AcceptInstanceRequest{Name: "seats"})
 	resp, err := c.ListAudit(e.ctx(), &pb.ListAuditRequest{Limit: 3})
 	e.must(resp, err)
 	var got []string
@@ -190,7 +190,7 @@ func auditLog(t *testing.T, e env) {
 		}, " "))
 	}
 	if want := []string{
-		`participant participant/seats on behalf of operator/ann reported Participant.AcceptInstance {"instance":"7"} restored UNIMPLEMENTED`,
+		`node operator/ann certificate Cluster.AcceptInstance {"name":"seats"} restored CONFLICTING_STATE`,
 		`node operator/ann token Coordinator.Retry {"participant":"seats"} Störung OK`,
 		`node operator/admin certificate Access.CreateToken {"identity":"operator/ann"}  OK`,
 	}; !slices.Equal(got, want) {

@@ -170,6 +170,24 @@ groups:
           description: A database has committed a branch that had to roll back.
           action: Run 'concordat alerts list' for the transactions, repair the data, then run 'concordat tx resolve ID --acknowledge'.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#split
+      - alert: concordat_lost_commits
+        expr: max by (cluster) (concordat_alerts{kind="lost_commits"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: A database of cluster {{ $labels.cluster }} has lost committed transactions.
+          description: It has failed over or was restored, and lacks commits that other databases have; or the cluster cannot tell.
+          action: Run 'concordat alerts list' for the database, and 'concordat participants lost-commits NAME' for the transactions.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_commits
+      - alert: concordat_ambiguous_primary
+        expr: max by (cluster) (concordat_alerts{kind="ambiguous_primary"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} cannot tell which server of a database is the primary.
+          description: The agents reach several writable servers, or a restored dump.
+          action: Run 'concordat alerts list' for the servers. Stop the wrong one, or choose with 'concordat participants accept-instance NAME --instance INSTANCE'.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#ambiguous_primary
       # The second condition spares short-lived certificates that are renewed in time.
       - alert: concordat_certificate_expiring
         expr: |
@@ -371,15 +389,6 @@ groups:
           description: The participant has been unable to query it for 30 s. New transactions abort, and prepared branches keep their locks.
           action: Start the database. Its prepared branches are then settled automatically.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#database_down
-      - alert: concordat_instance
-        expr: max by (cluster, participant) (concordat_database_instance_changed) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: The database instance of participant {{ $labels.participant }} in cluster {{ $labels.cluster }} has changed.
-          description: The database was restored, copied or failed over. Decisions are still delivered and verified, but nothing is rolled back and a missing record is not treated as proof.
-          action: Check for missing branches with 'concordat participants census'. If this is the correct database, run 'concordat participants accept-instance NAME'.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#instance
       # A prepared transaction holds its locks and, in PostgreSQL, stops vacuum from removing newer dead rows.
       - alert: concordat_stray_prepared
         expr: max by (cluster, participant, whose) (concordat_database_prepared_oldest_seconds{whose!="ours"}) > 3600

@@ -147,10 +147,10 @@ tests:
               action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
 
-  - name: changed database instance, stranded branch and foreign prepared transaction
+  - name: lost commits, stranded branch and foreign prepared transaction
     interval: 1m
     input_series:
-      - {series: 'concordat_database_instance_changed{cluster="c", participant="bank"}', values: '0x3 1x100'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="lost_commits"}', values: '0x3 1x100'}
       - {series: 'concordat_database_up{cluster="c", participant="bank"}', values: '1x104'}
       - {series: 'concordat_database_prepared_oldest_seconds{cluster="c", participant="bank", whose="ours"}', values: '0+60x104'}
       - {series: 'concordat_database_prepared_oldest_seconds{cluster="c", participant="bank", whose="foreign"}', values: '0+60x104'}
@@ -160,16 +160,16 @@ tests:
       - {series: 'concordat_mysql_stranded_total{cluster="c", participant="ledger"}', values: '0+1x20 20+5x80'}
     alert_rule_test:
       - {eval_time: 90m, alertname: concordat_database_down}
-      - {eval_time: 3m, alertname: concordat_instance}
+      - {eval_time: 3m, alertname: concordat_lost_commits}
       - eval_time: 6m
-        alertname: concordat_instance
+        alertname: concordat_lost_commits
         exp_alerts:
-          - exp_labels: {severity: critical, cluster: c, participant: bank}
+          - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: The database instance of participant bank in cluster c has changed.
-              description: The database was restored, copied or failed over. Decisions are still delivered and verified, but nothing is rolled back and a missing record is not treated as proof.
-              action: Check for missing branches with 'concordat participants census'. If this is the correct database, run 'concordat participants accept-instance NAME'.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#instance
+              summary: A database of cluster c has lost committed transactions.
+              description: It has failed over or was restored, and lacks commits that other databases have; or the cluster cannot tell.
+              action: Run 'concordat alerts list' for the database, and 'concordat participants lost-commits NAME' for the transactions.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_commits
       - {eval_time: 60m, alertname: concordat_stray_prepared}
       - eval_time: 70m
         alertname: concordat_stray_prepared

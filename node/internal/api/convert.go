@@ -64,6 +64,7 @@ func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.T
 
 // response converts a record to a response. Results that were too large for the log are marked unavailable.
 func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
+	s.Replica.View(func(m *fsm.Machine) { t = m.WithLosses(t) })
 	r := &pb.TransactionResponse{
 		Id: t.ID, Run: t.Run, State: shownState(t, t.State), Outcome: coordinator.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
 		Results: pb.Results_RESULTS_COMPLETE, NeedsOperator: t.NeedsOperator(),

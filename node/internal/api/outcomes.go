@@ -35,7 +35,7 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	}
 	var clusterID string
 	s.Replica.View(func(m *fsm.Machine) {
-		clusterID = m.ClusterID()
+		clusterID, out.Watermark = m.ClusterID(), m.Watermark(req.GetParticipant())
 		for i, b := range req.GetBranches() {
 			out.Outcomes = append(out.Outcomes, twophase.Outcome(m, b, req.GetParticipant(), out.GetLeader(), views[i]))
 		}

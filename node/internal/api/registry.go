@@ -72,4 +72,38 @@ func (s *Server) AcknowledgeClaim(ctx context.Context, req *pb.AcknowledgeClaimR
 		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AcknowledgeClaim(ctx, req) })
 }
 
+// ListLostCommits returns one page of the commits that a database has lost.
+func (s *Server) ListLostCommits(ctx context.Context, req *pb.ListLostCommitsRequest) (*pb.ListLostCommitsResponse, error) {
+	if err := fsm.CheckParticipant("participant", req.GetParticipant()); err != nil {
+		return nil, err
+	}
+	after, err := fsm.ParsePosition(cmp.Or(req.GetAfter(), "0"))
+	if err != nil {
+		return nil, rpc.FieldErrorf("after", "the next of the previous page", "%.100q", req.GetAfter())
+	}
+	return atLeader(ctx, s, pb.Cluster_ListLostCommits_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListLostCommitsResponse, error) {
+		return l.ListLostCommits(ctx, req.GetParticipant(), after)
+	})
+}
+
+// AcceptInstance lets a database continue after a loss, or chooses its server.
+func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceRequest) (*pb.ParticipantInfo, error) {
+	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), checkBytes("instance", len(req.GetInstance()), fsm.MaxInstanceBytes)); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Cluster_AcceptInstance_FullMethodName, req,
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AcceptInstance(ctx, req) })
+}
+
+// AcknowledgeLostCommits empties the list of a database's losses.
+func (s *Server) AcknowledgeLostCommits(ctx context.Context, req *pb.AcknowledgeLostCommitsRequest) (*pb.ParticipantInfo, error) {
+	if err := cmp.Or(fsm.CheckParticipant("name", req.GetName()), require(req.GetEpoch() > 0, "epoch", "that of ListLostCommits", "%d", req.GetEpoch())); err != nil {
+		return nil, err
+	}
+	return atLeader(ctx, s, pb.Cluster_AcknowledgeLostCommits_FullMethodName, req,
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) {
+			return l.AcknowledgeLostCommits(ctx, req)
+		})
+}
+
 // The node proxies read-only calls to participants, for clients that can reach only the nodes.

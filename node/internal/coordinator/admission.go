@@ -52,6 +52,10 @@ func (l *Leadership) admit(submitter string, req *pb.SubmitRequest, receipts []p
 			return 0, participantErrorf(name, rpc.ReasonParticipantUnavailable,
 				"participant %s follows a newer generation than these nodes, which may have committed this id: see the alert history_lost", name)
 		}
+		if p.watch.blocked.Load() {
+			return 0, participantErrorf(name, rpc.ReasonParticipantUnavailable,
+				"the database of participant %s has lost commits or may have, and takes no new branches until an operator accepts that: see the alert lost_commits", name)
+		}
 
 		// These limits apply only to transactions with a branch at this participant.
 		if p.undelivered.Check(submitter, 1) != nil {

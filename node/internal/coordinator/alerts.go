@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -23,22 +24,24 @@ import (
 
 // The names of the alerts that a leader evaluates.
 const (
-	alertUndelivered = "undelivered"    // a participant has not applied decisions for longer than AlertAfter
-	alertPreparing   = "preparing"      // a transaction is undecided for longer than AlertAfter
-	alertOperator    = "needs_operator" // heuristic or given-up branches are not acknowledged
-	alertEndpoint    = "stale_endpoint" // another process has answered at an endpoint for longer than AlertAfter
-	alertLost        = "lost_decision"  // the decision of a transaction may have been lost with the history (ADR 0028)
-	alertHistory     = "history_lost"   // a participant has recorded more than the log has, and no operator has acknowledged it
-	alertQuarantined = "quarantined"    // a participant has claimed that a second time (ADR 0050)
-	alertSplit       = "split"          // a marker contradicts the log, and no operator has acknowledged it
-	alertOutage      = "outage"         // most interactive transactions of a caller fail before their commit (ADR 0073)
+	alertUndelivered = "undelivered"       // a participant has not applied decisions for longer than AlertAfter
+	alertPreparing   = "preparing"         // a transaction is undecided for longer than AlertAfter
+	alertOperator    = "needs_operator"    // heuristic or given-up branches are not acknowledged
+	alertEndpoint    = "stale_endpoint"    // another process has answered at an endpoint for longer than AlertAfter
+	alertLost        = "lost_decision"     // the decision of a transaction may have been lost with the history (ADR 0028)
+	alertHistory     = "history_lost"      // a participant has recorded more than the log has, and no operator has acknowledged it
+	alertQuarantined = "quarantined"       // a participant has claimed that a second time (ADR 0050)
+	alertSplit       = "split"             // a marker contradicts the log, and no operator has acknowledged it
+	alertLostCommits = "lost_commits"      // a database has lost commits, or the cluster cannot tell (F6)
+	alertAmbiguous   = "ambiguous_primary" // an operator must choose the server of a database (F3)
+	alertOutage      = "outage"            // most interactive transactions of a caller fail before their commit (ADR 0073)
 )
 
 // Severities has the severity of each of a leader's alerts.
 var Severities = map[string]pb.Alert_Severity{
 	alertUndelivered: pb.Alert_WARNING, alertPreparing: pb.Alert_WARNING, alertEndpoint: pb.Alert_WARNING,
 	alertOperator: pb.Alert_CRITICAL, alertLost: pb.Alert_CRITICAL, alertHistory: pb.Alert_CRITICAL, alertQuarantined: pb.Alert_CRITICAL,
-	alertSplit: pb.Alert_CRITICAL, alertOutage: pb.Alert_CRITICAL,
+	alertSplit: pb.Alert_CRITICAL, alertOutage: pb.Alert_CRITICAL, alertLostCommits: pb.Alert_CRITICAL, alertAmbiguous: pb.Alert_CRITICAL,
 }
 
 // alertKey identifies an alert of one source.
@@ -166,6 +169,9 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 		if len(p.Splits) > 0 {
 			alerts = append(alerts, splitAlert(p))
 		}
+		if a := read(l, func(m *fsm.Machine) *pb.Alert { return lossAlert(m, p.Name) }); a != nil {
+			alerts = append(alerts, a)
+		}
 		if callable(p) { // its history_lost replaces that of a claim
 			c := l.client(p.Name)
 			c.unacknowledged.Store(unacknowledged[p.Name])
@@ -182,6 +188,9 @@ func newAlert(name, participant, summary, action string) *pb.Alert {
 // alerts returns the alerts that follow from the participant's probes. Their source is the cluster, so they contain
 // the participant's words only as a quotation.
 func (p *participantClient) alerts() (alerts []*pb.Alert) {
+	if a := p.watch.ambiguity.Load(); a != nil {
+		alerts = append(alerts, proto.CloneOf(a))
+	}
 	if reported := p.lostBranches.Load(); reported != nil {
 		a := newAlert(alertLost, p.name, "participant "+p.name+" reports prepared branches whose decision is not in the log",
 			"list them with 'concordat participants census "+p.name+" --needs-operator'; for each, "+decideByHand("ID"))

@@ -95,6 +95,13 @@ func (l *Leadership) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts 
 			return runRefused(req.GetId(), req.GetRun())
 		}
 	}
+
+	// The server that has the branch is no longer the database's, or may have lost it in a restart (F2).
+	for _, a := range receipts {
+		if p := m.Participant(a.participant); p != nil && p.Open() && !p.Detached() && !p.Counts(a.Epoch) {
+			return oldEpoch(a.ID, a.participant)
+		}
+	}
 	return nil
 }
 
@@ -111,9 +118,9 @@ func checkAgent(r *fsm.Participant, p *participantClient, field string) error {
 }
 
 // bind sends an agent a fence after each probe. Applications can name their branches only when the database has the
-// cluster and the generation, and knows that its incarnation is accepted (A1).
+// cluster and the generation (A1), and the agent learns which instance to use (F2).
 func (p *participantClient) bind(ctx context.Context, conn *rpc.Conn) {
-	if isSQL(p.l.participant(p.name)) {
+	if r := p.l.participant(p.name); isSQL(r) && (r.Database == nil || r.Database.Instance != "") {
 		p.sent.Store(true)
 		_, _ = pb.NewParticipantClient(conn).SettleApplications(ctx, &pb.SettleApplicationsRequest{Fence: p.l.fence(p.name)})
 	}
@@ -267,16 +274,21 @@ func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.Applicatio
 		if err := l.refuseTimedOut(ctx, participant, timedOut); err != nil {
 			return nil, err
 		}
-		deletable, err := l.judgeMarkers(ctx, participant, committed, req.GetCommittedAges())
+		deletable, watermark, err := l.judgeMarkers(ctx, participant, committed, req.GetCommittedAges())
 		if err != nil {
 			return nil, err
 		}
-		out.Finished = deletable
+		out.Finished, out.Watermark = deletable, watermark
 	}
+
+	// Any other server than the admitted one may hold a branch whose commit the state has forgotten (F2). The agent of a
+	// removed participant gets no fences, so it can only check its own row.
+	r := l.participant(participant)
+	mayPresume := r.Counts(req.GetEpoch()) || r.State == fsm.ParticipantRemoved
 
 	for _, b := range append(prepared, timedOut...) {
 		rec, refusal := l.run(b.ID, b.Run)
-		if d, lost := l.decisionOf(participant, b, rec, refusal); d != nil {
+		if d, lost := l.decisionOf(participant, b, rec, refusal); d != nil && (mayPresume || !d.GetPresumed()) {
 			out.Decisions = append(out.Decisions, d)
 		} else if lost {
 			out.Lost = append(out.Lost, b.Name)

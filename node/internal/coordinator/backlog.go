@@ -119,7 +119,7 @@ func (p *participantClient) settleBatch(batch []backlogBranch) []bool {
 	response := &pb.SettleBatchResponse{}
 	c := &call{op: twophase.Commit, timeout: p.l.Config.CallTimeout, response: response, method: pb.Participant_SettleBatch_FullMethodName}
 	c.request = func() proto.Message {
-		req := &pb.SettleBatchRequest{Fence: p.l.settleFence(p.name), Decisions: make([]*pb.BranchDecision, len(batch))}
+		req := &pb.SettleBatchRequest{Fence: p.settleFence(), Decisions: make([]*pb.BranchDecision, len(batch))}
 		for i, b := range batch {
 			req.Decisions[i] = &pb.BranchDecision{Branch: branchRef(b.rec, b.index), Outcome: OutcomeOf(b.rec.State)}
 		}

@@ -72,7 +72,7 @@ func (p *participantClient) sendBatch(all []*call) {
 
 	batch := &call{op: twophase.Commit, timeout: p.l.Config.CallTimeout, response: response, method: pb.Participant_SettleApplications_FullMethodName}
 	batch.request = func() proto.Message {
-		req.Fence = p.l.settleFence(p.name)
+		req.Fence = p.settleFence()
 		return req
 	}
 

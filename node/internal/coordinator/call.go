@@ -27,15 +27,24 @@ func (l *Leadership) fence(participant string) *pb.Fence {
 	}
 	if p := l.participant(participant); p != nil {
 		f.Incarnation = p.Incarnation
+		if d := p.Database; d != nil {
+			f.Instance, f.Epoch, f.Watermark = d.Instance, d.Epoch, d.Watermark
+		}
 	}
 	return f
 }
 
 // settleFence returns the fence of a call that delivers decisions.
-func (l *Leadership) settleFence(participant string) *pb.Fence {
-	below := l.attempts.FinishedBelow() // read before the floor, so that it cannot exceed the floor
-	fence := l.fence(participant)
-	fence.FinishedBelow = rpc.AttemptProto(below)
+func (p *participantClient) settleFence() *pb.Fence {
+	// Both are read before the fence, so that they cannot exceed its floor or its watermark.
+	below, belowWatermark := p.l.attempts.FinishedBelow(), p.watch.finishedBelow.Load()
+	fence := p.l.fence(p.name)
+	switch {
+	case fence.GetInstance() == "":
+		fence.FinishedBelow = rpc.AttemptProto(below)
+	case belowWatermark != nil: // a database forgets only what its watermark has passed (F1)
+		fence.FinishedBelow = rpc.AttemptProto(*belowWatermark)
+	}
 	return fence
 }
 
@@ -114,15 +123,18 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 	rec, response := t.shared.driver.Record(), &pb.PrepareResponse{}
 	participant, ref := rec.Branches[i].Participant, branchRef(rec, i)
 	c := &call{op: twophase.Prepare, timeout: budget, response: response, method: pb.Participant_Prepare_FullMethodName}
+	var fence *pb.Fence
 	c.request = func() proto.Message {
+		fence = t.l.fence(participant)
 		return &pb.PrepareRequest{
-			Fence: t.l.fence(participant), Branch: ref, Priority: rpc.AttemptProto(rec.Priority()),
+			Fence: fence, Branch: ref, Priority: rpc.AttemptProto(rec.Priority()),
 			Payload: rec.Payload(i), BudgetMs: uint32(max(budget.Milliseconds(), 1)),
 		}
 	}
 
 	c.done = func(err error) {
 		vote, err := readVote(ref, response, err)
+		vote.Epoch = fence.GetEpoch() // an agent votes only in the fence's epoch (F2)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect {
 			t.l.metrics.votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
 			t.handler.bytes += len(vote.Result)
@@ -176,7 +188,7 @@ func readVote(ref *pb.BranchRef, r *pb.PrepareResponse, err error) (twophase.Pre
 // settle sends a Commit or Rollback to branch i and passes the acknowledgement to the driver.
 func (t *transaction) settle(i int, op twophase.Op) {
 	b, ref := &t.shared.driver.Record().Branches[i], branchRef(t.shared.driver.Record(), i)
-	c, response := t.l.settleCall(ref, b.Name(), op)
+	c, response := t.participants[i].settleCall(ref, b.Name(), op)
 
 	// The caller is about to settle its own branch, so the first call waits instead of competing with it.
 	c.own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0
@@ -190,25 +202,25 @@ func (t *transaction) settle(i int, op twophase.Op) {
 // rollbackOldAttempt sends branch i one Rollback for the attempt before a restart. It is not retried.
 func (t *transaction) rollbackOldAttempt(i int, old *fsm.Txn) {
 	ref := branchRef(old, i)
-	c, response := t.l.settleCall(ref, "", twophase.Rollback)
+	c, response := t.participants[i].settleCall(ref, "", twophase.Rollback)
 	c.done = func(err error) { _, _ = t.l.readAck(ref, response, err) } // only to report a heuristic outcome
 	t.participants[i].start(c)
 }
 
 // settleCall returns a Commit or Rollback call for a branch. application is the name of an application branch, or "".
-func (l *Leadership) settleCall(ref *pb.BranchRef, application string, op twophase.Op) (*call, *pb.SettleResponse) {
+func (p *participantClient) settleCall(ref *pb.BranchRef, application string, op twophase.Op) (*call, *pb.SettleResponse) {
 	response, outcome := &pb.SettleResponse{}, pb.Outcome_ABORT
-	c := &call{op: op, timeout: l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
+	c := &call{op: op, timeout: p.l.Config.CallTimeout, response: response, method: pb.Participant_Rollback_FullMethodName}
 	if op == twophase.Commit {
 		c.method, outcome = pb.Participant_Commit_FullMethodName, pb.Outcome_COMMIT
 	}
-	switch name := ref.GetParticipant(); {
+	switch {
 	case application != "":
 		c.decision, response.Branch = &pb.ApplicationDecision{Branch: application, Outcome: outcome}, ref
 	case op == twophase.Commit:
-		c.request = func() proto.Message { return &pb.CommitRequest{Fence: l.settleFence(name), Branch: ref} }
+		c.request = func() proto.Message { return &pb.CommitRequest{Fence: p.settleFence(), Branch: ref} }
 	default:
-		c.request = func() proto.Message { return &pb.RollbackRequest{Fence: l.settleFence(name), Branch: ref} }
+		c.request = func() proto.Message { return &pb.RollbackRequest{Fence: p.settleFence(), Branch: ref} }
 	}
 	return c, response
 }

@@ -123,7 +123,13 @@ func (p *participantClient) dispatch() {
 }
 
 func (p *participantClient) send(c *call) {
+	// The request comes first: its fence must not be of an epoch that is not admitted (F2).
+	var request proto.Message
 	conn, err := p.connection()
+	if err == nil {
+		request = c.request()
+		err = p.pending()
+	}
 	if c.cancelled.Load() {
 		err = context.Canceled
 	}
@@ -132,7 +138,7 @@ func (p *participantClient) send(c *call) {
 		return
 	}
 	p.sent.Store(true)
-	p.busyUntil.Store(int64(p.l.now() + busyFor))
+	p.markBusy()
 	limit := c.timeout
 	if c.op == twophase.Prepare {
 		limit = slowCall
@@ -144,7 +150,7 @@ func (p *participantClient) send(c *call) {
 			c.cancel()
 		}
 	})
-	cancelRPC := conn.InvokeAsync(c.method, c.request(), c.response, c.timeout, func(err error) {
+	cancelRPC := conn.InvokeAsync(c.method, request, c.response, c.timeout, func(err error) {
 		timer.Stop()
 		p.finishCall(c, err)
 	})

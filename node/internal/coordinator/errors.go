@@ -122,6 +122,11 @@ func rejectionError(r *fsm.Rejection, id string) *rpc.Error {
 		return expired(id)
 	case fsm.KindRunRefused:
 		return runRefused(id, r.Detail)
+	case fsm.KindOldEpoch:
+		return oldEpoch(id, r.Detail)
+	case fsm.KindLossNotAccepted:
+		return participantErrorf(r.Detail, rpc.ReasonConflictingState,
+			"the loss is not accepted yet, so the next check would list it again; first run 'concordat participants accept-instance %s'", r.Detail)
 	case fsm.KindQuarantined:
 		return participantErrorf(r.Detail, rpc.ReasonConflictingState, "%s", rpc.QuarantinedError(r.Detail).Message)
 	}

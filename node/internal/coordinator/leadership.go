@@ -163,6 +163,7 @@ func (l *Leadership) clientLocked(name string) *participantClient {
 		l.clients[name] = p
 		if !l.closed {
 			l.wg.Go(func() { p.run(l.ctx) })
+			l.wg.Go(func() { p.watchDatabase(l.ctx) })
 		}
 	}
 	return p

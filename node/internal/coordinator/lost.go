@@ -401,8 +401,9 @@ func (l *Leadership) settleWaiting(ctx context.Context, b *pb.PreparedBranch, co
 	if commit {
 		op = twophase.Commit
 	}
-	c, response := l.settleCall(ref, b.GetApplication(), op)
-	if err := l.client(ref.GetParticipant()).invoke(ctx, c); err != nil {
+	p := l.client(ref.GetParticipant())
+	c, response := p.settleCall(ref, b.GetApplication(), op)
+	if err := p.invoke(ctx, c); err != nil {
 		return fmt.Errorf("%s: %q", ref.GetParticipant(), fsm.Truncate(rpc.FromError(err).Message, fsm.MaxReasonBytes))
 	}
 	if found := response.GetSettled(); found != pb.Settled_SETTLED_DONE {

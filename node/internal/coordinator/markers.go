@@ -31,13 +31,14 @@ const (
 	recordSplit // and keep the marker
 )
 
-// judgeMarkers logs the splits that a participant's markers show, and returns the markers that may be deleted. ages
-// is in seconds, and may be shorter than markers.
-func (l *Leadership) judgeMarkers(ctx context.Context, participant string, markers []receipt.Branch, ages []uint32) (deletable []string, err error) {
+// judgeMarkers logs the splits that a participant's markers show. It returns the markers that may be deleted on a server
+// with the returned watermark. ages is in seconds, and may be shorter than markers.
+func (l *Leadership) judgeMarkers(ctx context.Context, participant string, markers []receipt.Branch, ages []uint32) (deletable []string, watermark uint64, err error) {
 	var splits []string
 	for i, b := range markers {
 		withinRetention := i < len(ages) && time.Duration(ages[i])*time.Second+markerAgeMargin < l.retainedFor()
 		switch read(l, func(m *fsm.Machine) markerVerdict {
+			watermark = max(watermark, m.Watermark(participant))
 			return judgeMarker(m, m.Participant(participant), b, withinRetention)
 		}) {
 		case deleteMarker:
@@ -52,7 +53,7 @@ func (l *Leadership) judgeMarkers(ctx context.Context, participant string, marke
 		record := &fsmpb.RecordSplits{Participant: participant, Branches: splits}
 		_, err = l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_RecordSplits{RecordSplits: record}})
 	}
-	return deletable, err
+	return deletable, watermark, err
 }
 
 // judgeMarker compares one marker with the state. withinRetention means that the marker is so young that the state
@@ -72,6 +73,9 @@ func judgeMarker(m *fsm.Machine, p *fsm.Participant, b receipt.Branch, withinRet
 	}
 
 	rec, refusal := m.Run(b.ID, b.Run)
+	if rec != nil && rec.Lists(p.Name, b.Name) && m.NeedsEvidence(rec, p.Name) {
+		return keepMarker // the check of another instance would ask for it
+	}
 	if rec != nil {
 		return judgeByRecord(rec, p.Name, b)
 	}

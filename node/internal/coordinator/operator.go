@@ -12,7 +12,6 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
-	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -120,10 +119,15 @@ func (l *Leadership) Resolve(ctx context.Context, req *pb.ResolveRequest) (Trans
 		return l.resolveLost(ctx, req, rec)
 	}
 	if req.GetAcknowledge() {
-		// The transaction may have a heuristic outcome too. One command acknowledges both.
+		// The transaction may have lost branches, a split and a heuristic outcome. One command acknowledges them all.
+		lost, err := l.acknowledgeLostBranches(ctx, req.GetId())
+		if err != nil {
+			return TransactionView{}, err
+		}
 		split, err := l.acknowledgeSplits(ctx, req.GetId())
-		if done := split != nil && !split.NeedsOperator(); done || err != nil {
-			return TransactionView{Record: split}, err
+		acknowledged := cmp.Or(split, lost)
+		if done := acknowledged != nil && !acknowledged.NeedsOperator(); done || err != nil {
+			return TransactionView{Record: acknowledged}, err
 		}
 	}
 	return l.resolve(ctx, req, rec)
@@ -200,30 +204,10 @@ func (l *Leadership) ChangePolicy(ctx context.Context, nowMS int64, change func(
 
 // RecordAudit logs a record of the audit log, or its result.
 func (l *Leadership) RecordAudit(ctx context.Context, r *pb.AuditRecord) error {
-	if err := l.pace(ctx); err != nil {
-		return err
-	}
 	c := &fsmpb.Audit{
 		Id: r.GetId(), Recorder: r.GetRecorder(), Caller: r.GetCaller(), Credential: r.GetCredential(),
 		Method: r.GetMethod(), Request: r.GetRequest(), Reason: r.GetReason(), Result: r.GetResult(),
 	}
-	if caller := access.CallerOf(ctx); caller.Role == auth.Participant {
-		markAsReported(c, caller.String())
-	}
 	_, err := l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_Audit{Audit: c}})
 	return err
-}
-
-// markAsReported escapes a participant's record and makes the participant its caller. The cluster cannot verify
-// that an operator has called the participant.
-func markAsReported(c *fsmpb.Audit, participant string) {
-	if c.Recorder = participant; c.GetCaller() != participant {
-		c.Caller = participant + " on behalf of " + c.GetCaller()
-	}
-	if c.GetCredential() != "" {
-		c.Credential = "reported:" + c.GetCredential()
-	}
-	for _, text := range []*string{&c.Caller, &c.Credential, &c.Method, &c.Request, &c.Reason, &c.Result} {
-		*text = rpc.Escape(*text, fsm.MaxAuditRequestBytes)
-	}
 }

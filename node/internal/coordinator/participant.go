@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"golang.org/x/sync/semaphore"
 	"google.golang.org/grpc/connectivity"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -69,10 +70,12 @@ type participantClient struct {
 	active       limit.Quota  // active transactions with a branch here; see Limits.ActiveAtOne
 	undelivered  limit.Quota  // branches whose last call failed; see Limits.Undelivered
 	lastResponse atomic.Int64 // Leadership.now at the last successful call, or 0
+	database     atomic.Bool  // by the record that refresh has last read, which precedes any call
 	busyUntil    atomic.Int64 // in Leadership.now; see busy
 	calls        callQueue    // Commits and Rollbacks; see maxSettling
 	batches      callQueue    // decisions of application branches; see maxBatches
 	delayed      delayedCalls
+	watch        databaseWatch
 	releasing    limit.Quota // see maxReleasing
 
 	// unacknowledged has its heuristic and given-up branches, as of the last evaluation of the alerts, or is nil. A
@@ -90,12 +93,14 @@ type endpoint struct {
 	// noDatabase means that the process answers, but does not reach its database. The leader still calls it if no
 	// endpoint is better: the database may only be slow, and then all its agents say this.
 	noDatabase bool
+	// otherServer means that the process reaches only another server than the cluster uses, as of the last survey.
+	otherServer bool
 	// toldStandby is when the last probe began that said that another endpoint is in use.
 	toldStandby time.Time
 }
 
 func (e endpoint) usable() bool  { return e.problem == nil }
-func (e endpoint) healthy() bool { return e.usable() && !e.noDatabase }
+func (e endpoint) healthy() bool { return e.usable() && !e.noDatabase && !e.otherServer }
 
 var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.ErrDown)
 
@@ -105,13 +110,17 @@ func newParticipantClient(l *Leadership, name string) *participantClient {
 		active:      limit.Quota{Capacity: l.Config.Limits.ActiveAtOne, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
 		undelivered: limit.Quota{Capacity: l.Config.Limits.Undelivered},
 		releasing:   limit.Quota{Capacity: maxReleasing},
+		watch:       databaseWatch{turn: semaphore.NewWeighted(1)},
 		l:           l, name: name, createdBeforeReady: l.Leadership() != l, problem: errNotProbed,
 		probeNow: make(chan struct{}, 1), probed: make(chan struct{}), spare: map[string]*rpc.Conn{},
 	}
 }
 
-// down returns why the participant is unreachable, or nil if it is reachable.
-func (p *participantClient) down() error {
+// down returns why the participant gets no calls about branches now, or nil.
+func (p *participantClient) down() error { return cmp.Or(p.unreachable(), p.pending()) }
+
+// unreachable returns why no endpoint of the participant answers, or nil.
+func (p *participantClient) unreachable() error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.problem
@@ -210,7 +219,7 @@ func (p *participantClient) run(ctx context.Context) {
 // probeInterval returns the time until the next round of probes.
 func (p *participantClient) probeInterval() time.Duration {
 	switch {
-	case p.down() != nil:
+	case p.unreachable() != nil:
 		return time.Duration(max(1, len(p.snapshot()))) * probePause
 	case !p.isDatabase():
 		return checkEvery
@@ -222,10 +231,12 @@ func (p *participantClient) probeInterval() time.Duration {
 
 // isDatabase reports whether the participant's endpoints are agents, any of which can take over from another.
 func (p *participantClient) isDatabase() bool {
-	return isSQL(p.l.participant(p.name)) || slices.ContainsFunc(p.snapshot(), endpoint.inNode)
+	return p.database.Load() || slices.ContainsFunc(p.snapshot(), endpoint.inNode)
 }
 
-// busy reports whether the leader has called the participant about a branch within busyFor.
+func (p *participantClient) markBusy() { p.busyUntil.Store(int64(p.l.now() + busyFor)) }
+
+// busy reports whether the leader has called the participant about a branch, or heard of a failure there, within busyFor.
 func (p *participantClient) busy() bool { return p.l.now() < time.Duration(p.busyUntil.Load()) }
 
 // probeAll probes the registered endpoints concurrently. Unless the round was requested, it skips those that may rest.
@@ -381,6 +392,7 @@ func (p *participantClient) refresh() {
 	var addresses []string
 	if r := p.l.participant(p.name); callable(r) {
 		addresses = r.Endpoints
+		p.database.Store(isSQL(r) || r.Database != nil)
 	}
 	p.update(func() {
 		var list []endpoint
@@ -411,7 +423,7 @@ func (p *participantClient) update(change func()) {
 	if p.inUse == "" {
 		now = describeDown(p.endpoints)
 	}
-	switch p.problem = now; now {
+	switch p.problem = now; cmp.Or(now, p.pending()) {
 	case nil:
 		p.l.reach.Store(p.name, twophase.Up)
 	case errNotProbed:
@@ -440,7 +452,8 @@ func (p *participantClient) update(change func()) {
 // bestEndpoint returns the address to call, or "" if there is none. Among equals it keeps the one in use, because a
 // switch fails the calls in flight. The caller holds p.mu.
 func (p *participantClient) bestEndpoint() string {
-	for _, good := range []func(endpoint) bool{endpoint.healthy, endpoint.usable} {
+	mayReachServer := func(e endpoint) bool { return e.usable() && !e.otherServer }
+	for _, good := range []func(endpoint) bool{endpoint.healthy, mayReachServer, endpoint.usable} {
 		if e := p.endpoint(p.inUse); e != nil && good(*e) {
 			return p.inUse
 		}
@@ -469,6 +482,8 @@ func (e *endpoint) describeProblem() string {
 	switch {
 	case e.healthy():
 		return ""
+	case e.usable() && e.otherServer:
+		return "reaches another server than the one in use"
 	case e.usable():
 		return rpc.ProblemNoDatabase
 	case wrongEndpoint(e.problem), e.problem == errNoNodes, errors.As(e.problem, new(*auth.CertificateError)):

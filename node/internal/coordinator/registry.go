@@ -39,7 +39,9 @@ func (l *Leadership) participantInfo(r *fsm.Participant) *pb.ParticipantInfo {
 	if r.Open() && r.Quarantine != nil {
 		info.State = "quarantined"
 	}
-	l.Replica.View(func(m *fsm.Machine) { info.Unfinished = uint32(m.UnsettledBranches(r.Name)) })
+	l.Replica.View(func(m *fsm.Machine) {
+		info.Unfinished, info.Database = uint32(m.UnsettledBranches(r.Name)), databaseInfo(m, r.Name)
+	})
 	if r.State == fsm.ParticipantRemoved {
 		return info
 	}
@@ -116,7 +118,7 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 			}
 			return nil, err
 		}
-		c.Kind, c.Incarnation = d.GetKind(), d.GetIncarnation()
+		c.Kind, c.Incarnation, c.Database = d.GetKind(), d.GetIncarnation(), d.GetDatabase()
 	}
 	if old := l.participant(name); old != nil && old.State != fsm.ParticipantRemoved && c.GetJoin() {
 		if err := l.pruneEndpoints(ctx, old, req.GetEndpoints()); err != nil {
@@ -133,6 +135,9 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 		return nil, e
 	}
 	l.client(name).probeAll(ctx, true)
+	if l.client(name).pending() != nil { // so that a new database is usable when the call returns
+		l.client(name).watchOnce(ctx)
+	}
 	if slices.ContainsFunc(l.client(name).snapshot(), endpoint.inNode) {
 		l.client(name).requestProbe() // ends a wait of checkEvery
 	}

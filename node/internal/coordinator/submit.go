@@ -112,7 +112,7 @@ func (l *Leadership) submit(ctx context.Context, s submission) (TransactionView,
 	}
 
 	// This needs no Verify: a quorum logs the decision during this call, which proves the leadership.
-	t.begin(req, s.digests)
+	t.begin(s)
 	return l.await(ctx, t, req.GetWait(), s.own...)
 }
 

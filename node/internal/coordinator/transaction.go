@@ -283,10 +283,14 @@ func plusOrMinusOne(up bool) int {
 
 // begin proposes the Begin and sends the Prepares without waiting for it to be logged (P2). A Begin with only
 // application branches is also the decision (A2), so the driver starts from its result.
-func (t *transaction) begin(req *pb.SubmitRequest, digests []fsm.Digest) {
+func (t *transaction) begin(s submission) {
+	req, digests := s.req, s.digests
 	attempt := t.l.attempts.Allocate()
 	begin := twophase.BeginCommand(req, attempt, t.digest, digests)
-	begin.Submitter = t.submitter
+	begin.Submitter, begin.Name = t.submitter, t.report.GetName()
+	for i, a := range s.receipts {
+		begin.Branches[len(req.GetBranches())+i].Epoch = a.Epoch
+	}
 
 	decides := fsm.OnlyApplications(begin)
 	delay := shareDelay

@@ -83,7 +83,7 @@ func DecideCommand(d *Driver) *fsmpb.Command {
 	remaining := fsm.MaxLoggedResultBytes
 	for i := range c.Votes {
 		a := &d.branches[i].Answer
-		v := &fsmpb.BranchVote{Vote: uint32(a.Vote), Reason: reasonLog(a.Reason)}
+		v := &fsmpb.BranchVote{Vote: uint32(a.Vote), Reason: reasonLog(a.Reason), Epoch: a.Epoch}
 		if len(a.Result) <= remaining {
 			v.Result = a.Result
 			remaining -= len(a.Result)
@@ -107,7 +107,7 @@ const OperatorAbortMessage = "an operator aborted it after the cluster lost its 
 // OperatorDecideCommand returns the command with which an operator replaces the lost decision of rec (P14). A
 // commit implies that every branch voted PREPARED. The results of the votes are lost.
 func OperatorDecideCommand(rec *fsm.Txn, commit bool) *fsmpb.Command {
-	c := &fsmpb.Decide{Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Commit: commit}
+	c := &fsmpb.Decide{Id: rec.ID, Attempt: AttemptLog(rec.Attempt), Commit: commit, ByOperator: true}
 	vote := &fsmpb.BranchVote{Vote: uint32(fsm.VotePrepared), Truncated: true}
 	if !commit {
 		vote = &fsmpb.BranchVote{}

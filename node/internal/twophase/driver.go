@@ -38,6 +38,7 @@ type PrepareResult struct {
 	Vote   fsm.Vote
 	Reason *fsm.Reason
 	Result []byte
+	Epoch  uint32 // of the database that has voted, if any
 }
 
 // Config configures a Driver. All fields are required.

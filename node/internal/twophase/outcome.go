@@ -42,6 +42,7 @@ func Outcome(m *fsm.Machine, b *pb.BranchRef, participant string, leads bool, v 
 	switch status {
 	case fsm.DecidedCommit:
 		o.Answer = pb.BranchOutcome_COMMIT
+		o.Finished = finished && (m.Database(participant) == nil || !m.NeedsEvidence(m.Txn(b.GetId()), participant))
 	case fsm.DecidedAbort:
 		o.Answer = pb.BranchOutcome_ABORT
 	case fsm.Forgotten:

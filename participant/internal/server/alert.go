@@ -29,7 +29,6 @@ const (
 	alertForgotten   = "forgotten"   // prepared, and the cluster has forgotten the transaction
 	alertMismatch    = "mismatch"    // prepared, and the cluster has a different digest
 	alertGeneration  = "generation"  // prepared under an older generation of the cluster
-	alertInstance    = "instance"    // the database instance has changed
 	alertCertificate = "certificate" // it expires soon, or its file cannot be reloaded
 	alertNodes       = "nodes"       // a leader calls, but the participant has reached no node since its start
 )
@@ -43,10 +42,6 @@ var alertTexts = map[string]struct{ summary, action string }{
 	alertGeneration:  {" has prepared branches of an older generation of the cluster", settleByHand},
 	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster members' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},
-	alertInstance: {
-		" has a new database instance (restored or failed over): rollbacks are suspended, and a missing branch does not count as settled",
-		"check that it has all committed and prepared transactions, then run 'concordat participants accept-instance NAME'",
-	},
 }
 
 const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants census NAME --needs-operator', " +
@@ -75,7 +70,7 @@ type alerts struct {
 }
 
 type alertedBranch struct {
-	ref    resource.Ref // zero for alertInstance and alertCertificate; see alertRef for an application branch
+	ref    resource.Ref // zero for alertNodes and alertCertificate; see alertRef for an application branch
 	since  time.Time
 	failed uint64
 	err    string // from the latest call

@@ -67,6 +67,9 @@ func (s *Server) SettleApplications(ctx context.Context, req *pb.SettleApplicati
 	if err != nil {
 		return nil, rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot settle the application branches now, try again: %w", err)
 	}
+	if err := s.fence.epoch.check(req.GetFence()); err != nil {
+		return nil, err
+	}
 	for i, st := range settlements {
 		results[i].Settled, results[i].Message = st.Settled, fsm.Truncate(st.Message, fsm.MaxReasonBytes)
 		s.reportSettlement(decisions[i], st)

@@ -76,8 +76,6 @@ func newApplications(f *fixture) *applications {
 	a := &applications{fixture: f}
 	a.onQuestion.Store(new(func() {}))
 	a.counter = f.c
-	a.now.Store(new("one"))
-	a.bound.Store(new("one"))
 	f.cfg.ResourceManager, f.leader.applications = a, a.respond
 	return a
 }
@@ -256,36 +254,6 @@ func TestSettleApplicationsChecksTheRequest(t *testing.T) {
 	run(t, func(f *fixture) {
 		f.open()
 		f.fails(rpc.ReasonUnimplemented)(f.server.SettleApplications(f.Context(), &pb.SettleApplicationsRequest{Fence: f.fence()}))
-	})
-}
-
-// countedBinds is a database that counts the calls of Bind, and fails the first.
-type countedBinds struct {
-	*applications
-	calls int
-}
-
-func (c *countedBinds) Bind(ctx context.Context, b resource.Binding) error {
-	if c.calls++; c.calls == 1 {
-		return errBusy
-	}
-	return c.applications.Bind(ctx, b)
-}
-
-// After a restore the term may be the same, so the database needs another sign that its incarnation is accepted.
-func TestFirstValidFenceBinds(t *testing.T) {
-	runApplications(t, func(a *applications) {
-		db := &countedBinds{applications: a}
-		a.cfg.ResourceManager = db
-		a.open()
-		former := a.fence()
-		former.Incarnation = "former"
-		a.fails(rpc.ReasonWrongIncarnation)(a.server.SettleApplications(a.Context(), &pb.SettleApplicationsRequest{Fence: former}))
-		want(a.fixture, "binds for another incarnation", db.calls, 0)
-		a.fails(rpc.ReasonOutcomeUnknown)(a.server.SettleApplications(a.Context(), &pb.SettleApplicationsRequest{Fence: a.fence()}))
-		a.settle()
-		a.settle()
-		want(a.fixture, "binds", db.calls, 2)
 	})
 }
 

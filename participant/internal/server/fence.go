@@ -29,8 +29,7 @@ type fence struct {
 	floor atomic.Pointer[rpc.Attempt]
 	// finishedBelow is the highest FinishedBelow received (P8), or zero. It stays valid under later leaders.
 	finishedBelow atomic.Pointer[rpc.Attempt]
-	// awaited is set while an ApplicationDatabase waits for a Bind, as the sign that the cluster accepts its incarnation.
-	awaited atomic.Bool
+	epoch         epochFence
 	// writing is a cancellable mutex for writers of the binding.
 	writing *semaphore.Weighted
 }
@@ -40,8 +39,7 @@ func newFence(cfg Config, id resource.Identity) *fence {
 	f.binding.Store(&id.Binding)
 	f.floor.Store(&id.Binding.Floor)
 	f.finishedBelow.Store(&rpc.Attempt{})
-	_, applications := cfg.ResourceManager.(sqldb.ApplicationDatabase)
-	f.awaited.Store(applications)
+	f.epoch.db, _ = cfg.ResourceManager.(sqldb.FailoverDatabase)
 	return f
 }
 
@@ -63,12 +61,15 @@ func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 			return err
 		case latest.Less(floor):
 			return rpc.FieldErrorf("fence.floor", "an attempt of the fence's term or an earlier one", "%s", floor)
-		case !newer && !f.awaited.Load():
+		case !newer:
+			if err := f.epoch.follow(p); err != nil { // before finishedBelow, which needs the watermark
+				return err
+			}
 			storeMax(&f.floor, floor)
 			storeMax(&f.finishedBelow, finishedBelow)
 			return nil
 		}
-		if err := f.bind(ctx, b, p, newer); err != nil {
+		if err := f.bind(ctx, b, p); err != nil {
 			return err
 		}
 	}
@@ -81,6 +82,10 @@ func checkFence(name, incarnation string, p *pb.Fence) error {
 		return rpc.FieldErrorf("fence.cluster_id", fmt.Sprintf("1 to %d bytes", maxClusterIDBytes), "%d bytes", len(p.GetClusterId()))
 	case p.GetTerm() == 0:
 		return rpc.FieldErrorf("fence.term", "1 or more", "0")
+	case p.GetEpoch() > fsm.MaxEpoch:
+		return rpc.FieldErrorf("fence.epoch", fmt.Sprint("at most ", fsm.MaxEpoch), "%d", p.GetEpoch())
+	case len(p.GetInstance()) > fsm.MaxInstanceBytes:
+		return rpc.FieldErrorf("fence.instance", fmt.Sprintf("at most %d bytes", fsm.MaxInstanceBytes), "%d bytes", len(p.GetInstance()))
 	case p.GetParticipant() != name:
 		return rpc.Errorf(rpc.ReasonWrongParticipant,
 			"the message is for participant %q, this is %q: fix the endpoint in the registry", p.GetParticipant(), name)
@@ -136,9 +141,9 @@ func admit(b resource.Binding, p *pb.Fence, prepare bool) (newer bool, err error
 	return p.GetGeneration() > b.Generation || p.GetTerm() > b.Term, nil
 }
 
-// bind stores the cluster, generation and term of p if it is newer, and otherwise old again. It does nothing if the
-// binding has changed since old was read.
-func (f *fence) bind(ctx context.Context, old *resource.Binding, p *pb.Fence, newer bool) error {
+// bind stores the cluster, generation and term of p, which is newer than old. It does nothing if the binding has
+// changed since old was read.
+func (f *fence) bind(ctx context.Context, old *resource.Binding, p *pb.Fence) error {
 	if err := f.writing.Acquire(ctx, 1); err != nil {
 		return err
 	}
@@ -146,18 +151,18 @@ func (f *fence) bind(ctx context.Context, old *resource.Binding, p *pb.Fence, ne
 	if f.binding.Load() != old {
 		return nil
 	}
-	next := *old
-	if newer {
-		if err := f.cfg.confirmFence(ctx, old, p); err != nil {
-			return err
-		}
-		floor := resource.Newer(*f.floor.Load(), rpc.AttemptFrom(p.GetFloor()))
-		next = resource.Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: floor}
+	if err := f.cfg.confirmFence(ctx, old, p); err != nil {
+		return err
 	}
+	if err := f.epoch.follow(p); err != nil { // the write must not go to a copy or a former primary
+		return err
+	}
+
+	floor := resource.Newer(*f.floor.Load(), rpc.AttemptFrom(p.GetFloor()))
+	next := resource.Binding{ClusterID: p.GetClusterId(), Generation: p.GetGeneration(), Term: p.GetTerm(), Floor: floor}
 	if err := f.cfg.ResourceManager.Bind(ctx, next); err != nil {
 		return rpc.Errorf(rpc.ReasonOutcomeUnknown, "cannot make term %d durable, try again: %w", next.Term, err)
 	}
-	f.awaited.Store(false)
 	f.binding.Store(&next)
 	storeMax(&f.floor, next.Floor)
 	return nil

@@ -72,6 +72,7 @@ type fakeNode struct {
 	down              atomic.Bool             // it fails every call
 	answers           sync.Map                // pb.BranchOutcome_Answer by resource.Ref
 	floor             atomic.Uint64           // see attempt
+	watermark         atomic.Uint64           // sent with permissions to delete
 	calls, largest    atomic.Int64            // of all inquiries
 	applications      func(*pb.ApplicationOutcomesRequest) *pb.ApplicationOutcomesResponse
 }
@@ -92,7 +93,7 @@ func (c fakeCluster) Outcomes(ctx context.Context, node string, req *pb.Outcomes
 	case n.down.Load() || req.GetClusterId() != "c1" || req.GetParticipant() != "p":
 		return nil, rpc.Errorf(rpc.ReasonNoLeader, "not now")
 	}
-	resp := &pb.OutcomesResponse{Leader: !n.follower, Term: 1, Floor: rpc.AttemptProto(attempt(n.floor.Load()))}
+	resp := &pb.OutcomesResponse{Leader: !n.follower, Term: 1, Floor: rpc.AttemptProto(attempt(n.floor.Load())), Watermark: n.watermark.Load()}
 	for _, b := range req.GetBranches() {
 		ref := resource.RefFrom(b)
 		o := &pb.BranchOutcome{Branch: b, Finished: req.GetFinished() && n.finished != nil && n.finished(ref)}
@@ -108,7 +109,10 @@ func (c fakeCluster) ApplicationOutcomes(ctx context.Context, node string, req *
 	if _, err := c.Outcomes(ctx, node, &pb.OutcomesRequest{ClusterId: req.GetClusterId(), Participant: req.GetParticipant()}); err != nil {
 		return nil, err
 	}
-	return c[node[0]-'0'].applications(req), nil
+	n := c[node[0]-'0']
+	resp := n.applications(req)
+	resp.Watermark = n.watermark.Load()
+	return resp, nil
 }
 
 // fixture is a Server over a counter. A test may change cfg, rm and leader before it calls open.
@@ -124,6 +128,9 @@ type fixture struct {
 
 	term         uint64      // sent in every fence
 	floor, below rpc.Attempt // sent as Floor and FinishedBelow
+	instance     string      // sent in every fence, like the next two
+	epoch        uint32
+	watermark    uint64
 }
 
 // run runs test in virtual time.
@@ -177,6 +184,7 @@ func nth(n int) resource.Work { return work(fmt.Sprint("t", n), uint64(n), fmt.S
 func (f *fixture) fence() *pb.Fence {
 	return &pb.Fence{
 		ClusterId: "c1", Generation: 1, Term: f.term, Participant: "p", Floor: rpc.AttemptProto(f.floor), FinishedBelow: rpc.AttemptProto(f.below),
+		Instance: f.instance, Epoch: f.epoch, Watermark: f.watermark,
 	}
 }
 

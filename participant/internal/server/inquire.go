@@ -179,6 +179,7 @@ func (s *Server) queryFinished(ctx context.Context, refs []resource.Ref) (floor 
 			return false
 		}
 		floor = rpc.AttemptFrom(resp.GetFloor())
+		s.fence.epoch.requireWatermark(resp.GetWatermark())
 		for _, o := range resp.GetOutcomes() {
 			if ref := resource.RefFrom(o.GetBranch()); requested[ref] && o.GetFinished() && ref.Attempt.Less(floor) {
 				drop = append(drop, ref)

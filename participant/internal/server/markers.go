@@ -65,6 +65,7 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 		}
 	}
 	if len(deletable) > 0 {
+		s.fence.epoch.requireWatermark(resp.GetWatermark())
 		if err := db.DeleteMarkers(ctx, deletable); err != nil {
 			return "", err
 		}

@@ -55,7 +55,7 @@ func (s *Server) pingLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	var pinged time.Time
 	nextTurn := time.Now().Add(turnEvery)
 	for ; ctx.Err() == nil; s.awaitPing(ctx) {
-		if s.awaitsDecision(db) {
+		if s.awaitsDecision() {
 			s.activity.markBusy()
 		}
 
@@ -96,10 +96,9 @@ func (s *Server) awaitPing(ctx context.Context) {
 }
 
 // awaitsDecision reports whether something in the database waits for the cluster or an operator. It is not idle then.
-func (s *Server) awaitsDecision(db sqldb.Database) bool {
+func (s *Server) awaitsDecision() bool {
 	prepared, _ := s.oldest()
-	now, bound := db.Instance()
-	return prepared > 0 || now != bound
+	return prepared > 0
 }
 
 func (s *Server) readIncarnation(ctx context.Context) (sqldb.PollResult, error) {

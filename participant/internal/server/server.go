@@ -102,9 +102,7 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 		ClusterID: func() string { return s.fence.binding.Load().ClusterID }, Posts: s.metrics.notifications, Logger: log,
 	}
 	s.lifetime, s.stop = context.WithCancel(context.Background())
-	if s.db, _ = s.rm.(sqldb.Database); s.db != nil {
-		s.spawn(s.watchInstance)
-	}
+	s.db, _ = s.rm.(sqldb.Database)
 	if db, ok := s.rm.(sqldb.ApplicationDatabase); ok {
 		s.activity = &activity{turns: make(chan struct{})}
 		s.spawn(func(ctx context.Context) { s.pingLoop(ctx, db) })
@@ -183,12 +181,8 @@ func (s *Server) Describe(ctx context.Context, req *pb.DescribeRequest) (*pb.Des
 	}
 	b := s.fence.binding.Load()
 	prepared, oldest := s.oldest()
-	var now, bound string
-	if s.db != nil {
-		now, bound = s.db.Instance()
-	}
 	return &pb.DescribeResponse{
-		Instance: now, BoundInstance: bound, DatabaseUnreachable: s.reach.unreachable(),
+		Database: s.fence.epoch.db != nil, DatabaseUnreachable: s.reach.unreachable(),
 		Name: s.cfg.Name, Kind: s.fence.identity.Kind, Incarnation: s.fence.identity.Incarnation,
 		ClusterId: b.ClusterID, Generation: b.Generation, Term: b.Term, Floor: rpc.AttemptProto(*s.fence.floor.Load()),
 		Prepared: uint32(prepared), OldestPreparedSeconds: oldest.Seconds(), Alerts: s.alerts.list(), Orphans: s.apps.orphans(time.Now()),

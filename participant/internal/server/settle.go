@@ -49,7 +49,7 @@ func (s *Server) settleRequest(ctx context.Context, f *pb.Fence, b *pb.BranchRef
 		return nil, err
 	}
 	st, err := s.applyDecision(ctx, ref, d)
-	if err != nil {
+	if err = cmp.Or(err, s.fence.epoch.check(f)); err != nil {
 		return nil, err
 	}
 	return &pb.SettleResponse{Branch: ref.Proto(s.cfg.Name), Settled: st.Settled, Message: fsm.Truncate(st.Message, fsm.MaxReasonBytes)}, nil
@@ -203,7 +203,7 @@ func (s *Server) SettleBatch(ctx context.Context, req *pb.SettleBatchRequest) (_
 	for i := range done {
 		resp.Done[i] = done[i].Load()
 	}
-	return resp, nil
+	return resp, s.fence.epoch.check(req.GetFence())
 }
 
 // isSettling reports whether the decision about ref is known and not settled yet.

@@ -1,6 +1,7 @@
 package server
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -52,7 +53,7 @@ func (s *Server) Prepare(ctx context.Context, req *pb.PrepareRequest) (*pb.Prepa
 			"attempt %s of %s is below the floor %s: it is decided or can never begin", work.Attempt, work.ID, floor)
 	}
 	vote, err := s.vote(ctx, work)
-	if err != nil {
+	if err = cmp.Or(err, s.fence.epoch.check(req.GetFence())); err != nil {
 		return nil, err
 	}
 	s.metrics.observeVote(vote, start)

@@ -63,6 +63,11 @@ func Budget(ctx context.Context) time.Duration {
 	return fsm.MaxTimeout
 }
 
+// BeforeDeadline returns a context that ends early enough for a partial result to reach the caller of ctx.
+func BeforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	return context.WithTimeout(ctx, Budget(ctx)*5/6)
+}
+
 // LockWait returns how long a branch with this budget may wait for a lock.
 func LockWait(budget time.Duration) time.Duration { return min(MaxLockWait, budget/4) }
 

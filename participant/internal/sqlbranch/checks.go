@@ -6,10 +6,8 @@ import (
 	"maps"
 	"slices"
 	"strings"
-	"sync"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
@@ -68,43 +66,4 @@ func CheckOptions(name string, maxBranches int) (int, error) {
 		return 0, &fsm.FieldError{Field: "MaxBranches", Limit: "1 to 10000", Got: fmt.Sprint(maxBranches)}
 	}
 	return cmp.Or(maxBranches, 16), fsm.CheckParticipant("Name", name)
-}
-
-// Instances holds the server that the newest connection reached and the one that the data is bound to. A restored
-// or promoted server may have lost writes, so until an operator accepts it, it only commits prepared branches.
-type Instances struct {
-	mu         sync.Mutex // guards now and bound
-	now, bound string
-}
-
-// Store sets both instances at once, and reports whether one has changed. An empty argument keeps the old value.
-func (i *Instances) Store(now, bound string) (changed bool) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	now, bound = cmp.Or(now, i.now), cmp.Or(bound, i.bound)
-	changed = now != i.now || bound != i.bound
-	i.now, i.bound = now, bound
-	return changed
-}
-
-// Load returns both instances. They are empty before the first connection.
-func (i *Instances) Load() (now, bound string) {
-	i.mu.Lock()
-	defer i.mu.Unlock()
-	return i.now, i.bound
-}
-
-// Check returns a transient error while the instances of the named participant differ. It first calls reload,
-// because the operator may have accepted the instance at another endpoint.
-func (i *Instances) Check(name string, reload func() error) error {
-	if now, bound := i.Load(); now == bound {
-		return nil
-	}
-	err := reload()
-	if now, bound := i.Load(); err == nil && now != bound {
-		err = fmt.Errorf("the database instance changed (restore or failover) and may have lost writes. "+
-			"Check that its data is complete; then an operator must accept it with "+
-			"'concordat participants accept-instance %s --reason TEXT' (before: %s; now: %s)", name, bound, now)
-	}
-	return participant.Transient(err)
 }

@@ -18,7 +18,6 @@ var (
 	describeOldest   = prometheus.NewDesc("concordat_database_prepared_oldest_seconds", "Age of the oldest prepared transaction; 0 if there is none.", []string{"whose"}, nil)
 	describeBlocked  = prometheus.NewDesc("concordat_database_blocked_sessions", "Sessions of the database that wait for a prepared transaction.", []string{"whose"}, nil)
 	describeCapacity = prometheus.NewDesc("concordat_database_prepared_capacity", "How many transactions can be prepared at the same time.", nil, nil)
-	describeInstance = prometheus.NewDesc("concordat_database_instance_changed", "1 while the database instance differs from the accepted one.", nil, nil)
 	describeUp       = prometheus.NewDesc("concordat_database_up", "1 if the database answered this scrape.", nil, nil)
 )
 
@@ -26,7 +25,7 @@ var (
 type CensusCollector struct{ Database }
 
 func (c CensusCollector) Describe(to chan<- *prometheus.Desc) {
-	for _, d := range []*prometheus.Desc{describePrepared, describeOldest, describeBlocked, describeCapacity, describeInstance, describeUp} {
+	for _, d := range []*prometheus.Desc{describePrepared, describeOldest, describeBlocked, describeCapacity, describeUp} {
 		to <- d
 	}
 }
@@ -36,8 +35,6 @@ func (c CensusCollector) Collect(to chan<- prometheus.Metric) {
 		to <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
 	oneIf := map[bool]float64{true: 1}
-	now, bound := c.Instance()
-	gauge(describeInstance, oneIf[now != bound])
 	ctx, cancel := context.WithTimeout(context.Background(), 2*time.Second)
 	defer cancel()
 	census, err := c.Census(ctx)

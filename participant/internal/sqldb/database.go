@@ -3,7 +3,6 @@ package sqldb
 
 import (
 	"context"
-	"errors"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -17,21 +16,12 @@ type Database interface {
 	Census(ctx context.Context) (*pb.CensusResponse, error)
 	// Diagnose checks version, settings and privileges. It is read-only. A check that cannot run is a finding.
 	Diagnose(ctx context.Context) ([]*pb.Finding, error)
-	// Instance returns, without I/O, the database instance last seen and the one that the data are bound to.
-	// While they differ, the resource manager must not roll back, or treat a missing branch as settled.
-	Instance() (now, bound string)
-	// AcceptInstance durably binds the data to instance, which must be the current one.
-	AcceptInstance(ctx context.Context, instance string) error
 }
-
-// ErrInstance is returned by AcceptInstance if the given instance is not the current one.
-var ErrInstance = errors.New("not the current database instance")
 
 // ApplicationDatabase is an optional interface for a Database in which applications prepare branches on their own
 // connections (docs/design/interactive-protocol.md). The Server finds those branches, asks for their outcomes and applies the
 // leader's decisions. The database stores the receipt.Owner from which applications name their branches: Bind updates
-// its cluster and generation, and a new instance or incarnation raises its epoch. The Server also calls Bind for
-// the first valid fence after Open, which shows that the cluster accepts the incarnation.
+// its cluster and generation, and FailoverDatabase.Admit its epoch.
 //
 // Methods are safe for concurrent use, also by several processes and beside a caller that settles its own branch.
 type ApplicationDatabase interface {
@@ -44,10 +34,10 @@ type ApplicationDatabase interface {
 	// from its first sight of the branch. A database that knows that the timeout has passed may set it to 0.
 	PreparedApplications(ctx context.Context) ([]receipt.Branch, error)
 	// SettleApplications applies decisions and returns one Settlement for each, in the same order. It settles nothing
-	// while the instance is not accepted.
+	// on an instance that is neither admitted nor that of FailoverDatabase.Use, and presumes nothing unless it is admitted.
 	//
 	//   - A branch that is prepared is committed or rolled back: Done. If the abort is Presumed and the branch's epoch
-	//     is not the database's, it stays prepared: Kept.
+	//     is below Admission.UncheckedBelow, it stays prepared: Kept.
 	//   - A branch that is not prepared is judged by its marker, which is read afterwards. With a marker, a commit is
 	//     Done and an abort HEURISTIC_COMMIT. Without one, an abort is Done and a commit HEURISTIC_HAZARD.
 	//   - A branch that could not be settled now, for example because its caller is settling it, gets a Settlement

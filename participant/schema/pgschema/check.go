@@ -149,10 +149,8 @@ func checkPublications(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Finding
 // minVersion is the oldest supported major version.
 const minVersion = 14 // for pg_terminate_backend with a timeout, client_connection_check_interval
 
-// positionFunctions identify the server and its place in the WAL. Some managed services withhold them.
-var positionFunctions = []string{
-	"pg_control_system()", "pg_current_wal_lsn()", "pg_current_wal_insert_lsn()", "pg_current_wal_flush_lsn()", "pg_walfile_name(pg_lsn)",
-}
+// instanceFunctions identify the server and its start. Some managed services withhold functions.
+var instanceFunctions = []string{"pg_control_system()", "pg_postmaster_start_time()"}
 
 // CheckServer returns the reasons why the roles cannot use the server. A role that does not exist yet counts as PUBLIC.
 func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems []error, err error) {
@@ -162,7 +160,7 @@ func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems
 	err = conn.QueryRow(ctx, `SELECT current_setting('server_version_num')::int, current_setting('max_prepared_transactions')::int, pg_is_in_recovery(),
 	ARRAY(SELECT DISTINCT f FROM unnest($1::text[]) f, unnest($2::name[]) role LEFT JOIN pg_roles ON rolname = role
 		WHERE has_function_privilege(coalesce(rolname, 'public'), to_regprocedure(f), 'EXECUTE') IS NOT TRUE ORDER BY f)`,
-		positionFunctions, roles).Scan(&version, &prepared, &standby, &withheld)
+		instanceFunctions, roles).Scan(&version, &prepared, &standby, &withheld)
 	if err != nil {
 		return nil, fmt.Errorf("read the server's settings: %w", err)
 	}
@@ -173,14 +171,11 @@ func CheckServer(ctx context.Context, conn *pgx.Conn, roles ...string) (problems
 		return append(problems, fmt.Errorf(needed+"; if yours allows it, as an administrator, run: GRANT EXECUTE ON FUNCTION %[1]s TO PUBLIC;",
 			strings.Join(withheld, ", "))), nil
 	}
-	if standby {
-		return problems, nil
-	}
 
 	// A service may also grant a function, and let it fail.
-	_, err = conn.Exec(ctx, "SELECT pg_control_system(), pg_walfile_name(pg_current_wal_lsn()), pg_current_wal_insert_lsn(), pg_current_wal_flush_lsn()")
+	_, err = conn.Exec(ctx, "SELECT pg_control_system(), pg_postmaster_start_time()")
 	if err != nil && !conn.IsClosed() {
-		return append(problems, fmt.Errorf(needed+": %v", strings.Join(positionFunctions, ", "), err)), nil
+		return append(problems, fmt.Errorf(needed+": %v", strings.Join(instanceFunctions, ", "), err)), nil
 	}
 	return problems, err
 }

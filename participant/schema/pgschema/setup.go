@@ -276,7 +276,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
 	p.Add("UPDATE concordat.participant SET closed = false WHERE closed")
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
-		p.Add("INSERT INTO concordat.participant (name, incarnation, instance) VALUES ('%s', '%s', concordat.instance()) ON CONFLICT DO NOTHING", name, rand.Text())
+		p.Add("INSERT INTO concordat.participant (name, incarnation) VALUES ('%s', '%s') ON CONFLICT DO NOTHING", name, rand.Text())
 	}
 	return nil
 }

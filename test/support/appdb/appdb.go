@@ -13,6 +13,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
@@ -37,18 +38,19 @@ type DB struct {
 
 	mu sync.Mutex // guards the fields below
 	data
-	instance int // increases with each restore
+	starts   int    // of the server
+	target   string // the instance that the agent must use; "" allows any
+	required uint64 // the watermark without which no marker is deleted
 	nonce    int
 	busy     bool
 }
 
 // data is what a backup holds.
 type data struct {
-	binding  resource.Binding
-	epoch    uint32
-	accepted int // the instance that the data are bound to
-	branches map[string]State
-	markers  map[string]time.Time // when each was written
+	binding   resource.Binding
+	admission agent.Admission // the participant's row
+	branches  map[string]State
+	markers   map[string]time.Time // when each was written
 }
 
 func (d data) clone() data {
@@ -56,11 +58,11 @@ func (d data) clone() data {
 	return d
 }
 
-var _ agent.ApplicationDatabase = (*DB)(nil)
+var _ agent.FailoverDatabase = (*DB)(nil)
 
 // New returns the empty database of a participant.
 func New(name string) *DB {
-	return &DB{name: name, data: data{epoch: 1, branches: map[string]State{}, markers: map[string]time.Time{}}}
+	return &DB{name: name, data: data{branches: map[string]State{}, markers: map[string]time.Time{}}}
 }
 
 func (db *DB) lock() (unlock func()) {
@@ -68,17 +70,17 @@ func (db *DB) lock() (unlock func()) {
 	return db.mu.Unlock
 }
 
-// ErrNotReady stands for SQLSTATE YC002: no leader has bound the database, or its instance is not accepted.
+// ErrNotReady stands for the errors of a database whose instance is not admitted.
 var ErrNotReady = errors.New("the database cannot take part now")
 
 // PrepareBranch prepares a branch, as an application does, and returns its receipt.
 func (db *DB) PrepareBranch(id, run string, timeout time.Duration) (string, error) {
 	defer db.lock()()
-	if db.binding.ClusterID == "" || db.instance != db.accepted {
+	if !db.admitted() {
 		return "", ErrNotReady
 	}
 	db.nonce++
-	owner := receipt.Owner{Cluster: receipt.Digest(db.binding.ClusterID), Participant: receipt.Digest(db.name), Generation: db.binding.Generation, Epoch: db.epoch}
+	owner := receipt.Owner{Cluster: receipt.Digest(db.binding.ClusterID), Participant: receipt.Digest(db.name), Generation: db.binding.Generation, Epoch: db.admission.Epoch}
 	name := fmt.Sprintf("%s:%s:%s:%d:%012x", id, run, owner, timeout.Milliseconds(), db.nonce)
 	db.branches[name] = Prepared
 	return db.name + "=" + name, nil
@@ -112,14 +114,14 @@ func (db *DB) SetBusy(busy bool) {
 	db.busy = busy
 }
 
-// Backup copies the data. restore puts them back on a new instance, which an operator must accept.
+// Backup copies the data. restore puts them back on a new instance.
 func (db *DB) Backup() (restore func()) {
 	defer db.lock()()
 	saved := db.clone()
 	return func() {
 		defer db.lock()()
 		db.data = saved.clone()
-		db.instance++
+		db.starts++
 	}
 }
 
@@ -148,15 +150,19 @@ func (db *DB) PreparedApplications(context.Context) ([]receipt.Branch, error) {
 // SettleApplications implements agent.ApplicationDatabase.
 func (db *DB) SettleApplications(_ context.Context, decisions []agent.ApplicationDecision) ([]resource.Settlement, error) {
 	defer db.lock()()
+	if err := db.checkTarget(); err != nil {
+		return nil, err
+	}
+
 	results := make([]resource.Settlement, len(decisions))
 	for i, d := range decisions {
 		_, marked := db.markers[d.Name]
 		switch prepared := db.branches[d.Name] == Prepared; {
-		case db.instance != db.accepted:
-			results[i].Message = "the instance is not accepted"
+		case !db.admitted() && !d.Commit:
+			results[i].Message = "the instance is not admitted"
 		case prepared && db.busy:
 			results[i].Message = "another session holds the branch"
-		case prepared && d.Presumed && d.Epoch != db.epoch:
+		case prepared && d.Presumed && d.Epoch < db.admission.UncheckedBelow:
 			results[i] = agent.Kept
 		case prepared, d.Commit == marked:
 			db.settle(d.Name, d.Commit)
@@ -183,6 +189,9 @@ func (db *DB) Markers(_ context.Context, after string, limit int) (markers []age
 // DeleteMarkers implements agent.ApplicationDatabase.
 func (db *DB) DeleteMarkers(_ context.Context, branches []receipt.Branch) error {
 	defer db.lock()()
+	if db.admission.Watermark < db.required {
+		return participant.Transient(errors.New("the watermark is behind"))
+	}
 	for _, b := range branches {
 		delete(db.markers, b.Name)
 	}
@@ -201,24 +210,6 @@ func (db *DB) Census(ctx context.Context) (*pb.CensusResponse, error) {
 
 // Diagnose finds nothing.
 func (db *DB) Diagnose(context.Context) ([]*pb.Finding, error) { return nil, nil }
-
-// Instance implements agent.Database.
-func (db *DB) Instance() (now, bound string) {
-	defer db.lock()()
-	return fmt.Sprint("instance-", db.instance), fmt.Sprint("instance-", db.accepted)
-}
-
-// AcceptInstance binds the data to the current instance. A new one gets a new epoch.
-func (db *DB) AcceptInstance(_ context.Context, instance string) error {
-	defer db.lock()()
-	if instance != fmt.Sprint("instance-", db.instance) {
-		return agent.ErrInstance
-	}
-	if db.accepted != db.instance {
-		db.accepted, db.epoch = db.instance, db.epoch+1
-	}
-	return nil
-}
 
 // Name implements resource.Manager.
 func (db *DB) Name() string { return db.name }

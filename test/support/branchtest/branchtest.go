@@ -5,7 +5,6 @@ package branchtest
 import (
 	"context"
 	"encoding/json"
-	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -84,10 +83,13 @@ func NextRaw(payload string) resource.Work {
 	return Raw(fmt.Sprint("next-", n), n, payload)
 }
 
+// Binding is that of the first leader of the cluster c1.
+var Binding = resource.Binding{ClusterID: "c1", Generation: 1, Term: 1}
+
 // Bind binds rm to the cluster c1.
 func Bind(t testing.TB, rm resource.Manager) {
 	t.Helper()
-	Must(t, rm.Bind(Context(t), resource.Binding{ClusterID: "c1", Generation: 1, Term: 1}))
+	Must(t, rm.Bind(Context(t), Binding))
 }
 
 // Vote returns the vote on w.
@@ -174,12 +176,21 @@ func MustBeTransient(t testing.TB, err error, text string) {
 	}
 }
 
-// Accept checks that the bound instance of db cannot be accepted, and accepts the current one.
-func Accept(t testing.TB, db agent.Database) {
+// Instance returns the only instance that a new connection of rm reaches.
+func Instance(t testing.TB, rm resource.Manager) *pb.Instance {
 	t.Helper()
-	now, bound := db.Instance()
-	if err := db.AcceptInstance(Context(t), bound); !errors.Is(err, agent.ErrInstance) {
-		t.Errorf("AcceptInstance of the old instance: %v, want ErrInstance", err)
+	resp, err := rm.(agent.FailoverDatabase).ListInstances(Context(t), &pb.ListInstancesRequest{Reconnect: true})
+	if err != nil || len(resp.GetInstances()) != 1 {
+		t.Fatalf("ListInstances = %v, %v; want one instance", resp, err)
 	}
-	Must(t, db.AcceptInstance(Context(t), now))
+	return resp.GetInstances()[0]
+}
+
+// Admit does what a leader does with a server that has lost nothing: it admits it in the next epoch, for the cluster of b.
+// From then on, rm uses no other instance, so a restart of the server needs another Admit.
+func Admit(t testing.TB, rm resource.Manager, b resource.Binding) {
+	t.Helper()
+	db, found := rm.(agent.FailoverDatabase), Instance(t, rm)
+	db.Use(found.GetName())
+	Must(t, db.Admit(Context(t), agent.Admission{Binding: b, Instance: found.GetName(), Epoch: found.GetEpoch() + 1, Watermark: found.GetWatermark()}))
 }

@@ -110,7 +110,8 @@ var durables = []durable{
 			{"participant/postgres/application.go", `err = s.options.writeHook(`},
 		}},
 	{"agent.markers.write", "the markers of finished runs are deleted", "they are deleted later", "the leader needs none of them", []place{
-		{"participant/mysql/application.go", `err = m.options.writeHook(func() error { return execOn(`},
+		{"participant/mysql/application.go", `err = m.write(ctx, func(tx *sql.Tx) error {
+				if err := m.checkWatermark(`},
 		{"participant/postgres/application.go", `return wrap("delete markers", s.options.writeHook(`},
 	}},
 	{"agent.owner.write", "a fence is recorded, with the owner that applications put into the names of their branches",

@@ -7,7 +7,8 @@ CREATE TABLE IF NOT EXISTS concordat_migration (
   applied_at TIMESTAMP NOT NULL DEFAULT CURRENT_TIMESTAMP
 ) ENGINE=InnoDB;
 
--- One row per participant. accepted means that a leader has accepted the incarnation.
+-- One row per participant. instance is the server that may prepare branches, and epoch its number. The watermark is a
+-- position in the cluster's log up to which this server has all commits; after a failover, the cluster checks the later ones.
 -- flushes is only written, to flush the log.
 CREATE TABLE IF NOT EXISTS concordat_participant (
   name VARBINARY(64) NOT NULL PRIMARY KEY,
@@ -18,9 +19,11 @@ CREATE TABLE IF NOT EXISTS concordat_participant (
   floor_generation INT UNSIGNED NOT NULL DEFAULT 0,
   floor_term BIGINT UNSIGNED NOT NULL DEFAULT 0,
   floor_sequence BIGINT UNSIGNED NOT NULL DEFAULT 0,
-  instance VARBINARY(1024) NOT NULL DEFAULT '',
+  instance VARBINARY(128) NOT NULL DEFAULT '',
   epoch INT UNSIGNED NOT NULL DEFAULT 0,
-  accepted BOOLEAN NOT NULL DEFAULT FALSE,
+  watermark BIGINT UNSIGNED NOT NULL DEFAULT 0,
+  watermark_ms BIGINT NOT NULL DEFAULT 0,
+  unchecked_below INT UNSIGNED NOT NULL DEFAULT 0,
   flushes BIGINT UNSIGNED NOT NULL DEFAULT 0
 ) ENGINE=InnoDB;
 
@@ -48,7 +51,7 @@ CREATE TABLE IF NOT EXISTS concordat_overlay (
 CREATE TABLE IF NOT EXISTS concordat_owner (
   participant VARBINARY(64) NOT NULL PRIMARY KEY,
   owner VARBINARY(64) NOT NULL,
-  server VARBINARY(1024) NOT NULL,
+  instance VARBINARY(128) NOT NULL,
   closed BOOLEAN NOT NULL DEFAULT FALSE
 ) ENGINE=InnoDB;
 

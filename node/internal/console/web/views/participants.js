@@ -32,6 +32,8 @@ function healthBadge(info) {
   if (info.state === 'removed') return badge('quiet', 'Removed');
   if (info.state === 'quarantined') return badge('bad', 'Quarantined');
   if (info.pending_incarnation) return badge('bad', 'Data replaced');
+  if (info.database?.lost_commits) return badge('bad', `${format.number(info.database.lost_commits)} lost`);
+  if (info.database?.cannot_tell) return badge('bad', 'May lack commits');
   if (!info.reachable) return badge('bad', 'Unreachable');
   if (info.state === 'draining') return badge('warn', 'Draining');
   if (info.undelivered || info.endpoint_states.some(({ problem }) => problem)) return badge('warn', 'Degraded');
@@ -61,6 +63,7 @@ function details({ info, description }) {
       'Prepared': format.number(description?.prepared),
       'Oldest prepared': oldestPrepared({ description }),
     })),
+    h('div', losses(info)),
     h('div', orphans(info.name)),
     card('Endpoints', '', table([
       ['Address', '', (e) => h('span.mono', e.address)],
@@ -73,6 +76,14 @@ function details({ info, description }) {
       loaded(query('transactions', unfinished, pollSeconds), ({ rows }) =>
         table([columns.id, columns.state, columns.waiting, columns.duration], rows, 'None.'))),
   ];
+}
+
+function losses({ name, database }) {
+  if (!database?.lost_commits && !database?.cannot_tell) return null;
+  const count = `${format.number(database.lost_commits)} committed transactions`;
+  const loss = database.cannot_tell ? `The cluster cannot tell what its database has lost; it knows of ${count}.` : `Its database has lost ${count}.`;
+  const blocked = database.admitted ? '' : ' It takes no new branches.';
+  return notice('bad', `${loss}${blocked} See: concordat participants lost-commits ${name}`);
 }
 
 let hadOrphans = false; // the card then stays, so that the page does not jump back and forth

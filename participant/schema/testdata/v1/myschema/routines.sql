@@ -99,7 +99,7 @@ BEGIN
       SET @concordat_held = NULL;
     END IF;
     SET @concordat_lock = NULL, @concordat_branch = NULL, @concordat_participant = NULL, @concordat_independent = NULL,
-      @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL, @concordat_accepted = NULL,
+      @concordat_deadline = NULL, @concordat_deadline_lock = NULL, @concordat_detaches = NULL, @concordat_admitted = NULL,
       @concordat_start_lock = NULL, @concordat_tag_lock_1 = NULL, @concordat_tag_lock_2 = NULL,
       @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL;
     /*M! SET @concordat_idle_any = NULL, @concordat_idle_read = NULL, @concordat_idle_write = NULL; */
@@ -114,6 +114,22 @@ BEGIN
   IF RELEASE_ALL_LOCKS() > 0 THEN
     SIGNAL SQLSTATE 'YC004'
       SET MESSAGE_TEXT = 'concordat: a session lock (GET_LOCK) cannot last until the global commit: use a row lock (SELECT ... FOR UPDATE)';
+  END IF;
+END//
+
+-- Sets @concordat_instance to the name of this instance of the database: DATABASE/START.SERVER. The start has only
+-- seconds, so a hash of settings that cannot change while the server runs tells apart those that started together.
+-- Reading the status is slow, and no session outlives its server. So this one variable stays after the branch.
+CREATE /*M! OR REPLACE */ PROCEDURE concordat_find_instance(application VARBINARY(256))
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE data VARBINARY(9) DEFAULT CONCAT(LEFT(SHA2(application, 256), 8), '/');
+
+  IF NOT (LEFT(@concordat_instance, 9) <=> data) THEN
+    SELECT CAST(CONCAT(data, UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.', LEFT(SHA2(CONCAT_WS(' ',
+        @@hostname, @@port, @@datadir /*!80000 , @@server_uuid */), 256), 12)) AS BINARY)
+      INTO @concordat_instance FROM /*M! information_schema.global_status */ /*!80000 performance_schema.global_status */
+      WHERE variable_name = 'Uptime' LIMIT 1;
   END IF;
 END//
 
@@ -132,8 +148,9 @@ BEGIN
   DECLARE slot INT DEFAULT IF(is_independent, 1, 0);
   DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
   DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, /*M! 0 */ /*!80000 1 */);
-  DECLARE owners, running, marked, accepted, removing INT;
+  DECLARE owners, running, marked, removing INT;
   DECLARE chosen, prefix VARBINARY(64);
+  DECLARE admitted VARBINARY(128);
   DECLARE problem VARBINARY(255);
 
   IF (version BETWEEN oldest_library AND schema_version) IS NOT TRUE THEN
@@ -208,11 +225,11 @@ BEGIN
     SELECT COUNT(*) INTO marked FROM concordat_marker
       WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent) LIMIT 1;
 
-    -- The agent has recorded which server holds the data. A copy on another one may lack committed transactions.
+    -- The agent has recorded which instance the cluster has admitted. Another one may lack committed transactions.
     -- It may be a read replica, so a branch can begin there, and concordat_mark_branch refuses to prepare it.
-    SELECT COUNT(*), MIN(participant), MIN(owner), MAX(closed),
-      MIN(server = CONCAT_WS(' ', application /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */))
-      INTO owners, chosen, prefix, removing, accepted FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
+    CALL concordat_find_instance(application);
+    SELECT COUNT(*), MIN(participant), MIN(owner), MAX(closed), MIN(instance)
+      INTO owners, chosen, prefix, removing, admitted FROM concordat_owner WHERE named IS NULL OR participant = named LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
 
     IF owners <> 1 OR prefix = '' OR removing THEN
@@ -220,12 +237,12 @@ BEGIN
         WHEN owners > 1 THEN 'this database has several participants: name one of those in the table concordat_owner'
         WHEN owners = 0 THEN CONCAT('no agent serves this database: start the agent', COALESCE(CONCAT(' of ', named), ''))
         WHEN removing THEN 'no new branches, because concordat database remove has begun; concordat database setup undoes that'
-        ELSE CONCAT(chosen, ' is not registered, or its incarnation is not accepted: run concordat doctor')
+        ELSE CONCAT(chosen, ' is not registered, or the cluster has not admitted it yet: run concordat doctor')
         END), /*M! 255 */ /*!80000 128 */);
       SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
     END IF;
     -- On a replica, a marker is that of a branch on the primary, whose writes a reader does not expect to see.
-    IF running IS NOT FALSE OR (marked AND accepted) THEN
+    IF running IS NOT FALSE OR (marked AND admitted = @concordat_instance) THEN
       SET problem = LEFT(CONCAT('concordat: second call to participant ', chosen, ': ',
         IF(slot = 64, 'the run has 64 independent calls in progress', 'use a hold, or declare the calls independent')), /*M! 255 */ /*!80000 128 */);
       SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
@@ -245,7 +262,7 @@ BEGIN
     END IF; */
 
     SET @concordat_participant = chosen,
-      @concordat_accepted = accepted,
+      @concordat_admitted = admitted,
       @concordat_independent = is_independent,
       @concordat_deadline = UTC_TIMESTAMP(3) + INTERVAL timeout_ms * 1000 MICROSECOND;
 
@@ -306,8 +323,6 @@ END//
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_mark_branch(watched BOOLEAN)
 SQL SECURITY INVOKER
 BEGIN
-  DECLARE problem VARBINARY(255);
-
   -- Outside the branch, the marker would prove a commit that did not happen. XA START fails with 1399 only in an XA transaction.
   probe: BEGIN
     DECLARE EXIT HANDLER FOR 1399 BEGIN END;
@@ -323,10 +338,14 @@ BEGIN
     SIGNAL SQLSTATE 'YC003' SET MESSAGE_TEXT = 'concordat: this session has no branch: call concordat_begin_branch first';
   END IF;
 
-  IF NOT @concordat_accepted THEN
-    SET problem = LEFT(CONCAT('concordat: a replica or a copy. If it replaces the original, run concordat participants accept-instance ',
-      @concordat_participant), /*M! 255 */ /*!80000 128 */);
-    SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
+  -- After a restart or failover, the cluster admits the server by itself within seconds, so a retry can help. Libraries
+  -- take error 1020 for a conflict. But the cluster turns to no replica, nor to a copy under another name.
+  IF NOT (@concordat_admitted <=> @concordat_instance) THEN
+    IF CONCAT(@@read_only) NOT IN ('0', 'OFF') OR LEFT(@concordat_admitted, 9) <> LEFT(@concordat_instance, 9) THEN
+      SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = 'concordat: a read-only replica or a copy cannot prepare a branch: connect to the primary';
+    END IF;
+    SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1020,
+      MESSAGE_TEXT = 'concordat: this server is not admitted since its restart or failover: retry; if this lasts, see concordat alerts';
   END IF;
 
   -- Without unique_checks, MariaDB may lock a whole table that is empty.
@@ -381,9 +400,10 @@ BEGIN
   END; */
 
   IF chosen = 'serializable' OR (chosen = 'repeatable read' AND snapshots) THEN
+    CALL concordat_find_instance(application);
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SELECT GROUP_CONCAT(participant ORDER BY participant SEPARATOR '+') INTO participants FROM concordat_owner
-      WHERE server = CONCAT_WS(' ', application /*M!101101 , @@server_uid */ /*M! , @@datadir */ /*!80000 , @@server_uuid */) LIMIT 1;
+      WHERE instance = @concordat_instance OR CONCAT(@@read_only) IN ('0', 'OFF') LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
   END IF;
   SELECT COALESCE(participants, '') AS participants LIMIT 1;

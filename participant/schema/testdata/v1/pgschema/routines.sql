@@ -109,13 +109,13 @@ BEGIN
 END
 $$;
 
--- Identifies the data as SERVER.DATABASE.SCHEMA/TIMELINE. A failover changes the timeline, and a copy or a restored dump
--- one of the others, even on the same server. No cached plan survives any of those, so the function is declared
--- IMMUTABLE: a session then reads the control file once, and not in every branch.
+-- Names this instance of the database as SYSTEM.DATABASE.SCHEMA/START. A standby or a restarted server has another
+-- START. A restored dump differs in the first part, even on the same server. No cached plan survives any of those, so the
+-- function is declared IMMUTABLE: a session then reads the control file once, and not in every branch.
 CREATE OR REPLACE FUNCTION concordat.instance()
 RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
 	SELECT concat_ws('.', (pg_control_system()).system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), 'concordat'::regnamespace::oid)
-		|| '/' || left(pg_walfile_name(pg_current_wal_lsn()), 8)
+		|| '/' || to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYYMMDD"T"HH24MISS.US')
 $$;
 
 -- The privilege that SET ROLE needs. Since PostgreSQL 16, a member of a role may lack it.
@@ -160,12 +160,6 @@ BEGIN
 			chosen.name USING ERRCODE = 'YC002';
 	END IF;
 
-	-- Another instance may lack transactions that have committed in other databases.
-	IF chosen.instance <> concordat.instance() THEN
-		RAISE 'concordat: the database of participant % was restored, copied or failed over. If it is a copy, connect to the original. If it replaces the original, check that its data is complete; then run ''concordat participants accept-instance % --reason TEXT''',
-			chosen.name, chosen.name USING ERRCODE = 'YC002';
-	END IF;
-
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
 	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
 		RAISE 'concordat: the agent of participant % could not settle a branch of this role. Repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
@@ -174,8 +168,18 @@ BEGIN
 
 	-- The owner is the part of a branch's name by which the agent recognizes it.
 	IF chosen.owner IS NULL THEN
-		RAISE 'concordat: the cluster has not accepted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing, such as the acceptance of a new incarnation',
+		RAISE 'concordat: the cluster has not admitted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing',
 			chosen.name USING ERRCODE = 'YC002';
+	END IF;
+
+	-- Another instance may lack transactions that have committed in other databases. The cluster checks that by itself
+	-- within seconds, so a retry can help. But it does not turn to a logical copy without an operator.
+	IF split_part(chosen.instance, '/', 1) <> split_part(concordat.instance(), '/', 1) THEN
+		RAISE 'concordat: this is a copy of the database of participant %. Connect to the original. If the copy replaces it, point the agents to the copy, and see ''concordat alerts list''',
+			chosen.name USING ERRCODE = 'YC002';
+	ELSIF chosen.instance <> concordat.instance() THEN
+		RAISE 'concordat: the cluster has not admitted this server of participant % since it has restarted or failed over. Run the transaction again. If this lasts, the server is a copy or has lost commits: see ''concordat alerts list''',
+			chosen.name USING ERRCODE = 'serialization_failure';
 	END IF;
 
 	RETURN chosen;
@@ -236,7 +240,7 @@ BEGIN
 
 	-- Other databases will commit because this one has prepared. So the prepare must survive a crash and, if
 	-- replication is synchronous, a failover.
-	IF durability = 'off' OR (durability = 'local' AND chosen.synchronous) THEN
+	IF durability IN ('off', 'local') THEN
 		PERFORM set_config('synchronous_commit', 'on', true);
 	END IF;
 

@@ -7,20 +7,24 @@ CREATE TABLE concordat.migration (
 );
 
 -- One row per participant: its identity (P14), and what the routines need (A1). owner is NULL until the cluster has
--- accepted the incarnation. closed refuses new branches while 'concordat database remove' waits for the open ones.
+-- admitted a first instance. closed refuses new branches while 'concordat database remove' waits for the open ones.
+-- instance is the server that may prepare branches, and epoch its number. The watermark is a position in the cluster's
+-- log up to which this server has all commits; after a failover, the cluster checks the later ones (F1 to F6).
 CREATE TABLE concordat.participant (
-	name        text COLLATE "C" PRIMARY KEY,
-	incarnation text NOT NULL,
-	instance    text NOT NULL,
-	cluster_id  text NOT NULL DEFAULT '',
-	generation  bigint NOT NULL DEFAULT 0,
-	term        numeric(20) NOT NULL DEFAULT 0,
-	floor       bytea NOT NULL DEFAULT '',
-	epoch       integer NOT NULL DEFAULT 0,
-	owner       text,
-	agent_role  name NOT NULL DEFAULT current_user,
-	synchronous boolean NOT NULL DEFAULT false,
-	closed      boolean NOT NULL DEFAULT false
+	name            text COLLATE "C" PRIMARY KEY,
+	incarnation     text NOT NULL,
+	cluster_id      text NOT NULL DEFAULT '',
+	generation      bigint NOT NULL DEFAULT 0,
+	term            numeric(20) NOT NULL DEFAULT 0,
+	floor           bytea NOT NULL DEFAULT '',
+	instance        text NOT NULL DEFAULT '',
+	epoch           integer NOT NULL DEFAULT 0,
+	watermark       bigint NOT NULL DEFAULT 0,
+	watermark_ms    bigint NOT NULL DEFAULT 0,
+	unchecked_below integer NOT NULL DEFAULT 0,
+	owner           text,
+	agent_role      name NOT NULL DEFAULT current_user,
+	closed          boolean NOT NULL DEFAULT false
 );
 
 -- One row per transaction id. A branch locks it, and its write proves the commit.

@@ -1,0 +1,238 @@
+package fsm
+
+import (
+	"cmp"
+	"fmt"
+
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
+)
+
+// This file tracks which server of a database takes part in transactions. The rules F1 to F7 are in
+// docs/design/failover.md, and loss.go has the commits that a server may lack.
+
+const (
+	// MaxEpoch is the highest epoch that fits into the name of an application branch.
+	MaxEpoch = 36*36*36*36*36 - 1
+	// MaxInstanceBytes limits the name of an instance.
+	MaxInstanceBytes = 128
+)
+
+// Database is what the cluster knows about the servers of a participant. It is immutable once stored.
+//
+// Its positions have the form of a since, so they also increase from one generation to the next.
+type Database struct {
+	// Instance is the one that Epoch belongs to. It is empty before the first epoch of a generation or incarnation.
+	Instance string
+	Epoch    uint32
+	// AdmittedEpoch is the latest epoch that was admitted. The losses that were found until then are accepted.
+	AdmittedEpoch uint32
+	// UncheckedBelow is the latest epoch that was admitted after an incomplete check (F6).
+	UncheckedBelow uint32
+	// Watermark is a position that the instance has stored durably (F1).
+	Watermark uint64
+	// Start is the position at which the generation or the incarnation began. No check covers earlier decisions (F7).
+	Start uint64
+	// Forgotten is the highest Finish of a commit here whose record is gone. A check is incomplete below it (F4).
+	Forgotten uint64
+	// Incomplete says that of the last check of an epoch that is not admitted. It has covered the commits that finished
+	// before the Unix time IncompleteSinceMS.
+	Incomplete        bool
+	IncompleteSinceMS int64
+}
+
+// Admitted reports whether the instance takes part in transactions.
+func (d *Database) Admitted() bool { return d.Instance != "" && d.AdmittedEpoch == d.Epoch }
+
+// Counts reports whether a receipt or vote of an epoch may be part of a commit (F2).
+func (p *Participant) Counts(epoch uint32) bool {
+	return p.Database == nil || p.Database.Admitted() && p.Database.Epoch == epoch
+}
+
+func (d *Database) proto() *fsmpb.Database {
+	if d == nil {
+		return nil
+	}
+	return &fsmpb.Database{
+		Instance: d.Instance, Epoch: d.Epoch, AdmittedEpoch: d.AdmittedEpoch, UncheckedBelow: d.UncheckedBelow,
+		Watermark: d.Watermark, Start: d.Start, Forgotten: d.Forgotten, Incomplete: d.Incomplete, IncompleteSinceMs: d.IncompleteSinceMS,
+	}
+}
+
+func databaseFrom(p *fsmpb.Database) *Database {
+	if p == nil {
+		return nil
+	}
+	return &Database{
+		Instance: p.GetInstance(), Epoch: p.GetEpoch(), AdmittedEpoch: p.GetAdmittedEpoch(), UncheckedBelow: p.GetUncheckedBelow(),
+		Watermark: p.GetWatermark(), Start: p.GetStart(), Forgotten: p.GetForgotten(), Incomplete: p.GetIncomplete(), IncompleteSinceMS: p.GetIncompleteSinceMs(),
+	}
+}
+
+// Database returns the record of a participant's database, or nil if it has none.
+func (s *state) Database(participant string) *Database {
+	if p := s.participants[participant]; p != nil {
+		return p.Database
+	}
+	return nil
+}
+
+// Watermark returns the logged watermark of a participant's database, or 0 if it has none.
+func (s *state) Watermark(participant string) uint64 {
+	if d := s.Database(participant); d != nil {
+		return d.Watermark
+	}
+	return 0
+}
+
+// Position returns the position of the last applied entry, which may become a watermark.
+func (s *state) Position() uint64 { return s.position(s.index) }
+
+func (s *state) position(index uint64) uint64 { return Since(s.generation, index) }
+
+// setDatabase replaces the record of a registered participant's database. d may be nil.
+func (m *Machine) setDatabase(participant string, d *Database) Result {
+	next := *m.participants[participant]
+	next.Database = d
+	m.participants[participant] = &next
+	return Result{Participant: &next}
+}
+
+// registerData starts the record of new data, which are not expected to have any earlier commit (F7).
+func (m *Machine) registerData(participant string, isDatabase bool, index uint64) {
+	old := m.Database(participant)
+	if !isDatabase {
+		delete(m.kept, participant)
+		m.setDatabase(participant, nil)
+		return
+	}
+
+	old = cmp.Or(old, &Database{})
+	m.setDatabase(participant, &Database{Epoch: old.Epoch, AdmittedEpoch: old.AdmittedEpoch, Start: m.position(index)})
+	m.releaseKept(participant)
+}
+
+// forgetInstances is part of the start of a generation. The lost history may have had other epochs and commits (F7).
+func (m *Machine) forgetInstances(index uint64) {
+	for _, p := range m.Participants() {
+		if d := p.Database; d != nil {
+			start := m.position(index)
+			m.setDatabase(p.Name, &Database{Epoch: d.Epoch, AdmittedEpoch: d.AdmittedEpoch, UncheckedBelow: d.UncheckedBelow, Start: start, Forgotten: start})
+			m.releaseKept(p.Name)
+		}
+	}
+}
+
+// inEpoch returns a copy of a database's record, or a rejection if a command about it is of another epoch.
+func (m *Machine) inEpoch(participant string, epoch uint32) (Database, *Result) {
+	switch d := m.Database(participant); {
+	case d == nil:
+		return Database{}, new(rejection(KindParticipantUnknown, participant))
+	case d.Instance == "" || d.Epoch != epoch:
+		return Database{}, new(rejection(KindOldEpoch, participant))
+	default:
+		return *d, nil
+	}
+}
+
+func (m *Machine) applyStartEpoch(c *fsmpb.StartEpoch) Result {
+	old := m.Database(c.GetParticipant())
+	switch {
+	case old == nil:
+		return rejection(KindParticipantUnknown, c.GetParticipant())
+	case c.GetEpoch() <= old.Epoch:
+		return rejection(KindOldEpoch, c.GetParticipant())
+	case c.GetEpoch() > MaxEpoch || c.GetInstance() == "" || len(c.GetInstance()) > MaxInstanceBytes:
+		return malformed(fmt.Sprintf("epoch of at most %d, instance of 1 to %d bytes", MaxEpoch, MaxInstanceBytes))
+	}
+
+	d := *old
+	d.Instance, d.Epoch, d.Incomplete, d.IncompleteSinceMS = c.GetInstance(), c.GetEpoch(), false, 0
+
+	// From now on the state keeps the commits that this instance may lack, however long it waits for an operator.
+	d.Watermark = min(d.Watermark, c.GetWatermark())
+
+	if old.Instance == "" && c.GetWasAdmitted() {
+		d.AdmittedEpoch = d.Epoch
+	}
+	return m.setDatabase(c.GetParticipant(), &d)
+}
+
+func (m *Machine) applyAdmit(c *fsmpb.Admit) Result {
+	d, rejected := m.inEpoch(c.GetParticipant(), c.GetEpoch())
+	if rejected != nil {
+		return *rejected
+	}
+	if m.AwaitsAcceptance(c.GetParticipant()) && !c.GetAcceptLoss() {
+		return rejection(KindLossNotAccepted, c.GetParticipant())
+	}
+
+	if d.Incomplete {
+		d.UncheckedBelow = d.Epoch
+	}
+	d.AdmittedEpoch, d.Incomplete, d.IncompleteSinceMS = d.Epoch, false, 0
+	return m.setDatabase(c.GetParticipant(), &d)
+}
+
+func (m *Machine) applyRaiseWatermark(c *fsmpb.RaiseWatermark) Result {
+	d, rejected := m.inEpoch(c.GetParticipant(), c.GetEpoch())
+	switch {
+	case rejected != nil:
+		return *rejected
+	case !d.Admitted():
+		return rejection(KindOldEpoch, c.GetParticipant())
+	case c.GetWatermark() > m.Position():
+		return malformed("watermark: at most the position of the previous entry")
+	}
+
+	d.Watermark = max(d.Watermark, c.GetWatermark())
+	m.setDatabase(c.GetParticipant(), &d)
+	m.releaseKept(c.GetParticipant())
+	return Result{Participant: m.participants[c.GetParticipant()]}
+}
+
+// outdatedVoter returns a participant whose vote or receipt for a COMMIT is not of its admitted epoch, or "".
+func (m *Machine) outdatedVoter(t *Txn, c *fsmpb.Decide) string {
+	if !c.GetCommit() || c.GetByOperator() {
+		return ""
+	}
+
+	for i, b := range t.Branches {
+		epoch := c.GetVotes()[i].GetEpoch()
+		if b.Application {
+			epoch = b.Epoch
+		}
+		if !m.participants[b.Participant].Counts(epoch) {
+			return b.Participant
+		}
+	}
+	return ""
+}
+
+// dropEpochs makes a decided record smaller. t must not be stored yet.
+func (t *Txn) dropEpochs() {
+	for i := range t.Branches {
+		t.Branches[i].Epoch = 0
+	}
+}
+
+// LastCommit returns the position at which the latest commit with a branch in a database has finished. It is no part of
+// the state: it is 0 for the commits in a snapshot, so no command may read it.
+func (m *Machine) LastCommit(participant string) uint64 { return m.lastCommits[participant] }
+
+func (m *Machine) noteFinish(t *Txn) {
+	for _, b := range t.Branches {
+		if t.State.Commit() && m.Database(b.Participant) != nil {
+			m.lastCommits[b.Participant] = m.position(t.FinishIndex)
+		}
+	}
+}
+
+// NeedsEvidence reports whether a participant must keep the proof that it has committed t, because a check could still
+// ask for it (F1). t may be nil.
+func (m *Machine) NeedsEvidence(t *Txn, participant string) bool {
+	p := m.participants[participant]
+	if p == nil || p.Database == nil || p.State == ParticipantRemoved || t == nil || !t.State.Commit() {
+		return false
+	}
+	return !t.State.Finished() || m.position(t.FinishIndex) > p.Database.Watermark
+}

@@ -1,0 +1,195 @@
+package fsm
+
+import (
+	"fmt"
+	"slices"
+	"testing"
+
+	"pgregory.net/rapid"
+
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
+)
+
+func startEpoch(participant string, epoch uint32, watermark uint64) *fsmpb.Command {
+	c := &fsmpb.StartEpoch{Participant: participant, Epoch: epoch, Instance: fmt.Sprint("data/", epoch), Watermark: watermark}
+	return &fsmpb.Command{Kind: &fsmpb.Command_StartEpoch{StartEpoch: c}}
+}
+
+func recordCheck(participant string, epoch uint32, id string, lostBranches uint64) *fsmpb.Command {
+	c := &fsmpb.RecordCheck{Participant: participant, Epoch: epoch, Commits: []*fsmpb.RecordCheck_Commit{{Id: id, LostBranches: lostBranches}}}
+	return &fsmpb.Command{Kind: &fsmpb.Command_RecordCheck{RecordCheck: c}}
+}
+
+func admit(participant string, epoch uint32, acceptLoss bool) *fsmpb.Command {
+	return &fsmpb.Command{Kind: &fsmpb.Command_Admit{Admit: &fsmpb.Admit{Participant: participant, Epoch: epoch, AcceptLoss: acceptLoss}}}
+}
+
+func raiseWatermark(participant string, epoch uint32, watermark uint64) *fsmpb.Command {
+	c := &fsmpb.RaiseWatermark{Participant: participant, Epoch: epoch, Watermark: watermark}
+	return &fsmpb.Command{Kind: &fsmpb.Command_RaiseWatermark{RaiseWatermark: c}}
+}
+
+func acknowledgeLosses(participant string, epoch uint32) *fsmpb.Command {
+	return &fsmpb.Command{Kind: &fsmpb.Command_AcknowledgeLosses{AcknowledgeLosses: &fsmpb.AcknowledgeLosses{Participant: participant, Epoch: epoch}}}
+}
+
+func asDatabase(c *fsmpb.RegisterParticipant) { c.Database = true }
+
+// drawDatabaseCommand draws a command about participant b. Most are of its current epoch.
+func drawDatabaseCommand(t *rapid.T, m *Machine, id string) *fsmpb.Command {
+	d := m.Database("b")
+	if d == nil {
+		return registerWith("b", func(c *fsmpb.RegisterParticipant) { c.Database, c.Incarnation, c.Accept = true, "3", true })
+	}
+
+	epoch := d.Epoch + rapid.SampledFrom([]uint32{0, 0, 0, 0, 1}).Draw(t, "epoch")
+	watermark := m.position(rapid.Uint64Range(0, m.Index()).Draw(t, "watermark"))
+	return rapid.SampledFrom([]*fsmpb.Command{
+		admit("b", epoch, true), admit("b", epoch, false), startEpoch("b", d.Epoch+1, watermark), raiseWatermark("b", epoch, watermark),
+		recordCheck("b", epoch, id, rapid.Uint64Range(0, 3).Draw(t, "lost")), acknowledgeLosses("b", epoch),
+	}).Draw(t, "command")
+}
+
+// addDatabase registers the database bank, and admits its first instance.
+func (f *fixture) addDatabase() {
+	f.accept(registerWith("bank", asDatabase))
+	f.accept(startEpoch("bank", 1, 0))
+	f.accept(admit("bank", 1, false))
+}
+
+func (f *fixture) epoch() uint32 { return f.m.Database("bank").Epoch }
+
+func commitInEpoch(id string, a Attempt, epoch uint32) *fsmpb.Command {
+	c := commit(id, a, VotePrepared, VotePrepared)
+	c.GetDecide().Votes[1].Epoch = epoch
+	return c
+}
+
+// commitAtBank commits and finishes a transaction over a and bank.
+func (f *fixture) commitAtBank(id string) {
+	a := f.attempt()
+	for _, r := range f.apply(begin(id, a, "a", "bank"), commitInEpoch(id, a, f.epoch()), finish(id, a, SettledDone, SettledDone)) {
+		if r.Rejection != nil {
+			f.t.Fatalf("rejected: %v", r.Rejection)
+		}
+	}
+}
+
+// raise logs the current position as the watermark of bank, and returns it.
+func (f *fixture) raise() uint64 {
+	f.accept(raiseWatermark("bank", f.epoch(), f.m.Position()))
+	return f.m.Watermark("bank")
+}
+
+// failOver turns to an instance with the given watermark that lacks the given commits.
+func (f *fixture) failOver(watermark uint64, lost ...string) {
+	f.accept(startEpoch("bank", f.epoch()+1, watermark))
+	for _, id := range lost {
+		f.accept(recordCheck("bank", f.epoch(), id, 1<<1))
+	}
+}
+
+func (f *fixture) wantCheck(watermark uint64, wantComplete bool, want ...string) {
+	f.t.Helper()
+	commits, complete := roundTrip(f.t, f.m).Snapshot().CommitsToCheck("bank", watermark)
+	var got []string
+	for _, c := range commits {
+		got = append(got, c.Txn.ID)
+	}
+	if complete != wantComplete || !slices.Equal(got, want) {
+		f.t.Errorf("the check covers %v, complete: %t; want %v, %t", got, complete, want, wantComplete)
+	}
+}
+
+func (f *fixture) wantLosses(want ...string) {
+	f.t.Helper()
+	if got, _ := roundTrip(f.t, f.m).Losses("bank", Position{}, 10); !slices.Equal(idsOf(got), want) {
+		f.t.Errorf("the losses are %v, want %v", idsOf(got), want)
+	}
+}
+
+// F2.
+func TestVoteOfAFormerPrimaryCommitsNothing(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	pending, old := f.begin("pending", "a", "bank"), f.begin("old", "a", "bank")
+
+	f.failOver(0)
+	f.accept(commitInEpoch("pending", pending, 2))
+	f.accept(admit("bank", 2, false))
+	f.accept(commitInEpoch("old", old, 1))
+
+	for _, id := range []string{"pending", "old"} {
+		if x := f.m.Txn(id); x.State != Aborting {
+			t.Errorf("%s is %s", id, x.State)
+		}
+	}
+}
+
+// F1.
+func TestCommitsAboveTheWatermarkOutliveTheRetention(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	first := f.raise()
+	f.commitAtBank("below")
+	second := f.raise()
+	f.commitAtBank("above")
+	f.wantCheck(first, true, "below", "above")
+
+	f.accept(forgetAll())
+	f.wantCheck(second, true, "above")
+	f.wantCheck(first, false, "above")
+
+	third := f.raise()
+	f.wantCheck(third, true)
+	f.wantCheck(second, false)
+	if len(f.m.kept) > 0 {
+		t.Errorf("the state still keeps %v", f.m.kept)
+	}
+}
+
+// F5 and F6.
+func TestLossNeedsAnAcceptanceAndAnAcknowledgement(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	watermark := f.raise()
+	f.commitAtBank("lost")
+	f.raise()
+
+	f.failOver(watermark, "lost")
+	f.accept(forgetAll())
+	f.wantCheck(watermark, true, "lost")
+	f.reject(admit("bank", 2, false), KindLossNotAccepted)
+	f.reject(acknowledgeLosses("bank", 2), KindLossNotAccepted)
+	f.reject(admit("bank", 1, true), KindOldEpoch)
+	f.reject(raiseWatermark("bank", 1, f.m.Position()), KindOldEpoch)
+
+	f.accept(admit("bank", 2, true))
+	f.failOver(f.raise())
+	f.accept(admit("bank", 3, false))
+	f.accept(acknowledgeLosses("bank", 1))
+	f.wantLosses("lost")
+
+	f.accept(acknowledgeLosses("bank", 3))
+	f.wantLosses()
+	if len(f.m.kept) > 0 {
+		t.Errorf("the state still keeps %v", f.m.kept)
+	}
+}
+
+// With the default retention, a check covers a minute of 1,000 commits a second.
+func TestDefaultRetentionCoversAMinute(t *testing.T) {
+	const commits = 60 * 1000
+	f := newFixture(t)
+	f.addDatabase()
+	watermark := f.raise()
+	for i := range commits {
+		f.commitAtBank(fmt.Sprint("t-", i))
+	}
+	f.raise()
+	f.accept(forget(0, DefaultRetentionCount, DefaultRetentionOutcomes))
+
+	if list, complete := f.m.Snapshot().CommitsToCheck("bank", watermark); !complete || len(list) != commits {
+		t.Errorf("the check covers %d commits, complete: %t", len(list), complete)
+	}
+}

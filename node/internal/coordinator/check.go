@@ -1,0 +1,264 @@
+package coordinator
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// This file checks an instance of a database for lost commits, admits it, and raises its watermark (F1, F4 to F7). The
+// callers of all functions hold databaseWatch.turn.
+
+const (
+	// checkBatch is the number of branches in one CheckCommits, and checkTimeout its time limit.
+	checkBatch   = 256
+	checkTimeout = 10 * time.Second
+	// recordBatch is the number of commits in one RecordCheck.
+	recordBatch = 1000
+	// recheckShare limits the repeated checks of an instance that waits for an operator to 1/recheckShare of the time.
+	recheckShare = 10
+	// admitTimeout limits the write of the participant's row.
+	admitTimeout = 3 * time.Second
+)
+
+// use takes the next steps towards using an instance: a new epoch, the check, the admission, a new watermark. With
+// accept, an operator has accepted its losses.
+func (p *participantClient) use(ctx context.Context, found *sighting, accept bool) error {
+	d := p.l.database(p.name)
+	if d == nil {
+		return participantErrorf(p.name, rpc.ReasonConflictingState, "participant %s no longer has a database", p.name)
+	}
+
+	// Either means that the data were replaced under a running server.
+	contradictsLog := found.GetWatermark() < d.Watermark || found.GetEpoch() > d.Epoch
+	if found.GetName() != d.Instance || contradictsLog {
+		if err := p.startEpoch(ctx, d, found); err != nil {
+			return err
+		}
+		accept = false // the operator has not seen the losses of this epoch
+	}
+
+	if !p.l.database(p.name).Admitted() {
+		if err := p.checkAndAdmit(ctx, found, accept); err != nil || p.watch.blocked.Load() {
+			return err
+		}
+	}
+	p.watch.blocked.Store(false)
+	return p.raiseWatermark(ctx, found)
+}
+
+func (p *participantClient) startEpoch(ctx context.Context, d *fsm.Database, found *sighting) error {
+	c := &fsmpb.StartEpoch{Participant: p.name, Epoch: d.Epoch + 1, Instance: found.GetName(), Watermark: found.GetWatermark()}
+	if d.Instance == "" {
+		// The row may be ahead of a restored log. An agent must not be able to use up the numbers that way.
+		c.Epoch = max(c.Epoch, min(found.GetEpoch(), fsm.MaxEpoch/2)+1)
+		c.WasAdmitted = found.GetAdmitted() && found.GetEpoch() >= d.Epoch
+	}
+
+	p.watch.unwritten.Store(true)
+	p.watch.blocked.Store(false)
+	p.watch.nextCheck = 0
+	defer p.update(func() {})
+	if _, err := p.l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_StartEpoch{StartEpoch: c}}); err != nil {
+		return err
+	}
+
+	if d.Instance != "" {
+		p.l.logAbout(p.name, hclog.Warn, "the database has restarted or failed over; checking it for lost commits", "instance", c.Instance, "former", d.Instance, "epoch", c.Epoch)
+	}
+	return nil
+}
+
+// checkAndAdmit admits the instance, or else sets databaseWatch.blocked.
+func (p *participantClient) checkAndAdmit(ctx context.Context, found *sighting, accept bool) error {
+	start := p.l.now()
+	if p.watch.blocked.Load() && start < p.watch.nextCheck && !accept {
+		return nil
+	}
+
+	epoch, err := p.check(ctx, found)
+	if err != nil {
+		return err
+	}
+	p.watch.nextCheck = start + recheckShare*(p.l.now()-start)
+
+	var lacksCommits, incomplete bool
+	p.l.Replica.View(func(m *fsm.Machine) {
+		lacksCommits, incomplete = m.AwaitsAcceptance(p.name), m.Database(p.name).Incomplete
+	})
+	accept = accept || found.acceptsLoss && !incomplete
+	if p.watch.blocked.Store(lacksCommits && !accept); p.watch.blocked.Load() {
+		return nil
+	}
+
+	_, err = p.l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_Admit{Admit: &fsmpb.Admit{Participant: p.name, Epoch: epoch, AcceptLoss: accept}}})
+	switch {
+	case err != nil:
+	case lacksCommits:
+		p.l.logAbout(p.name, hclog.Warn, "the database continues although it lacks commits, or may lack some", "instance", found.GetName(), "epoch", epoch)
+	case epoch > 1:
+		p.l.logAbout(p.name, hclog.Info, "the database has lost no commit, and continues", "instance", found.GetName(), "epoch", epoch)
+	}
+	return err
+}
+
+var errStillApplying = errors.New("the server's watermark has changed during the check: it is still applying its log")
+
+// check compares the instance with the log, and logs the result (F4). It returns the epoch that it has checked.
+func (p *participantClient) check(ctx context.Context, found *sighting) (epoch uint32, _ error) {
+	// The epoch has begun, so no further commit can get a branch in this database.
+	state := read(p.l, (*fsm.Machine).Snapshot)
+	d := state.Database(p.name)
+	if d == nil || d.Instance != found.GetName() {
+		return 0, errPending
+	}
+	commits, complete := state.CommitsToCheck(p.name, found.GetWatermark())
+
+	lost, err := p.findLost(ctx, found, d, commits)
+	if err != nil {
+		return 0, err
+	}
+
+	// The evidence of a commit is deleted after the watermark has passed it, so its absence counts only if that has not moved.
+	if slices.ContainsFunc(lost, func(branches uint64) bool { return branches != 0 }) {
+		if again := p.lookAt(ctx, found.agents[0], d.Instance, false); again == nil || again.GetWatermark() != found.GetWatermark() {
+			return 0, errStillApplying
+		}
+	}
+
+	// Commits leave the list first, which makes room for others.
+	var changes, added []*fsmpb.RecordCheck_Commit
+	listed, _ := state.CountLosses(p.name)
+	for i, c := range commits {
+		if c.Accepted {
+			lost[i] |= c.LostBranches
+		}
+		change := &fsmpb.RecordCheck_Commit{Id: c.Txn.ID, LostBranches: lost[i]}
+		switch {
+		case lost[i] == c.LostBranches:
+		case lost[i] == 0:
+			changes, listed = append(changes, change), listed-1
+		default:
+			added = append(added, change)
+		}
+	}
+	room := fsm.MaxLostCommits - listed
+	changes = append(changes, added[:min(len(added), room)]...)
+
+	incomplete := !complete || len(added) > room
+	for len(changes) > 0 || incomplete != d.Incomplete {
+		c := &fsmpb.RecordCheck{Participant: p.name, Epoch: d.Epoch, Commits: changes[:min(len(changes), recordBatch)], Incomplete: incomplete}
+		if incomplete {
+			c.IncompleteSinceMs = found.GetWatermarkMs()
+		}
+		r, err := p.l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_RecordCheck{RecordCheck: c}})
+		if err != nil {
+			return 0, err
+		}
+		changes, d = changes[len(c.Commits):], r.Participant.Database
+	}
+	return d.Epoch, nil
+}
+
+// findLost asks an agent about the branches of commits. For each commit it returns the branches that the instance
+// lacks, as fsm.CommitToCheck.LostBranches does.
+func (p *participantClient) findLost(ctx context.Context, found *sighting, d *fsm.Database, commits []fsm.CommitToCheck) (lost []uint64, _ error) {
+	type place struct{ commit, branch int }
+	var places []place
+	for i, c := range commits {
+		for j, b := range c.Txn.Branches {
+			if b.Participant == p.name && c.Txn.Checked(j) && !c.BelowWatermark {
+				places = append(places, place{i, j})
+			}
+		}
+	}
+
+	lost = make([]uint64, len(commits))
+	for batch := range slices.Chunk(places, checkBatch) {
+		req := &pb.CheckCommitsRequest{Fence: p.fenceOf(d)}
+		for _, at := range batch {
+			t := commits[at.commit].Txn
+			b := &pb.CommittedBranch{Branch: branchRef(t, at.branch)}
+			if t.Branches[at.branch].Application {
+				b.Run = t.Run
+			}
+			req.Branches = append(req.Branches, b)
+		}
+
+		var resp *pb.CheckCommitsResponse
+		err := p.callAgent(ctx, found.agents[0], checkTimeout, func(ctx context.Context, agent pb.ParticipantClient) (err error) {
+			resp, err = agent.CheckCommits(ctx, req)
+			return err
+		})
+		if n := len(resp.GetCommitted()); err == nil && n != len(batch) {
+			err = fmt.Errorf("the agent returned %d results for %d branches", n, len(batch))
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		for i, at := range batch {
+			if !resp.GetCommitted()[i] {
+				lost[at.commit] |= 1 << at.branch
+			}
+		}
+	}
+	return lost, nil
+}
+
+// fenceOf returns a fence for the epoch of d, even if another one has begun since.
+func (p *participantClient) fenceOf(d *fsm.Database) *pb.Fence {
+	p.sent.Store(true)
+	f := p.l.fence(p.name)
+	f.Instance, f.Epoch, f.Watermark = d.Instance, d.Epoch, d.Watermark
+	return f
+}
+
+// raiseWatermark has the participant's row written if it is behind the log, and logs the new watermark (F1, F5).
+func (p *participantClient) raiseWatermark(ctx context.Context, found *sighting) error {
+	finishedBelow := p.l.attempts.FinishedBelow() // before the position, which must cover it
+
+	// The epoch and the position must be from one state. A later position may cover commits on another instance.
+	var d *fsm.Database
+	var position, lastCommit uint64
+	p.l.Replica.View(func(m *fsm.Machine) { d, position, lastCommit = m.Database(p.name), m.Position(), m.LastCommit(p.name) })
+	if d == nil || !d.Admitted() || d.Instance != found.GetName() {
+		return errPending
+	}
+
+	// A new leader may not know the last commit, so it writes once in any case.
+	rowIsCurrent := found.GetAdmitted() && found.GetEpoch() == d.Epoch && p.watch.writtenEpoch == d.Epoch
+	if !rowIsCurrent || lastCommit > d.Watermark {
+		req := &pb.AdmitRequest{Fence: p.fenceOf(d), Watermark: position, WatermarkMs: time.Now().UnixMilli(), UncheckedBelow: d.UncheckedBelow}
+		err := p.callAgent(ctx, found.agents[0], admitTimeout, func(ctx context.Context, agent pb.ParticipantClient) error {
+			_, err := agent.Admit(ctx, req)
+			return err
+		})
+		if err != nil {
+			return err
+		}
+
+		raise := &fsmpb.RaiseWatermark{Participant: p.name, Epoch: d.Epoch, Watermark: position}
+		if _, err := p.l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_RaiseWatermark{RaiseWatermark: raise}}); err != nil {
+			return err
+		}
+		p.watch.writtenEpoch = d.Epoch
+	}
+	p.watch.finishedBelow.Store(&finishedBelow)
+
+	if p.watch.unwritten.Swap(false) || !rowIsCurrent {
+		p.update(func() {})
+		p.requestProbe() // the other agents learn the instance from its fence
+		p.l.wake(p.name)
+	}
+	return nil
+}

@@ -1,0 +1,333 @@
+package coordinator
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/semaphore"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/twophase"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+// The leader follows each database from one server to the next (docs/design/failover.md). This file finds the server
+// (F3), check.go checks and admits it, and losses.go has what an operator sees and does.
+
+const (
+	// A round of watchDatabase follows the previous one after watchPause. While no instance is in use, it follows after
+	// searchPause, until that has lasted for searchEagerlyFor.
+	watchPause       = time.Second
+	searchPause      = 250 * time.Millisecond
+	searchEagerlyFor = time.Minute
+
+	// A survey costs each agent a new connection. Without a sign of a problem it is due after surveyEvery, and while the
+	// agents disagree after surveyAgainEvery.
+	surveyEvery      = 30 * time.Second
+	surveyAgainEvery = 3 * time.Second
+
+	// The time limits of ListInstances on an open connection, and on new ones.
+	lookTimeout   = time.Second
+	surveyTimeout = 3 * time.Second
+
+	// maxInstances limits the instances that one agent may report.
+	maxInstances = 16
+)
+
+// databaseWatch is what a leader has in memory about the servers of one database.
+type databaseWatch struct {
+	// turn is held for a round of watchDatabase, or for an operator's request. It guards the next fields.
+	turn          *semaphore.Weighted
+	nextSurvey    time.Duration // in Leadership.now, as are the next two
+	nextCheck     time.Duration // of an instance that waits for an operator
+	minoritySince time.Duration // since when too few agents reach the only instance; 0 if that is not so
+	writtenEpoch  uint32        // the epoch in which this leader has last written the participant's row
+
+	unwritten     atomic.Bool                 // this leader has started an epoch that is not in the row yet
+	blocked       atomic.Bool                 // the last check has found that an operator must accept the instance
+	ambiguity     atomic.Pointer[pb.Alert]    // the alert ambiguous_primary, or nil
+	finishedBelow atomic.Pointer[fsm.Attempt] // an Attempts.FinishedBelow that the logged watermark covers, or nil
+}
+
+// database returns the record of a participant's database, or nil if it has none.
+func (l *Leadership) database(participant string) *fsm.Database {
+	return read(l, func(m *fsm.Machine) *fsm.Database { return m.Database(participant) })
+}
+
+var errPending error = rpc.Errorf(rpc.ReasonUnreachable, "%w: its database has restarted or failed over, and is not admitted yet", twophase.ErrDown)
+
+// pending returns an error while no instance of the participant's database may get calls about branches (F2).
+func (p *participantClient) pending() error {
+	if !p.database.Load() {
+		return nil
+	}
+	if d := p.l.database(p.name); d != nil && (!d.Admitted() || p.watch.unwritten.Load()) {
+		return errPending
+	}
+	return nil
+}
+
+// watchDatabase keeps an instance of the participant's database admitted and its watermark current, until ctx ends.
+func (p *participantClient) watchDatabase(ctx context.Context) {
+	select {
+	case <-p.probed:
+	case <-ctx.Done():
+	}
+
+	lastInUse := p.l.now()
+	for pause := time.Duration(0); retry.Sleep(ctx, pause) == nil; {
+		pause = watchPause
+		if p.watchOnce(ctx) {
+			lastInUse = p.l.now()
+		} else if p.l.now()-lastInUse < searchEagerlyFor && !p.watch.blocked.Load() {
+			pause = searchPause
+		}
+	}
+}
+
+// watchOnce runs one round. It reports whether all is in order, which it also is for a participant without a database.
+func (p *participantClient) watchOnce(ctx context.Context) (ok bool) {
+	if p.watch.turn.Acquire(ctx, 1) != nil {
+		return false
+	}
+	defer p.watch.turn.Release(1)
+
+	r := p.l.participant(p.name)
+	if !callable(r) || r.Database == nil {
+		p.watch.ambiguity.Store(nil)
+		return true
+	}
+
+	found := p.findInstance(ctx, r.Database)
+	if found == nil {
+		return false
+	}
+	err := p.use(ctx, found, false)
+	if err != nil && ctx.Err() == nil {
+		p.l.Log.Debug("cannot check or admit the database now, trying again later", "participant", p.name, "error", err)
+	}
+	return err == nil && p.pending() == nil
+}
+
+// sighting is an instance, and the agents that reach it.
+type sighting struct {
+	*pb.Instance
+	agents      []string // their addresses; the one to call is first
+	acceptsLoss bool     // all of them are configured to continue after a loss
+}
+
+// findInstance returns the instance that the cluster must use, or nil if there is none now.
+func (p *participantClient) findInstance(ctx context.Context, d *fsm.Database) *sighting {
+	p.mu.Lock()
+	inUse := p.inUse
+	p.mu.Unlock()
+
+	// An open connection says nothing about where the address leads by now. But new ones are expensive, so that is
+	// asked often only while applications use the database.
+	var current *sighting
+	if d.Admitted() && inUse != "" {
+		current = p.lookAt(ctx, inUse, d.Instance, false)
+	}
+	inOrder := current != nil && p.l.now() < p.watch.nextSurvey
+	if inOrder && (!p.busy() || p.lookAt(ctx, inUse, d.Instance, true) != nil) {
+		return current
+	}
+
+	if chosen := p.choose(ctx, d, p.survey(ctx, "")); chosen != nil {
+		return chosen
+	}
+	return current // its server may only refuse new connections
+}
+
+// lookAt asks one agent, and returns nil unless that reaches the given instance and no other.
+func (p *participantClient) lookAt(ctx context.Context, address, instance string, reconnect bool) *sighting {
+	resp, err := p.listInstances(ctx, address, &pb.ListInstancesRequest{Reconnect: reconnect})
+	if err != nil || len(resp.GetInstances()) != 1 || resp.GetInstances()[0].GetName() != instance {
+		return nil
+	}
+	return &sighting{resp.GetInstances()[0], []string{address}, resp.GetAcceptLostCommits()}
+}
+
+func (p *participantClient) listInstances(ctx context.Context, address string, req *pb.ListInstancesRequest) (resp *pb.ListInstancesResponse, err error) {
+	timeout := lookTimeout
+	if req.GetReconnect() {
+		timeout = surveyTimeout
+	}
+	err = p.callAgent(ctx, address, timeout, func(ctx context.Context, agent pb.ParticipantClient) (err error) {
+		resp, err = agent.ListInstances(ctx, req)
+		return err
+	})
+
+	malformed := func(i *pb.Instance) bool { return i.GetName() == "" || len(i.GetName()) > fsm.MaxInstanceBytes }
+	if len(resp.GetInstances()) > maxInstances || slices.ContainsFunc(resp.GetInstances(), malformed) {
+		return nil, rpc.Errorf(rpc.ReasonInternal, "the agent at %s has sent an invalid list of instances", address)
+	}
+	return resp, err
+}
+
+// callAgent makes a call to one endpoint, which need not be the one in use.
+func (p *participantClient) callAgent(ctx context.Context, address string, timeout time.Duration, call func(context.Context, pb.ParticipantClient) error) (err error) {
+	p.mu.Lock()
+	conn, shared := p.conn, p.conn != nil && address == p.inUse
+	if !shared {
+		conn, err = p.dial(address)
+	}
+	p.mu.Unlock()
+	if err != nil {
+		return err
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	err = call(ctx, pb.NewParticipantClient(conn))
+	if !shared {
+		p.release(address, conn, !IsUnreachable(err))
+	}
+	return err
+}
+
+// survey is what new connections of all agents have reached.
+type survey struct {
+	sightings map[string]*sighting // by the name of the instance
+	voters    int                  // the agents of which an instance needs a majority
+}
+
+// survey asks all agents. See ListInstancesRequest for testWrite.
+func (p *participantClient) survey(ctx context.Context, testWrite string) survey {
+	p.mu.Lock()
+	endpoints := slices.Clone(p.endpoints)
+	if i := slices.IndexFunc(endpoints, func(e endpoint) bool { return e.address == p.inUse }); i > 0 {
+		endpoints[0], endpoints[i] = endpoints[i], endpoints[0]
+	}
+	p.mu.Unlock()
+
+	responses := make([]*pb.ListInstancesResponse, len(endpoints))
+	var calls sync.WaitGroup
+	for i, e := range endpoints {
+		if e.usable() { // only then are its name, its incarnation and its fence known to be right
+			calls.Go(func() {
+				responses[i], _ = p.listInstances(ctx, e.address, &pb.ListInstancesRequest{Reconnect: true, TestWrite: testWrite})
+			})
+		}
+	}
+	calls.Wait()
+
+	s := survey{sightings: map[string]*sighting{}}
+	for i, e := range endpoints {
+		// The endpoint of a separate agent stays registered when that dies. But a node that cannot open the database
+		// does not answer either, and one with a wrong address must not be the majority then.
+		if e.usable() || e.inNode() {
+			s.voters++
+		}
+		for _, instance := range responses[i].GetInstances() {
+			seen := s.sightings[instance.GetName()]
+			if seen == nil {
+				seen = &sighting{Instance: instance, acceptsLoss: true}
+				s.sightings[instance.GetName()] = seen
+			}
+			if !slices.Contains(seen.agents, e.address) {
+				seen.agents = append(seen.agents, e.address)
+			}
+			seen.acceptsLoss = seen.acceptsLoss && responses[i].GetAcceptLostCommits()
+		}
+	}
+	return s
+}
+
+func (s survey) hasMajority(seen *sighting) bool { return 2*len(seen.agents) > s.voters }
+
+// except returns the sightings of all other instances than one, sorted by name.
+func (s survey) except(instance string) (others []*sighting) {
+	for _, name := range slices.Sorted(maps.Keys(s.sightings)) {
+		if name != instance {
+			others = append(others, s.sightings[name])
+		}
+	}
+	return others
+}
+
+func (s survey) String() string {
+	var parts []string
+	for _, seen := range s.except("") {
+		parts = append(parts, fmt.Sprintf("%q, reached by %s", seen.GetName(), strings.Join(seen.agents, ", ")))
+	}
+	return fsm.Truncate(strings.Join(parts, "; "), maxDownBytes)
+}
+
+// choose applies F3 to a survey. It returns the current instance, its successor, or nil, and raises or ends the alert.
+func (p *participantClient) choose(ctx context.Context, d *fsm.Database, s survey) (chosen *sighting) {
+	others := s.except(d.Instance)
+	hasSuccessor := len(others) == 1 && s.hasMajority(others[0])
+
+	// A former primary that has lost its synchronous standby still looks writable.
+	if hasSuccessor && s.sightings[d.Instance] != nil {
+		s = p.survey(ctx, d.Instance)
+		others = s.except(d.Instance)
+		hasSuccessor = len(others) == 1 && s.hasMajority(others[0])
+	}
+
+	chosen = s.sightings[d.Instance]
+	problem, inMinority := "", false
+	switch {
+	case len(others) == 0:
+	case len(s.sightings) > 1:
+		problem = "its agents reach several writable servers"
+	case d.Instance != "" && dataOf(others[0].GetName()) != dataOf(d.Instance):
+		problem = "its agents reach a logical copy of its database, such as a restored dump or an upgraded server"
+	case hasSuccessor:
+		chosen = others[0]
+	default: // the other agents usually follow within moments
+		inMinority = true
+		if p.watch.minoritySince == 0 {
+			p.watch.minoritySince = p.l.now()
+		}
+		if p.l.now()-p.watch.minoritySince > p.l.Config.AlertAfter {
+			problem = "too few of its agents reach a writable server"
+		}
+	}
+	if !inMinority {
+		p.watch.minoritySince = 0
+	}
+
+	p.watch.nextSurvey = p.l.now() + surveyEvery
+	p.watch.ambiguity.Store(nil)
+	if len(others) > 0 {
+		p.watch.nextSurvey = p.l.now() + surveyAgainEvery
+	}
+	if problem != "" {
+		p.watch.ambiguity.Store(ambiguityAlert(p.name, problem, s, chosen))
+	}
+	if chosen != nil {
+		p.avoidOtherAgents(chosen, s)
+	}
+	return chosen
+}
+
+// dataOf returns the part of an instance's name that physical copies share.
+func dataOf(instance string) string {
+	data, _, _ := strings.Cut(instance, "/")
+	return data
+}
+
+// avoidOtherAgents keeps the leader from calling the agents that reach only other servers than the chosen one.
+func (p *participantClient) avoidOtherAgents(chosen *sighting, s survey) {
+	p.update(func() {
+		for i := range p.endpoints {
+			e := &p.endpoints[i]
+			reaches := func(seen *sighting) bool { return slices.Contains(seen.agents, e.address) }
+			otherServer := !reaches(chosen) && slices.ContainsFunc(s.except(chosen.GetName()), reaches)
+			if otherServer && e.healthy() {
+				e.since = time.Now()
+			}
+			e.otherServer = otherServer
+		}
+	})
+}

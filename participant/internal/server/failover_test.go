@@ -1,0 +1,349 @@
+package server_test
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/receipt"
+)
+
+// failover is a fixture whose database is a FailoverDatabase. It records what the Server tells it.
+type failover struct {
+	*applications
+	required atomic.Uint64          // see RequireWatermark
+	during   atomic.Pointer[func()] // runs once, in the next call that prepares or settles
+
+	mu        sync.Mutex // guards the fields below
+	calls     []string
+	admission sqldb.Admission
+}
+
+// runFailover runs test in virtual time, with a Server that has had a fence of epoch 1.
+func runFailover(t *testing.T, test func(d *failover)) {
+	run(t, func(f *fixture) {
+		d := &failover{applications: newApplications(f)}
+		f.cfg.ResourceManager = d
+		f.open()
+		d.enter(1)
+		d.probe(false, true)
+		d.wantCalls("Use data/1", "Bind") // in this order, so that the write does not go to a copy
+		test(d)
+	})
+}
+
+// enter starts an epoch, and tells the Server.
+func (d *failover) enter(epoch uint32) {
+	d.instance, d.epoch = fmt.Sprint("data/", epoch), epoch
+	d.settle()
+}
+
+func (d *failover) record(call ...any) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.calls = append(d.calls, fmt.Sprint(call...))
+}
+
+// wantCalls checks the calls that were recorded since the last check.
+func (d *failover) wantCalls(calls ...string) {
+	d.Helper()
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	want(d.fixture, "calls", strings.Join(d.calls, ", "), strings.Join(calls, ", "))
+	d.calls = nil
+}
+
+func (d *failover) interrupt() {
+	if do := d.during.Swap(nil); do != nil {
+		(*do)()
+	}
+}
+
+func (d *failover) Use(instance string) { d.record("Use ", instance) }
+
+func (d *failover) RequireWatermark(watermark uint64) {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.required.Store(max(d.required.Load(), watermark))
+}
+
+func (d *failover) ListInstances(context.Context, *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
+	return &pb.ListInstancesResponse{Instances: []*pb.Instance{{Name: "data/2"}}}, nil
+}
+
+func (d *failover) FindApplications(_ context.Context, runs []string) ([]receipt.Branch, error) {
+	all := slices.AppendSeq(slices.Collect(maps.Values(d.prepared.all())), maps.Values(d.markers.all()))
+	return slices.DeleteFunc(all, func(b receipt.Branch) bool { return !slices.Contains(runs, b.ID+":"+b.Run) }), nil
+}
+
+func (d *failover) Admit(_ context.Context, a sqldb.Admission) error {
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if a.From > d.admission.Watermark {
+		return sqldb.ErrAdmission
+	}
+	d.admission = a
+	return nil
+}
+
+func (d *failover) Bind(ctx context.Context, b resource.Binding) error {
+	d.record("Bind")
+	return d.applications.Bind(ctx, b)
+}
+
+func (d *failover) Prepare(ctx context.Context, w resource.Work) (resource.Vote, error) {
+	d.interrupt()
+	return d.rm.Prepare(ctx, w)
+}
+
+func (d *failover) Commit(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
+	d.interrupt()
+	return d.rm.Commit(ctx, ref)
+}
+
+func (d *failover) Rollback(ctx context.Context, ref resource.Ref) (resource.Settlement, error) {
+	d.interrupt()
+	return d.rm.Rollback(ctx, ref)
+}
+
+func (d *failover) SettleApplications(ctx context.Context, decisions []sqldb.ApplicationDecision) ([]resource.Settlement, error) {
+	d.interrupt()
+	return d.applications.SettleApplications(ctx, decisions)
+}
+
+func (d *failover) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.Ref) error {
+	d.record("Forget at watermark ", d.required.Load())
+	return d.rm.Forget(ctx, floor, refs)
+}
+
+func (d *failover) DeleteMarkers(ctx context.Context, branches []receipt.Branch) error {
+	d.record("DeleteMarkers at watermark ", d.required.Load())
+	return d.applications.DeleteMarkers(ctx, branches)
+}
+
+func submittedCommit(w resource.Work) *pb.CommittedBranch {
+	return &pb.CommittedBranch{Branch: w.Proto("p")}
+}
+
+func applicationCommit(b receipt.Branch) *pb.CommittedBranch {
+	ref := resource.Ref{ID: b.ID, Attempt: attempt(1), Digest: fsm.DigestOf([]byte(b.Name))}
+	return &pb.CommittedBranch{Branch: ref.Proto("p"), Run: b.Run}
+}
+
+func (d *failover) check(branches ...*pb.CommittedBranch) (*pb.CheckCommitsResponse, error) {
+	return d.server.CheckCommits(d.Context(), &pb.CheckCommitsRequest{Fence: d.fence(), Branches: branches})
+}
+
+// votesAndAcknowledgements are the requests whose responses the leader takes as facts about one instance. nth(1) and
+// branchOf("a", 1) must be prepared.
+var votesAndAcknowledgements = map[string]func(d *failover) (any, error){
+	"Prepare":  func(d *failover) (any, error) { return d.prepare(nth(2)) },
+	"Commit":   func(d *failover) (any, error) { return d.commit(nth(1)) },
+	"Rollback": func(d *failover) (any, error) { return d.rollback(nth(1)) },
+	"SettleBatch": func(d *failover) (any, error) {
+		decisions := []*pb.BranchDecision{{Branch: nth(1).Proto("p"), Outcome: pb.Outcome_COMMIT}}
+		return d.server.SettleBatch(d.Context(), &pb.SettleBatchRequest{Fence: d.fence(), Decisions: decisions})
+	},
+	"SettleApplications": func(d *failover) (any, error) {
+		decisions := []*pb.ApplicationDecision{decide(branchOf("a", 1), pb.Outcome_COMMIT)}
+		return d.server.SettleApplications(d.Context(), &pb.SettleApplicationsRequest{Fence: d.fence(), Decisions: decisions})
+	},
+	"CheckCommits of a submitted branch":    func(d *failover) (any, error) { return d.check(submittedCommit(nth(1))) },
+	"CheckCommits of an application branch": func(d *failover) (any, error) { return d.check(applicationCommit(branchOf("a", 1))) },
+}
+
+func TestNoAnswerIfTheEpochEndsDuringTheCall(t *testing.T) {
+	for name, request := range votesAndAcknowledgements {
+		t.Run(name, func(t *testing.T) {
+			runFailover(t, func(d *failover) {
+				d.mustPrepare(nth(1))
+				d.add(branchOf("a", 1))
+				d.during.Store(new(func() { d.enter(2) }))
+				d.fails(rpc.ReasonNotReady)(request(d))
+				d.wantCalls("Use data/2")
+
+				_, err := request(d)
+				d.must(err)
+			})
+		})
+	}
+}
+
+func TestFenceOfAnOlderEpochChangesNothing(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.mustPrepare(nth(1))
+		b := d.add(branchOf("a", 1))
+		d.enter(2)
+		d.wantCalls("Use data/2")
+
+		d.instance, d.epoch = "data/1", 1
+		for _, d.term = range []uint64{1, 2} { // a new leader may not have applied the epoch yet
+			for _, request := range votesAndAcknowledgements {
+				d.fails(rpc.ReasonNotReady)(request(d))
+			}
+			d.fails(rpc.ReasonNotReady)(d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: d.fence()}))
+		}
+
+		d.instance, d.epoch = "", 0
+		d.fails(rpc.ReasonNotReady)(d.commit(nth(1)))
+
+		d.wantCalls()
+		d.wantKey(1, 0, true)
+		d.wantKey(2, 0, false)
+		d.wantPrepared("after the requests", b)
+	})
+}
+
+func TestRestoredClusterMayUseAnEpochAgain(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.enter(5)
+		restored := d.fence()
+		restored.Generation, restored.Instance, restored.Epoch = 2, "data/restored", 3
+		_, err := d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: restored})
+		d.must(err)
+		d.wantCalls("Use data/5", "Use data/restored", "Bind")
+	})
+}
+
+func TestRejectedFenceNamesNoInstance(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		for reason, change := range map[rpc.ErrorReason]func(*pb.Fence){
+			rpc.ReasonWrongCluster:     func(f *pb.Fence) { f.ClusterId = "c2" },
+			rpc.ReasonWrongGeneration:  func(f *pb.Fence) { f.Generation = 0 },
+			rpc.ReasonWrongIncarnation: func(f *pb.Fence) { f.Incarnation = "former" },
+			rpc.ReasonWrongParticipant: func(f *pb.Fence) { f.Participant = "q" },
+			rpc.ReasonInvalidArgument:  func(f *pb.Fence) { f.Epoch = fsm.MaxEpoch + 1 },
+		} {
+			f := d.fence()
+			f.Instance, f.Epoch, f.Watermark = "data/2", 2, 99
+			change(f)
+			d.fails(reason)(d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: f}))
+			d.fails(reason)(d.server.CheckCommits(d.Context(), &pb.CheckCommitsRequest{Fence: f}))
+			d.fails(reason)(d.server.SettleApplications(d.Context(), &pb.SettleApplicationsRequest{Fence: f}))
+		}
+
+		d.instance = ""
+		d.fails(rpc.ReasonInvalidArgument)(d.check())
+		d.wantCalls()
+		want(d.fixture, "the required watermark", d.required.Load(), 0)
+	})
+}
+
+func TestAdmit(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.instance, d.epoch, d.term = "data/2", 2, 3
+		_, err := d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: d.fence(), Watermark: 10, WatermarkMs: 1234, UncheckedBelow: 2})
+		d.must(err)
+		binding := resource.Binding{ClusterID: "c1", Generation: 1, Term: 3}
+		if want := (sqldb.Admission{Binding: binding, Instance: "data/2", Epoch: 2, Watermark: 10, WatermarkMS: 1234, UncheckedBelow: 2}); d.admission != want {
+			t.Errorf("stored %+v, want %+v", d.admission, want)
+		}
+
+		d.watermark = 11 // the cluster has logged more than the server has
+		d.fails(rpc.ReasonOutcomeUnknown)(d.server.Admit(d.Context(), &pb.AdmitRequest{Fence: d.fence(), Watermark: 20}))
+	})
+}
+
+func TestCheckCommits(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		committed, prepared, undecided := d.add(branchOf("a", 1)), d.add(branchOf("a", 2)), d.add(branchOf("a", 3))
+		d.settle(decide(committed, pb.Outcome_COMMIT))
+		for n := 1; n <= 4; n++ {
+			d.mustPrepare(nth(n))
+		}
+		d.mustSettle(d.commit(nth(1)))
+		d.mustSettle(d.rollback(nth(3)))
+		laterAttempt := work(nth(4).ID, 9, "add k4") // the instance has only an earlier one
+
+		d.enter(2)
+		resp, err := d.check(
+			applicationCommit(committed), applicationCommit(prepared), applicationCommit(branchOf("a", 4)), applicationCommit(branchOf("b", 1)),
+			submittedCommit(nth(1)), submittedCommit(nth(2)), submittedCommit(nth(3)), submittedCommit(laterAttempt), submittedCommit(nth(5)),
+		)
+		d.must(err)
+		want(d.fixture, "committed", fmt.Sprint(resp.GetCommitted()), "[true true false false true true false false false]")
+		d.wantPrepared("after the check", undecided)
+		d.wantKey(2, 1, false)
+		d.wantKey(4, 0, true)
+		want(d.fixture, "branches in doubt", len(d.list(&pb.ListPreparedRequest{Id: nth(2).ID}).GetBranches()), 0)
+	})
+}
+
+// A branch is reported as lost only if the database has said that it lacks it.
+func TestCheckCommitsFailsIfItCannotTell(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		stuck := d.add(branchOf("a", 1))
+		d.stuck.put(stuck, 0)
+		d.fails(rpc.ReasonOutcomeUnknown)(d.check(applicationCommit(stuck)))
+
+		d.rm.commit = func(context.Context, resource.Ref) (resource.Settlement, error) {
+			return resource.Settlement{}, errBusy
+		}
+		d.fails(rpc.ReasonOutcomeUnknown)(d.check(submittedCommit(nth(1))))
+
+		d.fails(rpc.ReasonInvalidArgument)(d.check(slices.Repeat([]*pb.CommittedBranch{submittedCommit(nth(1))}, 1001)...))
+	})
+}
+
+// Evidence may go after three kinds of message. The database must first learn the watermark of that message.
+func TestEveryPermissionToDeleteHasItsWatermark(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.mustPrepare(nth(1))
+		d.floor, d.below, d.watermark = attempt(2), attempt(2), 10
+		d.mustSettle(d.commit(nth(1)))
+		advance(2 * d.cfg.ForgetEvery)
+		d.wantCalls("Forget at watermark 10")
+	})
+
+	runFailover(t, func(d *failover) {
+		d.leader.finished = func(resource.Ref) bool { return true }
+		d.leader.floor.Store(2)
+		d.leader.watermark.Store(20)
+		d.mustPrepare(nth(1))
+		d.mustSettle(d.commit(nth(1)))
+		advance(2 * d.cfg.ForgetEvery)
+		d.wantCalls("Forget at watermark 20")
+	})
+
+	runFailover(t, func(d *failover) {
+		d.leader.watermark.Store(30)
+		d.settle(decide(d.add(branchOf("a", 1)), pb.Outcome_COMMIT))
+		advance(2 * time.Second)
+		d.wantCalls("DeleteMarkers at watermark 30")
+	})
+}
+
+// The leader answers only for the epoch that the agent is in.
+func TestQuestionsNameTheEpoch(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		var asked atomic.Uint32
+		d.leader.applications = func(req *pb.ApplicationOutcomesRequest) *pb.ApplicationOutcomesResponse {
+			asked.Store(req.GetEpoch())
+			return d.respond(req)
+		}
+		d.enter(7)
+		d.add(branchOf("a", 1))
+		advance(time.Second)
+		want(d.fixture, "the epoch of the question", asked.Load(), 7)
+	})
+}
+
+func TestListInstancesNeedsNoFence(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		resp, err := d.server.ListInstances(d.Context(), &pb.ListInstancesRequest{Reconnect: true})
+		if err != nil || len(resp.GetInstances()) != 1 || !d.describe().GetDatabase() {
+			t.Errorf("listed %v, %v; described %v", resp, err, d.describe())
+		}
+	})
+}

@@ -1,0 +1,196 @@
+package mysql
+
+import (
+	"context"
+	"database/sql"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/receipt"
+)
+
+var _ sqldb.FailoverDatabase = (*manager)(nil)
+
+// sqlIdentify returns the session id and the name of the instance. The procedure concordat_find_instance computes the
+// same name, and explains it.
+func (s server) sqlIdentify() string {
+	status, id := "performance_schema.global_status", ", @@server_uuid"
+	if s.MariaDB {
+		status, id = "information_schema.global_status", ""
+	}
+	return fmt.Sprintf("SELECT CONCAT(CONNECTION_ID(), ' ', LEFT(SHA2(X'%x', 256), 8), '/', UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',"+
+		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)
+}
+
+// identify records the session id of c and which instance it has reached.
+func (m *manager) identify(ctx context.Context, c *conn) error {
+	text, err := c.queryText(ctx, m.server.sqlIdentify())
+	if err != nil {
+		return fmt.Errorf("identify the server: %w", err)
+	}
+	id, instance, _ := strings.Cut(text, " ")
+	c.instance = instance
+	c.session, err = strconv.ParseUint(id, 10, 64)
+	return err
+}
+
+// checkNewConnection fails unless a connection of a pool has reached the target. From then on, c checks each statement.
+func (m *manager) checkNewConnection(ctx context.Context, c *conn) error {
+	wrong := m.target.Check(c.instance)
+	if wrong == nil {
+		c.target = &m.target
+		return nil
+	}
+
+	// The cluster never turns to other data, so waiting for that would not help.
+	incarnation, err := c.queryText(ctx, fmt.Sprintf("SELECT COALESCE(MIN(incarnation), '') FROM %s WHERE name = '%s'", m.server.Table("concordat_participant"), m.options.Name))
+	if err == nil && incarnation != m.incarnation {
+		return sqlbranch.ErrIncarnation
+	}
+	return wrong
+}
+
+// Use implements sqldb.FailoverDatabase. The connections to other instances fail at their next statement.
+func (m *manager) Use(instance string) {
+	if former := m.target.Set(instance); former == "" || former == instance {
+		return
+	}
+
+	m.known.Clear()
+	for _, branch := range m.sessions.branches() {
+		m.sessions.drop(branch)
+	}
+}
+
+// RequireWatermark implements sqldb.FailoverDatabase.
+func (m *manager) RequireWatermark(watermark uint64) { m.target.RequireWatermark(watermark) }
+
+// checkWatermark returns an error unless the evidence of commits may be deleted in tx.
+func (m *manager) checkWatermark(ctx context.Context, tx *sql.Tx) error {
+	var watermark uint64
+	if err := tx.QueryRowContext(ctx, "SELECT watermark FROM concordat_participant WHERE name = ?", m.options.Name).Scan(&watermark); err != nil {
+		return err
+	}
+	return m.target.CheckWatermark(watermark)
+}
+
+// ListInstances implements sqldb.FailoverDatabase.
+func (m *manager) ListInstances(ctx context.Context, req *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
+	pool := m.control
+	if req.GetReconnect() {
+		pool = sql.OpenDB(&connector{Connector: m.plain, m: m, isolation: "READ COMMITTED", anyInstance: true})
+		defer pool.Close()
+	}
+
+	ctx, cancel := sqlbranch.BeforeDeadline(ctx)
+	defer cancel()
+	resp := &pb.ListInstancesResponse{AcceptLostCommits: m.options.AcceptLostCommits}
+	switch found, err := m.lookAt(ctx, pool, req.GetTestWrite()); {
+	case err == nil:
+		resp.Instances = []*pb.Instance{found}
+	case req.GetReconnect():
+		m.options.Logger.Debug("the DSN leads to no writable server", "participant", m.options.Name, "error", err)
+	default:
+		return nil, wrap("identify the server", err)
+	}
+	return resp, nil
+}
+
+// lookAt returns the instance of one connection of pool, if that is writable. See ListInstancesRequest for testWrite.
+func (m *manager) lookAt(ctx context.Context, pool *sql.DB, testWrite string) (*pb.Instance, error) {
+	c, err := pool.Conn(ctx)
+	if err != nil {
+		return nil, err
+	}
+	defer c.Close()
+
+	// A write would not show read_only, because MySQL exempts the agent's privilege CONNECTION_ADMIN.
+	found := &pb.Instance{Name: rawConn(c).instance}
+	var incarnation string
+	var readOnly bool
+	err = c.QueryRowContext(ctx, "SELECT instance = ?, epoch, watermark, watermark_ms, incarnation, "+myschema.ReadOnly+" FROM concordat_participant WHERE name = ?",
+		found.GetName(), m.options.Name).Scan(&found.Admitted, &found.Epoch, &found.Watermark, &found.WatermarkMs, &incarnation, &readOnly)
+	switch {
+	case err != nil:
+		return nil, err
+	case incarnation != m.incarnation:
+		return nil, sqlbranch.ErrIncarnation
+	case readOnly:
+		return nil, errors.New("the server is read-only")
+	case found.GetName() == testWrite: // semi-synchronous replication may hold it back
+		return found, m.flushLog(ctx, c)
+	}
+	return found, nil
+}
+
+// Admit implements sqldb.FailoverDatabase.
+func (m *manager) Admit(ctx context.Context, a sqldb.Admission) error {
+	c, err := m.control.Conn(ctx)
+	if err != nil {
+		return wrap("admit", err)
+	}
+	defer c.Close()
+	if rawConn(c).instance != a.Instance {
+		return sqldb.ErrAdmission
+	}
+
+	admit := func(tx *sql.Tx) error {
+		var epoch uint32
+		var watermark uint64
+		var readOnly bool
+		err := tx.QueryRowContext(ctx, "SELECT epoch, watermark, "+myschema.ReadOnly+" FROM concordat_participant WHERE name = ? FOR UPDATE", m.options.Name).
+			Scan(&epoch, &watermark, &readOnly)
+		switch {
+		case err != nil:
+			return err
+		case readOnly || epoch > a.Epoch || watermark < a.From:
+			return sqldb.ErrAdmission
+		case epoch == a.Epoch && watermark > a.Watermark: // a late request
+			return nil
+		}
+
+		err = execOn(ctx, tx, "UPDATE concordat_participant SET instance = ?, epoch = ?, watermark = ?, watermark_ms = ?,"+
+			" unchecked_below = GREATEST(unchecked_below, ?) WHERE name = ?",
+			a.Instance, a.Epoch, a.Watermark, a.WatermarkMS, a.UncheckedBelow, m.options.Name)
+		if err == nil {
+			err = m.bind(ctx, tx, a.Binding)
+		}
+		if err == nil {
+			err = m.publish(ctx, tx)
+		}
+		return err
+	}
+	if err := m.options.writeHook(func() error { return transact(ctx, c, sql.LevelDefault, admit) }); err != nil {
+		return wrap("admit", err)
+	}
+	m.setOwner(a.Binding.ClusterID)
+	return nil
+}
+
+// FindApplications implements sqldb.FailoverDatabase. A prepared branch has written its marker, which a dirty read sees.
+func (m *manager) FindApplications(ctx context.Context, runs []string) (found []receipt.Branch, _ error) {
+	for batch := range slices.Chunk(runs, maxKeys) {
+		ranges := make([]string, len(batch))
+		for i, run := range batch {
+			ranges[i] = fmt.Sprintf("branch > X'%x' AND branch < X'%x'", run+":", run+";")
+		}
+
+		markers, err := m.readWrittenMarkers(ctx, m.control, strings.Join(ranges, " OR "))
+		if err != nil {
+			return nil, wrap("read the markers", err)
+		}
+		for name := range markers {
+			if b, ok := receipt.ParseBranch(name); ok {
+				found = append(found, b)
+			}
+		}
+	}
+	return found, nil
+}

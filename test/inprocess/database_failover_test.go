@@ -1,0 +1,333 @@
+package inprocess
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/node"
+	"github.com/concordat-tx/concordat/participant/agent"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/explain"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/test/support/appdb"
+)
+
+// The tests of docs/design/failover.md. Those with real replicas are in test/failover.
+
+func (env *applicationEnv) awaitAdmitted(database string) {
+	env.t.Helper()
+	env.waitUntil(database+" is admitted", env.dbs[database].Admitted)
+}
+
+func (env *applicationEnv) accept(database, instance string) *pb.DatabaseInfo {
+	env.t.Helper()
+	p, err := env.client.AcceptInstance(env.ctx(), &pb.AcceptInstanceRequest{Name: database, Instance: instance, Epoch: env.info(database).GetDatabase().GetEpoch()})
+	env.must(err)
+	return p.GetDatabase()
+}
+
+// acceptIfAsked waits until a new server is admitted, and accepts its losses if there are any.
+func (env *applicationEnv) acceptIfAsked(database string) {
+	env.t.Helper()
+	env.waitUntil(database+" is admitted", func() bool {
+		if !env.dbs[database].Admitted() && env.alert("lost_commits", database) != nil {
+			env.accept(database, "")
+		}
+		return env.dbs[database].Admitted()
+	})
+}
+
+// transfer commits a transaction in bank and shop, and waits until it has finished.
+func (env *applicationEnv) transfer(id string) {
+	env.t.Helper()
+	env.mustCommit(env.begin(id, "bank", "shop").request())
+	env.awaitFinished()
+}
+
+func (env *applicationEnv) wantLost(database string, want ...string) *pb.ListLostCommitsResponse {
+	env.t.Helper()
+	lost, err := env.client.ListLostCommits(env.ctx(), database)
+	env.must(err)
+
+	var got []string
+	for _, c := range lost.GetCommits() {
+		got = append(got, c.GetId())
+	}
+	if !slices.Equal(got, want) || int(lost.GetDatabase().GetLostCommits()) != len(want) {
+		env.t.Errorf("%s has lost %v (%v), want %v", database, got, lost.GetDatabase(), want)
+	}
+	return lost
+}
+
+func (env *applicationEnv) wantBlocked(database string) {
+	env.t.Helper()
+	elapse(time.Minute)
+	if env.dbs[database].Admitted() || env.info(database).GetDatabase().GetAdmitted() {
+		env.t.Errorf("%s is admitted without an operator", database)
+	}
+}
+
+func retainOneRecord(c *node.Config) { c.Retention.Count, c.Retention.Age = 1, time.Minute }
+
+func TestDatabaseThatLostNothingContinues(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3, node: retainOneRecord})
+		bank := env.dbs["bank"]
+		continues := func(id string) {
+			env.transfer(id)
+			if lost := env.wantLost("bank"); lost.GetDatabase().GetCannotTell() || env.logs.count("error", "lost_commits") > 0 {
+				t.Errorf("an operator was called: %v", lost)
+			}
+		}
+
+		env.step("a receipt of the old epoch is a conflict, and its branch rolls back", func() {
+			env.transfer("before")
+			r := env.begin("old", "bank", "shop")
+			bank.Restart()
+			env.awaitAdmitted("bank")
+			env.wantError(r.submit(), rpc.ReasonRunRefused, "bank", "retry")
+			r.release(pb.Outcome_ABORT)
+			env.await(appdb.RolledBack, r.receipts...)
+			continues("after")
+		})
+		env.step("a commit whose second phase was lost is completed", func() {
+			r := env.begin("half", "bank", "shop")
+			restore := bank.Backup()
+			env.mustCommit(r.request())
+			restore()
+			env.awaitAdmitted("bank")
+			env.want(appdb.Committed, r.receipts...)
+			continues("after-half")
+		})
+		env.step("the outage outlasts the retention, and all of Concordat restarts", func() {
+			env.transfer("last")
+			env.participants["bank"].stop() // before the next watermark
+			bank.Restart()
+			for i := range 5 {
+				env.mustCommit(env.begin(fmt.Sprint("other-", i), "shop").request())
+				elapse(time.Minute)
+			}
+			env.crashNodes()
+			env.startNodes()
+			env.participants["bank"].start()
+			continues("much-later")
+		})
+	})
+}
+
+func TestLostCommitsAreNamed(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3, node: retainForAMinute})
+		bank := env.dbs["bank"]
+		env.transfer("safe")
+		restore := bank.Backup()
+		env.transfer("lost-1")
+		env.transfer("lost-2")
+		env.mustCommit(env.begin("elsewhere", "shop").request())
+		env.awaitNoEvidence()
+		restore()
+
+		env.step("the alert, the list and the record", func() {
+			if a := env.awaitAlert("lost_commits", "bank"); a.GetCount() != 2 || !strings.Contains(a.GetAction(), "accept-instance bank") {
+				t.Errorf("the alert is %v", a)
+			}
+			if c := env.wantLost("bank", "lost-1", "lost-2").GetCommits()[0]; !slices.Equal(c.GetCommittedAt(), []string{"shop"}) || c.GetDecidedAt() == nil {
+				t.Errorf("listed as %v", c)
+			}
+			e, err := explain.Transaction(env.ctx(), env.client, "lost-1", false)
+			if err != nil || !e.Transaction.GetNeedsOperator() || !strings.Contains(e.Summary, "bank has LOST") {
+				t.Errorf("explained as %+v, %v", e, err)
+			}
+		})
+		env.step("it waits for an operator, beyond the retention and under another leader", func() {
+			env.wantBlocked("bank")
+			env.crashLeader()
+			env.wantBlocked("bank")
+			env.wantLost("bank", "lost-1", "lost-2")
+			_, err := env.client.AcknowledgeLostCommits(env.ctx(), &pb.AcknowledgeLostCommitsRequest{Name: "bank", Epoch: env.info("bank").GetDatabase().GetEpoch()})
+			env.wantError(err, rpc.ReasonConflictingState, "accept-instance")
+		})
+		env.step("an accepted loss stays listed, and blocks no later server", func() {
+			env.accept("bank", "")
+			env.transfer("next")
+			bank.Restart()
+			env.transfer("after-restart")
+			env.wantLost("bank", "lost-1", "lost-2")
+		})
+		env.step("an acknowledgement ends the alert", func() {
+			env.acknowledge("lost-1")
+			epoch := env.wantLost("bank", "lost-2").GetDatabase().GetEpoch()
+			_, err := env.client.AcknowledgeLostCommits(env.ctx(), &pb.AcknowledgeLostCommitsRequest{Name: "bank", Epoch: epoch})
+			env.must(err)
+			env.wantLost("bank")
+			env.waitUntil("the alert has ended", func() bool { return env.alert("lost_commits", "bank") == nil })
+		})
+	})
+}
+
+func TestLossEndsWhenABetterServerAppears(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.transfer("safe")
+		promoteLagging := env.dbs["bank"].Backup()
+		env.transfer("late")
+		env.awaitNoEvidence()
+		failBack := env.dbs["bank"].Backup()
+
+		promoteLagging()
+		env.awaitAlert("lost_commits", "bank")
+		failBack()
+		env.transfer("next")
+		env.wantLost("bank")
+	})
+}
+
+// configuredDB is a database as one agent sees it.
+type configuredDB struct {
+	*appdb.DB
+	acceptsLoss bool
+	down        atomic.Bool
+}
+
+func (db *configuredDB) ListInstances(ctx context.Context, req *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
+	resp, err := db.DB.ListInstances(ctx, req)
+	if resp.AcceptLostCommits = db.acceptsLoss; db.down.Load() {
+		resp.Instances = nil
+	}
+	return resp, err
+}
+
+func TestSettingAcceptsOnlyNamedLosses(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{node: retainForAMinute})
+		env.dbs["cache"] = appdb.New("cache")
+		env.addParticipant("cache", func(c *agent.Config) { c.ResourceManager = &configuredDB{DB: env.dbs["cache"], acceptsLoss: true} })
+		commit := func(id string) { env.mustCommit(env.begin(id, "cache", "shop").request()) }
+
+		commit("safe")
+		restore := env.dbs["cache"].Backup()
+		commit("lost")
+		restore()
+		commit("next")
+		env.awaitAlert("lost_commits", "cache")
+		env.wantLost("cache", "lost")
+
+		elapse(5 * time.Second)
+		restore, backedUp := env.dbs["cache"].Backup(), time.Now()
+		commit("forgotten")
+		elapse(3 * time.Minute)
+		restore()
+		env.wantBlocked("cache")
+		d := env.wantLost("cache", "lost").GetDatabase()
+		if age := backedUp.Sub(d.GetCannotTellSince().AsTime()); !d.GetCannotTell() || age < 0 || age > 5*time.Second {
+			t.Errorf("the backup is of %s, and the cluster says %v", backedUp, d)
+		}
+		if a := env.alert("lost_commits", "cache"); !strings.Contains(a.GetSummary(), "cannot tell") {
+			t.Errorf("the alert is %v", a)
+		}
+		env.accept("cache", "")
+		commit("accepted")
+	})
+}
+
+// Of three agents, one reaches a copy.
+func TestOneAgentCannotDisplaceThePrimary(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		primary := &configuredDB{DB: appdb.New("ledger")}
+		env.dbs["ledger"] = primary.DB
+		addAgent := func(key string, db *configuredDB) {
+			p := env.newParticipant(key, func(c *agent.Config) { c.Name, c.ResourceManager = "ledger", db })
+			p.start()
+			env.register("ledger", p, true)
+		}
+		addAgent("first", primary)
+		addAgent("second", primary)
+		env.mustCommit(env.begin("before", "ledger").request())
+		original := env.info("ledger").GetDatabase().GetInstance()
+
+		copied := appdb.New("ledger")
+		copied.Restart()
+		addAgent("third", &configuredDB{DB: copied})
+		env.awaitAlert("ambiguous_primary", "ledger")
+		env.mustCommit(env.begin("meanwhile", "ledger").request())
+
+		primary.down.Store(true)
+		elapse(5 * time.Minute)
+		if d := env.info("ledger").GetDatabase(); d.GetInstance() != original || copied.Admitted() || env.alert("ambiguous_primary", "ledger") == nil {
+			t.Errorf("the cluster uses %v, and the alert is %v", d, env.alert("ambiguous_primary", "ledger"))
+		}
+
+		// The choice of an operator does not skip the check.
+		if d := env.accept("ledger", "ledger/1"); d.GetAdmitted() || d.GetInstance() != "ledger/1" {
+			t.Errorf("after the choice: %v", d)
+		}
+		env.wantLost("ledger", "before", "meanwhile")
+		env.accept("ledger", "ledger/1")
+		env.waitUntil("the copy is admitted", copied.Admitted)
+	})
+}
+
+// F7.
+func TestRestoredClusterAdmitsOnlyTheServersThatHaveRunSince(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.transfer("safe")
+		restoreCluster, restoreBank := env.takeBackup(), env.dbs["bank"].Backup()
+		env.transfer("unknown")
+
+		restoreBank()
+		restoreCluster()
+		for _, name := range []string{"bank", "shop"} {
+			env.register(name, env.participants[name], false)
+		}
+		env.awaitReachable("shop")
+		env.wantBlocked("bank")
+		if d := env.wantLost("bank").GetDatabase(); !d.GetCannotTell() {
+			t.Errorf("the cluster says %v", d)
+		}
+		env.accept("bank", "")
+		env.transfer("next")
+	})
+}
+
+// A7, after a database was restored with branches that had committed.
+func TestApplicationBranchesOfARestoredDatabase(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{node: func(c *node.Config) { c.Retention.Count = 1 }})
+		bank := env.dbs["bank"]
+		dropped, recorded, released := env.begin("dropped", "bank"), env.begin("recorded", "bank"), env.begin("released", "bank")
+		restore := bank.Backup()
+		for _, r := range []*testRun{dropped, recorded} {
+			env.mustCommit(r.request())
+			env.awaitFinished()
+		}
+		env.waitUntil("the first record is dropped", func() bool { return env.state(0, dropped.id) == nil })
+		restore()
+		env.awaitAlert("lost_commits", "bank")
+		env.acceptIfAsked("bank")
+		env.await(appdb.Committed, recorded.receipts...)
+
+		_, err := env.ask(&pb.ApplicationOutcomesRequest{TimedOut: []string{nameOf(dropped.receipts[0]), nameOf(released.receipts[0])}})
+		env.must(err)
+		env.awaitWaiting(dropped.receipts[0], released.receipts[0])
+		env.awaitAlert("lost_decision", "bank")
+		released.release(pb.Outcome_ABORT)
+		env.await(appdb.RolledBack, released.receipts...)
+		env.wantError(env.commitRun(dropped.id, ""), rpc.ReasonConflictingState, "--run "+dropped.run) // the outcome may be another run's
+		env.must(env.commitRun(dropped.id, dropped.run))
+		env.want(appdb.Committed, dropped.receipts...)
+	})
+}
