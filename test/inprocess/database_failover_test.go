@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/node"
 	"github.com/concordat-tx/concordat/participant/agent"
+	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -239,6 +240,14 @@ func TestSettingAcceptsOnlyNamedLosses(t *testing.T) {
 	})
 }
 
+// addLedgerAgent starts one more separate agent of the participant ledger.
+func (env *applicationEnv) addLedgerAgent(key string, db resource.Manager) *testParticipant {
+	p := env.newParticipant(key, func(c *agent.Config) { c.Name, c.ResourceManager = "ledger", db })
+	p.start()
+	env.register("ledger", p, true)
+	return p
+}
+
 // Of three agents, one reaches a copy.
 func TestOneAgentCannotDisplaceThePrimary(t *testing.T) {
 	t.Parallel()
@@ -246,19 +255,14 @@ func TestOneAgentCannotDisplaceThePrimary(t *testing.T) {
 		env := newApplicationEnv(t, options{})
 		primary := &configuredDB{DB: appdb.New("ledger")}
 		env.dbs["ledger"] = primary.DB
-		addAgent := func(key string, db *configuredDB) {
-			p := env.newParticipant(key, func(c *agent.Config) { c.Name, c.ResourceManager = "ledger", db })
-			p.start()
-			env.register("ledger", p, true)
-		}
-		addAgent("first", primary)
-		addAgent("second", primary)
+		env.addLedgerAgent("first", primary)
+		env.addLedgerAgent("second", primary)
 		env.mustCommit(env.begin("before", "ledger").request())
 		original := env.info("ledger").GetDatabase().GetInstance()
 
 		copied := appdb.New("ledger")
 		copied.Restart()
-		addAgent("third", &configuredDB{DB: copied})
+		env.addLedgerAgent("third", &configuredDB{DB: copied})
 		env.awaitAlert("ambiguous_primary", "ledger")
 		env.mustCommit(env.begin("meanwhile", "ledger").request())
 
@@ -275,6 +279,63 @@ func TestOneAgentCannotDisplaceThePrimary(t *testing.T) {
 		env.wantLost("ledger", "before", "meanwhile")
 		env.accept("ledger", "ledger/1")
 		env.waitUntil("the copy is admitted", copied.Admitted)
+	})
+}
+
+// Of two separate agents, one reaches a copy. It does not become the majority while the other one is away.
+func TestAbsentAgentDoesNotLeaveTheChoiceToAWrongOne(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3})
+		env.dbs["ledger"] = appdb.New("ledger")
+		right := env.addLedgerAgent("right", env.dbs["ledger"])
+		original := env.info("ledger").GetDatabase().GetInstance()
+
+		copied := appdb.New("ledger")
+		copied.Restart()
+		env.addLedgerAgent("wrong", copied)
+		env.awaitAlert("ambiguous_primary", "ledger")
+		stays := func(id string) {
+			elapse(time.Minute)
+			if d := env.info("ledger").GetDatabase(); d.GetInstance() != original {
+				t.Fatalf("the cluster has turned to %v", d)
+			}
+			env.mustCommit(env.begin(id, "ledger").request())
+		}
+
+		env.step("the right agent is down", func() {
+			right.stop()
+			elapse(time.Minute)
+			right.start()
+			stays("restarted")
+		})
+		env.step("a new leader reaches the wrong agent first", func() {
+			right.setLinks(refuse)
+			env.crashLeader()
+			env.leader()
+			elapse(time.Second)
+			right.setLinks(pass)
+			stays("new-leader")
+		})
+	})
+}
+
+// A separate agent may run on the primary's machine, and die with it.
+func TestFailoverDoesNotWaitForADeadAgent(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.dbs["ledger"] = appdb.New("ledger")
+		dying := env.addLedgerAgent("dying", env.dbs["ledger"])
+		env.addLedgerAgent("surviving", env.dbs["ledger"])
+		elapse(2 * time.Second)
+
+		dying.stop()
+		env.dbs["ledger"].Restart()
+		elapse(3 * time.Second)
+		if !env.dbs["ledger"].Admitted() {
+			t.Error("the new instance is not admitted")
+		}
 	})
 }
 

@@ -67,6 +67,7 @@ func (p *participantClient) startEpoch(ctx context.Context, d *fsm.Database, fou
 	p.watch.unwritten.Store(true)
 	p.watch.blocked.Store(false)
 	p.watch.nextCheck = 0
+	p.watch.hasReached, p.watch.minVoters = true, 0
 	defer p.update(func() {})
 	if _, err := p.l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_StartEpoch{StartEpoch: c}}); err != nil {
 		return err

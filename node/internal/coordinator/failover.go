@@ -38,6 +38,10 @@ const (
 	lookTimeout   = time.Second
 	surveyTimeout = 3 * time.Second
 
+	// awaitAgentsFor is how long a new leader waits for separate agents to answer, before it turns to another instance
+	// without them.
+	awaitAgentsFor = 10 * time.Second
+
 	// maxInstances limits the instances that one agent may report.
 	maxInstances = 16
 )
@@ -50,6 +54,8 @@ type databaseWatch struct {
 	nextCheck     time.Duration // of an instance that waits for an operator
 	minoritySince time.Duration // since when too few agents reach the only instance; 0 if that is not so
 	writtenEpoch  uint32        // the epoch in which this leader has last written the participant's row
+	hasReached    bool          // a survey of this leader has reached or chosen the current instance
+	minVoters     int           // the voters of the last survey that has reached it, if that has also reached another one
 
 	unwritten     atomic.Bool                 // this leader has started an epoch that is not in the row yet
 	blocked       atomic.Bool                 // the last check has found that an operator must accept the instance
@@ -220,11 +226,15 @@ func (p *participantClient) survey(ctx context.Context, testWrite string) survey
 	}
 	calls.Wait()
 
+	// A new leader does not know yet whether the agents that are silent reach a working primary.
+	d := p.l.database(p.name)
+	awaitsAgents := d != nil && d.Instance != "" && !p.watch.hasReached && p.l.now() < awaitAgentsFor
+
 	s := survey{sightings: map[string]*sighting{}}
 	for i, e := range endpoints {
 		// The endpoint of a separate agent stays registered when that dies. But a node that cannot open the database
 		// does not answer either, and one with a wrong address must not be the majority then.
-		if e.usable() || e.inNode() {
+		if e.usable() || e.inNode() || awaitsAgents {
 			s.voters++
 		}
 		for _, instance := range responses[i].GetInstances() {
@@ -239,6 +249,15 @@ func (p *participantClient) survey(ctx context.Context, testWrite string) survey
 			seen.acceptsLoss = seen.acceptsLoss && responses[i].GetAcceptLostCommits()
 		}
 	}
+
+	// Agents that have disagreed go on counting. Otherwise the one with a wrong address would win when the others restart.
+	if d != nil && s.sightings[d.Instance] != nil {
+		p.watch.hasReached, p.watch.minVoters = true, 0
+		if len(s.sightings) > 1 {
+			p.watch.minVoters = s.voters
+		}
+	}
+	s.voters = max(s.voters, p.watch.minVoters)
 	return s
 }
 
