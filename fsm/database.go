@@ -111,6 +111,18 @@ func (m *Machine) registerData(participant string, isDatabase bool, index uint64
 	m.releaseKept(participant)
 }
 
+// forgetUnproven is called when a removed participant returns with its data. Its agent has deleted the evidence of the
+// commits above the watermark too, so a check would report those as lost. If there are any, it cannot tell instead.
+func (m *Machine) forgetUnproven(participant string, index uint64) {
+	d := *m.Database(participant)
+	if unproven, _ := m.commitsToCheck(participant, d.Watermark); len(unproven) > 0 {
+		d.Start = m.position(index)
+		d.Forgotten = m.Position()
+		m.setDatabase(participant, &d)
+		m.releaseKept(participant)
+	}
+}
+
 // forgetInstances is part of the start of a generation. The lost history may have had other epochs and commits (F7).
 func (m *Machine) forgetInstances(index uint64) {
 	for _, p := range m.Participants() {

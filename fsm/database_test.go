@@ -148,6 +148,28 @@ func TestCommitsAboveTheWatermarkOutliveTheRetention(t *testing.T) {
 	}
 }
 
+// The agent of a removed participant deletes evidence without a watermark. A later check must not take that for a loss.
+func TestCommitsBeforeARemovalAreNotReportedAsLost(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	removeAndAdd := func() {
+		f.accept(remove("bank"))
+		f.accept(registerWith("bank", asDatabase))
+	}
+
+	first := f.raise()
+	f.commitAtBank("covered")
+	second := f.raise()
+	removeAndAdd()
+	f.wantCheck(first, true, "covered")
+	f.wantCheck(second, true)
+
+	f.commitAtBank("last")
+	removeAndAdd()
+	f.wantCheck(second, false)
+	f.wantCheck(f.raise(), true)
+}
+
 // F5 and F6.
 func TestLossNeedsAnAcceptanceAndAnAcknowledgement(t *testing.T) {
 	f := newFixture(t)

@@ -148,6 +148,10 @@ type CommitToCheck struct {
 // CommitsToCheck returns the commits that an instance of a participant's database with the given watermark may lack, in
 // the order of their decisions. complete is false if the state has forgotten some (F4). It may decode all records.
 func (s *Snapshot) CommitsToCheck(participant string, watermark uint64) (commits []CommitToCheck, complete bool) {
+	return s.commitsToCheck(participant, watermark)
+}
+
+func (s *state) commitsToCheck(participant string, watermark uint64) (commits []CommitToCheck, complete bool) {
 	d, kept := s.Database(participant), s.kept[participant]
 	found := map[string]CommitToCheck{}
 	consider := func(t *Txn) {

@@ -130,6 +130,8 @@ func (m *Machine) applyRegister(index uint64, c *fsmpb.RegisterParticipant) Resu
 
 	if p.Incarnation != old.Incarnation || p.Database == nil {
 		m.registerData(p.Name, c.GetDatabase(), index)
+	} else if old.State == ParticipantRemoved {
+		m.forgetUnproven(p.Name, index)
 	}
 	return Result{Participant: m.participants[p.Name]}
 }
