@@ -339,6 +339,38 @@ func TestFailoverDoesNotWaitForADeadAgent(t *testing.T) {
 	})
 }
 
+// renamedDB reports the instance that a compromised agent has made up.
+type renamedDB struct {
+	*appdb.DB
+	instance atomic.Pointer[string]
+}
+
+func (db *renamedDB) ListInstances(ctx context.Context, req *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
+	resp, err := db.DB.ListInstances(ctx, req)
+	if name := db.instance.Load(); name != nil {
+		resp.Instances[0].Name = *name
+	}
+	return resp, err
+}
+
+// The alert and the CLI print the instance as a part of a command, which an operator pastes into a shell.
+func TestInstanceNameCannotCarryACommand(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		db := &renamedDB{DB: appdb.New("ledger")}
+		env.addLedgerAgent("liar", db)
+
+		for _, name := range []string{"ledger/1;reboot", "ledger/$(reboot)", "ledger/1 --nodes evil", "ledger/1\n", "ledger/\x1b[2J"} {
+			db.instance.Store(&name)
+			elapse(5 * time.Second)
+			if got := env.info("ledger").GetDatabase().GetInstance(); got != "ledger/0" {
+				t.Errorf("the cluster has logged the instance %q", got)
+			}
+		}
+	})
+}
+
 // F7.
 func TestRestoredClusterAdmitsOnlyTheServersThatHaveRunSince(t *testing.T) {
 	t.Parallel()

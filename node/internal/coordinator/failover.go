@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 	"maps"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -45,6 +46,9 @@ const (
 	// maxInstances limits the instances that one agent may report.
 	maxInstances = 16
 )
+
+// instanceName allows nothing that a shell or a terminal interprets, because alerts advise commands with that name.
+var instanceName = regexp.MustCompile(`^[A-Za-z0-9._/-]+$`)
 
 // databaseWatch is what a leader has in memory about the servers of one database.
 type databaseWatch struct {
@@ -172,7 +176,9 @@ func (p *participantClient) listInstances(ctx context.Context, address string, r
 		return err
 	})
 
-	malformed := func(i *pb.Instance) bool { return i.GetName() == "" || len(i.GetName()) > fsm.MaxInstanceBytes }
+	malformed := func(i *pb.Instance) bool {
+		return len(i.GetName()) > fsm.MaxInstanceBytes || !instanceName.MatchString(i.GetName())
+	}
 	if len(resp.GetInstances()) > maxInstances || slices.ContainsFunc(resp.GetInstances(), malformed) {
 		return nil, rpc.Errorf(rpc.ReasonInternal, "the agent at %s has sent an invalid list of instances", address)
 	}
