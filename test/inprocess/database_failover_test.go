@@ -339,6 +339,45 @@ func TestFailoverDoesNotWaitForADeadAgent(t *testing.T) {
 	})
 }
 
+// twoHostsDB is a database whose DSN also leads to a former primary, once that is set.
+type twoHostsDB struct {
+	configuredDB
+	former atomic.Pointer[pb.Instance]
+}
+
+func (db *twoHostsDB) ListInstances(ctx context.Context, req *pb.ListInstancesRequest) (*pb.ListInstancesResponse, error) {
+	resp, err := db.configuredDB.ListInstances(ctx, req)
+	if former := db.former.Load(); former != nil && req.GetReconnect() {
+		resp.Instances = append(resp.Instances, former)
+	}
+	return resp, err
+}
+
+func TestClusterDoesNotReturnToAFormerPrimaryThatStaysUp(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		db := &twoHostsDB{configuredDB: configuredDB{DB: appdb.New("ledger")}}
+		env.dbs["ledger"] = db.DB
+		env.addLedgerAgent("agent", db)
+		first, err := db.DB.ListInstances(env.ctx(), nil)
+		env.must(err)
+
+		db.Restart()
+		env.mustCommit(env.begin("on-second", "ledger").request())
+		db.former.Store(first.GetInstances()[0])
+		env.awaitAlert("ambiguous_primary", "ledger")
+
+		db.down.Store(true)
+		elapse(5 * time.Second)
+		db.down.Store(false)
+		if d := env.info("ledger").GetDatabase(); d.GetInstance() != "ledger/1" {
+			t.Fatalf("after a short outage of its primary, the cluster uses %v", d)
+		}
+		env.mustCommit(env.begin("after-outage", "ledger").request())
+	})
+}
+
 // renamedDB reports the instance that a compromised agent has made up.
 type renamedDB struct {
 	*appdb.DB

@@ -134,6 +134,12 @@ type sighting struct {
 	acceptsLoss bool     // all of them are configured to continue after a loss
 }
 
+// leftBehind reports whether the instance is a former primary that has kept running while a later one was admitted.
+// One that has followed its successor as a replica has that one's row.
+func (s *sighting) leftBehind(d *fsm.Database) bool {
+	return d.Instance != "" && s.GetAdmitted() && s.GetEpoch() < d.AdmittedEpoch
+}
+
 // findInstance returns the instance that the cluster must use, or nil if there is none now.
 func (p *participantClient) findInstance(ctx context.Context, d *fsm.Database) *sighting {
 	p.mu.Lock()
@@ -290,13 +296,13 @@ func (s survey) String() string {
 // choose applies F3 to a survey. It returns the current instance, its successor, or nil, and raises or ends the alert.
 func (p *participantClient) choose(ctx context.Context, d *fsm.Database, s survey) (chosen *sighting) {
 	others := s.except(d.Instance)
-	hasSuccessor := len(others) == 1 && s.hasMajority(others[0])
+	hasSuccessor := len(others) == 1 && s.hasMajority(others[0]) && !others[0].leftBehind(d)
 
 	// A former primary that has lost its synchronous standby still looks writable.
 	if hasSuccessor && s.sightings[d.Instance] != nil {
 		s = p.survey(ctx, d.Instance)
 		others = s.except(d.Instance)
-		hasSuccessor = len(others) == 1 && s.hasMajority(others[0])
+		hasSuccessor = len(others) == 1 && s.hasMajority(others[0]) && !others[0].leftBehind(d)
 	}
 
 	chosen = s.sightings[d.Instance]
@@ -307,6 +313,8 @@ func (p *participantClient) choose(ctx context.Context, d *fsm.Database, s surve
 		problem = "its agents reach several writable servers"
 	case d.Instance != "" && dataOf(others[0].GetName()) != dataOf(d.Instance):
 		problem = "its agents reach a logical copy of its database, such as a restored dump or an upgraded server"
+	case others[0].leftBehind(d):
+		problem = "its agents reach only a former primary"
 	case hasSuccessor:
 		chosen = others[0]
 	default: // the other agents usually follow within moments
