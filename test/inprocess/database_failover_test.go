@@ -452,8 +452,12 @@ func TestApplicationBranchesOfARestoredDatabase(t *testing.T) {
 		env.acceptIfAsked("bank")
 		env.await(appdb.Committed, recorded.receipts...)
 
-		_, err := env.ask(&pb.ApplicationOutcomesRequest{TimedOut: []string{nameOf(dropped.receipts[0]), nameOf(released.receipts[0])}})
+		// The leader itself must not presume an abort: the agent may ask before its row has the result of the check.
+		answer, err := env.ask(&pb.ApplicationOutcomesRequest{TimedOut: []string{nameOf(dropped.receipts[0]), nameOf(released.receipts[0])}})
 		env.must(err)
+		if slices.ContainsFunc(answer.GetDecisions(), (*pb.ApplicationDecision).GetPresumed) {
+			t.Errorf("the answer is %v", answer)
+		}
 		env.awaitWaiting(dropped.receipts[0], released.receipts[0])
 		env.awaitAlert("lost_decision", "bank")
 		released.release(pb.Outcome_ABORT)

@@ -219,6 +219,9 @@ func (l *Leadership) decisionOf(participant string, b receipt.Branch, rec *fsm.T
 	case b.Generation != l.generation:
 		// The run may have committed in a history that this log lacks.
 		return nil, true
+	case refusal == fsm.RefusedPresumed && l.unchecked(participant, b):
+		// The run may be a commit that was forgotten before the database went back (F6).
+		return nil, true
 	case refusal == fsm.RefusedPresumed:
 		// The agent checks that no restore of its database has brought back a committed branch.
 		d.Presumed = true
@@ -227,6 +230,13 @@ func (l *Leadership) decisionOf(participant string, b receipt.Branch, rec *fsm.T
 		return nil, false
 	}
 	return d, false
+}
+
+// unchecked reports whether a branch is older than an incomplete check of its database. The participant's row says that
+// too, but only once it is written, and a former primary's row counts as admitted before that.
+func (l *Leadership) unchecked(participant string, b receipt.Branch) bool {
+	d := l.database(participant)
+	return d != nil && b.Epoch < d.UncheckedBelow
 }
 
 // parseBranches parses names that a participant reports. Each must be of that participant and this cluster.
