@@ -166,7 +166,9 @@ func (m *Machine) applyStartEpoch(c *fsmpb.StartEpoch) Result {
 	if old.Instance == "" && c.GetWasAdmitted() {
 		d.AdmittedEpoch = d.Epoch
 	}
-	return m.setDatabase(c.GetParticipant(), &d)
+	m.setDatabase(c.GetParticipant(), &d)
+	m.dropUnacceptedLosses(c.GetParticipant())
+	return Result{Participant: m.participants[c.GetParticipant()]}
 }
 
 func (m *Machine) applyAdmit(c *fsmpb.Admit) Result {

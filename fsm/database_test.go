@@ -215,3 +215,23 @@ func TestDefaultRetentionCoversAMinute(t *testing.T) {
 		t.Errorf("the check covers %d commits, complete: %t", len(list), complete)
 	}
 }
+
+// F6: an operator who accepts an epoch must not have seen the losses of another one under its number.
+func TestNewEpochDropsTheLossesThatAreNotAccepted(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	watermark := f.raise()
+	f.commitAtBank("accepted")
+	f.commitAtBank("waiting")
+	f.failOver(watermark, "accepted")
+	f.accept(admit("bank", 2, true))
+	f.failOver(watermark, "waiting")
+	f.accept(forgetAll())
+
+	f.failOver(watermark)
+	f.wantLosses("accepted")
+	if f.m.AwaitsAcceptance("bank") {
+		t.Error("an instance that is not checked yet awaits an acceptance")
+	}
+	f.wantCheck(watermark, true, "accepted", "waiting")
+}

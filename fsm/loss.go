@@ -133,6 +133,19 @@ func (m *Machine) releaseKept(participant string) {
 	}
 }
 
+// dropUnacceptedLosses is part of the start of an epoch. What the former instance lacked says nothing about the new one,
+// and an operator who saw it under the new epoch would accept other losses unseen (F6). The next check lists again what
+// is still missing. It cannot do that for decisions from before Database.Start, so those stay.
+func (m *Machine) dropUnacceptedLosses(participant string) {
+	d := m.Database(participant)
+	for _, c := range m.kept[participant] {
+		if c.lostIn > d.AdmittedEpoch && m.position(c.txn.DecideIndex) > d.Start {
+			c.lostBranches, c.lostIn = 0, 0
+			m.storeKept(participant, c)
+		}
+	}
+}
+
 // CommitToCheck is a commit about which a check must ask, or which it takes off the list of losses.
 type CommitToCheck struct {
 	Txn *Txn
@@ -141,7 +154,7 @@ type CommitToCheck struct {
 	// Accepted means that those branches stay lost whatever this check finds. A later instance may descend from the one
 	// that lacked them, and its watermark would hide that.
 	Accepted bool
-	// BelowWatermark means that the instance has the commit, although an earlier instance lacked it.
+	// BelowWatermark means that the instance has applied the commit since the previous check.
 	BelowWatermark bool
 }
 
