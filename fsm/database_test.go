@@ -235,3 +235,19 @@ func TestNewEpochDropsTheLossesThatAreNotAccepted(t *testing.T) {
 	}
 	f.wantCheck(watermark, true, "accepted", "waiting")
 }
+
+// F6: the instance that lacks the first branch may come back, and its watermark then hides that.
+func TestAcceptedLossStaysWhenAnotherInstanceLacksMoreOfIt(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	watermark := f.raise()
+	f.commitAtBank("lost")
+	f.failOver(watermark, "lost")
+	f.accept(admit("bank", 2, true))
+	passed := f.raise()
+
+	f.failOver(watermark)
+	f.accept(recordCheck("bank", 3, "lost", 1<<1|1<<0))
+	f.failOver(passed)
+	f.wantLosses("lost")
+}

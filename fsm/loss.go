@@ -25,7 +25,7 @@ type keptCommit struct {
 	txn          *Txn
 	dropped      bool   // the retention has dropped the record, and txn is its last version
 	lostBranches uint64 // bit i is set if the database lacks branch i
-	lostIn       uint32 // the epoch in which that was found
+	lostIn       uint32 // the epoch in which the first of those was found
 	// acknowledged takes the loss off the list. The state keeps it until the watermark has passed it, because a check
 	// would otherwise find it again.
 	acknowledged bool
@@ -233,8 +233,11 @@ func (m *Machine) applyRecordCheck(c *fsmpb.RecordCheck) Result {
 
 	for i, commit := range c.GetCommits() {
 		kept := m.kept[participant][commit.GetId()]
+		if kept.lostBranches == 0 { // an accepted loss stays accepted, or the next epoch would drop it
+			kept.lostIn = d.Epoch
+		}
 		if lacksMore := commit.GetLostBranches()&^kept.lostBranches != 0; lacksMore {
-			kept.lostIn, kept.acknowledged = d.Epoch, false
+			kept.acknowledged = false
 		}
 		kept.txn, kept.lostBranches = records[i], commit.GetLostBranches()
 		kept.dropped = m.kept.dropped(commit.GetId()) != nil
