@@ -15,6 +15,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/receipt"
 	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
@@ -119,6 +120,29 @@ func TestDatabaseThatLostNothingContinues(t *testing.T) {
 			env.participants["bank"].start()
 			continues("much-later")
 		})
+	})
+}
+
+// F2. A leader that was paused may not know the latest epoch, in which its successor has committed the run. Told
+// RUN_REFUSED, the caller would roll back its own branches.
+func TestDeposedLeaderRefusesNoReceiptOfALaterEpoch(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{nodes: 3})
+		env.transfer("before")
+		r := env.begin("later", "bank")
+		participant, b, err := receipt.Parse("receipt", r.receipts[0])
+		env.must(err)
+		later := b.Owner
+		later.Epoch++
+		r.receipts[0] = participant + "=" + strings.Replace(b.Name, b.Owner.String(), later.String(), 1)
+
+		old := env.leader()
+		env.isolate(old, blackhole)
+		defer env.cutOff(old, pass)
+		if result := <-env.submitAt(old, r.request()); rpc.ReasonOf(result.err) == rpc.ReasonRunRefused {
+			t.Errorf("a leader without a quorum says %v", result.err)
+		}
 	})
 }
 

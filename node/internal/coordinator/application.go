@@ -96,9 +96,10 @@ func (l *Leadership) checkNewID(m *fsm.Machine, req *pb.SubmitRequest, receipts 
 		}
 	}
 
-	// The server that has the branch is no longer the database's, or may have lost it in a restart (F2).
+	// The server that has the branch is no longer the database's, or may have lost it in a restart (F2). Any other
+	// epoch is left to the state machine: this leader may be deposed, and its successor may have committed the run.
 	for _, a := range receipts {
-		if p := m.Participant(a.participant); p != nil && p.Open() && !p.Detached() && !p.Counts(a.Epoch) {
+		if p := m.Participant(a.participant); p != nil && p.Open() && !p.Detached() && p.Database != nil && a.Epoch < p.Database.Epoch {
 			return oldEpoch(a.ID, a.participant)
 		}
 	}
