@@ -1,14 +1,18 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"fmt"
+	"sync/atomic"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A failed statement aborts the branch however the Work reads its rows, and no later statement reaches the server (I4).
@@ -118,5 +122,33 @@ func TestWorkGetsTheConfiguredDatabase(t *testing.T) {
 		if got := mustRun(t, open(t, Options{DSN: dsn + "?" + flags, Work: observe}), branchtest.NextRaw("")); got != string(want) {
 			t.Errorf("with %q the Work sees\n%s, the application\n%s", flags, got, want)
 		}
+	}
+}
+
+// A server that has stopped answering must not keep the few control connections, which the check of its successor needs.
+// This test pauses the shared server, so it is not parallel.
+func TestTransactionEndsOnASilentServer(t *testing.T) {
+	dsn, _ := newDatabase(t)
+	m := open(t, Options{DSN: dsn})
+
+	for end, result := range map[string]error{"commit": nil, "rollback": errAgain} {
+		t.Run(end, func(t *testing.T) {
+			defer func() { must(t, mariaDB.Resume()) }()
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+
+			var ended atomic.Pointer[error]
+			go func() {
+				ended.Store(new(m.write(ctx, func(*sql.Tx) error {
+					paused := mariaDB.Pause()
+					time.AfterFunc(100*time.Millisecond, cancel) // usually after the statement was sent; it must end in any case
+					return cmp.Or(paused, result)
+				})))
+			}()
+			eventually.True(t, "the connection is free", func() bool { return ended.Load() != nil && m.control.Stats().InUse == 0 })
+			if *ended.Load() == nil {
+				t.Error("a paused server has committed")
+			}
+		})
 	}
 }
