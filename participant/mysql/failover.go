@@ -137,6 +137,11 @@ func (m *manager) Admit(ctx context.Context, a sqldb.Admission) error {
 		return wrap("admit", err)
 	}
 	defer c.Close()
+
+	// A proxy may have moved the session to another server, where this watermark would hide a loss.
+	if err := m.identify(ctx, rawConn(c)); err != nil {
+		return wrap("admit", err)
+	}
 	if rawConn(c).instance != a.Instance {
 		return sqldb.ErrAdmission
 	}

@@ -491,3 +491,21 @@ func TestApplicationBranchesOfARestoredDatabase(t *testing.T) {
 		env.want(appdb.Committed, dropped.receipts...)
 	})
 }
+
+// One of two agents has lost its way to the database. That must not make a restart wait for an operator.
+func TestAgentThatReachesNoServerDoesNotBlockARestart(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		ledger := appdb.New("ledger")
+		env.dbs["ledger"] = ledger
+		cutOff := &configuredDB{DB: ledger}
+		env.addLedgerAgent("first", ledger)
+		env.addLedgerAgent("second", cutOff)
+		env.mustCommit(env.begin("before", "ledger").request())
+
+		cutOff.down.Store(true)
+		ledger.Restart()
+		env.mustCommit(env.begin("after", "ledger").request())
+	})
+}

@@ -24,7 +24,8 @@ const (
 	checkTimeout = 10 * time.Second
 	// recordBatch is the number of commits in one RecordCheck.
 	recordBatch = 1000
-	// recheckShare limits the repeated checks of an instance that waits for an operator to 1/recheckShare of the time.
+	// recheckShare limits two things to 1/recheckShare of the time: the repeated checks of an instance that waits for an
+	// operator, and the leader's own work for any check, which a faulty agent could cause again and again.
 	recheckShare = 10
 	// admitTimeout limits the write of the participant's row.
 	admitTimeout = 3 * time.Second
@@ -66,8 +67,7 @@ func (p *participantClient) startEpoch(ctx context.Context, d *fsm.Database, fou
 
 	p.watch.unwritten.Store(true)
 	p.watch.blocked.Store(false)
-	p.watch.nextCheck = 0
-	p.watch.hasReached, p.watch.minVoters = true, 0
+	p.watch.witnesses, p.watch.minVoters = found.agents, 0
 	defer p.update(func() {})
 	if _, err := p.l.propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_StartEpoch{StartEpoch: c}}); err != nil {
 		return err
@@ -82,15 +82,14 @@ func (p *participantClient) startEpoch(ctx context.Context, d *fsm.Database, fou
 // checkAndAdmit admits the instance, or else sets databaseWatch.blocked.
 func (p *participantClient) checkAndAdmit(ctx context.Context, found *sighting, accept bool) error {
 	start := p.l.now()
-	if p.watch.blocked.Load() && start < p.watch.nextCheck && !accept {
-		return nil
+	if start < p.watch.nextCheck && !accept {
+		return errPending
 	}
 
 	epoch, err := p.check(ctx, found)
 	if err != nil {
 		return err
 	}
-	p.watch.nextCheck = start + recheckShare*(p.l.now()-start)
 
 	var lacksCommits, incomplete bool
 	p.l.Replica.View(func(m *fsm.Machine) {
@@ -98,6 +97,7 @@ func (p *participantClient) checkAndAdmit(ctx context.Context, found *sighting, 
 	})
 	accept = accept || found.acceptsLoss && !incomplete
 	if p.watch.blocked.Store(lacksCommits && !accept); p.watch.blocked.Load() {
+		p.paceChecks(start)
 		return nil
 	}
 
@@ -112,17 +112,23 @@ func (p *participantClient) checkAndAdmit(ctx context.Context, found *sighting, 
 	return err
 }
 
+// paceChecks delays the next check in proportion to the work since start.
+func (p *participantClient) paceChecks(start time.Duration) {
+	p.watch.nextCheck = start + recheckShare*(p.l.now()-start)
+}
+
 var errStillApplying = errors.New("the server's watermark has changed during the check: it is still applying its log")
 
 // check compares the instance with the log, and logs the result (F4). It returns the epoch that it has checked.
 func (p *participantClient) check(ctx context.Context, found *sighting) (epoch uint32, _ error) {
 	// The epoch has begun, so no further commit can get a branch in this database.
-	state := read(p.l, (*fsm.Machine).Snapshot)
+	start, state := p.l.now(), read(p.l, (*fsm.Machine).Snapshot)
 	d := state.Database(p.name)
 	if d == nil || d.Instance != found.GetName() {
 		return 0, errPending
 	}
 	commits, complete := state.CommitsToCheck(p.name, found.GetWatermark())
+	p.paceChecks(start)
 
 	lost, err := p.findLost(ctx, found, d, commits)
 	if err != nil {

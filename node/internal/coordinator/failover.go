@@ -39,8 +39,8 @@ const (
 	lookTimeout   = time.Second
 	surveyTimeout = 3 * time.Second
 
-	// awaitAgentsFor is how long a new leader waits for separate agents to answer, before it turns to another instance
-	// without them.
+	// awaitAgentsFor is how long a leader waits for agents that are silent or reach no server, before it turns to another
+	// instance without them.
 	awaitAgentsFor = 10 * time.Second
 
 	// maxInstances limits the instances that one agent may report.
@@ -55,10 +55,10 @@ type databaseWatch struct {
 	// turn is held for a round of watchDatabase, or for an operator's request. It guards the next fields.
 	turn          *semaphore.Weighted
 	nextSurvey    time.Duration // in Leadership.now, as are the next two
-	nextCheck     time.Duration // of an instance that waits for an operator
+	nextCheck     time.Duration // see recheckShare
 	minoritySince time.Duration // since when too few agents reach the only instance; 0 if that is not so
 	writtenEpoch  uint32        // the epoch in which this leader has last written the participant's row
-	hasReached    bool          // a survey of this leader has reached or chosen the current instance
+	witnesses     []string      // the agents that have last reached the current instance; nil until this leader has seen any
 	minVoters     int           // the voters of the last survey that has reached it, if that has also reached another one
 
 	unwritten     atomic.Bool                 // this leader has started an epoch that is not in the row yet
@@ -113,6 +113,7 @@ func (p *participantClient) watchOnce(ctx context.Context) (ok bool) {
 	r := p.l.participant(p.name)
 	if !callable(r) || r.Database == nil {
 		p.watch.ambiguity.Store(nil)
+		p.watch.blocked.Store(false)
 		return true
 	}
 
@@ -240,7 +241,7 @@ func (p *participantClient) survey(ctx context.Context, testWrite string) survey
 
 	// A new leader does not know yet whether the agents that are silent reach a working primary.
 	d := p.l.database(p.name)
-	awaitsAgents := d != nil && d.Instance != "" && !p.watch.hasReached && p.l.now() < awaitAgentsFor
+	awaitsAgents := d != nil && d.Instance != "" && p.watch.witnesses == nil && p.l.now() < awaitAgentsFor
 
 	s := survey{sightings: map[string]*sighting{}}
 	for i, e := range endpoints {
@@ -264,7 +265,7 @@ func (p *participantClient) survey(ctx context.Context, testWrite string) survey
 
 	// Agents that have disagreed go on counting. Otherwise the one with a wrong address would win when the others restart.
 	if d != nil && s.sightings[d.Instance] != nil {
-		p.watch.hasReached, p.watch.minVoters = true, 0
+		p.watch.witnesses, p.watch.minVoters = s.sightings[d.Instance].agents, 0
 		if len(s.sightings) > 1 {
 			p.watch.minVoters = s.voters
 		}
@@ -322,7 +323,13 @@ func (p *participantClient) choose(ctx context.Context, d *fsm.Database, s surve
 		if p.watch.minoritySince == 0 {
 			p.watch.minoritySince = p.l.now()
 		}
-		if p.l.now()-p.watch.minoritySince > p.l.Config.AlertAfter {
+
+		// An agent that used to reach the current instance has no wrong address, whatever keeps the others away.
+		isWitness := func(agent string) bool { return slices.Contains(p.watch.witnesses, agent) }
+		switch waited := p.l.now() - p.watch.minoritySince; {
+		case waited > awaitAgentsFor && slices.ContainsFunc(others[0].agents, isWitness):
+			chosen, inMinority = others[0], false
+		case waited > p.l.Config.AlertAfter:
 			problem = "too few of its agents reach a writable server"
 		}
 	}
