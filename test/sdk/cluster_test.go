@@ -399,7 +399,10 @@ var endCases = []Case{
 			submit:  func(int, *Message) *Message { sent.Set(); ended.Wait(); return nil },
 			release: func(int, *Message) *Message { return Reply(200) },
 		})
-		p.transaction(x.Add(1), c.Call(y.Add(1)), Op("background", c.Then(sent.Wait), Op("cancel"))).Fails(Any)
+
+		// A library may repeat the Submit in the background until its deadline, which must precede the last check of the pools.
+		cancelled := Transaction(x.Add(1), c.Call(y.Add(1)), Op("background", c.Then(sent.Wait), Op("cancel")))
+		c.Script(p.with(cancelled.With("deadline", 10*time.Second))).Fails(Any)
 		ended.Set()
 		c.ToNode(p.sent(submit)[0])
 		x.Becomes(101)
