@@ -23,8 +23,8 @@ const (
 	ReasonNotFound ErrorReason = "NOT_FOUND"
 	// ReasonExpired: the id is unknown, but it may have run since the request's since, and been forgotten or lost (P10).
 	ReasonExpired ErrorReason = "EXPIRED"
-	// ReasonRunRefused: the run was released, or an agent gave up waiting for it. Its branches are rolled back, and the
-	// id is still free (A3).
+	// ReasonRunRefused: the run was released, an agent gave up waiting for it, or one of its databases has restarted or
+	// failed over since the prepare. Its branches are rolled back, and the id is still free (A3).
 	ReasonRunRefused ErrorReason = "RUN_REFUSED"
 	// ReasonMayHaveCommitted: the id may have committed in a history that the cluster has lost. A retry does not
 	// help, and a new id may run the work twice. See DetailPreparedAt (P10).

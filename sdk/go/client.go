@@ -160,9 +160,10 @@ func (c *Client) closeIdleConnections() {
 type tryError struct {
 	Message string `json:"message"`
 	Details struct {
-		Reason   string `json:"reason"`
-		Action   string `json:"action"` // RESEND, RETRY or FAIL; empty if the network or a proxy has failed
-		Rejected string `json:"rejected"`
+		Reason      string `json:"reason"`
+		Action      string `json:"action"` // RESEND, RETRY or FAIL; empty if the network or a proxy has failed
+		Rejected    string `json:"rejected"`
+		Participant string `json:"participant"`
 	} `json:"details"`
 
 	status int   // 0 without a response
@@ -199,7 +200,7 @@ func (e *tryError) permanent() bool {
 }
 
 func (e *tryError) asError(id string, kind error) *Error {
-	return (&Error{ID: id, Reason: e.reason(), Message: e.Message, kind: kind}).because(e.cause)
+	return (&Error{ID: id, Reason: e.reason(), Participant: e.Details.Participant, Message: e.Message, kind: kind}).because(e.cause)
 }
 
 // try sends one request, and decodes the response into out. Without a body it is a GET.

@@ -182,7 +182,7 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 			return result, false, used
 		}
 	}
-	return result, true, err.asError(t.id, nil)
+	return result, true, err.asError(t.id, ErrConflict)
 }
 
 // submission returns the body of a run's Submit.

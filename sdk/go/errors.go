@@ -10,8 +10,9 @@ import (
 // The kinds of errors, for [errors.Is]. Except after ErrAlreadyCommitted and ErrUnknownOutcome, a transaction that
 // returns an error has committed nothing.
 var (
-	// ErrConflict means a lock timeout, a deadlock, a serialization failure, or a service that has lost the work that it
-	// held. [Client.Transaction] retries, and returns it only when no retry is left.
+	// ErrConflict means a lock timeout, a deadlock, a serialization failure, a service that has lost the work that it held,
+	// or a run that the cluster has refused, as after a database's failover. [Client.Transaction] retries, and returns it
+	// only when no retry is left.
 	ErrConflict = request.ErrConflict
 	// ErrSecondCall means that two calls have used one database in separate database transactions. See [WithHold].
 	ErrSecondCall = request.ErrSecondCall

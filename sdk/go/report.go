@@ -72,9 +72,9 @@ func (t *transaction) noteCommitFailure(ctx context.Context, st *status, err err
 		t.unlogged = nil
 	}
 
-	var abort *Error
-	if errors.As(err, &abort) && abort.Reason == "CONFLICT" {
-		t.lastFailure = failureReport{failureNames[ErrConflict], abort.Participant}
+	var e *Error
+	if errors.As(err, &e) && (e.kind == ErrConflict || e.Reason == "CONFLICT") {
+		t.lastFailure = failureReport{failureNames[ErrConflict], e.Participant}
 	} else if canceled(ctx) {
 		t.lastFailure.Failure = "CANCELED"
 	}

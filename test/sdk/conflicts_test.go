@@ -105,12 +105,12 @@ var conflictCases = []Case{
 		}
 		c.Script(Transaction(c.Replies(409, "failed second-call shop")).With("max_retries", 0)).Fails("second-call").Ran(1)
 
-		for _, answer := range []Handler{
-			func(*Message) *Message { return rejection(400, "EXPIRED", "RETRY") },
-			func(request *Message) *Message { return abortedByConflict(c, request) },
+		for kind, answer := range map[string]Handler{
+			"conflict": func(*Message) *Message { return rejection(400, "EXPIRED", "RETRY") },
+			Any:        func(request *Message) *Message { return abortedByConflict(c, request) },
 		} {
 			p := proxy(c, on{submit: first(c, answer)})
-			c.Script(p.with(Transaction(c.Row("a").Add(1)).With("max_retries", 0))).Fails(Any).Ran(1)
+			c.Script(p.with(Transaction(c.Row("a").Add(1)).With("max_retries", 0))).Fails(kind).Ran(1)
 		}
 	}},
 	{Name: "L5/an application that limits its own wait can catch the error", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {

@@ -176,7 +176,8 @@ func (d *Database) Prepared(t testing.TB) []string {
 	return d.Column(t, "XA RECOVER")
 }
 
-// acceptsBranches reports whether each agent has stored the owner of new branches, without which none can be prepared.
+// acceptsBranches reports whether the cluster has admitted the database for each participant. Only then does its row have
+// the owner of new branches, without which none can be prepared.
 func (d *Database) acceptsBranches(t testing.TB) bool {
 	t.Helper()
 	table := "concordat_" + d.Name + ".concordat_owner"

@@ -27,6 +27,11 @@ func casesOf(language Language) []Case {
 // passes decides where each case of a language runs: in every combination, or else only where its layer demands.
 // It does not depend on -databases or -run, which select among its results.
 func passes(language Language, everyCombination bool) []*pass {
+	return passesFor(casesOf(language), language, everyCombination)
+}
+
+// passesFor is passes for other cases than those of TestSuite.
+func passesFor(cases []Case, language Language, everyCombination bool) []*pass {
 	var list []*pass
 	for _, variant := range language.Variants {
 		for _, engine := range variant.On {
@@ -34,7 +39,7 @@ func passes(language Language, everyCombination bool) []*pass {
 		}
 	}
 
-	for _, k := range casesOf(language) {
+	for _, k := range cases {
 		if language.Skip.Reason(k.Name) != "" || k.Thorough && !everyCombination {
 			continue
 		}

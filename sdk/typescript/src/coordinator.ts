@@ -186,7 +186,7 @@ class ClusterDecision implements Decision {
     this.cluster.forget(this.status);
     await request.close();
     await this.checkChosenId();
-    throw new Retry(error);
+    throw new Retry(failure.as("conflict", this.id));
   }
 
   /** Commits the caller's branches of a committed run. There is no answer if only a Release has told the outcome. */

@@ -2,7 +2,8 @@
  * What went wrong. Except after `already-committed` and `unknown-outcome`, the run is rolled back. After
  * `missing-receipt` and `rollback-only`, work that took no part in it may have been committed alone.
  *
- * - `conflict`: a lock timeout, a deadlock, a serialization failure or a lost hold, and no retry is left.
+ * - `conflict`: a lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster has
+ *   refused, as after a database's failover. No retry is left.
  * - `second-call`: an earlier call of the run has used that database. Give the transaction the option `hold`.
  * - `missing-receipt`: a call succeeded without receipts, so the service may have committed its work alone.
  * - `rollback-only`: something else forbids the commit. The message says what.
@@ -62,7 +63,7 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   readonly id?: string;
   /** The cluster's code for an abort, such as CONDITION, or for an error, such as PERMISSION_DENIED. */
   readonly reason?: string;
-  /** The participant that caused an abort or got a second call. */
+  /** The participant that caused an abort or the cluster's refusal, or got a second call. */
   readonly participant?: string;
 
   /** `instanceof` also recognizes the errors of another copy of this library. */

@@ -274,8 +274,8 @@ export class Transaction<T> {
     try {
       return await decision.commit(request, this.#report);
     } catch (thrown) {
-      const { reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
-      const failure = reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
+      const { kind, reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
+      const failure = kind === "conflict" || reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
       this.#failure = { failure: this.options.signal?.aborted ? "CANCELED" : failure, participant };
       throw thrown;
     } finally {

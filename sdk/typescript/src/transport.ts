@@ -32,7 +32,7 @@ export class TryError extends Error {
   constructor(
     message: string,
     readonly status = 0,
-    readonly details: { reason?: string; action?: string; rejected?: string; code?: string } = {},
+    readonly details: { reason?: string; action?: string; rejected?: string; participant?: string; code?: string } = {},
     readonly sent = true,
   ) {
     super(message);
@@ -60,8 +60,9 @@ export class TryError extends Error {
 
   as(kind: ErrorKind, id?: string): ConcordatError {
     const prefix = kind === "unknown-outcome" ? `the outcome of transaction ${id} is unknown; ask with get(): ` : "";
-    const { reason } = this.details;
-    return new ConcordatError(kind, prefix + this.message + (reason ? ` (${reason})` : ""), { id, reason });
+    const { reason, participant } = this.details;
+    const message = prefix + this.message + (reason ? ` (${reason})` : "");
+    return new ConcordatError(kind, message, { id, reason, participant });
   }
 }
 

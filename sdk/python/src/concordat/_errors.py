@@ -10,7 +10,10 @@ class Error(Exception):
 
 
 class ConflictError(Error):
-    """A lock timeout, a deadlock or a serialization failure. A caller gets this when no retry is left."""
+    """A lock timeout, a deadlock, a serialization failure, a lost hold, or a run that the cluster has refused.
+
+    A caller gets this when no retry is left.
+    """
 
 
 class SecondCallError(Error):

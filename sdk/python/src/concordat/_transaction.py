@@ -281,7 +281,7 @@ class Transaction:
             self._retries += 1
             await self.runtime.sleep(pause)
 
-        if self.chosen_id and isinstance(error, ClusterError):
+        if self.chosen_id and isinstance(error.__cause__, ClusterError):
             with suppress(ClusterError):
                 await self._await_unused(self.chosen_id)  # another call may have committed it
         if not self.may_retry:
@@ -464,11 +464,15 @@ class Transaction:
     def _failed(self, error: ClusterError) -> Exception:
         """Return what to raise for a Submit that has certainly not committed."""
         self._is_logged = False
-        self._note_failure("CLUSTER_ERROR")
         if error.details.get("action") != "RETRY":
+            self._note_failure("CLUSTER_ERROR")
             return error
+
+        self._note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
         self.cluster.doubt()  # the next run needs a new Status
-        return _RetryError(error)
+        conflict = ConflictError(str(error), error.id)
+        conflict.__cause__ = error
+        return _RetryError(conflict)
 
     async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
         body = {"id": id, "wait": "COMPLETED", "chosen_id": self.chosen_id is not None, **body}

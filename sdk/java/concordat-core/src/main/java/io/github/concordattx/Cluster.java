@@ -158,6 +158,12 @@ final class Cluster {
                             id, text("/reason/code"), text("/reason/participant"), text("/reason/message"))
                     : new ConcordatException.ClusterError(id, reason(), text("/message"), cause);
         }
+
+        /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
+        ConcordatException toConflict(String id) {
+            return new ConcordatException.Conflict(
+                    id, reason() + ": " + text("/message"), text("/details/participant"), null);
+        }
     }
 
     /** A request to the leader. The body is null for a GET. It keeps its trace, because another thread may send it. */

@@ -101,7 +101,8 @@ final class ClusterCoordinator implements Coordinator {
                 continue;
             }
 
-            if (last instanceof ConcordatException.ClusterError) {
+            boolean failedAtSubmit = request.failure == null;
+            if (failedAtSubmit) {
                 checkFree(options.id(), deadline); // The cluster may have refused because another call has committed.
             }
             String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";

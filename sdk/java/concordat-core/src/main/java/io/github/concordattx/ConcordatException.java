@@ -29,10 +29,21 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return advice == null ? super.getMessage() : super.getMessage() + ". " + advice;
     }
 
-    /** A lock timeout, deadlock, serialization failure or lost hold. A caller gets this when no retry is left. */
+    /**
+     * A lock timeout, deadlock, serialization failure or lost hold, or a run that the cluster has refused, as after a
+     * database's failover. A caller gets this when no retry is left.
+     */
     public static final class Conflict extends ConcordatException {
+        /** The participant because of which the cluster has refused the run, or the empty string. */
+        final String participant;
+
         Conflict(String id, String message, Throwable cause) {
+            this(id, message, "", cause);
+        }
+
+        Conflict(String id, String message, String participant, Throwable cause) {
             super(id, message, cause);
+            this.participant = participant;
         }
     }
 

@@ -55,6 +55,8 @@ final class Report {
             Failure.Kind kind = request.failure.kind();
             boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.unavailable;
             set(isOutage ? "UNAVAILABLE" : kind.name(), request.failure.participant(), true);
+        } else if (error instanceof ConcordatException.Conflict refused) {
+            set(Failure.Kind.OTHER_CONFLICT.name(), refused.participant, true);
         } else {
             boolean mayCommit = error instanceof ConcordatException.UnknownOutcome;
             set("CLUSTER_ERROR", "", !mayCommit);

@@ -188,7 +188,10 @@ final class Run {
         }
 
         outcome = Outcome.ABORT;
-        throw new Failed(error, tries.last.action() == Cluster.NextAction.RETRY);
+        if (tries.last.action() != Cluster.NextAction.RETRY) {
+            throw new Failed(error, false);
+        }
+        throw new Failed(tries.last.toConflict(request.id), true);
     }
 
     private Failed unknown(Cluster.Reply reply) {

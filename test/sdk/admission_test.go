@@ -1,0 +1,197 @@
+package sdk
+
+import (
+	"slices"
+	"sync"
+	"testing"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
+)
+
+// TestAdmission checks that a run which meets a restart or failover of its database has a conflict (L5). The cases change
+// the epoch of the database behind the pools "a" and "strict", so they run one after the other, in a cluster of their own.
+func TestAdmission(t *testing.T) {
+	buildFirst(t, languageNames()...)
+	engines := servers()
+
+	changing, stable := make([]*Database, len(engines)), make([]*Database, len(engines))
+	Concurrently(len(engines), func(i int) {
+		server, name := StartServer(t, engines[i]), string(engines[i])
+		changing[i], stable[i] = server.NewDatabase(t, name+"-changing"), server.NewDatabase(t, name+"-stable")
+	})
+	if t.Failed() {
+		t.FailNow()
+	}
+	s := Start(t, local.Config{Nodes: 1}, slices.Concat(changing, stable)...)
+
+	// Most of the time goes into waiting for the leader, so the servers are tested side by side.
+	Concurrently(len(engines), func(i int) {
+		for _, language := range languageNames() {
+			for _, p := range passesFor(admissionCases, Languages[language], *all) {
+				if onThisServer := p.engine == engines[i] || p.engine == Pgbouncer && engines[i] == Postgres; onThisServer {
+					t.Run(language+"/"+p.String(), func(t *testing.T) { testAdmission(t, s, language, p, changing[i], stable[i]) })
+				}
+			}
+		}
+	})
+	if !t.Failed() {
+		s.Audit(t)
+	}
+}
+
+func testAdmission(t *testing.T, s *System, language string, p *pass, changing, stable *Database) {
+	pools := Pools{A: changing.Pool(poolSize), B: stable.Pool(poolSize), Strict: changing.Pool(1)}
+	if p.engine == Pgbouncer {
+		pools = pools.Pooled(t)
+	}
+	target := &Target{System: s, App: s.StartApp(t, language, p.variant.Name, pools), Engine: p.engine, A: changing, B: stable}
+
+	target.Run(t, warmUp, false)
+	for _, k := range p.cases {
+		t.Run(k.Name, func(t *testing.T) { target.Run(t, k, false) })
+	}
+	target.Run(t, Case{Run: poolsAreFull}, false)
+}
+
+var admissionCases = []Case{
+	{Name: "L5/a server that is not admitted yet is a conflict", Layer: DatabaseRule, Run: func(c *C) {
+		admit := suspendAdmission(c)
+
+		response := c.Serve(c.Row("a").Add(1)).Answers(409, "failed conflict serialization")
+		c.Check(!response.HasParameter("unavailable"), "the service reports an outage: %v", response.Message)
+		for _, form := range forms {
+			failsWithConflict(c, proxy(c, nil), form, "SERIALIZATION_FAILURE")
+		}
+
+		arrivals, admitted := admitAfter(c, len(forms), admit)
+		Concurrently(len(forms), func(i int) {
+			awaitAdmission := c.Then(func() { arrivals <- struct{}{}; admitted.Wait() })
+			commitsInARetry(c, proxy(c, nil), forms[i], c.InRun(2, awaitAdmission))
+		})
+	}},
+	{Name: "L5/a receipt of an old epoch is a conflict", Layer: DatabaseRule, Run: func(c *C) {
+		arrivals, admitted := admitAfter(c, 2*len(forms), func() { suspendAdmission(c)() })
+
+		// A Submit that merely waited in the proxy could count as unanswered.
+		delayed := func() *nodeProxy {
+			return proxy(c, on{submit: func(n int, request *Message) *Message {
+				if n == 1 {
+					arrivals <- struct{}{}
+				}
+				if !admitted.IsSet() {
+					return rejection(503, "NOT_READY", "RESEND")
+				}
+				return c.ToNode(request)
+			}})
+		}
+
+		Concurrently(2*len(forms), func(i int) {
+			if form := forms[i/2]; i%2 == 0 {
+				commitsInARetry(c, delayed(), form)
+			} else {
+				failsWithConflict(c, delayed(), form, "OTHER_CONFLICT").Fails("conflict", "restarted or failed over")
+			}
+		})
+	}},
+	{Name: "L6/the session stays usable after a server that is not admitted has refused its branch", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
+		x, id := c.Row("strict"), Local(session(c, "strict"))
+		before := c.Script(id).OK(Any).Last()
+
+		admit := suspendAdmission(c)
+		for _, work := range []Step{x.Exec(1), c.Call(x.Exec(1))} {
+			c.Script(Transaction(work).With("max_retries", 0)).Fails("conflict")
+			c.Script(id).OK(before)
+		}
+
+		admit()
+		c.Transaction(x.Exec(1), session(c, "strict")).OK(before).Ran(1)
+		x.Is(101)
+	}},
+}
+
+// A form returns a transaction that runs first in its caller, and then does the work.
+type form func(c *C, first []Step, work ...Step) Step
+
+// forms has the three ways to prepare a branch: in the caller, before a service's response, and at the end of a hold.
+var forms = []form{
+	func(_ *C, first []Step, work ...Step) Step { return Transaction(append(first, work...)...) },
+	func(c *C, first []Step, work ...Step) Step { return Transaction(append(first, c.Call(work...))...) },
+	func(c *C, first []Step, work ...Step) Step { return Holding(append(first, c.Call(work...))...) },
+}
+
+// failsWithConflict asserts that a transaction without retries has a conflict in the database "a", reports it with this
+// failure, and frees its locks in both databases.
+func failsWithConflict(c *C, p *nodeProxy, form form, failure string) Result {
+	x, y := c.Rows()
+	r := c.Script(p.with(form(c, nil, y.Add(1), x.Add(1)).With("max_retries", 0))).Fails("conflict").Ran(1)
+	p.lastReport(report).failed(c, failure, c.A.Participants[0])
+	x.Becomes(100)
+	y.Becomes(100)
+	return r
+}
+
+// commitsInARetry asserts that the first run of a transaction has a conflict, and that a later one commits.
+func commitsInARetry(c *C, p *nodeProxy, form form, first ...Step) {
+	x, y := c.Rows()
+	r := c.Script(p.with(form(c, first, y.Add(1), x.Add(1)))).OK()
+	x.Becomes(101)
+	y.Becomes(101)
+
+	// The report names the latest failure. A retry may also meet the first run's locks, or use an outdated receipt.
+	conflicts := []string{"SERIALIZATION_FAILURE", "OTHER_CONFLICT", "LOCK_TIMEOUT"}
+	reported := p.lastReport(submit)
+	c.Check(r.Runs > 1 && slices.Contains(conflicts, reported.Failure), "want a retry after a conflict, got %d runs and %+v", r.Runs, reported)
+	c.Check(len(p.sent(report)) == 0, "a rollback was reported, which counts towards the alert outage: %v", p.sent(report))
+}
+
+// admitAfter calls admit when n transactions have arrived, so that they share the wait for the leader.
+func admitAfter(c *C, n int, admit func()) (arrivals chan<- struct{}, admitted *Event) {
+	arrived, admitted := make(chan struct{}, n), c.Event("the server is admitted")
+	c.Go(func() {
+		defer admitted.Set()
+		for range n {
+			select {
+			case <-arrived:
+			case <-c.Context().Done():
+				return
+			}
+		}
+		admit()
+	})
+	return arrived, admitted
+}
+
+// suspendAdmission makes the routines of the database "a" refuse to prepare, as they do after a restart: the participant's
+// row names another start of the server. The agent is paused until admit, so the leader cannot notice that earlier.
+// It then finds an epoch in the row that it has not logged, and so starts a new one. No connection is lost.
+func suspendAdmission(c *C) (admit func()) {
+	agent := c.System.Participants[c.A.Participants[0]]
+	row, published := "concordat.participant", "concordat.participant"
+	if !c.Engine.IsPostgres() {
+		prefix := "concordat_" + c.A.Name + ".concordat_"
+		row, published = prefix+"participant", prefix+"owner"
+	}
+	owner := func() string { return c.A.Column(c, "SELECT owner FROM "+published)[0] } // it contains the epoch
+	oldOwner := owner()
+
+	// Take the row's lock first. The agent might otherwise be paused while it holds that.
+	tx, err := c.A.BeginTx(c.Context(), nil)
+	c.Must(err)
+	for _, statement := range []string{
+		"UPDATE " + row + " SET epoch = epoch + 1",
+		"UPDATE " + published + " SET instance = concat(instance, '-former')",
+	} {
+		_, err = tx.Exec(statement)
+		c.Must(err)
+	}
+
+	resume := sync.OnceFunc(func() { c.Must(agent.Resume()) })
+	c.Cleanup(resume)
+	c.Must(agent.Pause())
+	c.Must(tx.Commit())
+
+	return func() {
+		resume()
+		c.Eventually("the cluster admits the server in a new epoch", func() bool { return owner() != oldOwner })
+	}
+}
