@@ -91,9 +91,9 @@ func follower(n *nemesis) string {
 	return n.pick(slices.DeleteFunc(slices.Clone(n.nodeHosts), func(host string) bool { return host == leader }))
 }
 
-// selectFaults returns the kinds that match, of those that the flag -faults allows.
-func selectFaults(match func(fault) bool) []fault {
-	return slices.DeleteFunc(slices.Clone(faults), func(f fault) bool { return !match(f) || !strings.Contains(f.name, *only) })
+// selectFaults returns the kinds that match.
+func selectFaults(kinds []fault, match func(fault) bool) []fault {
+	return slices.DeleteFunc(slices.Clone(kinds), func(f fault) bool { return !match(f) })
 }
 
 // randomSubset returns all kinds or a random half of them, because one kind of fault can mask the effect of

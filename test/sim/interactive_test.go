@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"math/rand/v2"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -36,47 +35,6 @@ func (p profile) interactive() profile {
 	return p
 }
 
-// remoteDB is an agent's view of its database. The calls take time, so callers and other calls can come between them.
-type remoteDB struct {
-	*appdb.DB
-	sim *simulation
-}
-
-// roundTrip executes call between two delays. It fails if the agent stops meanwhile.
-func roundTrip[T any](ctx context.Context, db remoteDB, call func() (T, error)) (v T, err error) {
-	oneWay := db.sim.profile.participantDisk / 8
-	if err := sleep(ctx, oneWay); err != nil {
-		return v, err
-	}
-	v, err = call()
-	return v, errors.Join(err, sleep(ctx, oneWay))
-}
-
-func (db remoteDB) Poll(ctx context.Context) (agent.PollResult, error) {
-	return roundTrip(ctx, db, func() (agent.PollResult, error) { return db.DB.Poll(ctx) })
-}
-
-func (db remoteDB) PreparedApplications(ctx context.Context) ([]receipt.Branch, error) {
-	return roundTrip(ctx, db, func() ([]receipt.Branch, error) { return db.DB.PreparedApplications(ctx) })
-}
-
-func (db remoteDB) SettleApplications(ctx context.Context, decisions []agent.ApplicationDecision) ([]resource.Settlement, error) {
-	if random := db.sim.newRandom(); random.IntN(6) == 0 { // it waits for a connection, perhaps during a pass over the markers
-		_ = sleep(ctx, upTo(random, 1200*time.Millisecond))
-	}
-	return roundTrip(ctx, db, func() ([]resource.Settlement, error) { return db.DB.SettleApplications(ctx, decisions) })
-}
-
-func (db remoteDB) Markers(ctx context.Context, after string, limit int) ([]agent.Marker, error) {
-	return roundTrip(ctx, db, func() ([]agent.Marker, error) { return db.DB.Markers(ctx, after, limit) })
-}
-
-// dbOf returns the database of a receipt.
-func (sim *simulation) dbOf(receipt string) *appdb.DB {
-	host, _, _ := strings.Cut(receipt, "=")
-	return sim.processes[host].db
-}
-
 // run is one run of an interactive transaction, whose caller follows "The end of a run" in sdk/README.md.
 type run struct {
 	*caller
@@ -86,8 +44,11 @@ type run struct {
 
 	started, submitted time.Time  // when it had its since, and when it sent its first Submit
 	unlisted           []string   // receipts that the caller never got; guarded by load.mu
-	told               pb.Outcome // what the caller reports; unspecified if that is unknown, or if it has died
+	told               pb.Outcome // what the caller reports; unspecified if that is unknown, or if it has died; guarded by load.mu
+	toldAt             time.Time  // guarded by load.mu
 	end                string     // for the statistics
+
+	servers map[string]*appdb.Server // where the branch of each of its receipts was prepared
 }
 
 func (r *run) String() string { return r.req.GetId() + ":" + r.req.GetRun() }
@@ -122,7 +83,7 @@ func (l *load) startRuns(ctx context.Context) {
 		}
 	})
 	for n := 1; sleep(ctx, upTo(random, runInterval)) == nil; n++ {
-		r := &run{caller: c, random: l.sim.newRandom(), timeout: 50*time.Millisecond + upTo(random, maxRunTimeout)}
+		r := &run{caller: c, random: l.sim.newRandom(), timeout: 50*time.Millisecond + upTo(random, maxRunTimeout), servers: map[string]*appdb.Server{}}
 		r.req = &pb.SubmitRequest{Id: new(fmt.Sprint("i-", n)), Run: fmt.Sprintf("run%05d", n), Wait: pb.Wait_COMPLETED}
 		if r.chance(3) { // neighbours may choose the same id
 			r.req.Id, r.req.ChosenId = new(fmt.Sprint("chosen-", n/4)), true
@@ -166,10 +127,13 @@ func (r *run) execute() string {
 func (r *run) work() bool {
 	for range 1 + r.random.IntN(3) {
 		r.pause(60 * time.Millisecond)
-		db := r.sim.processes[r.sim.profile.databases[r.random.IntN(len(r.sim.profile.databases))]].db
-		switch receipt, err := db.PrepareBranch(r.req.GetId(), r.req.GetRun(), r.timeout); {
-		case err != nil:
+		db := r.sim.databases[r.sim.profile.databases[r.random.IntN(len(r.sim.profile.databases))]].applicationServer(r.random)
+		receipt, err := db.PrepareBranch(r.req.GetId(), r.req.GetRun(), r.timeout)
+		if err != nil {
 			return false
+		}
+
+		switch r.servers[receipt] = db; {
 		case r.chance(10): // the response is lost, and the caller goes on without it
 			r.lose(receipt)
 		case r.chance(2):
@@ -195,6 +159,12 @@ func (r *run) work() bool {
 			r.req.Branches = append(r.req.Branches, cluster.Branch(host, ops))
 		}
 	}
+	for _, name := range r.sim.profile.databases {
+		hasReceipt := slices.ContainsFunc(r.receipts(), func(receipt string) bool { return participantOf(receipt) == name })
+		if r.sim.profile.failovers && !hasReceipt && r.chance(2) {
+			r.req.Branches = append(r.req.Branches, &pb.Branch{Participant: name, Payload: []byte(r.req.GetRun())})
+		}
+	}
 	return len(r.receipts()) > 0
 }
 
@@ -206,7 +176,10 @@ func (r *run) lose(receipt string) {
 
 // submit sends the Submit and acts on its result.
 func (r *run) submit() string {
+	r.mu.Lock()
 	r.submitted = time.Now()
+	r.mu.Unlock()
+
 	copied := r.chance(8)
 	if delay := upTo(r.random, 500*time.Millisecond); copied { // by a proxy, which drops the response
 		r.all.Go(func() {
@@ -239,14 +212,26 @@ func (r *run) submit() string {
 	if errors.As(err, new(*rpc.UnknownOutcome)) || copied {
 		return "unknown"
 	}
-	r.told = pb.Outcome_ABORT // every try was rejected; the agents roll back
+	r.tell(pb.Outcome_ABORT) // every try was rejected; the agents roll back
 	return "rejected"
+}
+
+func (r *run) tell(outcome pb.Outcome) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.told, r.toldAt = outcome, time.Now()
+}
+
+// awaitsCommit reports whether the branch of a receipt is prepared on the server that the cluster uses. With failovers,
+// the caller cannot know which one that is.
+func (r *run) awaitsCommit(receipt string) bool {
+	return !r.sim.profile.failovers && r.servers[receipt].State(receipt) == appdb.Prepared
 }
 
 // checkResponse fails unless the response has waited for the branches of the services (A5).
 func (r *run) checkResponse(resp *pb.TransactionResponse) {
 	for _, receipt := range r.req.GetReceipts() {
-		if resp.GetOutcome() == pb.Outcome_COMMIT && len(resp.GetPending()) == 0 && r.sim.dbOf(receipt).State(receipt) == appdb.Prepared {
+		if resp.GetOutcome() == pb.Outcome_COMMIT && len(resp.GetPending()) == 0 && r.awaitsCommit(receipt) {
 			r.sim.fail("%s: nothing is pending, but %s is prepared", r, receipt)
 		}
 	}
@@ -254,7 +239,7 @@ func (r *run) checkResponse(resp *pb.TransactionResponse) {
 
 // settleOwn records what the caller reports, and settles its own branches before, while or after their agents do.
 func (r *run) settleOwn(outcome pb.Outcome) {
-	r.told = outcome
+	r.tell(outcome)
 	r.pause(150 * time.Millisecond)
 	finished := false
 	r.sim.viewLeader(func(m *fsm.Machine) {
@@ -262,10 +247,10 @@ func (r *run) settleOwn(outcome pb.Outcome) {
 		finished = rec != nil && rec.State == fsm.Committed
 	})
 	for _, receipt := range r.req.GetOwnReceipts() {
-		if finished && r.sim.dbOf(receipt).State(receipt) == appdb.Prepared {
+		if finished && r.awaitsCommit(receipt) {
 			r.sim.fail("%s is finished, but %s is prepared", r, receipt)
 		}
-		r.sim.dbOf(receipt).Settle(receipt, outcome == pb.Outcome_COMMIT)
+		r.servers[receipt].Settle(receipt, outcome == pb.Outcome_COMMIT)
 	}
 }
 
@@ -280,15 +265,15 @@ func (r *run) release() pb.Outcome {
 	return pb.Outcome_OUTCOME_UNSPECIFIED
 }
 
-// awaitDatabases waits until no application branch is prepared and no marker is left, except those of the given
-// generation.
+// awaitDatabases waits until the primaries have no prepared branch and no marker, except those of the given generation
+// and those that are left to an operator: after an incomplete check (F6), or because the cluster has forgotten them (P7).
 func (sim *simulation) awaitDatabases(except uint32) {
 	for _, host := range sim.profile.databases {
-		db := sim.processes[host].db
-		left := func(list []receipt.Branch, _ error) bool {
-			return slices.ContainsFunc(list, func(b receipt.Branch) bool { return b.Generation != except })
-		}
-		sim.mustPoll(maxRunTimeout+quiescenceTimeout, "no branch is prepared at "+host, func() bool { return !left(db.PreparedApplications(sim.ctx)) })
+		db, uncheckedBelow := appdb.Connect(sim.databases[host].primary()), sim.databases[host].uncheckedBelow.Load()
+		sim.mustPoll(maxRunTimeout+quiescenceTimeout, "no branch is prepared at "+host, func() bool {
+			mustEnd := func(b receipt.Branch) bool { return b.Generation != except && b.Epoch >= uncheckedBelow }
+			return !slices.ContainsFunc(must(db.PreparedApplications(sim.ctx)), mustEnd) && !slices.ContainsFunc(must(db.Held(sim.ctx)), sim.remembers)
+		})
 		const idlePass = 30 * time.Second                                                    // between two passes over the markers of an idle database
 		sim.mustPoll(idlePass+quiescenceTimeout, "no marker is left at "+host, func() bool { // a false alarm of a split would keep one
 			markers, _ := db.Markers(sim.ctx, "", 1<<20)
@@ -297,15 +282,31 @@ func (sim *simulation) awaitDatabases(except uint32) {
 	}
 }
 
-// states returns the listed branches and the payloads of r by their state.
+// remembers reports whether the leader has a record of a submitted branch, or there is no leader.
+func (sim *simulation) remembers(b resource.PreparedBranch) bool {
+	forgotten := false
+	sim.viewLeader(func(m *fsm.Machine) { forgotten = m.Txn(b.ID) == nil || b.Attempt.Less(m.Txn(b.ID).Priority()) })
+	return !forgotten
+}
+
+// states returns the listed branches and the payloads of r by their state. A branch that is on several servers of a
+// database may have several.
 func (r *run) states() map[appdb.State][]string {
 	states := map[appdb.State][]string{}
-	for _, receipt := range r.receipts() {
-		state := r.sim.dbOf(receipt).State(receipt)
-		states[state] = append(states[state], receipt)
+	for _, db := range r.sim.databases {
+		for _, b := range db.branchesOf(r) {
+			for _, server := range db.allServers() {
+				if state := b.on(server).State; !slices.Contains(states[state], b.name) {
+					states[state] = append(states[state], b.name)
+				}
+			}
+		}
 	}
 	for _, b := range r.req.GetBranches() {
 		host, state := b.GetParticipant(), appdb.RolledBack
+		if r.sim.databases[host] != nil {
+			continue
+		}
 		s := r.sim.processes[host].store.Load()
 		read := must(s.kv.Read(context.Background(), &pb.ReadRequest{Keys: []string{r.req.GetRun()}, Stale: true}))
 		switch value := string(read.GetItems()[0].GetValueJson()); {
@@ -337,15 +338,30 @@ func (l *load) auditRuns() {
 			sim.fail("%s (%s) has failed, and is committed", r, r.end)
 		}
 		for _, receipt := range r.unlisted {
-			if sim.dbOf(receipt).State(receipt) == appdb.Committed {
+			isCommitted := func(s *appdb.Server) bool { return s.State(receipt) == appdb.Committed }
+			if slices.ContainsFunc(sim.databases[participantOf(receipt)].allServers(), isCommitted) {
 				sim.fail("%s is committed, but the caller never got its receipt", receipt)
 			}
+		}
+		if sim.profile.failovers && len(committed) > 0 {
+			r.checkNothingWaits()
 		}
 		if len(committed) > 0 { // an id may commit again only in a run that starts after the first is forgotten (P10)
 			if w := winners[r.req.GetId()]; w != nil && r.started.Before(w.submitted) && w.started.Before(r.submitted) {
 				sim.fail("%s and %s are both committed", w, r)
 			}
 			winners[r.req.GetId()] = r
+		}
+	}
+}
+
+// checkNothingWaits fails if a primary still holds a branch of a commit, although all its checks were complete (F4).
+func (r *run) checkNothingWaits() {
+	for _, db := range r.sim.databases {
+		for _, b := range db.branchesOf(r) {
+			if b.on(db.primary()).State == appdb.Prepared && db.uncheckedBelow.Load() == 0 {
+				r.sim.fail("%s is committed, and %s stays prepared on the primary", r, b.name)
+			}
 		}
 	}
 }

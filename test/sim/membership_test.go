@@ -19,7 +19,7 @@ const changeTimeout = 2 * time.Minute
 
 // TestSimMembership injects only membership changes. They must abort no transaction.
 func TestSimMembership(t *testing.T) {
-	runSeeds(t, time.Minute/2, submitted, func(f fault) bool { return strings.HasPrefix(f.name, "membership") })
+	runSeeds(t, time.Minute/2, submitted, selectFaults(faults, func(f fault) bool { return strings.HasPrefix(f.name, "membership") }))
 }
 
 // disturb runs change. Mostly, another node than host fails meanwhile, preferably the leader.

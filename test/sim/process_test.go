@@ -21,14 +21,13 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/appdb"
 )
 
 // process is a node or participant. It keeps its directory across restarts.
 type process struct {
 	sim  *simulation
 	host string
-	db   *appdb.DB // nil unless it is an agent; its faults do not affect the database
+	db   *database // nil unless it is an agent; its faults do not affect the database
 
 	disk          atomic.Pointer[disk]
 	node          atomic.Pointer[node.Node] // nil unless it is a running node
@@ -147,20 +146,23 @@ func (p *process) startParticipant() (err error) {
 	sim := p.sim
 	log := sim.logger(p.host)
 	s := &store{}
-	var rm resource.Manager = remoteDB{p.db, sim}
-	if p.db == nil {
+	name := p.host
+	var rm resource.Manager
+	if p.db != nil {
+		name, rm = p.db.name, p.db.connect(p.host)
+	} else {
 		ctx := context.WithValue(context.Background(), agent.SimulationKey{}, agent.Simulation{Sync: p.disk.Load().write, MemTableBytes: memTableBytes})
 		s.kv, err = kv.Open(ctx, kv.Options{Dir: p.dir(), Work: kv.Operations, Name: p.host, Logger: agent.Slog(log), Fatal: p.fatal})
 		if rm = s.kv; err != nil {
 			return err
 		}
 	}
-	creds := sim.issue(auth.Participant.Named(p.host))
+	creds := sim.issue(auth.Participant.Named(name))
 	if s.nodes, err = client.New(sim.addresses(), append(p.dialOptions(), rpc.WithCredentials(creds))...); err != nil {
 		return err
 	}
 	cfg := agent.DefaultConfig()
-	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = p.host, rm, s.nodes, log
+	cfg.Name, cfg.ResourceManager, cfg.Cluster, cfg.Logger = name, rm, s.nodes, log
 	cfg.Credentials, cfg.Guard = creds, access.NewGuard(creds.Self().Identity, creds, log)
 	cfg.Guard.Leader = s.nodes
 	if s.server, err = agent.Open(context.Background(), cfg); err != nil {

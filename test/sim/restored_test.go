@@ -123,7 +123,7 @@ func TestNewLeaderWaitsForAnAgent(t *testing.T) {
 		status := must(sim.client.Status(sim.ctx, ""))
 		prepare := func(host, id string, timeout time.Duration) (receipt string) {
 			sim.mustPoll(time.Minute, host+" is bound", func() bool {
-				receipt, _ = sim.processes[host].db.PrepareBranch(id, "firstrun", timeout)
+				receipt, _ = sim.databases[host].primary().PrepareBranch(id, "firstrun", timeout)
 				return receipt != ""
 			})
 			return receipt
@@ -154,7 +154,7 @@ func TestNewLeaderWaitsForAnAgent(t *testing.T) {
 			_, err := leader.Release(ctx, &pb.ReleaseRequest{Id: "released", Run: "firstrun"})
 			return err
 		})
-		rolledBack := func() bool { return sim.dbOf(orphan).State(orphan) == appdb.RolledBack }
+		rolledBack := func() bool { return sim.databases["d2"].primary().State(orphan) == appdb.RolledBack }
 		if poll(1500*time.Millisecond, rolledBack) {
 			sim.fail("the orphan was refused while the leader waited for d1")
 		}
@@ -174,7 +174,7 @@ func TestWaitingBranchKeepsIDsLost(t *testing.T) {
 		time.Sleep(5 * time.Second) // paces the faults, in virtual time: the agents get the fence of a newer term
 		sim.failover(true)
 		time.Sleep(5 * time.Second) // paces the faults, in virtual time
-		must(sim.processes["d1"].db.PrepareBranch("t", "firstrun", time.Minute))
+		must(sim.databases["d1"].primary().PrepareBranch("t", "firstrun", time.Minute))
 		sim.copyNodes(copies, sim.dir)
 		is := func(want bool) func() bool {
 			return func() (ok bool) {

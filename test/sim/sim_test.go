@@ -41,24 +41,28 @@ func TestMain(m *testing.M) {
 }
 
 // TestSim injects every kind of fault.
-func TestSim(t *testing.T) { runSeeds(t, time.Minute, submitted, anyFault) }
+func TestSim(t *testing.T) { runSeeds(t, time.Minute, submitted, faults) }
 
 // TestSimInteractive injects every kind of fault into interactive transactions.
-func TestSimInteractive(t *testing.T) { runSeeds(t, time.Minute/6, profile.interactive, anyFault) }
+func TestSimInteractive(t *testing.T) { runSeeds(t, time.Minute/6, profile.interactive, faults) }
 
-func anyFault(fault) bool { return true }
+// TestSimDatabases lets databases restart, fail over and lose the end of their logs (F1 to F6).
+func TestSimDatabases(t *testing.T) {
+	runSeeds(t, time.Minute/4, profile.withFailovers, databaseFaults)
+}
 
 // submitted returns p, whose clients submit payloads.
 func submitted(p profile) profile { return p }
 
 // TestSimCoordinators checks that faults of the coordinators abort no transaction (P9).
 func TestSimCoordinators(t *testing.T) {
-	runSeeds(t, time.Minute, submitted, func(f fault) bool { return f.nodesOnly })
+	runSeeds(t, time.Minute, submitted, selectFaults(faults, func(f fault) bool { return f.nodesOnly }))
 }
 
 // TestSimCopies injects only the two faults that copy a data directory, which are rare in TestSim.
 func TestSimCopies(t *testing.T) {
-	runSeeds(t, time.Minute/4, submitted, func(f fault) bool { return f.name == "node gets an older copy of its data" || f.name == "node cloned" })
+	copies := func(f fault) bool { return f.name == "node gets an older copy of its data" || f.name == "node cloned" }
+	runSeeds(t, time.Minute/4, submitted, selectFaults(faults, copies))
 }
 
 // listSeeds returns the seeds that the flags select.
@@ -80,16 +84,17 @@ func parallelSeed(all, t *testing.T) {
 	}
 }
 
-// runSeeds injects the matching faults into each seed's simulation for -minutes times minute.
-func runSeeds(t *testing.T, minute time.Duration, workload func(profile) profile, match func(fault) bool) {
+// runSeeds injects faults into each seed's simulation for -minutes times minute.
+func runSeeds(t *testing.T, minute time.Duration, workload func(profile) profile, kinds []fault) {
 	t.Parallel()
+	kinds = selectFaults(kinds, func(f fault) bool { return strings.Contains(f.name, *only) })
 	var mu sync.Mutex // guards total
 	total, began := counts{}, time.Now()
 	t.Run("seeds", func(all *testing.T) {
 		for _, seed := range listSeeds() {
 			all.Run(fmt.Sprint(seed), func(t *testing.T) {
 				parallelSeed(all, t)
-				p, kinds, seen := defaultProfile(), selectFaults(match), counts{}
+				p, kinds, seen := defaultProfile(), kinds, counts{}
 				if *swarm {
 					p, kinds = randomProfile(seed), randomSubset(kinds, seed)
 				}
@@ -110,8 +115,13 @@ func runSeeds(t *testing.T, minute time.Duration, workload func(profile) profile
 	if total["COMMIT"]*100 < total["transactions"]*percent && !t.Failed() {
 		t.Errorf("fewer than %d %% of the transactions committed, too few for a meaningful run", percent)
 	}
-	if runs := total["runs"]; runs > 200 && total["run: COMMIT"]*5 < runs && !t.Failed() { // many callers fail or die on purpose
-		t.Error("fewer than 20 % of the interactive transactions committed, too few for a meaningful run")
+
+	percent = 20             // many callers fail or die on purpose
+	if total["epochs"] > 0 { // and a database that fails over is often down, or waits for its operator
+		percent = 5
+	}
+	if runs := total["runs"]; runs > 200 && total["run: COMMIT"]*100 < runs*percent && !t.Failed() {
+		t.Errorf("fewer than %d %% of the interactive transactions committed, too few for a meaningful run", percent)
 	}
 }
 
@@ -158,11 +168,13 @@ func (sim *simulation) run(l *load, kinds []fault, duration time.Duration, seen 
 	failovers := 0
 	var watching sync.WaitGroup
 	watching.Go(func() { failovers = sim.watch(faultCtx) })
+	endFailovers := sim.startOperators(l, seen)
 	n.run(faultCtx, kinds)
 	cancel()
 	watching.Wait()
 	sim.messages.set(0)
 	l.stop()
+	endFailovers()
 	sim.awaitDatabases(0)
 	sim.awaitQuiescence()
 	if sim.failed() {

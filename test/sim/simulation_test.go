@@ -19,7 +19,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/appdb"
 	"github.com/concordat-tx/concordat/test/support/simnet"
 )
 
@@ -39,8 +38,11 @@ type profile struct {
 	snapshotEvery uint64
 	// multiplexed forces multiplexing of all calls; by default only concurrent calls are multiplexed.
 	multiplexed bool
-	// databases are the hosts of agents. If there are any, callers run interactive transactions.
+	// databases are the names of databases, and the hosts of their first agents. If there are any, callers run
+	// interactive transactions.
 	databases []string
+	// failovers means that the databases change their servers, and have an operator.
+	failovers bool
 }
 
 func defaultProfile() profile {
@@ -71,6 +73,7 @@ type simulation struct {
 	nodeHosts        []string
 	participantHosts []string
 	processes        map[string]*process
+	databases        map[string]*database
 	ca               *auth.CA
 	net              *simnet.Network
 	messages         *messages
@@ -91,7 +94,7 @@ const traceLines = 4000
 func newSimulation(dir string, seed uint64, p profile) *simulation {
 	sim := &simulation{
 		profile: p, dir: dir, seed: seed, ca: must(auth.NewCA()), nodeHosts: []string{"n1", "n2", "n3"}, participantHosts: []string{"p1", "p2", "p3"},
-		processes: map[string]*process{}, random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(),
+		processes: map[string]*process{}, databases: map[string]*database{}, random: rand.New(rand.NewPCG(seed, 0)), began: time.Now(),
 	}
 	sim.net = simnet.New(sim.newRandom(), p.latency)
 	sim.ctx, sim.cancel = context.WithCancel(context.Background())
@@ -99,8 +102,17 @@ func newSimulation(dir string, seed uint64, p profile) *simulation {
 	for _, host := range slices.Concat(sim.nodeHosts, sim.participantHosts) {
 		sim.processes[host] = &process{sim: sim, host: host}
 	}
-	for _, host := range p.databases {
-		sim.processes[host] = &process{sim: sim, host: host, db: appdb.New(host)}
+	for i, name := range p.databases {
+		db := newDatabase(sim, name)
+		if p.failovers && i == 0 { // enough agents for a majority (F3)
+			db.agents = append(db.agents, name+"b", name+"c")
+		}
+		db.acceptsLoss = p.failovers && i == 1
+
+		sim.databases[name] = db
+		for _, host := range db.agents {
+			sim.processes[host] = &process{sim: sim, host: host, db: db}
+		}
 	}
 	return sim
 }
@@ -189,20 +201,35 @@ func (sim *simulation) start() {
 	sim.client = sim.newClient("h")
 	_, err := sim.client.Bootstrap(sim.within(time.Minute))
 	sim.check(err)
-	for _, host := range sim.allParticipants() {
-		if sim.check(sim.processes[host].start()); !sim.failed() {
-			sim.check(sim.register(host))
+	for _, name := range sim.allParticipants() {
+		for _, host := range sim.hostsOf(name) {
+			sim.check(sim.processes[host].start())
+		}
+		if !sim.failed() {
+			sim.check(sim.register(name))
 		}
 	}
 }
 
-// allParticipants returns the hosts of the KV stores and of the agents.
+// allParticipants returns the names of the KV stores and of the databases. Each is also a host.
 func (sim *simulation) allParticipants() []string {
 	return slices.Concat(sim.participantHosts, sim.profile.databases)
 }
 
-func (sim *simulation) register(host string) error {
-	_, err := sim.client.AddParticipant(sim.within(time.Minute), &pb.AddParticipantRequest{Name: host, Endpoints: []string{rpcAddress(host)}})
+// hostsOf returns the hosts that serve a participant.
+func (sim *simulation) hostsOf(participant string) []string {
+	if db := sim.databases[participant]; db != nil {
+		return db.agents
+	}
+	return []string{participant}
+}
+
+func (sim *simulation) register(participant string) error {
+	req := &pb.AddParticipantRequest{Name: participant}
+	for _, host := range sim.hostsOf(participant) {
+		req.Endpoints = append(req.Endpoints, rpcAddress(host))
+	}
+	_, err := sim.client.AddParticipant(sim.within(time.Minute), req)
 	return err
 }
 
