@@ -5,7 +5,7 @@ import "github.com/concordat-tx/concordat/test/support/overlay"
 // bug is one bug that the suites must find.
 type bug struct {
 	name        string
-	rule        string // the rule of docs/design/protocol.md or docs/design/interactive-protocol.md that it breaks
+	rule        string // the rule of protocol.md, interactive-protocol.md or failover.md in docs/design that it breaks
 	description string
 	code        []overlay.Edit
 }
@@ -154,5 +154,95 @@ var bugs = []bug{
 	{"marker-deleted-early", "A8", "a marker is deleted before its run is finished", []overlay.Edit{
 		overlay.Replace("node/internal/coordinator/markers.go", `m.RunUnfinished(b.ID, b.Run):`, `m.RunUnfinished(b.ID, b.Run) && !mutants.On("marker-deleted-early"):`),
 		overlay.Replace("fsm/database.go", `return !t.State.Finished() ||`, `if !t.State.Finished() && mutants.On("marker-deleted-early") { return false }; return !t.State.Finished() ||`),
+	}},
+	{"evidence-above-watermark", "F1", "the evidence of a finished commit is deleted before the watermark has passed it", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `m.position(t.FinishIndex) > p.Database.Watermark`, `m.position(t.FinishIndex) > p.Database.Watermark && !mutants.On("evidence-above-watermark")`),
+	}},
+	{"journal-above-watermark", "F1", "a fence lets a database forget finished branches that its watermark has not passed", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/call.go", `case fence.GetInstance() == "":`, `case fence.GetInstance() == "" || mutants.On("journal-above-watermark"):`),
+	}},
+	{"deletes-on-any-server", "F1", "a permission to delete evidence also holds on a server with a lower watermark", []overlay.Edit{
+		overlay.Replace("participant/internal/server/failover.go", `f.db.RequireWatermark(watermark)`, `if !mutants.On("deletes-on-any-server") { f.db.RequireWatermark(watermark) }`),
+	}},
+	{"record-above-watermark", "F1", "the retention drops the record of a commit that the watermark has not passed", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `awaitsWatermark := p.State != ParticipantRemoved &&`, `awaitsWatermark := p.State != ParticipantRemoved && !mutants.On("record-above-watermark") &&`),
+	}},
+	{"drop-leaves-no-trace", "F1", "the state does not remember that it has dropped the record of a commit", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `if c.dropped && m.mayLack(`, `if c.dropped && !mutants.On("drop-leaves-no-trace") && m.mayLack(`),
+	}},
+	{"logged-watermark-stays", "F1", "the logged watermark does not go down to that of a new instance", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `d.Watermark = min(d.Watermark, c.GetWatermark())`, `if !mutants.On("logged-watermark-stays") { d.Watermark = min(d.Watermark, c.GetWatermark()) }`),
+	}},
+	{"old-receipt", "F2", "the receipt of a former primary counts", []overlay.Edit{
+		overlay.Replace("fsm/apply_txn.go", `if b.Application && !m.participants[`, `if b.Application && !mutants.On("old-receipt") && !m.participants[`),
+		overlay.Replace("node/internal/coordinator/application.go", `a.Epoch < p.Database.Epoch {`, `a.Epoch < p.Database.Epoch && !mutants.On("old-receipt") {`),
+	}},
+	{"old-vote", "F2", "a Decide does not check whether a database has failed over since its vote or receipt", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `|| c.GetByOperator() {`, `|| c.GetByOperator() || mutants.On("old-vote") {`),
+	}},
+	{"agent-stays-behind", "F2", "an agent keeps its connections to a former primary", []overlay.Edit{
+		overlay.Replace("participant/internal/server/failover.go", `f.db.Use(p.GetInstance())`, `if f.db.Use(p.GetInstance()); mutants.On("agent-stays-behind") { f.db.Use("") }`),
+	}},
+	{"commit-before-admission", "F2", "the leader sends Prepares and decisions to an instance that is not admitted", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/failover.go", `if !p.database.Load() {`, `if !p.database.Load() || mutants.On("commit-before-admission") {`),
+	}},
+	{"presumes-for-former-primary", "F2", "an agent that still uses a former primary gets a presumed abort", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/application.go", `mayPresume := r.Counts(`, `mayPresume := mutants.On("presumes-for-former-primary") || r.Counts(`),
+	}},
+	{"minority-chooses", "F3", "one agent of three suffices to choose a server", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/failover.go", `return 2*len(seen.agents) > s.voters`, `return 2*len(seen.agents) > s.voters || mutants.On("minority-chooses")`),
+	}},
+	{"displaces-working-primary", "F3", "a majority of the agents displaces a primary on which another one can still commit", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/failover.go", `case len(s.sightings) > 1:`, `case len(s.sightings) > 1 && !(hasSuccessor && mutants.On("displaces-working-primary")):`),
+	}},
+	{"turns-to-dump", "F3", "the cluster turns to a logical copy without an operator", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/failover.go", `!= dataOf(d.Instance):`, `!= dataOf(d.Instance) && !mutants.On("turns-to-dump"):`),
+	}},
+	{"check-skips-finished", "F4", "the check leaves out the commits that have finished", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `r.committed() && strings.Contains(`, `r.committed() && !mutants.On("check-skips-finished") && strings.Contains(`),
+	}},
+	{"check-skips-unfinished", "F4", "the check leaves out the commits that have not finished", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `for _, t := range s.txns {`, `for _, t := range s.txns { if mutants.On("check-skips-unfinished") { break }`),
+	}},
+	{"check-skips-payloads", "F4", "the check takes every submitted branch for committed", []overlay.Edit{
+		overlay.Replace("participant/internal/server/failover.go", `committed = err == nil && st.Settled == pb.Settled_SETTLED_DONE`, `committed = err == nil && (st.Settled == pb.Settled_SETTLED_DONE || mutants.On("check-skips-payloads"))`),
+	}},
+	{"check-below-watermark", "F4", "the check asks for evidence that the watermark has allowed to delete", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/check.go", `state.CommitsToCheck(p.name, found.GetWatermark())`, `state.CommitsToCheck(p.name, found.GetWatermark()); if mutants.On("check-below-watermark") { commits, _ = state.CommitsToCheck(p.name, 0) }`),
+	}},
+	{"admits-loss", "F5", "an instance that lacks commits is admitted without an operator", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `|| unaccepted > 0`, `|| unaccepted > 0 && !mutants.On("admits-loss")`),
+	}},
+	{"admits-incomplete", "F5", "an instance is admitted without an operator although the cluster cannot tell", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `return d.Incomplete`, `return d.Incomplete && !mutants.On("admits-incomplete")`),
+	}},
+	{"write-before-admission", "F5", "the row gets its epoch and a new watermark before the check", []overlay.Edit{
+		overlay.Before("node/internal/coordinator/check.go", `if err := p.checkAndAdmit(`, `if mutants.On("write-before-admission") { _ = p.raiseWatermark(ctx, found) }`),
+		overlay.Replace("node/internal/coordinator/check.go", `d == nil || !d.Admitted() ||`, `d == nil || !d.Admitted() && !mutants.On("write-before-admission") ||`),
+	}},
+	{"accepts-other-epoch", "F6", "an acceptance also covers the losses of a later epoch", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/losses.go", `hasSeenLosses := req.GetEpoch() == d.Epoch &&`, `hasSeenLosses := mutants.On("accepts-other-epoch") || req.GetEpoch() == d.Epoch &&`),
+		overlay.Replace("node/internal/coordinator/check.go", `accept = false`, `accept = accept && mutants.On("accepts-other-epoch")`),
+	}},
+	{"shows-former-losses", "F6", "until its check, a new instance is shown with the losses of the former one", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `m.dropUnacceptedLosses(c.GetParticipant())`, `if !mutants.On("shows-former-losses") { m.dropUnacceptedLosses(c.GetParticipant()) }`),
+	}},
+	{"setting-covers-cannot-tell", "F6", "accept-lost-commits also admits an instance about which the cluster cannot tell", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/check.go", `found.acceptsLoss && !incomplete`, `found.acceptsLoss && (!incomplete || mutants.On("setting-covers-cannot-tell"))`),
+	}},
+	{"accepted-loss-blocks", "F6", "a loss that was accepted blocks every later instance", []overlay.Edit{
+		overlay.Replace("fsm/loss.go", `if c.lostIn > s.Database(participant).AdmittedEpoch {`, `if c.lostIn > s.Database(participant).AdmittedEpoch || mutants.On("accepted-loss-blocks") {`),
+	}},
+	{"found-loss-unlisted", "F6", "an accepted loss leaves the list when another instance has the commit", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/check.go", `if c.Accepted {`, `if c.Accepted && !mutants.On("found-loss-unlisted") {`),
+	}},
+	{"presumes-after-incomplete", "F6", "branches of earlier epochs get a presumed abort after an incomplete check", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `if d.Incomplete {`, `if d.Incomplete && !mutants.On("presumes-after-incomplete") {`),
+	}},
+	{"restored-admits-any", "F7", "a restored cluster admits an instance that its row does not name", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/check.go", `c.WasAdmitted = found.GetAdmitted() &&`, `c.WasAdmitted = (found.GetAdmitted() || mutants.On("restored-admits-any")) &&`),
+	}},
+	{"restored-check-complete", "F7", "a restored cluster believes that it knows all earlier commits", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `Start: start, Forgotten: start})`, `Start: start, Forgotten: start}); if mutants.On("restored-check-complete") { m.Database(p.Name).Forgotten = d.Forgotten }`),
 	}},
 }

@@ -33,19 +33,21 @@ var (
 	coordinators = suite{"./test/sim", "TestSimCoordinators$", sim.args, simulated}
 	interactive  = suite{"./test/sim", "TestSimInteractive$", sim.args, simulated}
 	restored     = suite{"./test/sim", "TestNodesRestoredInteractive$", sim.args, simulated}
+	databases    = suite{"./test/sim", "TestSimDatabases$", []string{"-seeds", "160", "-minutes", "2"}, simulated}
 	outage       = suite{"./test/sim", "TestHealthyParticipantStaysFree$", nil, simulated}
 	backlog      = suite{"./test/sim", "TestCommitInTheBacklog$", nil, simulated}
 	asserted     = regexp.MustCompile(`--- FAIL: .*`)
 	driver       = suite{"./node/internal/twophase", "^Test", nil, asserted}
 	batches      = suite{"./participant/internal/server", "Batch$", nil, asserted}
 	machine      = suite{"./fsm", "Test(ReusedID|NextForget)$", nil, asserted}
+	// The simulation does not restore the cluster and a database together (F7).
+	bothRestored = suite{"./test/inprocess", "TestRestoredClusterAdmitsOnlyTheServersThatHaveRunSince$", nil, regexp.MustCompile(`bank is admitted without an operator`)}
 	// This one runs all its cases: with two voters, an early commit fails the test but loses nothing.
 	power = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", []string{"-test.failfast=false"}, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
 
-// simWith returns sim restricted to the matching faults.
-func simWith(faults string) suite {
-	s := sim
+// with returns a simulation that is restricted to the matching faults.
+func (s suite) with(faults string) suite {
 	s.args = append(slices.Clone(s.args), "-faults", faults)
 	return s
 }
@@ -54,11 +56,27 @@ func simWith(faults string) suite {
 var finders = map[string]suite{
 	"commit-at-deadline": driver, "follower-says-never": driver, "stands-by-id": machine, "snapshot-forgets-attempts": machine,
 	"abort-at-takeover": coordinators, "no-wait-die": coordinators, "batch-presumes-abort": backlog, "batch-acknowledges-all": batches, "locks-beside-down": outage,
-	"any-name": simWith("traffic misrouted"), "locks-not-restored": simWith("participant killed"), "closed-is-open": simWith("participant removed"), "remove-at-once": simWith("participant removed"),
+	"any-name": sim.with("traffic misrouted"), "locks-not-restored": sim.with("participant killed"), "closed-is-open": sim.with("participant removed"), "remove-at-once": sim.with("participant removed"),
 	"receipt-decides-alone": interactive, "refused-run-begins": interactive, "refusal-while-preparing": interactive, "commit-by-run": interactive,
 	"unlogged-rollback": interactive, "own-not-confirmed": interactive, "since-ignored": interactive, "marker-deleted-early": interactive,
 	"older-generation-presumed": restored, "leader-counted-early": power, "single-voter-does-not-wait": power,
+
+	"evidence-above-watermark": stuck, "journal-above-watermark": stuck, "record-above-watermark": stuck, "check-below-watermark": databases.with("restarts"),
+	"deletes-on-any-server": flapping, "logged-watermark-stays": flapping, "old-vote": flapping, "commit-before-admission": flapping, "accepts-other-epoch": flapping,
+	"shows-former-losses": flapping, "found-loss-unlisted": flapping, "check-skips-finished": flapping, "check-skips-unfinished": flapping, "check-skips-payloads": flapping,
+	"admits-loss": flapping, "write-before-admission": flapping, "accepted-loss-blocks": databases,
+	"drop-leaves-no-trace": late, "admits-incomplete": late, "setting-covers-cannot-tell": late, "presumes-after-incomplete": late,
+	"old-receipt": databases.with("stays up"), "agent-stays-behind": databases.with("stays up"), "presumes-for-former-primary": databases.with("sleeps"),
+	"minority-chooses": databases.with("one agent"), "displaces-working-primary": databases.with("an agent stays"), "turns-to-dump": databases.with("dump"),
+	"restored-admits-any": bothRestored, "restored-check-complete": bothRestored,
 }
+
+// The faults of databases that find several bugs.
+var (
+	stuck    = databases.with("watermark is stuck")
+	flapping = databases.with("quick succession")
+	late     = databases.with("failover after the retention")
+)
 
 // Every protocol rule must have a bug, and every edit must be guarded by On.
 func TestList(t *testing.T) {
@@ -78,6 +96,11 @@ func TestList(t *testing.T) {
 	}
 	for n := 2; n <= 8; n++ { // A1 is about the names that the databases give
 		if rule := fmt.Sprintf("A%d", n); !rules[rule] {
+			t.Errorf("no bug breaks %s", rule)
+		}
+	}
+	for n := 1; n <= 7; n++ {
+		if rule := fmt.Sprintf("F%d", n); !rules[rule] {
 			t.Errorf("no bug breaks %s", rule)
 		}
 	}
@@ -108,7 +131,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make soak PARTS=mutants): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg, bothRestored.pkg)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -130,7 +153,7 @@ func TestBugs(t *testing.T) {
 		})
 	}
 	// Control: without a bug, the same binaries must pass the first seeds.
-	for _, s := range []suite{sim, coordinators, interactive, machine, driver, power, batches} {
+	for _, s := range []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored} {
 		t.Run("none "+filepath.Base(s.pkg)+" "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			t.Parallel()
 			if s.pkg == sim.pkg {
