@@ -664,7 +664,12 @@ func TestShareOfForgedReceipts(t *testing.T) {
 func (env *testEnv) forgeReceipt(participant, id, run string) string {
 	owner := receipt.Owner{
 		Cluster: receipt.Digest(env.status().GetClusterId()), Participant: receipt.Digest(participant),
-		Generation: env.generation(), Epoch: env.info(participant).GetDatabase().GetEpoch(),
+		Generation: env.generation(),
 	}
+	env.view(env.leader(), func(m *fsm.Machine) {
+		if d := m.Database(participant); d != nil { // the participant may be unknown
+			owner.Epoch = d.Epoch
+		}
+	})
 	return fmt.Sprintf("%s=%s:%s:%s:1000:ffffffffffff", participant, id, run, owner)
 }
