@@ -8,6 +8,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"syscall"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local/database"
@@ -41,6 +42,19 @@ func (m *MariaDB) Admin() *sql.DB { return m.admin }
 func (m *MariaDB) Create(ctx context.Context) (string, error) {
 	name, err := m.NewDatabase(ctx)
 	return m.DSN(name, m.Password(), name), err
+}
+
+// Clone starts another server on a copy of the data of m, which must be stopped. options are added to its command line.
+func (m *MariaDB) Clone(ctx context.Context, options ...string) (*MariaDB, error) {
+	flavor := m.Flavor
+	flavor.Serve = slices.Concat(flavor.Serve, options)
+
+	return newMariaDB(flavor.StartWith(ctx, m.Password(), func(clone *database.MariaDB) error {
+		if err := clone.Run(ctx, "cp", "-Rp", m.Dir(), clone.Dir()); err != nil {
+			return err
+		}
+		return os.RemoveAll(filepath.Join(clone.Dir(), "auto.cnf")) // so that MySQL chooses a new server_uuid
+	}))
 }
 
 // Stop shuts the server down cleanly, closing open connections.

@@ -18,7 +18,10 @@ import (
 )
 
 // MariaDB is a private server of MariaDB, or of another Flavor.
-type MariaDB struct{ Server }
+type MariaDB struct {
+	Server
+	Flavor Flavor
+}
 
 // Flavor is what differs between MariaDB and MySQL.
 type Flavor struct {
@@ -47,31 +50,51 @@ func StartMariaDB(ctx context.Context, options ...string) (*MariaDB, error) {
 
 // Start initializes and starts a server whose only account is root, with a password.
 func (f Flavor) Start(ctx context.Context) (*MariaDB, error) {
-	m := &MariaDB{}
-	m.password, m.exec = rand.Text(), m.asAdmin
-	var initFile string // the server executes it before it listens
-	err := m.start(ctx, f.Name, "mysql", f.Serve[0], func() ([]string, error) {
-		// Use a private tmpdir: on startup a server deletes the temporary files of other servers.
-		storage := []string{"--no-defaults", "--datadir=" + m.Dir(), "--tmpdir=" + m.dir}
-		if err := m.Run(ctx, f.Install[0], slices.Concat(storage, f.Install[1:])...); err != nil {
-			return nil, err
+	m, err := f.StartWith(ctx, rand.Text(), func(m *MariaDB) error {
+		if err := m.Run(ctx, f.Install[0], slices.Concat(m.storage(), f.Install[1:])...); err != nil {
+			return err
 		}
-		initFile = filepath.Join(m.dir, "accounts.sql")
-		args := append(slices.Concat(storage, f.Serve[1:]),
-			// Socket paths must be short, so this one is relative to the data directory.
-			"--socket=socket", "--pid-file="+filepath.Join(m.dir, "pid"), "--bind-address=127.0.0.1", "--port="+strconv.Itoa(m.port),
-			"--skip-name-resolve", "--innodb-buffer-pool-size=64M", "--max-connections=300", "--init-file="+initFile)
-		return args, m.write(initFile, f.DropAccounts+
+		return m.write(m.initFile(), f.DropAccounts+
 			"CREATE USER root@'127.0.0.1' IDENTIFIED BY '"+m.password+"';\nGRANT ALL ON *.* TO root@'127.0.0.1' WITH GRANT OPTION;\n")
 	})
 	if err != nil {
 		return nil, err
 	}
-	if err := m.write(initFile, ""); err != nil { // later starts keep the accounts
+
+	if err := m.write(m.initFile(), ""); err != nil { // later starts keep the accounts
 		return nil, errors.Join(err, m.Close())
 	}
 	return m, nil
 }
+
+// StartWith calls initialize to create the data directory, then starts the server. password is root's.
+func (f Flavor) StartWith(ctx context.Context, password string, initialize func(m *MariaDB) error) (*MariaDB, error) {
+	m := &MariaDB{Flavor: f}
+	m.password, m.exec = password, m.asAdmin
+	err := m.start(ctx, f.Name, "mysql", f.Serve[0], func() ([]string, error) {
+		if err := m.write(m.initFile(), ""); err != nil {
+			return nil, err
+		}
+		args := append(slices.Concat(m.storage(), f.Serve[1:]),
+			// Socket paths must be short, so this one is relative to the data directory.
+			"--socket=socket", "--pid-file="+filepath.Join(m.dir, "pid"), "--bind-address=127.0.0.1", "--port="+strconv.Itoa(m.port),
+			"--skip-name-resolve", "--innodb-buffer-pool-size=64M", "--max-connections=300", "--init-file="+m.initFile())
+		return args, initialize(m)
+	})
+	if err != nil {
+		return nil, err
+	}
+	return m, nil
+}
+
+// storage returns the options that name the server's directories. The tmpdir is private, because on startup a server
+// deletes the temporary files of other servers.
+func (m *MariaDB) storage() []string {
+	return []string{"--no-defaults", "--datadir=" + m.Dir(), "--tmpdir=" + m.dir}
+}
+
+// initFile returns the path of the statements that the server executes before it listens.
+func (m *MariaDB) initFile() string { return filepath.Join(m.dir, "accounts.sql") }
 
 // AdminConnector connects as root.
 func (m *MariaDB) AdminConnector() (driver.Connector, error) {
