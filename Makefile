@@ -12,7 +12,7 @@ PROTOC_GEN_GO_GRPC := google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2
 MODULE      := github.com/concordat-tx/concordat
 # The Go library, the example and some tests have modules of their own, with what only they import.
 SDK         := sdk/go sdk/go/concordatgrpc sdk/go/concordatotel sdk/go/concordatpgx
-MODULES     := . $(SDK) docs/examples/booking test/bench test/console test/deploy test/sdk
+MODULES     := . $(SDK) docs/examples/booking test/bench test/console test/deploy test/failover test/sdk
 
 # Tests are compiled like the released binary, so they test the same code and share its build cache.
 export CGO_ENABLED := 0
@@ -76,7 +76,7 @@ test: build ## before a commit: unit, cluster and database tests
 	$(GOTEST) -run '^$$' ./test/databases
 	@$(if $(SKIPPED),: >'$(SKIPPED)')
 	$(GOTEST) -p 4 -skip '^$(SLOW)' $$($(GO) list -e $(LONGEST) ./... | grep -v '/test/sim$$')
-	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
+	for module in test/failover $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
 	@$(if $(SKIPPED),$(GO) run ./test/support/skip/report '$(SKIPPED)')
 
 LIBRARIES := test-go test-java test-python test-typescript

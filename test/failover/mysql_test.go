@@ -1,0 +1,175 @@
+package failover
+
+import (
+	"database/sql"
+	"fmt"
+	"slices"
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/skip"
+)
+
+// mysqlGroup is MariaDB or MySQL with replication by GTID, which the test manages itself. The replica gets the
+// database through the binary log, so it shares no file with the primary.
+type mysqlGroup struct {
+	t *testing.T
+	flavor
+	database string
+	// After a promotion, other is the former primary.
+	current, other *dbserver.MariaDB
+}
+
+// flavor is what differs between MariaDB and MySQL.
+type flavor struct {
+	template func() (*dbserver.MariaDB, error)
+	options  []string
+	// For semisynchronous replication: the options of each server, and the status variable that counts the replicas.
+	semisyncPrimary, semisyncReplica []string
+	semisyncReplicas                 string
+	// follow is a format for the primary's port and password.
+	follow string
+	// written is the variable with all that a primary has logged, and received the column of SHOW REPLICA STATUS with all
+	// that a replica has. awaitApplied is a format for either, and returns 0 once that is applied.
+	written, received, awaitApplied string
+}
+
+func startMariaDB(t *testing.T, synchronous bool) group {
+	return flavor{
+		template:         newMariaDB,
+		options:          []string{"--binlog-format=ROW", "--log-slave-updates"},
+		semisyncPrimary:  []string{"--rpl-semi-sync-master-wait-point=AFTER_SYNC", "--rpl-semi-sync-master-timeout=3600000", "--rpl-semi-sync-master-enabled"},
+		semisyncReplica:  []string{"--rpl-semi-sync-slave-enabled"},
+		semisyncReplicas: "Rpl_semi_sync_master_clients",
+		follow: "CHANGE MASTER TO master_host = '127.0.0.1', master_port = %d, master_user = 'root', master_password = '%s', " +
+			"master_connect_retry = 1, master_use_gtid = slave_pos",
+		written:      "@@gtid_binlog_pos",
+		received:     "Gtid_IO_Pos",
+		awaitApplied: "MASTER_GTID_WAIT('%s')",
+	}.start(t, synchronous)
+}
+
+func startMySQL(t *testing.T, synchronous bool) group {
+	return flavor{
+		template:         newMySQL,
+		options:          []string{"--gtid-mode=ON", "--enforce-gtid-consistency"},
+		semisyncPrimary:  []string{"--plugin-load=semisync_source.so", "--rpl-semi-sync-source-timeout=3600000", "--rpl-semi-sync-source-enabled"},
+		semisyncReplica:  []string{"--plugin-load=semisync_replica.so", "--rpl-semi-sync-replica-enabled"},
+		semisyncReplicas: "Rpl_semi_sync_source_clients",
+		follow: "CHANGE REPLICATION SOURCE TO source_host = '127.0.0.1', source_port = %d, source_user = 'root', source_password = '%s', " +
+			"source_connect_retry = 1, source_auto_position = 1, get_source_public_key = 1",
+		written:      "@@gtid_executed",
+		received:     "Retrieved_Gtid_Set",
+		awaitApplied: "WAIT_FOR_EXECUTED_GTID_SET('%s')",
+	}.start(t, synchronous)
+}
+
+func (f flavor) start(t *testing.T, synchronous bool) group {
+	template, err := f.template()
+	skip.IfMissing(t, err)
+	primary, replica := []string{"--server-id=1"}, []string{"--server-id=2"}
+	if synchronous {
+		primary, replica = append(primary, f.semisyncPrimary...), append(replica, f.semisyncReplica...)
+	}
+	options := append([]string{"--log-bin=changes", "--relay-log=relay", "--sync-binlog=1"}, f.options...)
+	g := &mysqlGroup{t: t, flavor: f}
+	g.current, g.other = clone(t, template, slices.Concat(options, primary)...), clone(t, template, slices.Concat(options, replica)...)
+
+	execute(t, g.other.Admin(), "SET GLOBAL read_only = ON", fmt.Sprintf(f.follow, g.current.Port(), g.current.Password()), "START REPLICA")
+	if synchronous {
+		awaitRow(t, g.admin(), "SHOW STATUS WHERE Variable_name = '"+f.semisyncReplicas+"' AND Value = 1")
+	}
+	g.database, err = g.current.NewDatabase(within(t))
+	must(t, err)
+	return g
+}
+
+func clone(t *testing.T, stopped *dbserver.MariaDB, options ...string) *dbserver.MariaDB {
+	server, err := stopped.Clone(within(t), options...)
+	must(t, err)
+	closeWithTest(t, &server.Server, server.Close)
+	return server
+}
+
+func (g *mysqlGroup) kind() string     { return "mysql" }
+func (g *mysqlGroup) entrance() string { return g.primary() }
+func (g *mysqlGroup) primary() string  { return g.current.Address() }
+func (g *mysqlGroup) admin() *sql.DB   { return g.current.Admin() }
+func (g *mysqlGroup) stall()           { execute(g.t, g.other.Admin(), "STOP REPLICA IO_THREAD") }
+func (g *mysqlGroup) pause()           { must(g.t, g.current.Pause()) }
+func (g *mysqlGroup) crash()           { must(g.t, g.current.Kill()) }
+func (g *mysqlGroup) restart()         { must(g.t, g.current.Restart(within(g.t))) }
+
+func (g *mysqlGroup) dsn(address string) string {
+	return strings.Replace(g.current.DSN(g.database, g.current.Password(), g.database), g.primary(), address, 1)
+}
+
+func (g *mysqlGroup) switchover() {
+	execute(g.t, g.admin(), "SET GLOBAL read_only = ON")
+
+	// A transaction that has already written could still be prepared.
+	sessions := "SELECT id FROM information_schema.processlist WHERE user = '" + g.database + "'"
+	for _, session := range query(g.t, g.admin(), sessions) {
+		_, _ = g.admin().ExecContext(within(g.t), "KILL "+session["id"]) // it may have ended
+		eventually.True(g.t, "a killed session ends", func() bool { return len(query(g.t, g.admin(), sessions+" AND id = "+session["id"])) == 0 })
+	}
+
+	g.catchUp()
+	g.promote()
+}
+
+func (g *mysqlGroup) catchUp() { g.apply(value(g.t, g.admin(), g.written)) }
+
+func (g *mysqlGroup) apply(position string) {
+	if result := value(g.t, g.other.Admin(), fmt.Sprintf(g.awaitApplied, position)); result != "0" {
+		g.t.Fatalf("the replica has not applied %s: %s, %v", position, result, g.replicaStatus())
+	}
+}
+
+func (g *mysqlGroup) replicaStatus() map[string]string {
+	return query(g.t, g.other.Admin(), "SHOW REPLICA STATUS")[0]
+}
+
+// awaitReceived waits until the replica's relay log has all that an idle primary has logged.
+func (g *mysqlGroup) awaitReceived() {
+	eventually.True(g.t, "the replica has received everything", func() bool {
+		return g.replicaStatus()[g.received] == value(g.t, g.admin(), g.written)
+	})
+}
+
+func (g *mysqlGroup) promote() {
+	g.endReplication()
+	g.makeWritable()
+}
+
+func (g *mysqlGroup) endReplication() {
+	g.stall()
+	g.apply(g.replicaStatus()[g.received])
+	execute(g.t, g.other.Admin(), "STOP REPLICA", "RESET REPLICA ALL")
+}
+
+func (g *mysqlGroup) detach() (address string, admin *sql.DB) {
+	g.catchUp()
+	g.endReplication()
+	execute(g.t, g.other.Admin(), "SET GLOBAL read_only = OFF")
+	return g.other.Address(), g.other.Admin()
+}
+
+// makeWritable makes the replica the primary, whatever it has still to apply.
+func (g *mysqlGroup) makeWritable() {
+	g.current, g.other = g.other, g.current
+	execute(g.t, g.admin(), "SET GLOBAL read_only = OFF")
+}
+
+func (g *mysqlGroup) snapshot() (restore func()) {
+	restoreServer := snapshotOf(g.t, &g.current.Server, &g.other.Server)
+	return func() {
+		restoreServer()
+		// Without its replica, a semisynchronous primary would confirm no write.
+		for _, variable := range query(g.t, g.admin(), "SHOW VARIABLES LIKE 'rpl_semi_sync_%_enabled'") {
+			execute(g.t, g.admin(), "SET GLOBAL "+variable["Variable_name"]+" = OFF")
+		}
+	}
+}
