@@ -128,7 +128,7 @@ race: ## the race detector, on the packages whose goroutines share memory
 
 # Tests of test/databases whose subject is the cluster or PostgreSQL. `make test` runs them with MariaDB, and only
 # `make soak` repeats them with MySQL.
-NOT_ABOUT_MYSQL := TestFailover TestOneRow TestNodesWithBrokenLinks TestNodesTakeOverFromAKilledOne TestNodesChangeTheirLists \
+NOT_ABOUT_MYSQL := TestOneRow TestNodesWithBrokenLinks TestNodesTakeOverFromAKilledOne TestNodesChangeTheirLists \
 	TestNodesGuardTheirAgents TestNodeThatListsACopyIsAvoided TestNodesOfARestoredCopy TestNodesRefuseDatabasesOfAnotherCluster \
 	TestNodesWithOlderDisks
 MYSQL_PACKAGES  := ./test/databases ./participant/mysql ./participant/schema

@@ -25,7 +25,6 @@ var (
 var (
 	useMySQL    = flag.Bool("mysql", false, "test with MySQL instead of MariaDB")
 	rounds      = flag.Int("rounds", 1, "how often each process is killed under load")
-	resumeLimit = flag.Duration("resume", cluster.Patience, "how soon after a standby's promotion transactions must commit; 5s on an idle machine")
 	settleLimit = flag.Duration("settle", 20*time.Second, "how long a branch may stay prepared once all processes run again; 10s on an idle machine")
 )
 
