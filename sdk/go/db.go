@@ -6,6 +6,7 @@ import (
 	"database/sql/driver"
 	"fmt"
 	"math"
+	"reflect"
 	"slices"
 	"strings"
 	"sync"
@@ -44,6 +45,7 @@ func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
 	c.pool.Key, c.pool.Connect = db, c.connectBranch
 	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }
+	c.pool.Open = func() int { return db.Stats().OpenConnections }
 	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
 	for _, option := range options {
 		option(&c.pool)
@@ -183,6 +185,16 @@ func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool
 		}
 		return tx.Rollback()
 	}, nil
+}
+
+func (s *session) Physical() (physical any) {
+	_ = s.Raw(func(conn any) error {
+		if reflect.ValueOf(conn).Comparable() {
+			physical = conn // it is only compared, never used
+		}
+		return nil
+	})
+	return physical
 }
 
 func (s *session) Release(discard bool) {

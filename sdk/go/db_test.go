@@ -84,6 +84,20 @@ func TestRoundTrips(t *testing.T) {
 	}
 }
 
+// A new connection may lead to a server that has restarted since the last receipt.
+func TestNewConnectionAsksForItsReceipt(t *testing.T) {
+	w := newWorld(t)
+	w.database.pool.SetMaxIdleConns(0)
+	for range 2 {
+		_, err := w.Transaction(background, func(ctx context.Context) error {
+			play(ctx, w.db, "UPDATE")
+			return nil
+		})
+		must(t, err)
+	}
+	equal(t, "queries", strings.Count(w.matching("name_branch"), "name"), 2)
+}
+
 // Only a branch that has surely written may build its receipt, and only until a prepare fails.
 func TestReceiptIsBuiltFromTheLastOne(t *testing.T) {
 	w := newWorld(t)

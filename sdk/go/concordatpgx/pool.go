@@ -40,6 +40,7 @@ type Pool struct {
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
 	p.Size = func() int { return int(pool.Stat().MaxConns()) }
+	p.Open = func() int { return int(pool.Stat().TotalConns()) }
 	for _, option := range options {
 		option(p)
 	}

@@ -49,6 +49,8 @@ func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool
 	}, nil
 }
 
+func (s *session) Physical() any { return s.conn.Conn() }
+
 func (s *session) Release(discard bool) {
 	if discard {
 		_ = s.conn.Conn().PgConn().Conn().Close()

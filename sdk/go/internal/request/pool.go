@@ -6,8 +6,6 @@ import (
 	"strings"
 	"sync"
 	"sync/atomic"
-
-	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
 
 // Conn is a connection that a branch has taken from a pool.
@@ -18,6 +16,8 @@ type Conn interface {
 	Query(ctx context.Context, sql string, args ...any) ([]string, error)
 	// Begin begins an ordinary transaction through the driver, for test mode. isolation may be empty.
 	Begin(ctx context.Context, isolation string) (end func(commit bool) error, err error)
+	// Physical returns a comparable value that identifies the driver's connection, or nil if there is none.
+	Physical() any
 	// Release returns the connection to its pool, or closes it.
 	Release(discard bool)
 }
@@ -27,16 +27,18 @@ type Pool struct {
 	Key         any // the application's pool
 	Connect     func(context.Context) (Conn, error)
 	Size        func() int // the limit of its connections, or 0
+	Open        func() int // how many connections it has now
 	Strict      bool
 	Participant string
 	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
 
 	// What earlier branches have learned about the database. Each is nil at first.
-	version     atomic.Pointer[string]
-	database    atomic.Pointer[string]
-	functions   atomic.Pointer[functionTraits]
-	lastReceipt atomic.Pointer[header.Receipt]
-	name        atomic.Pointer[string] // of its participant
+	version   atomic.Pointer[string]
+	database  atomic.Pointer[string]
+	functions atomic.Pointer[functionTraits]
+	name      atomic.Pointer[string] // of its participant
+
+	receipts lastReceipts
 
 	places sync.Map // a semaphore for held branches, by its capacity; services with the same limit share it
 }

@@ -80,8 +80,9 @@ func (p postgresProtocol) begin(ctx context.Context) (err error) {
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	b := p.b
 
-	// Building the receipt from the last one saves a round trip. mark_branch checks that it is still right.
-	if last := b.pool.lastReceipt.Load(); last != nil && b.ranDML {
+	// Building the receipt from the connection's last one saves a round trip. mark_branch checks that it is still right.
+	physical := b.conn.Physical()
+	if last, ok := b.pool.receipts.get(physical); ok && b.ranDML {
 		owner, _, _ := strings.Cut(last.Qualifier, ":")
 		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.r.name(), owner, header.Millis(b.r.Remaining()), rand.Uint64()>>16))
 	}
@@ -93,8 +94,7 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 	if err := b.setReceipt(text); err != nil {
 		return false, err
 	}
-	receipt := b.receipt
-	b.pool.lastReceipt.Store(&receipt)
+	b.pool.receipts.put(physical, b.receipt, b.pool.Open())
 	return true, nil
 }
 
@@ -102,7 +102,7 @@ func (p postgresProtocol) prepare(ctx context.Context) error {
 	b := p.b
 	err := p.keep(ctx, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
 	if err != nil {
-		b.pool.lastReceipt.Store(nil)
+		b.pool.receipts.clear() // of all connections, because a retry may get another one
 	}
 	return err
 }
