@@ -4,7 +4,10 @@ import java.io.PrintWriter;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.SQLFeatureNotSupportedException;
+import java.util.Collections;
+import java.util.Map;
 import java.util.Objects;
+import java.util.WeakHashMap;
 import java.util.logging.Logger;
 import javax.sql.DataSource;
 
@@ -24,8 +27,11 @@ public final class ConcordatDataSource implements DataSource {
 
     /** The mode in which the pool hands out connections. */
     volatile boolean autoCommit = true;
-    /** The last receipt that PostgreSQL has returned, or null. The library can derive further ones from it. */
-    volatile Receipt lastReceipt;
+    /**
+     * The last receipt that PostgreSQL has returned on each of the driver's connections. The library can derive further
+     * ones from it. A restart or failover makes a receipt outdated, but also ends its connection.
+     */
+    final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
 
     /** The name that PostgreSQL has given for reports, or null before the first failure. */
     volatile String onlyParticipant;

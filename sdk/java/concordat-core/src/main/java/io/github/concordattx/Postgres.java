@@ -111,14 +111,15 @@ final class Postgres extends Database {
             connection.setAutoCommit(true);
             return named;
         } catch (SQLException e) {
-            source.lastReceipt = null; // Its owner may be outdated.
+            source.lastReceipts.clear(); // They may all be outdated, and a retry may get another connection.
             throw e;
         }
     }
 
     /** Sets the receipt, or returns false if the branch needs none. */
     private boolean name(boolean mustPrepare) throws SQLException {
-        Receipt last = source.lastReceipt;
+        Connection physical = connection.unwrap(Connection.class);
+        Receipt last = source.lastReceipts.get(physical);
         if (last != null && changedRows) {
             receipt = last.derive(request);
             return true;
@@ -127,7 +128,7 @@ final class Postgres extends Database {
         String text = query("SELECT concordat.name_branch(" + mustPrepare + ")");
         if (text != null) {
             setReceipt(text);
-            source.lastReceipt = receipt;
+            source.lastReceipts.put(physical, receipt);
         }
         return text != null;
     }

@@ -75,10 +75,25 @@ class BranchTest {
 
     @Test
     void aLaterBranchDerivesItsReceipt() throws Exception {
-        source.lastReceipt = Receipt.parse("shop=old:Run00000:owner:1:0");
-        String receipts = serve(() -> execute(source.getConnection(), "UPDATE 1"));
+        Connection physical = database.pool.getConnection();
+        ConcordatDataSource single = new ConcordatDataSource(
+                        FakePostgres.fake(DataSource.class, (method, args) -> physical))
+                .withPlainPool(true);
+        single.functionTraits = source.functionTraits;
+        single.lastReceipts.put(physical, Receipt.parse("shop=old:Run00000:owner:1:0"));
+
+        String receipts = serve(() -> execute(single.getConnection(), "UPDATE 1"));
         assertThat(receipts).matches("1 shop=id:Run45678:owner:[0-9]+:[0-9a-f]{12}");
         assertThat(database.trips).hasSize(3);
+    }
+
+    @Test
+    void aNewConnectionAsksForItsReceipt() throws Exception {
+        try (Connection other = database.pool.getConnection()) {
+            source.lastReceipts.put(other, Receipt.parse("shop=old:Run00000:owner:1:0"));
+            String receipts = serve(() -> execute(source.getConnection(), "UPDATE 1"));
+            assertThat(receipts).isEqualTo("1 shop=id:Run45678:q");
+        }
     }
 
     @Test
