@@ -8,6 +8,7 @@ from collections.abc import Callable
 from concurrent import futures
 from contextlib import AbstractContextManager
 from typing import Any, Literal, TypeVar
+from weakref import WeakKeyDictionary
 
 from ._branch import Branch
 from ._driver import Lease, query
@@ -48,7 +49,8 @@ class Database:
         self.held_branches = WaitQueue()
 
         # What the branches in PostgreSQL remember for each other.
-        self.last_receipt: str | None = None
+        # A restart or failover makes a receipt outdated, but also ends the driver's connection, which is its key.
+        self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self.function_traits = FunctionTraits()
         self.reported_participant = participant or ""
 

@@ -50,19 +50,20 @@ class Lease:
 
     def setting(self, name: str) -> object:
         """Return a setting of the connection, or of the asyncio driver behind it."""
-        return getattr(self.connection, name, None) or getattr(self._driver, name, None)
+        return getattr(self.connection, name, None) or getattr(self.driver, name, None)
 
     @property
     def takes_batches(self) -> bool:
         """Whether one text may have several statements. It may not if the driver prepares each, as asyncpg does."""
-        return "psycopg" in type(self._driver).__module__ and getattr(self._driver, "prepare_threshold", None) != 0
+        return "psycopg" in type(self.driver).__module__ and getattr(self.driver, "prepare_threshold", None) != 0
 
     @property
     def left_postgres_transaction(self) -> bool:
         """Whether the server has told the driver that no transaction is open. This needs no round trip."""
         # Only psycopg has the methods commit and rollback, with which an application may do that by accident.
-        return "psycopg" in type(self._driver).__module__ and self._driver.info.transaction_status == 0
+        return "psycopg" in type(self.driver).__module__ and self.driver.info.transaction_status == 0
 
     @property
-    def _driver(self) -> Any:
+    def driver(self) -> Any:
+        """The driver's own connection, without SQLAlchemy's adapter for asyncio."""
         return getattr(self.connection, "driver_connection", self.connection)

@@ -164,7 +164,7 @@ class PostgresBranch(Branch):
             deferred, self._deferred = self._deferred, []
             self._batch(*deferred, *ending)
         except Exception as error:
-            self.database.last_receipt = None
+            self.database.last_receipts.clear()  # of all connections, because a retry may get another one
             self._explain(error)
             raise
         self._open = False
@@ -181,14 +181,15 @@ class PostgresBranch(Branch):
 
     def _receipt(self, watched: str) -> str | None:
         """Return None if the branch only read."""
-        request, last = self.request, self.database.last_receipt
+        request, last = self.request, self.database.last_receipts.get(self.lease.driver)
         if last and self._changed_rows:  # this saves a round trip, and mark_branch checks the result
             participant, owner = last.partition("=")[0], last.split(":")[2]
             qualifier = f"{owner}:{milliseconds(request.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={request.id}:{request.run}:{qualifier}"
 
         receipt: str | None = self.query(f"SELECT concordat.name_branch({watched})")[0][0]
-        self.database.last_receipt = receipt or last
+        if receipt:
+            self.database.last_receipts[self.lease.driver] = receipt
         return receipt
 
     def _roll_back(self) -> None:
