@@ -8,8 +8,11 @@ import type { Branch, PostgresSavepoints, Protocol, Source } from "./branch.js";
 const FUNCTION_TRAITS_AGE = 10_000;
 
 const functionTraits = new WeakMap<Source, { words: string[]; at: number }>();
-/** The last receipt that the database has named. Later branches copy its participant and owner. */
-const lastReceipts = new WeakMap<Source, string>();
+/**
+ * The last receipt on each connection of a pool. Later branches on that connection copy its participant and owner.
+ * A restart or failover makes a receipt outdated, but also ends its connection.
+ */
+const lastReceipts = new WeakMap<Source, WeakMap<object, string>>();
 const participants = new WeakMap<Source, string>();
 
 /** A branch as a prepared transaction of PostgreSQL. */
@@ -102,18 +105,23 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
       branch.setReceipt(receipt);
       branch.request.exposed = true;
       await branch.sql(`CALL concordat.mark_branch('${receipt}', ${watched})`, `PREPARE TRANSACTION ${this.#name}`);
-      lastReceipts.set(branch.source, receipt);
+      this.#rememberReceipt(receipt);
       return true;
     } catch (error) {
-      lastReceipts.delete(branch.source);
+      lastReceipts.delete(branch.source); // of all connections, because a retry may get another one
       throw error;
     }
   }
 
+  #rememberReceipt(receipt: string): void {
+    const { source, connection } = this.branch;
+    if (connection) lastReceipts.set(source, (lastReceipts.get(source) ?? new WeakMap()).set(connection, receipt));
+  }
+
   /** Saves a round trip for a branch that has written. mark_branch refuses the receipt if it is outdated. */
   #deriveReceipt(): string | undefined {
-    const { request, source, modifiedRows } = this.branch;
-    const last = lastReceipts.get(source);
+    const { request, source, connection, modifiedRows } = this.branch;
+    const last = connection && lastReceipts.get(source)?.get(connection);
     if (!modifiedRows || !last) return undefined;
 
     const [participant, , , owner] = last.split(/[=:]/);
