@@ -107,6 +107,22 @@ var admissionCases = []Case{
 		c.Transaction(x.Exec(1), session(c, "strict")).OK(before).Ran(1)
 		x.Is(101)
 	}},
+	{Name: "L5/the first write after a restart needs no retry", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		x, id := c.Row("strict"), session(c, "strict")
+		old := c.Transaction(x.Exec(1), id).OK(Any).Last() // the library remembers this receipt
+
+		suspendAdmission(c)()
+		c.A.Do(c, "SELECT pg_terminate_backend("+old+")")
+
+		// The pool may hand out the dead connection, which is an error without the library too.
+		c.Eventually("the pool has replaced its only connection", func() bool {
+			r := c.Script(Local(id))
+			return r.Error.Kind == "" && r.Last() != old
+		})
+
+		c.Script(Transaction(x.Exec(1)).With("max_retries", 0)).OK().Ran(1)
+		x.Is(102)
+	}},
 }
 
 // A form returns a transaction that runs first in its caller, and then does the work.
