@@ -231,11 +231,15 @@ func examineNodes(sum *clusterStatus) (list []finding) {
 			list = append(list, finding{about, levelAdvice, "version", "runs " + st.GetVersion() + ", " + sum.best.GetNode() + " runs " + sum.best.GetVersion(), "finish the upgrade"})
 		}
 		for _, alert := range st.GetAlerts() {
-			level := levelAdvice
-			if name, _, _ := strings.Cut(alert, " "); name == "split" || name == "outage" || name == "ambiguous_primary" { // no other check shows these
-				level = levelBroken
+			switch name, _, _ := strings.Cut(alert, " "); name {
+			case "lost_commits": // see examineLosses
+			case "ambiguous_primary":
+				list = append(list, finding{"cluster", levelBroken, "alert", alert, "concordat alerts list"})
+			case "split", "outage": // no other check shows these
+				list = append(list, finding{about, levelBroken, "alert", alert, "concordat alerts list"})
+			default:
+				list = append(list, finding{about, levelAdvice, "alert", alert, "concordat alerts list"})
 			}
-			list = append(list, finding{about, level, "alert", alert, "concordat alerts list"})
 		}
 	}
 	return list

@@ -18,7 +18,7 @@ func newParticipantsLostCommitsCommand(a *app) *cobra.Command {
 		Use:   "lost-commits NAME",
 		Short: "List the commits that a database has lost in a failover or restore",
 		Long: `List the transactions that have committed, but whose part in this database is gone,
-because a standby was promoted that lacked it or a backup was restored. COMMITTED AT
+because a standby was promoted that lacked it or a backup was restored. COMMITTED IN
 names the participants that have their part. The list holds up to 100000 transactions.
 
 The database takes no new branches until a server with all commits is back, or until you
@@ -52,9 +52,9 @@ func lostCommitsText(commits []*pb.LostCommit) *text {
 		return line("No lost commits are known.")
 	}
 
-	t := table("ID", "DECIDED", "NAME", "CALLER", "COMMITTED AT")
+	t := table("ID", "DECIDED", "NAME", "CALLER", "COMMITTED IN")
 	for _, c := range commits {
-		t.row(c.GetId(), when(c.GetDecidedAt() != nil, timeText(c.GetDecidedAt())), c.GetName(), c.GetCaller(), strings.Join(c.GetCommittedAt(), ", "))
+		t.row(c.GetId(), when(c.GetDecidedAt() != nil, timeText(c.GetDecidedAt())), c.GetName(), c.GetCaller(), strings.Join(c.GetCommittedIn(), ", "))
 	}
 	return t
 }

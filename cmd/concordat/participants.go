@@ -58,7 +58,7 @@ func participantsText(list ...*pb.ParticipantInfo) *text {
 	t := table("NAME", "KIND", "STATE", "REACHABLE", "UNFINISHED", "UNDELIVERED", "ENDPOINTS", "INCARNATION")
 	for _, p := range list {
 		incarnation := p.GetIncarnation() + explain.IfSet(" (restarted with %s)", p.GetPendingIncarnation())
-		reachable := when(p.GetState() != stateRemoved, yesNo(p.GetReachable())+when(notAdmitted(p), " (not admitted)"))
+		reachable := when(p.GetState() != stateRemoved, yesNo(p.GetReachable())+when(notAdmitted(p), " (not admitted: see doctor)"))
 		t.row(p.GetName(), p.GetKind(), p.GetState(), reachable, p.GetUnfinished(), p.GetUndelivered(), endpointsText(p), incarnation)
 	}
 	return t

@@ -115,8 +115,8 @@ func (m *manager) lookAt(ctx context.Context, pool *sql.DB, testWrite string) (*
 	found := &pb.Instance{Name: rawConn(c).instance}
 	var incarnation string
 	var readOnly bool
-	err = c.QueryRowContext(ctx, "SELECT instance = ?, epoch, watermark, watermark_ms, incarnation, "+myschema.ReadOnly+" FROM concordat_participant WHERE name = ?",
-		found.GetName(), m.options.Name).Scan(&found.Admitted, &found.Epoch, &found.Watermark, &found.WatermarkMs, &incarnation, &readOnly)
+	err = c.QueryRowContext(ctx, "SELECT instance = ?, epoch, watermark, watermark_ms, CONCAT(@@hostname, ':', @@port), incarnation, "+myschema.ReadOnly+" FROM concordat_participant WHERE name = ?",
+		found.GetName(), m.options.Name).Scan(&found.Admitted, &found.Epoch, &found.Watermark, &found.WatermarkMs, &found.Address, &incarnation, &readOnly)
 	switch {
 	case err != nil:
 		return nil, err

@@ -3535,7 +3535,7 @@ type LostCommit struct {
 	DecidedAt *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=decided_at,json=decidedAt,proto3" json:"decided_at,omitempty"`
 	// The participants that have committed a branch of it, or still will. That includes this one if it has lost only some
 	// of several branches.
-	CommittedAt   []string `protobuf:"bytes,5,rep,name=committed_at,json=committedAt,proto3" json:"committed_at,omitempty"`
+	CommittedIn   []string `protobuf:"bytes,5,rep,name=committed_in,json=committedIn,proto3" json:"committed_in,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3598,9 +3598,9 @@ func (x *LostCommit) GetDecidedAt() *timestamppb.Timestamp {
 	return nil
 }
 
-func (x *LostCommit) GetCommittedAt() []string {
+func (x *LostCommit) GetCommittedIn() []string {
 	if x != nil {
-		return x.CommittedAt
+		return x.CommittedIn
 	}
 	return nil
 }
@@ -4527,7 +4527,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x06caller\x18\x03 \x01(\tR\x06caller\x129\n" +
 	"\n" +
 	"decided_at\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\tdecidedAt\x12!\n" +
-	"\fcommitted_at\x18\x05 \x03(\tR\vcommittedAt\"]\n" +
+	"\fcommitted_in\x18\x05 \x03(\tR\vcommittedIn\"]\n" +
 	"\x15AcceptInstanceRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\binstance\x18\x02 \x01(\tR\binstance\x12\x14\n" +

@@ -1020,7 +1020,9 @@ type Instance struct {
 	Epoch     uint32 `protobuf:"varint,3,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	Watermark uint64 `protobuf:"varint,4,opt,name=watermark,proto3" json:"watermark,omitempty"`
 	// The leader's Unix time at that watermark, in milliseconds; 0 without a watermark.
-	WatermarkMs   int64 `protobuf:"varint,5,opt,name=watermark_ms,json=watermarkMs,proto3" json:"watermark_ms,omitempty"`
+	WatermarkMs int64 `protobuf:"varint,5,opt,name=watermark_ms,json=watermarkMs,proto3" json:"watermark_ms,omitempty"`
+	// HOST:PORT as the server knows itself, for display.
+	Address       string `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1088,6 +1090,13 @@ func (x *Instance) GetWatermarkMs() int64 {
 		return x.WatermarkMs
 	}
 	return 0
+}
+
+func (x *Instance) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
 }
 
 type ListInstancesResponse struct {
@@ -2510,13 +2519,14 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x14ListInstancesRequest\x12\x1c\n" +
 	"\treconnect\x18\x01 \x01(\bR\treconnect\x12\x1d\n" +
 	"\n" +
-	"test_write\x18\x02 \x01(\tR\ttestWrite\"\x91\x01\n" +
+	"test_write\x18\x02 \x01(\tR\ttestWrite\"\xab\x01\n" +
 	"\bInstance\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitted\x18\x02 \x01(\bR\badmitted\x12\x14\n" +
 	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12\x1c\n" +
 	"\twatermark\x18\x04 \x01(\x04R\twatermark\x12!\n" +
-	"\fwatermark_ms\x18\x05 \x01(\x03R\vwatermarkMs\"}\n" +
+	"\fwatermark_ms\x18\x05 \x01(\x03R\vwatermarkMs\x12\x18\n" +
+	"\aaddress\x18\x06 \x01(\tR\aaddress\"}\n" +
 	"\x15ListInstancesResponse\x124\n" +
 	"\tinstances\x18\x01 \x03(\v2\x16.concordat.v1.InstanceR\tinstances\x12.\n" +
 	"\x13accept_lost_commits\x18\x02 \x01(\bR\x11acceptLostCommits\"T\n" +

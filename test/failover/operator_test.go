@@ -129,7 +129,7 @@ type lostCommit struct {
 	ID          string    `json:"id"`
 	Name        string    `json:"name"`
 	DecidedAt   time.Time `json:"decided_at"`
-	CommittedAt []string  `json:"committed_at"`
+	CommittedIn []string  `json:"committed_in"`
 }
 
 func (s *system) listLostCommits() []lostCommit {
@@ -292,7 +292,7 @@ func (s *system) wantExactly(list []lostCommit) {
 			// A request whose outcome is unknown may be decided after its end.
 			inTime := !c.DecidedAt.Before(r.begun.Truncate(time.Millisecond)) && (r.err != nil || !c.DecidedAt.After(r.ended))
 			named := c.Name == interactive // the libraries send no name with a Submit
-			if named != (r.kind == interactive) || !inTime || !slices.Equal(c.CommittedAt, []string{books}) {
+			if named != (r.kind == interactive) || !inTime || !slices.Equal(c.CommittedIn, []string{books}) {
 				s.t.Errorf("the %v, from %s to %s, is listed as %+v", r, r.begun, r.ended, c)
 			}
 		}

@@ -163,7 +163,7 @@ func TestLostCommitsAreNamed(t *testing.T) {
 			if a := env.awaitAlert("lost_commits", "bank"); a.GetCount() != 2 || !strings.Contains(a.GetAction(), "accept-instance bank") {
 				t.Errorf("the alert is %v", a)
 			}
-			if c := env.wantLost("bank", "lost-1", "lost-2").GetCommits()[0]; !slices.Equal(c.GetCommittedAt(), []string{"shop"}) || c.GetDecidedAt() == nil {
+			if c := env.wantLost("bank", "lost-1", "lost-2").GetCommits()[0]; !slices.Equal(c.GetCommittedIn(), []string{"shop"}) || c.GetDecidedAt() == nil {
 				t.Errorf("listed as %v", c)
 			}
 			e, err := explain.Transaction(env.ctx(), env.client, "lost-1", false)
@@ -507,5 +507,24 @@ func TestAgentThatReachesNoServerDoesNotBlockARestart(t *testing.T) {
 		cutOff.down.Store(true)
 		ledger.Restart()
 		env.mustCommit(env.begin("after", "ledger").request())
+	})
+}
+
+// Giving the branches up, which that alert otherwise advises, would only add to the damage.
+func TestUndeliveredDecisionsPointToTheLoss(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		env.transfer("safe")
+		restore := env.dbs["bank"].Backup()
+		env.dbs["bank"].SetBusy(true)
+		req := env.begin("unfinished", "bank", "shop").request()
+		req.Wait = pb.Wait_DECIDED
+		env.mustCommit(req)
+		restore()
+
+		if a := env.awaitAlert("undelivered", "bank"); !strings.Contains(a.GetAction(), "lost_commits") {
+			t.Errorf("the alert is %v", a)
+		}
 	})
 }

@@ -162,7 +162,7 @@ func (l *Leadership) evaluateAlerts() (alerts []*pb.Alert) {
 		}
 	})
 	for key, c := range found {
-		alerts = append(alerts, c.alert(key, l.Config.AlertAfter.String()))
+		alerts = append(alerts, l.alertOf(key, c))
 	}
 	for _, p := range read(l, (*fsm.Machine).Participants) {
 		alerts = append(alerts, claimAlerts(p)...)
@@ -237,6 +237,15 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 	}
 	if c.lastError != nil {
 		a.Summary += fmt.Sprintf("; the last call failed: %.200q", rpc.FromError(c.lastError).Message)
+	}
+	return a
+}
+
+// alertOf returns the alert of a condition. The usual advice would be harmful while a database waits for an operator.
+func (l *Leadership) alertOf(key alertKey, c condition) *pb.Alert {
+	a := c.alert(key, l.Config.AlertAfter.String())
+	if key.name == alertUndelivered && read(l, func(m *fsm.Machine) bool { return m.AwaitsAcceptance(key.participant) }) {
+		a.Action = "see its alert lost_commits; the decisions are delivered when a server of its database is admitted"
 	}
 	return a
 }

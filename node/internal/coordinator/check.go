@@ -117,7 +117,7 @@ func (p *participantClient) paceChecks(start time.Duration) {
 	p.watch.nextCheck = start + recheckShare*(p.l.now()-start)
 }
 
-var errStillApplying = errors.New("the server's watermark has changed during the check: it is still applying its log")
+var errServerChanged = errors.New("the server is gone, or its watermark has changed during the check because it is still applying its log")
 
 // check compares the instance with the log, and logs the result (F4). It returns the epoch that it has checked.
 func (p *participantClient) check(ctx context.Context, found *sighting) (epoch uint32, _ error) {
@@ -138,7 +138,7 @@ func (p *participantClient) check(ctx context.Context, found *sighting) (epoch u
 	// The evidence of a commit is deleted after the watermark has passed it, so its absence counts only if that has not moved.
 	if slices.ContainsFunc(lost, func(branches uint64) bool { return branches != 0 }) {
 		if again := p.lookAt(ctx, found.agents[0], d.Instance, false); again == nil || again.GetWatermark() != found.GetWatermark() {
-			return 0, errStillApplying
+			return 0, errServerChanged
 		}
 	}
 

@@ -289,7 +289,7 @@ func (s survey) except(instance string) (others []*sighting) {
 func (s survey) String() string {
 	var parts []string
 	for _, seen := range s.except("") {
-		parts = append(parts, fmt.Sprintf("%q, reached by %s", seen.GetName(), strings.Join(seen.agents, ", ")))
+		parts = append(parts, fmt.Sprintf("%q at %.80q, reached by %s", seen.GetName(), seen.GetAddress(), strings.Join(seen.agents, ", ")))
 	}
 	return fsm.Truncate(strings.Join(parts, "; "), maxDownBytes)
 }

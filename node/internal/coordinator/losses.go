@@ -74,8 +74,8 @@ func (l *Leadership) ListLostCommits(ctx context.Context, participant string, af
 			c.DecidedAt = timestamppb.New(time.UnixMilli(t.BegunMS + int64(t.DecidedAfterMS)))
 		}
 		for i, b := range t.Branches {
-			if t.Checked(i) && !slices.Contains(c.CommittedAt, b.Participant) {
-				c.CommittedAt = append(c.CommittedAt, b.Participant)
+			if t.Checked(i) && !slices.Contains(c.CommittedIn, b.Participant) {
+				c.CommittedIn = append(c.CommittedIn, b.Participant)
 			}
 		}
 		out.Commits = append(out.Commits, c)
@@ -129,7 +129,7 @@ func (s survey) named(participant, instance string, d *fsm.Database) (*sighting,
 	case !d.Admitted() && s.sightings[d.Instance] != nil:
 		return s.sightings[d.Instance], nil
 	}
-	return nil, rpc.FieldErrorf("instance", "one of several writable servers ("+s.String()+")", "none")
+	return nil, rpc.FieldErrorf("instance", "required, because several servers are writable ("+s.String()+")", "none")
 }
 
 // AcknowledgeLostCommits empties the list of a database's losses, up to an epoch.

@@ -35,7 +35,7 @@ const (
 
 // alertTexts describe each kind and its remedy. The summary follows the participant's name.
 var alertTexts = map[string]struct{ summary, action string }{
-	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach"},
+	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach, and no alert lost_commits for it"},
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
 	alertForgotten:   {" has prepared branches of transactions that the cluster has forgotten", settleByHand},
 	alertMismatch:    {" has prepared branches whose content differs from the cluster's record", settleByHand},
