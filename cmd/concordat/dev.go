@@ -373,9 +373,9 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 	}
 
 	return prefixed("the node has not reached it", local.Poll(ctx, func() bool {
-		// The developer may have replaced the database while the node was stopped.
+		// The database may have restarted, or have been replaced, while the node was stopped. The log does not show that yet.
 		p, _ := findParticipant(ctx, d.operator, name)
-		if notAdmitted(p) {
+		if p.GetDatabase() != nil {
 			p, _ = acceptInstance(ctx, d.operator, name, "")
 		}
 		return p.GetReachable()

@@ -109,7 +109,9 @@ func (l *Leadership) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceR
 	if err := p.use(ctx, found, hasSeenLosses); err != nil {
 		return nil, participantErrorf(name, rpc.ReasonParticipantUnavailable, "the database of %s cannot be checked or admitted now; repeat the request: %v", name, err)
 	}
-	l.Log.Warn("an operator accepted an instance", "participant", name, "instance", found.GetName(), "operator", access.CallerOf(ctx))
+	if hasSeenLosses || found.GetName() != d.Instance {
+		l.Log.Warn("an operator accepted an instance", "participant", name, "instance", found.GetName(), "operator", access.CallerOf(ctx))
+	}
 	return l.participantInfo(l.participant(name)), nil
 }
 
