@@ -12,6 +12,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/client"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A database server is killed while it holds a prepared branch of a submitted and of an interactive transaction, and
@@ -43,9 +44,19 @@ func TestServerKilledWithBothKindsPrepared(t *testing.T) {
 
 			server := serverOf(kind)
 			must(t, server.kill())
-			must(t, server.restart())
 
+			// Both are decided while the server is down. Once it is back, the votes from before would be conflicts (F2).
 			w.decide()
+			interactive.Wait = pb.Wait_DECIDED
+			_, err := w.Client.Submit(within(t), interactive)
+			must(t, err)
+			eventually.True(t, "the submitted transaction is decided", func() bool {
+				r, _ := w.Client.Get(within(t), &pb.GetRequest{Id: kind + "-prepared"})
+				return r.GetOutcome() != pb.Outcome_OUTCOME_UNSPECIFIED
+			})
+
+			must(t, server.restart())
+			interactive.Wait = pb.Wait_COMPLETED
 			commit(interactive)
 			w.wantCommitted(submitted.wait(t))
 			w.nothingPrepared(*settleLimit)

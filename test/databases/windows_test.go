@@ -162,7 +162,9 @@ func (l *load) killIn(win window, kind string, clients []*client.Client) time.Du
 	w.nothingPrepared(*settleLimit - time.Since(back))
 	took := time.Since(back).Round(time.Millisecond)
 	w.T.Logf("%v and %v, settled %v after the restart; %v in all", l.outcomes[ids[0]], l.outcomes[ids[1]], took, time.Since(start).Round(time.Millisecond))
-	if o := l.outcomes[ids[0]]; (win.decided || kind == "leader") && o != pb.Outcome_COMMIT {
+	// The cluster may notice the restart before it decides. The votes from before are then conflicts (F2).
+	votesExpired := kind == "server" && win.awaitsKV && first.r.GetReason().GetCode() == pb.Reason_CONFLICT
+	if o := l.outcomes[ids[0]]; (win.decided || kind == "leader") && o != pb.Outcome_COMMIT && !votesExpired {
 		w.T.Errorf("%s: outcome %v, want COMMIT", ids[0], o)
 	}
 	l.compare()
