@@ -13,7 +13,7 @@ from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._driver import Lease, PoolTimeoutError, error_code, is_disconnection, query
-from ._errors import ConflictError, Error, RollbackOnlyError, SecondCallError
+from ._errors import TWO_ENGINES, ConflictError, Error, RollbackOnlyError, SecondCallError
 from ._headers import PARTICIPANT
 from ._isolation import Isolation, parse_level, strictest
 from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, lost_hold, milliseconds
@@ -500,10 +500,7 @@ class Branch(ABC):
     def _second_call(self, participant: str, cause: Exception) -> Error:
         advice = self.request.second_call_advice
         if any(branch.begun for branch in list(self.request.branches.values())):
-            advice = (
-                "if this request reaches the database through two engines or aliases, such as a sync and an async "
-                f"one, use only one; otherwise {advice}"
-            )
+            advice = f"{TWO_ENGINES}; otherwise {advice}"
         message = f"second call to participant {participant}: {advice}"
         return self.request.fail(Failure(SecondCallError, message, cause, participant=participant))
 

@@ -12,7 +12,7 @@ from typing import Any, TypeVar, cast
 from urllib.parse import urlsplit
 
 from ._delivery import Answer, Delivery, Transmission, UndeliverableError, discard
-from ._errors import ConflictError, MissingReceiptError, SecondCallError
+from ._errors import TWO_ENGINES, ConflictError, MissingReceiptError, SecondCallError
 from ._headers import KEYS_VARIABLE, ReceiptsHeader, Tickets
 from ._request import Failure, current, require_request
 from ._runtime import Asyncio, Threads, drive
@@ -173,8 +173,11 @@ class OutgoingCall:
             return answer.response
 
         # Only the body of an error explains anything, and another may be endless.
-        has_advice = failure.kind is SecondCallError and request.header.tickets is None  # the body would repeat it
-        if explanation := await discard(answer, read=answer.status >= 400 and not has_advice):
+        explanation = await discard(answer, read=answer.status >= 400)
+        if failure.kind is SecondCallError and request.header.tickets is None:
+            # The body would repeat our advice. Keep only the cause that the service alone can know.
+            explanation = f"but the service says: {TWO_ENGINES}" if TWO_ENGINES in explanation else ""
+        if explanation:
             failure.message += f": {explanation}"
         raise failure.error(request.id)
 
