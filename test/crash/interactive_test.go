@@ -163,7 +163,8 @@ func (h *harness) endRun(x *tx) {
 		r, err := pb.NewCoordinatorClient(x.via).Release(ctx, &pb.ReleaseRequest{Id: x.req.GetId(), Run: x.req.GetRun(), Since: x.req.Since, Receipts: x.req.GetReceipts()})
 		x.outcome, x.err = r.GetOutcome(), err
 	case "orphan": // the agent would ask only one node, and only after the timeout
-		r, err := pb.NewCoordinatorClient(x.via).ApplicationOutcomes(ctx, &pb.ApplicationOutcomesRequest{Participant: ledger, TimedOut: []string{branchOf(x)}})
+		b, _ := receipt.ParseBranch(branchOf(x))
+		r, err := pb.NewCoordinatorClient(x.via).ApplicationOutcomes(ctx, &pb.ApplicationOutcomesRequest{Participant: ledger, Epoch: b.Epoch, TimedOut: []string{b.Name}})
 		if x.err = err; len(r.GetDecisions()) > 0 {
 			x.outcome = r.GetDecisions()[0].GetOutcome()
 		}
