@@ -136,7 +136,7 @@ type sighting struct {
 }
 
 // leftBehind reports whether the instance is a former primary that has kept running while a later one was admitted.
-// One that has followed its successor as a replica has that one's row.
+// A former primary that has since been a replica does not count: replication has overwritten its row.
 func (s *sighting) leftBehind(d *fsm.Database) bool {
 	return d.Instance != "" && s.GetAdmitted() && s.GetEpoch() < d.AdmittedEpoch
 }

@@ -15,7 +15,7 @@ import (
 // If every interactive transaction fails before its Submit, the log shows nothing, and the cluster looks idle. So the
 // leader compares the faults in the reports with the commits, and raises an alert when the faults prevail (ADR 0073).
 //
-// A report may be a lie. So each source has its own count, which nobody else's reports can change, and the alert
+// A caller can forge reports. So each source has its own count, which nobody else's reports can change, and the alert
 // names the source. A source is a caller or, for abandoned runs, the participant whose agent has found them.
 
 const (
