@@ -3,6 +3,16 @@
 
 minutes() { printf '%dm%02ds' $(($1 / 60)) $(($1 % 60)); }
 
+# show_failure PART repeats what has failed in a part, for readers who get only the end of the output: the first failed
+# tests with their messages, or else the end of the log.
+show_failure() {
+	local log=$logs/$1.log
+	echo
+	echo "=== $1 has failed; from $log:"
+	{ grep -m 4 -A 6 -E '^ *--- FAIL|^(panic|fatal error):' "$log" || tail -n 15 "$log"; } | cut -c 1-250
+	grep -m 5 -E '^FAIL\s' "$log"
+}
+
 # run_parts PART... runs each part, prints each one's result, time and log, and fails if any has failed. The logs go to
 # the directory $logs. Do not call it in a condition, where bash ignores a trap of ERR.
 #
@@ -31,6 +41,9 @@ run_parts() {
 	if ((${#failures[@]} > 0)); then
 		echo "To repeat them: $(repeat_command "${failures[@]}")" >>"$logs/summary"
 	fi
+	for part in "${failures[@]}"; do
+		show_failure "$part"
+	done
 	echo
 	cat "$logs/summary"
 	((${#failures[@]} == 0))
