@@ -32,6 +32,7 @@ func (m *Machine) applyClaim(index, term uint64, c *fsmpb.Claim) Result {
 	case next.Claim == "" && highest < math.MaxUint32:
 		next.Claim = claim
 		m.advanceGeneration(highest+1, index)
+		next.Database = m.Database(name) // the generation has replaced it
 	default:
 		next.Quarantine = &Quarantine{Claim: claim, Since: Attempt{Generation: m.generation, Term: term}}
 	}
@@ -56,7 +57,7 @@ func (m *Machine) applyAcknowledgeClaim(index uint64, c *fsmpb.AcknowledgeClaim)
 	default:
 		m.advanceGeneration(m.generation+1, index)
 	}
-	next := *old
+	next := *m.participants[old.Name] // a new generation has replaced old
 	next.Claim, next.Quarantine = "", nil
 	m.participants[old.Name] = &next
 	return Result{Participant: &next}
