@@ -73,6 +73,15 @@ func (s attemptSet) has(a Attempt) bool {
 	return found
 }
 
+// last returns the newest attempt that ever began, or zero.
+func (s attemptSet) last() Attempt {
+	if len(s) == 0 {
+		return Attempt{}
+	}
+	i := s[len(s)-1]
+	return Attempt{i.first.Generation, i.first.Term, i.last}
+}
+
 // newest returns the newest attempt that began in a's term. Its Sequence is 0 if there is none.
 func (s attemptSet) newest(a Attempt) Attempt {
 	a.Sequence = math.MaxUint64

@@ -28,6 +28,9 @@ type Database struct {
 	AdmittedEpoch uint32
 	// UncheckedBelow is the latest epoch that was admitted after an incomplete check (F6).
 	UncheckedBelow uint32
+	// UncheckedAttempt is the same limit for submitted branches, which have no epoch. Up to it, an attempt without a record
+	// may be a commit whose branch is still prepared here.
+	UncheckedAttempt Attempt
 	// Watermark is a position that the instance has stored durably (F1).
 	Watermark uint64
 	// Start is the position at which the generation or the incarnation began. No check covers earlier decisions (F7).
@@ -48,12 +51,19 @@ func (p *Participant) Counts(epoch uint32) bool {
 	return p.Database == nil || p.Database.Admitted() && p.Database.Epoch == epoch
 }
 
+// PresumesAbort reports whether a submitted branch must be rolled back if its attempt has begun and has no record, and
+// if it is prepared on the instance of the given epoch. A check has then covered every commit that it could belong to (F5).
+func (m *Machine) PresumesAbort(participant string, epoch uint32, a Attempt) bool {
+	d := m.Database(participant)
+	return d != nil && d.Admitted() && d.Epoch == epoch && a.Generation == m.generation && d.UncheckedAttempt.Less(a)
+}
+
 func (d *Database) proto() *fsmpb.Database {
 	if d == nil {
 		return nil
 	}
 	return &fsmpb.Database{
-		Instance: d.Instance, Epoch: d.Epoch, AdmittedEpoch: d.AdmittedEpoch, UncheckedBelow: d.UncheckedBelow,
+		Instance: d.Instance, Epoch: d.Epoch, AdmittedEpoch: d.AdmittedEpoch, UncheckedBelow: d.UncheckedBelow, UncheckedAttempt: d.UncheckedAttempt.proto(),
 		Watermark: d.Watermark, Start: d.Start, Forgotten: d.Forgotten, Incomplete: d.Incomplete, IncompleteSinceMs: d.IncompleteSinceMS,
 	}
 }
@@ -63,7 +73,7 @@ func databaseFrom(p *fsmpb.Database) *Database {
 		return nil
 	}
 	return &Database{
-		Instance: p.GetInstance(), Epoch: p.GetEpoch(), AdmittedEpoch: p.GetAdmittedEpoch(), UncheckedBelow: p.GetUncheckedBelow(),
+		Instance: p.GetInstance(), Epoch: p.GetEpoch(), AdmittedEpoch: p.GetAdmittedEpoch(), UncheckedBelow: p.GetUncheckedBelow(), UncheckedAttempt: attemptFrom(p.GetUncheckedAttempt()),
 		Watermark: p.GetWatermark(), Start: p.GetStart(), Forgotten: p.GetForgotten(), Incomplete: p.GetIncomplete(), IncompleteSinceMS: p.GetIncompleteSinceMs(),
 	}
 }
@@ -107,7 +117,7 @@ func (m *Machine) registerData(participant string, isDatabase bool, index uint64
 	}
 
 	old = cmp.Or(old, &Database{})
-	m.setDatabase(participant, &Database{Epoch: old.Epoch, AdmittedEpoch: old.AdmittedEpoch, Start: m.position(index)})
+	m.setDatabase(participant, &Database{Epoch: old.Epoch, AdmittedEpoch: old.AdmittedEpoch, Start: m.position(index), UncheckedAttempt: m.attempts.last()})
 	m.releaseKept(participant)
 }
 
@@ -118,6 +128,7 @@ func (m *Machine) forgetUnproven(participant string, index uint64) {
 	if unproven, _ := m.commitsToCheck(participant, d.Watermark); len(unproven) > 0 {
 		d.Start = m.position(index)
 		d.Forgotten = m.Position()
+		d.UncheckedAttempt = m.attempts.last()
 		m.setDatabase(participant, &d)
 		m.releaseKept(participant)
 	}
@@ -181,7 +192,7 @@ func (m *Machine) applyAdmit(c *fsmpb.Admit) Result {
 	}
 
 	if d.Incomplete {
-		d.UncheckedBelow = d.Epoch
+		d.UncheckedBelow, d.UncheckedAttempt = d.Epoch, m.attempts.last()
 	}
 	d.AdmittedEpoch, d.Incomplete, d.IncompleteSinceMS = d.Epoch, false, 0
 	return m.setDatabase(c.GetParticipant(), &d)

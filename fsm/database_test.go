@@ -148,6 +148,64 @@ func TestCommitsAboveTheWatermarkOutliveTheRetention(t *testing.T) {
 	}
 }
 
+// F5, F6.
+func TestAbortIsPresumedOnlyIfNoCommitIsUnchecked(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	presumes := func(epoch uint32, a Attempt, want bool) {
+		t.Helper()
+		if got := roundTrip(t, f.m).PresumesAbort("bank", epoch, a); got != want {
+			t.Errorf("in epoch %d, the abort of %s is presumed: %t", epoch, a, got)
+		}
+	}
+
+	first := f.begin("first", "a", "bank")
+	presumes(1, first, true)
+	f.failOver(0)
+	presumes(1, first, false)
+	presumes(2, first, false)
+	f.accept(admit("bank", 2, false))
+	presumes(2, first, true)
+
+	givenUp := f.begin("given-up", "a", "bank")
+	f.accept(commitInEpoch("given-up", givenUp, 2))
+	f.accept(giveUp("given-up", givenUp, "a", "bank"))
+	f.accept(finish("given-up", givenUp, GivenUp, GivenUp))
+	f.accept(acknowledge("given-up", givenUp))
+	f.accept(forgetAll())
+	presumes(2, givenUp, false)
+
+	beforeIncomplete := f.begin("before", "a", "bank")
+	presumes(2, beforeIncomplete, true)
+	f.failOver(0)
+	f.accept(&fsmpb.Command{Kind: &fsmpb.Command_RecordCheck{RecordCheck: &fsmpb.RecordCheck{Participant: "bank", Epoch: 3, Incomplete: true}}})
+	f.accept(admit("bank", 3, true))
+	presumes(3, beforeIncomplete, false)
+	presumes(3, f.begin("after", "a", "bank"), true)
+}
+
+// F7 holds for the database whose own claim has started the generation too.
+func TestGenerationForgetsTheInstanceOfTheClaimant(t *testing.T) {
+	f := newFixture(t)
+	f.addDatabase()
+	forgets := func(c *fsmpb.Command) {
+		t.Helper()
+		watermark := f.raise()
+		f.accept(c)
+		f.wantCheck(watermark, false)
+		if d := f.m.Database("bank"); d.Instance != "" {
+			t.Fatalf("generation %d still knows %+v", f.m.Generation(), d)
+		}
+
+		f.failOver(watermark)
+		f.accept(admit("bank", f.epoch(), true))
+	}
+
+	forgets(claim("bank", 1, 1))
+	f.accept(claim("bank", 2, 2)) // the second claim is quarantined
+	forgets(acknowledgeClaim("bank", true))
+}
+
 // The agent of a removed participant deletes evidence without a watermark. A later check must not take that for a loss.
 func TestCommitsBeforeARemovalAreNotReportedAsLost(t *testing.T) {
 	f := newFixture(t)

@@ -94,11 +94,21 @@ func (s *state) mayLack(participant string, watermark uint64, t *Txn) bool {
 // keepOrForget is called when the retention drops the record of a commit.
 func (m *Machine) keepOrForget(t *Txn) {
 	for _, b := range t.Branches {
-		if m.Database(b.Participant) != nil {
-			c := m.kept[b.Participant][t.ID]
-			c.txn, c.dropped = t, true
-			m.storeKept(b.Participant, c)
+		d := m.Database(b.Participant)
+		if d == nil {
+			continue
 		}
+
+		// No check asks about a branch that was given up, and it may still be prepared.
+		if b.Settled.NeedsOperator() && d.UncheckedAttempt.Less(t.Attempt) {
+			next := *d
+			next.UncheckedAttempt = t.Attempt
+			m.setDatabase(b.Participant, &next)
+		}
+
+		c := m.kept[b.Participant][t.ID]
+		c.txn, c.dropped = t, true
+		m.storeKept(b.Participant, c)
 	}
 }
 

@@ -468,6 +468,7 @@ type Database struct {
 	Forgotten         uint64                 `protobuf:"varint,7,opt,name=forgotten,proto3" json:"forgotten,omitempty"`
 	Incomplete        bool                   `protobuf:"varint,8,opt,name=incomplete,proto3" json:"incomplete,omitempty"`
 	IncompleteSinceMs int64                  `protobuf:"varint,9,opt,name=incomplete_since_ms,json=incompleteSinceMs,proto3" json:"incomplete_since_ms,omitempty"`
+	UncheckedAttempt  *Attempt               `protobuf:"bytes,10,opt,name=unchecked_attempt,json=uncheckedAttempt,proto3" json:"unchecked_attempt,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
 }
@@ -563,6 +564,13 @@ func (x *Database) GetIncompleteSinceMs() int64 {
 		return x.IncompleteSinceMs
 	}
 	return 0
+}
+
+func (x *Database) GetUncheckedAttempt() *Attempt {
+	if x != nil {
+		return x.UncheckedAttempt
+	}
+	return nil
 }
 
 type KeptCommit struct {
@@ -1281,7 +1289,7 @@ const file_state_proto_rawDesc = "" +
 	"quarantine\x12\x16\n" +
 	"\x06splits\x18\n" +
 	" \x03(\tR\x06splits\x126\n" +
-	"\bdatabase\x18\v \x01(\v2\x1a.concordat.log.v1.DatabaseR\bdatabase\"\xae\x02\n" +
+	"\bdatabase\x18\v \x01(\v2\x1a.concordat.log.v1.DatabaseR\bdatabase\"\xf6\x02\n" +
 	"\bDatabase\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\tR\binstance\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12%\n" +
@@ -1293,7 +1301,9 @@ const file_state_proto_rawDesc = "" +
 	"\n" +
 	"incomplete\x18\b \x01(\bR\n" +
 	"incomplete\x12.\n" +
-	"\x13incomplete_since_ms\x18\t \x01(\x03R\x11incompleteSinceMs\"\xbc\x01\n" +
+	"\x13incomplete_since_ms\x18\t \x01(\x03R\x11incompleteSinceMs\x12F\n" +
+	"\x11unchecked_attempt\x18\n" +
+	" \x01(\v2\x19.concordat.log.v1.AttemptR\x10uncheckedAttempt\"\xbc\x01\n" +
 	"\n" +
 	"KeptCommit\x12 \n" +
 	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x10\n" +
@@ -1399,19 +1409,20 @@ var file_state_proto_depIdxs = []int32{
 	13, // 8: concordat.log.v1.Header.policy:type_name -> concordat.log.v1.Policy
 	5,  // 9: concordat.log.v1.Participant.quarantine:type_name -> concordat.log.v1.Quarantine
 	3,  // 10: concordat.log.v1.Participant.database:type_name -> concordat.log.v1.Database
-	14, // 11: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
-	15, // 12: concordat.log.v1.AuditRecord.audit:type_name -> concordat.log.v1.Audit
-	14, // 13: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
-	14, // 14: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
-	16, // 15: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
-	11, // 16: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
-	14, // 17: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
-	16, // 18: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
-	19, // [19:19] is the sub-list for method output_type
-	19, // [19:19] is the sub-list for method input_type
-	19, // [19:19] is the sub-list for extension type_name
-	19, // [19:19] is the sub-list for extension extendee
-	0,  // [0:19] is the sub-list for field type_name
+	14, // 11: concordat.log.v1.Database.unchecked_attempt:type_name -> concordat.log.v1.Attempt
+	14, // 12: concordat.log.v1.Quarantine.since:type_name -> concordat.log.v1.Attempt
+	15, // 13: concordat.log.v1.AuditRecord.audit:type_name -> concordat.log.v1.Audit
+	14, // 14: concordat.log.v1.Attempts.first:type_name -> concordat.log.v1.Attempt
+	14, // 15: concordat.log.v1.Txn.attempt:type_name -> concordat.log.v1.Attempt
+	16, // 16: concordat.log.v1.Txn.reason:type_name -> concordat.log.v1.Reason
+	11, // 17: concordat.log.v1.Txn.branches:type_name -> concordat.log.v1.Branch
+	14, // 18: concordat.log.v1.Txn.first:type_name -> concordat.log.v1.Attempt
+	16, // 19: concordat.log.v1.Branch.reason:type_name -> concordat.log.v1.Reason
+	20, // [20:20] is the sub-list for method output_type
+	20, // [20:20] is the sub-list for method input_type
+	20, // [20:20] is the sub-list for extension type_name
+	20, // [20:20] is the sub-list for extension extendee
+	0,  // [0:20] is the sub-list for field type_name
 }
 
 func init() { file_state_proto_init() }

@@ -403,6 +403,9 @@ const (
 	BranchOutcome_FORGOTTEN BranchOutcome_Answer = 4
 	// The attempt is known with different content. Keep the branch and raise an alert.
 	BranchOutcome_MISMATCH BranchOutcome_Answer = 5
+	// Only for a request with an epoch. The record is gone, but the instance of that epoch has applied every commit that
+	// the branch could belong to. Roll the branch back on that instance, and on no other (F5).
+	BranchOutcome_PRESUMED_ABORT BranchOutcome_Answer = 6
 )
 
 // Enum value maps for BranchOutcome_Answer.
@@ -414,6 +417,7 @@ var (
 		3: "ABORT",
 		4: "FORGOTTEN",
 		5: "MISMATCH",
+		6: "PRESUMED_ABORT",
 	}
 	BranchOutcome_Answer_value = map[string]int32{
 		"ANSWER_UNSPECIFIED": 0,
@@ -422,6 +426,7 @@ var (
 		"ABORT":              3,
 		"FORGOTTEN":          4,
 		"MISMATCH":           5,
+		"PRESUMED_ABORT":     6,
 	}
 )
 
@@ -659,7 +664,10 @@ type ReleaseRequest struct {
 	// operator (A7).
 	Since *uint64 `protobuf:"varint,4,opt,name=since,proto3,oneof" json:"since,omitempty"`
 	// As in Submit.
-	Held          bool `protobuf:"varint,5,opt,name=held,proto3" json:"held,omitempty"`
+	Held bool `protobuf:"varint,5,opt,name=held,proto3" json:"held,omitempty"`
+	// The participant at which the run has failed, if that is known. The database's address may have moved to a server that
+	// is not admitted yet, so the leader looks for one (F3). An unknown name is ignored.
+	Participant   string `protobuf:"bytes,6,opt,name=participant,proto3" json:"participant,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -727,6 +735,13 @@ func (x *ReleaseRequest) GetHeld() bool {
 		return x.Held
 	}
 	return false
+}
+
+func (x *ReleaseRequest) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
 }
 
 type ReleaseResponse struct {
@@ -2418,7 +2433,9 @@ type OutcomesRequest struct {
 	// At most 1,000.
 	Branches []*BranchRef `protobuf:"bytes,3,rep,name=branches,proto3" json:"branches,omitempty"`
 	// The branches are already settled, and the caller wants to know which it may forget.
-	Finished      bool `protobuf:"varint,4,opt,name=finished,proto3" json:"finished,omitempty"`
+	Finished bool `protobuf:"varint,4,opt,name=finished,proto3" json:"finished,omitempty"`
+	// For a database: the epoch of the latest fence. Unless that is the admitted one, no abort is presumed (F2).
+	Epoch         uint32 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2479,6 +2496,13 @@ func (x *OutcomesRequest) GetFinished() bool {
 		return x.Finished
 	}
 	return false
+}
+
+func (x *OutcomesRequest) GetEpoch() uint32 {
+	if x != nil {
+		return x.Epoch
+	}
+	return 0
 }
 
 type BranchOutcome struct {
@@ -4252,13 +4276,14 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04held\x18\v \x01(\bR\x04held\x12,\n" +
 	"\x06report\x18\f \x01(\v2\x14.concordat.v1.ReportR\x06reportB\x05\n" +
 	"\x03_idB\b\n" +
-	"\x06_sinceJ\x04\b\x05\x10\x06\"\x87\x01\n" +
+	"\x06_sinceJ\x04\b\x05\x10\x06\"\xa9\x01\n" +
 	"\x0eReleaseRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x10\n" +
 	"\x03run\x18\x02 \x01(\tR\x03run\x12\x1a\n" +
 	"\breceipts\x18\x03 \x03(\tR\breceipts\x12\x19\n" +
 	"\x05since\x18\x04 \x01(\x04H\x00R\x05since\x88\x01\x01\x12\x12\n" +
-	"\x04held\x18\x05 \x01(\bR\x04heldB\b\n" +
+	"\x04held\x18\x05 \x01(\bR\x04held\x12 \n" +
+	"\vparticipant\x18\x06 \x01(\tR\vparticipantB\b\n" +
 	"\x06_since\"B\n" +
 	"\x0fReleaseResponse\x12/\n" +
 	"\aoutcome\x18\x01 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\"\xec\x03\n" +
@@ -4408,17 +4433,18 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x04from\x18\x02 \x01(\tR\x04from\"L\n" +
 	"\x1aTransferLeadershipResponse\x12\x16\n" +
 	"\x06leader\x18\x01 \x01(\tR\x06leader\x12\x16\n" +
-	"\x06former\x18\x02 \x01(\tR\x06former\"\xa3\x01\n" +
+	"\x06former\x18\x02 \x01(\tR\x06former\"\xb9\x01\n" +
 	"\x0fOutcomesRequest\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12 \n" +
 	"\vparticipant\x18\x02 \x01(\tR\vparticipant\x123\n" +
 	"\bbranches\x18\x03 \x03(\v2\x17.concordat.v1.BranchRefR\bbranches\x12\x1a\n" +
-	"\bfinished\x18\x04 \x01(\bR\bfinished\"\xf8\x01\n" +
+	"\bfinished\x18\x04 \x01(\bR\bfinished\x12\x14\n" +
+	"\x05epoch\x18\x05 \x01(\rR\x05epoch\"\x8c\x02\n" +
 	"\rBranchOutcome\x12/\n" +
 	"\x06branch\x18\x01 \x01(\v2\x17.concordat.v1.BranchRefR\x06branch\x12:\n" +
 	"\x06answer\x18\x02 \x01(\x0e2\".concordat.v1.BranchOutcome.AnswerR\x06answer\x12\x1a\n" +
-	"\bfinished\x18\x03 \x01(\bR\bfinished\"^\n" +
+	"\bfinished\x18\x03 \x01(\bR\bfinished\"r\n" +
 	"\x06Answer\x12\x16\n" +
 	"\x12ANSWER_UNSPECIFIED\x10\x00\x12\b\n" +
 	"\x04WAIT\x10\x01\x12\n" +
@@ -4426,7 +4452,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x06COMMIT\x10\x02\x12\t\n" +
 	"\x05ABORT\x10\x03\x12\r\n" +
 	"\tFORGOTTEN\x10\x04\x12\f\n" +
-	"\bMISMATCH\x10\x05\"\xc2\x01\n" +
+	"\bMISMATCH\x10\x05\x12\x12\n" +
+	"\x0ePRESUMED_ABORT\x10\x06\"\xc2\x01\n" +
 	"\x10OutcomesResponse\x127\n" +
 	"\boutcomes\x18\x01 \x03(\v2\x1b.concordat.v1.BranchOutcomeR\boutcomes\x12\x12\n" +
 	"\x04term\x18\x02 \x01(\x04R\x04term\x12\x16\n" +

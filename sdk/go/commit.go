@@ -24,6 +24,7 @@ type submission struct {
 	Branches    []request.Payload `json:"branches,omitempty"`
 	Held        bool              `json:"held,omitempty"`
 	Report      *report           `json:"report,omitempty"`
+	Participant string            `json:"participant,omitempty"` // only in a Release
 }
 
 // response is the response to a Submit, a Release, a Get or a Check.
@@ -101,6 +102,9 @@ func (t *transaction) release(ctx context.Context, st *status, r *request.Reques
 	sum := r.Summary()
 	receipts := slices.Concat(sum.Receipts, sum.Own)
 	body := submission{Run: r.Run, Since: st.Index, Held: t.hold, Receipts: receipts[:min(len(receipts), request.MaxReceipts)]}
+	if f := r.Failure(); f != nil {
+		body.Participant = f.Participant()
+	}
 	release := &call{path: "/v1/transactions/" + t.id + ":release", body: &body}
 
 	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*releaseWait)

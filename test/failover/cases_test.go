@@ -208,7 +208,7 @@ func openConnections(s *system) {
 }
 
 // The same while the database is idle, so that nothing is lost. Interactive transfers then arrive at the new primary,
-// and the cluster hears of none of them.
+// and the cluster hears of them only by their Releases.
 func idle(s *system) {
 	s.settle()
 	eventually.True(s.t, "the agents make no new connections", func() bool {

@@ -2,6 +2,7 @@ package inprocess
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"strings"
@@ -120,6 +121,69 @@ func TestDatabaseThatLostNothingContinues(t *testing.T) {
 			env.participants["bank"].start()
 			continues("much-later")
 		})
+	})
+}
+
+// F5, F6. A copy holds a submitted branch whose record is gone. If it lacks no commit, it lacks only the rollback.
+func TestForgottenSubmittedBranch(t *testing.T) {
+	for outcome, want := range map[pb.Outcome]appdb.State{pb.Outcome_ABORT: appdb.RolledBack, pb.Outcome_COMMIT: appdb.Prepared} {
+		t.Run(outcome.String(), func(t *testing.T) {
+			t.Parallel()
+			inVirtualTime(t, func(t *testing.T) {
+				env := newApplicationEnv(t, options{node: retainOneRecord})
+				bank, payload := env.dbs["bank"], []byte("payload")
+				state := func() appdb.State { return bank.SubmittedBranch(payload).State }
+				env.transfer("before")
+				elapse(5 * time.Second) // the copy gets a watermark that covers it
+
+				copied := make(chan struct{})
+				env.participants["seats"].on(prepare, func(_ context.Context, next func() error) error {
+					<-copied
+					if outcome == pb.Outcome_ABORT {
+						return errors.New("sold out")
+					}
+					return next()
+				})
+				req := request("t", pb.Wait_COMPLETED, branch("seats", add("k", 1)), &pb.Branch{Participant: "bank", Payload: payload})
+				result := env.submitAsync(req)
+				env.waitUntil("bank has voted", func() bool { return state() == appdb.Prepared })
+				restore := bank.Backup()
+				close(copied)
+				env.awaitOutcome(result, outcome)
+				elapse(3 * time.Minute)
+				env.waitUntil("the record is dropped", func() bool { return env.state(0, "t") == nil })
+
+				restore()
+				env.acceptIfAsked("bank")
+				elapse(time.Minute)
+				calledOperator := env.logs.count("error", "lost_commits")+env.logs.count("error", "forgotten") > 0
+				if state() != want || calledOperator != (outcome == pb.Outcome_COMMIT) {
+					t.Errorf("the branch is %s; an operator was called: %t", state(), calledOperator)
+				}
+			})
+		})
+	}
+}
+
+// F3. The agent's connections to the former primary keep working, and the new one refuses all branches.
+func TestMovedAddressOfAnIdleDatabase(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		bank := env.dbs["bank"]
+		for range 3 { // so the periodic survey cannot come in time by chance
+			elapse(37 * time.Second)
+			promoted, moved := bank.Copy(0), time.Now()
+			bank.Redirect(promoted)
+			bank = &appdb.DB{Server: promoted, Conn: bank.Conn}
+
+			_, err := env.coordinator(0).Release(env.ctx(), &pb.ReleaseRequest{Id: "refused", Run: "firstrun", Participant: "bank"})
+			env.must(err)
+			env.waitUntil("the new primary is admitted", promoted.Admitted)
+			if took := time.Since(moved); took > 2*time.Second {
+				t.Errorf("the admission took %s", took)
+			}
+		}
 	})
 }
 

@@ -239,6 +239,9 @@ var bugs = []bug{
 	{"presumes-after-incomplete", "F6", "branches of earlier epochs get a presumed abort after an incomplete check", []overlay.Edit{
 		overlay.Replace("fsm/database.go", `if d.Incomplete {`, `if d.Incomplete && !mutants.On("presumes-after-incomplete") {`),
 	}},
+	{"presumes-payload-after-incomplete", "F6", "so do the submitted branches of earlier attempts", []overlay.Edit{
+		overlay.Replace("fsm/database.go", `d.UncheckedAttempt.Less(a)`, `(d.UncheckedAttempt.Less(a) || mutants.On("presumes-payload-after-incomplete"))`),
+	}},
 	{"restored-admits-any", "F7", "a restored cluster admits an instance that its row does not name", []overlay.Edit{
 		overlay.Replace("node/internal/coordinator/check.go", `c.WasAdmitted = found.GetAdmitted() &&`, `c.WasAdmitted = (found.GetAdmitted() || mutants.On("restored-admits-any")) &&`),
 	}},

@@ -40,8 +40,7 @@ var (
 	driver       = suite{"./node/internal/twophase", "^Test", nil, asserted}
 	batches      = suite{"./participant/internal/server", "Batch$", nil, asserted}
 	machine      = suite{"./fsm", "Test(ReusedID|NextForget)$", nil, asserted}
-	// The simulation does not restore the cluster and a database together (F7).
-	bothRestored = suite{"./test/inprocess", "TestRestoredClusterAdmitsOnlyTheServersThatHaveRunSince$", nil, regexp.MustCompile(`bank is admitted without an operator`)}
+	bothRestored = suite{"./test/sim", "TestNodesAndDatabaseRestored$", sim.args, simulated}
 	// This one runs all its cases: with two voters, an early commit fails the test but loses nothing.
 	power = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", []string{"-test.failfast=false"}, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
@@ -66,7 +65,8 @@ var finders = map[string]suite{
 	"shows-former-losses": flapping, "found-loss-unlisted": flapping, "check-skips-finished": flapping, "check-skips-unfinished": flapping, "check-skips-payloads": flapping,
 	"admits-loss": flapping, "write-before-admission": flapping, "accepted-loss-blocks": databases,
 	"drop-leaves-no-trace": late, "admits-incomplete": late, "setting-covers-cannot-tell": late, "presumes-after-incomplete": late,
-	"old-receipt": databases.with("stays up"), "agent-stays-behind": databases.with("stays up"), "presumes-for-former-primary": databases.with("sleeps"),
+	"presumes-payload-after-incomplete": late,
+	"old-receipt":                       databases.with("stays up"), "agent-stays-behind": databases.with("stays up"), "presumes-for-former-primary": databases.with("sleeps"),
 	"minority-chooses": databases.with("one agent"), "displaces-working-primary": databases.with("an agent stays"), "turns-to-dump": databases.with("dump"),
 	"restored-admits-any": bothRestored, "restored-check-complete": bothRestored,
 }
@@ -131,7 +131,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make soak PARTS=mutants): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg, bothRestored.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)

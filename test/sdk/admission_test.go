@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"encoding/json"
 	"slices"
 	"sync"
 	"testing"
@@ -60,7 +61,14 @@ var admissionCases = []Case{
 		response := c.Serve(c.Row("a").Add(1)).Answers(409, "failed conflict serialization")
 		c.Check(!response.HasParameter("unavailable"), "the service reports an outage: %v", response.Message)
 		for _, form := range forms {
-			failsWithConflict(c, proxy(c, nil), form, "SERIALIZATION_FAILURE")
+			p := proxy(c, nil)
+			failsWithConflict(c, p, form, "SERIALIZATION_FAILURE")
+
+			// Without this, the leader would need half a minute to notice that the address of an idle database has moved.
+			var released struct{ Participant string }
+			c.Eventually("the run is released", func() bool { return len(p.sent(release)) > 0 })
+			c.Must(json.Unmarshal(p.sent(release)[0].Body, &released))
+			c.Check(released.Participant == c.A.Participants[0], "the Release names the participant %q", released.Participant)
 		}
 
 		arrivals, admitted := admitAfter(c, len(forms), admit)

@@ -266,13 +266,17 @@ func (r *run) release() pb.Outcome {
 }
 
 // awaitDatabases waits until the primaries have no prepared branch and no marker, except those of the given generation
-// and those that are left to an operator: after an incomplete check (F6), or because the cluster has forgotten them (P7).
+// and those that are left to an operator: after an incomplete check (F6).
 func (sim *simulation) awaitDatabases(except uint32) {
 	for _, host := range sim.profile.databases {
 		db, uncheckedBelow := appdb.Connect(sim.databases[host].primary()), sim.databases[host].uncheckedBelow.Load()
 		sim.mustPoll(maxRunTimeout+quiescenceTimeout, "no branch is prepared at "+host, func() bool {
 			mustEnd := func(b receipt.Branch) bool { return b.Generation != except && b.Epoch >= uncheckedBelow }
-			return !slices.ContainsFunc(must(db.PreparedApplications(sim.ctx)), mustEnd) && !slices.ContainsFunc(must(db.Held(sim.ctx)), sim.remembers)
+			submittedMustEnd := func(b resource.PreparedBranch) bool {
+				unchecked := uncheckedBelow > 0 && !sim.databases[host].record().UncheckedAttempt.Less(b.Attempt)
+				return sim.remembers(b) || b.Attempt.Generation != except && !unchecked
+			}
+			return !slices.ContainsFunc(must(db.PreparedApplications(sim.ctx)), mustEnd) && !slices.ContainsFunc(must(db.Held(sim.ctx)), submittedMustEnd)
 		})
 		const idlePass = 30 * time.Second                                                    // between two passes over the markers of an idle database
 		sim.mustPoll(idlePass+quiescenceTimeout, "no marker is left at "+host, func() bool { // a false alarm of a split would keep one

@@ -20,17 +20,24 @@ import (
 
 // TestNodesRestored restores all nodes, but no participant, from older backups under load. If one participant
 // has committed a transaction, every other one must have committed it or still hold it prepared.
-func TestNodesRestored(t *testing.T) { restoreSeeds(t, defaultProfile()) }
+func TestNodesRestored(t *testing.T) { restoreSeeds(t, defaultProfile(), restoreUnderLoad) }
 
 // TestNodesRestoredInteractive does the same with application branches (A7).
-func TestNodesRestoredInteractive(t *testing.T) { restoreSeeds(t, defaultProfile().interactive()) }
+func TestNodesRestoredInteractive(t *testing.T) {
+	restoreSeeds(t, defaultProfile().interactive(), restoreUnderLoad)
+}
 
-func restoreSeeds(all *testing.T, p profile) {
+// TestNodesAndDatabaseRestored also restores one database. The cluster no longer knows the commits that this lacks (F7).
+func TestNodesAndDatabaseRestored(t *testing.T) {
+	restoreSeeds(t, defaultProfile().interactive(), restoreWithDatabase)
+}
+
+func restoreSeeds(all *testing.T, p profile, restore func(*simulation, *load)) {
 	all.Parallel()
 	for _, seed := range listSeeds() {
 		all.Run(fmt.Sprint(seed), func(t *testing.T) {
 			parallelSeed(all, t)
-			simulate(t, seed, p, restoreUnderLoad)
+			simulate(t, seed, p, restore)
 		})
 	}
 }
@@ -68,6 +75,36 @@ func restoreUnderLoad(sim *simulation, l *load) {
 	sim.awaitDatabases(1)
 	l.auditRestored()
 	l.auditRuns()
+}
+
+func restoreWithDatabase(sim *simulation, l *load) {
+	random := sim.newRandom()
+	work := func() { time.Sleep(3*time.Second + upTo(random, 3*time.Second)) } // paces the faults, in virtual time
+	restored, untouched := sim.databases["d1"], sim.databases["d2"]
+	copies := filepath.Join(sim.dir, "copies")
+
+	work()
+	sim.copyNodes(sim.dir, copies)
+	work()
+	backup := restored.primary().Copy(0)
+	work()
+	l.stop()
+
+	restored.primary().Stop()
+	restored.promote(backup)
+	sim.copyNodes(copies, sim.dir)
+	sim.mustPoll(time.Minute, "a new generation uses the database that has kept running", func() bool {
+		var generation uint32
+		sim.viewLeader(func(m *fsm.Machine) { generation = m.Generation() })
+		return generation == 2 && untouched.inUse()
+	})
+
+	if poll(admissionTimeout, backup.Admitted) {
+		sim.fail("silent loss: the cluster has admitted a backup of %s without an operator", restored.name)
+	}
+	if d := restored.record(); !d.Incomplete {
+		sim.fail("the cluster does not say that it cannot tell what %s has lost: %+v", restored.name, d)
+	}
 }
 
 // A participant that is slow to answer may be the only one that knows that the log is old. So a new leader waits for

@@ -37,7 +37,7 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	s.Replica.View(func(m *fsm.Machine) {
 		clusterID, out.Watermark = m.ClusterID(), m.Watermark(req.GetParticipant())
 		for i, b := range req.GetBranches() {
-			out.Outcomes = append(out.Outcomes, twophase.Outcome(m, b, req.GetParticipant(), out.GetLeader(), views[i]))
+			out.Outcomes = append(out.Outcomes, twophase.Outcome(m, req, b, out.GetLeader(), views[i]))
 		}
 	})
 	if req.GetClusterId() != "" && req.GetClusterId() != clusterID {

@@ -149,6 +149,7 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 	if req.GetHeld() {
 		l.rememberHeldRun(ctx, id, run)
 	}
+	l.noteFailureAt(access.CallerOf(ctx), req.GetParticipant())
 
 	rec, refusal := l.run(id, run)
 	if rec == nil && refusal != fsm.RefusedCertain {

@@ -16,6 +16,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
@@ -162,6 +163,14 @@ func (p *participantClient) findInstance(ctx context.Context, d *fsm.Database) *
 		return chosen
 	}
 	return current // its server may only refuse new connections
+}
+
+// noteFailureAt takes a caller's word that a run has failed at a participant. If its database is idle, that may be the only
+// sign of a moved address: the new server refuses every branch. A lie costs the database one connection a second.
+func (l *Leadership) noteFailureAt(caller *access.Caller, participant string) {
+	if participant != "" && caller.SeesParticipant(participant) && l.database(participant) != nil {
+		l.client(participant).markBusy()
+	}
 }
 
 // lookAt asks one agent, and returns nil unless that reaches the given instance and no other.

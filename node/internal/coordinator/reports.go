@@ -122,9 +122,7 @@ func (l *Leadership) ReportRollback(caller *access.Caller, id string, report *pb
 	}
 
 	r := &reported{id: id, caller: caller.String(), report: l.cleanReport(caller, report), endedAt: time.Now()}
-	if name := r.report.GetParticipant(); name != "" { // its address may lead to another server by now (F3)
-		l.client(name).markBusy()
-	}
+	l.noteFailureAt(caller, r.report.GetParticipant())
 	l.reports.rolledBack.add(r.caller, r)
 	l.reportCounts.addRollback(r.report.GetFailure())
 	l.outages.rolledBack(r.caller, r)

@@ -27,17 +27,18 @@ func (a *Attempts) View(q fsm.Attempt) LeaderView {
 	return pb.BranchOutcome_ABORT // no Begin is in flight, so the attempt can never begin
 }
 
-// Outcome answers a participant's inquiry about branch b from the state m (P7). leads must be true only on a
+// Outcome answers the inquiry req about its branch b from the state m (P7). leads must be true only on a
 // leader that has passed its barrier and verified its leadership for this inquiry. In that case v is its View of
 // the attempt, obtained before reading m.
-func Outcome(m *fsm.Machine, b *pb.BranchRef, participant string, leads bool, v LeaderView) *pb.BranchOutcome {
+func Outcome(m *fsm.Machine, req *pb.OutcomesRequest, b *pb.BranchRef, leads bool, v LeaderView) *pb.BranchOutcome {
 	o := &pb.BranchOutcome{Branch: b}
+	participant, attempt := req.GetParticipant(), rpc.AttemptFrom(b.GetAttempt())
 	digest, ok := fsm.DigestFrom(b.GetDigest())
 	if !ok || b.GetParticipant() != participant {
 		o.Answer = pb.BranchOutcome_MISMATCH
 		return o
 	}
-	status, finished := m.BranchStatus(b.GetId(), rpc.AttemptFrom(b.GetAttempt()), participant, digest)
+	status, finished := m.BranchStatus(b.GetId(), attempt, participant, digest)
 	o.Finished = finished
 	switch status {
 	case fsm.DecidedCommit:
@@ -48,6 +49,9 @@ func Outcome(m *fsm.Machine, b *pb.BranchRef, participant string, leads bool, v 
 	case fsm.Forgotten:
 		if o.Finished = leads; leads {
 			o.Answer = pb.BranchOutcome_FORGOTTEN
+			if m.PresumesAbort(participant, req.GetEpoch(), attempt) {
+				o.Answer = pb.BranchOutcome_PRESUMED_ABORT
+			}
 		}
 	case fsm.Mismatched:
 		o.Answer = pb.BranchOutcome_MISMATCH

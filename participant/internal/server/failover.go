@@ -72,12 +72,21 @@ func (f *epochFence) check(p *pb.Fence) error {
 	return nil
 }
 
-// number returns the number of the current epoch, or 0.
-func (f *epochFence) number() uint32 {
+// now returns the current epoch, or zero.
+func (f *epochFence) now() epoch {
 	if current := f.current.Load(); current != nil {
-		return current.number
+		return *current
 	}
-	return 0
+	return epoch{}
+}
+
+// whileIn runs work only if e is the current epoch, and delays the next one until work returns.
+func (f *epochFence) whileIn(e epoch, work func()) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if e.number != 0 && f.now() == e {
+		work()
+	}
 }
 
 // requireWatermark must precede the deletion of evidence that a message with the watermark has allowed (F1).
@@ -208,4 +217,35 @@ func (s *Server) checkApplications(ctx context.Context, runs []string, wanted ma
 		committed[indexes[n]] = st.Settled == pb.Settled_SETTLED_DONE
 	}
 	return err
+}
+
+// rollBackPresumed rolls back submitted branches after the answer PRESUMED_ABORT to an inquiry of the epoch asked (F5).
+// Another instance may hold such a branch although it has committed, so the answer is not kept: a branch that stays
+// prepared is part of a later inquiry.
+func (s *Server) rollBackPresumed(ctx context.Context, refs []resource.Ref, asked epoch) {
+	if len(refs) == 0 {
+		return
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
+	defer cancel()
+	s.fence.epoch.whileIn(asked, func() {
+		for _, ref := range refs {
+			unlock, err := s.locks.lock(ctx, ref, nil)
+			if err != nil {
+				return
+			}
+			st, err := s.callSettle(ctx, ref, rollback)
+			unlock()
+
+			// Any other result means that the list of prepared branches was outdated. It is no sign of a heuristic.
+			switch {
+			case err != nil:
+				s.warnUnlessDown("cannot roll back a branch that belongs to no commit, trying again later", "txn", ref.ID, "attempt", ref.Attempt, "error", err)
+			case st.Settled == pb.Settled_SETTLED_DONE && s.doubt.remove(ref):
+				s.alerts.resolve(ref, branchAlerts...)
+				s.metrics.settlements.WithLabelValues(rollback.String(), st.Settled.String()).Inc()
+			}
+		}
+	})
 }

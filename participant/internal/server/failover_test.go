@@ -347,3 +347,18 @@ func TestListInstancesNeedsNoFence(t *testing.T) {
 		}
 	})
 }
+
+// F5. The next instance may hold the branch although it has committed.
+func TestPresumedAbortEndsWithItsEpoch(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.mustPrepare(nth(1))
+		d.answer(nth(1), pb.BranchOutcome_PRESUMED_ABORT)
+		d.leader.beforeAnswer.Store(new(sync.OnceFunc(func() { d.enter(2) })))
+		advance(time.Second)
+		want(d.fixture, "epoch", d.epoch, 2)
+		d.wantKey(1, 0, true)
+
+		advance(2 * time.Second)
+		d.wantKey(1, 0, false)
+	})
+}

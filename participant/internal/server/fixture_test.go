@@ -73,6 +73,7 @@ type fakeNode struct {
 	answers           sync.Map                // pb.BranchOutcome_Answer by resource.Ref
 	floor             atomic.Uint64           // see attempt
 	watermark         atomic.Uint64           // sent with permissions to delete
+	beforeAnswer      atomic.Pointer[func()]  // runs during each inquiry about prepared submitted branches
 	calls, largest    atomic.Int64            // of all inquiries
 	applications      func(*pb.ApplicationOutcomesRequest) *pb.ApplicationOutcomesResponse
 }
@@ -92,6 +93,9 @@ func (c fakeCluster) Outcomes(ctx context.Context, node string, req *pb.Outcomes
 		return nil, ctx.Err()
 	case n.down.Load() || req.GetClusterId() != "c1" || req.GetParticipant() != "p":
 		return nil, rpc.Errorf(rpc.ReasonNoLeader, "not now")
+	}
+	if do := n.beforeAnswer.Load(); do != nil && len(req.GetBranches()) > 0 && !req.GetFinished() {
+		(*do)()
 	}
 	resp := &pb.OutcomesResponse{Leader: !n.follower, Term: 1, Floor: rpc.AttemptProto(attempt(n.floor.Load())), Watermark: n.watermark.Load()}
 	for _, b := range req.GetBranches() {

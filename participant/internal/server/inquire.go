@@ -100,16 +100,23 @@ func (s *Server) inquire(ctx context.Context) {
 	reached := true
 	for batch := range slices.Chunk(refs, maxBatch) {
 		var answers map[resource.Ref]pb.BranchOutcome_Answer
+		asked := s.fence.epoch.now()
 		if reached {
-			answers = s.queryOutcomes(ctx, batch)
+			answers = s.queryOutcomes(ctx, batch, asked)
 			reached = len(answers) > 0
 		}
 		if ctx.Err() != nil {
 			return
 		}
+
+		var presumed []resource.Ref
 		for _, ref := range batch {
 			s.handleAnswer(ref, answers[ref])
+			if answers[ref] == pb.BranchOutcome_PRESUMED_ABORT {
+				presumed = append(presumed, ref)
+			}
 		}
+		s.rollBackPresumed(ctx, presumed, asked)
 	}
 }
 
@@ -143,9 +150,9 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 	return a.String()
 }
 
-// queryNodes sends an inquiry about refs with askAll.
-func (s *Server) queryNodes(ctx context.Context, refs []resource.Ref, finished bool, handle func(*pb.OutcomesResponse) (done bool)) error {
-	req := &pb.OutcomesRequest{ClusterId: s.fence.binding.Load().ClusterID, Participant: s.cfg.Name, Finished: finished}
+// queryNodes completes req to an inquiry about refs, and sends it with askAll.
+func (s *Server) queryNodes(ctx context.Context, req *pb.OutcomesRequest, refs []resource.Ref, handle func(*pb.OutcomesResponse) (done bool)) error {
+	req.ClusterId, req.Participant = s.fence.binding.Load().ClusterID, s.cfg.Name
 	for _, r := range refs {
 		req.Branches = append(req.Branches, r.Proto(s.cfg.Name))
 	}
@@ -155,10 +162,10 @@ func (s *Server) queryNodes(ctx context.Context, refs []resource.Ref, finished b
 }
 
 // queryOutcomes returns the cluster's answers for refs. Unanswered branches are missing from the map.
-func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref) map[resource.Ref]pb.BranchOutcome_Answer {
+func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref, e epoch) map[resource.Ref]pb.BranchOutcome_Answer {
 	answers := make(map[resource.Ref]pb.BranchOutcome_Answer, len(refs))
 	// The caller sees an error as missing answers.
-	_ = s.queryNodes(ctx, refs, false, func(resp *pb.OutcomesResponse) bool {
+	_ = s.queryNodes(ctx, &pb.OutcomesRequest{Epoch: e.number}, refs, func(resp *pb.OutcomesResponse) bool {
 		for _, o := range resp.GetOutcomes() {
 			ref := resource.RefFrom(o.GetBranch())
 			// A decision is final: another node's WAIT must not replace it.
@@ -174,7 +181,7 @@ func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref) map[res
 // queryFinished returns the leader's floor and the subset of refs that may be forgotten.
 func (s *Server) queryFinished(ctx context.Context, refs []resource.Ref) (floor rpc.Attempt, drop []resource.Ref, err error) {
 	requested := setOf(refs)
-	err = s.queryNodes(ctx, refs, true, func(resp *pb.OutcomesResponse) bool {
+	err = s.queryNodes(ctx, &pb.OutcomesRequest{Finished: true}, refs, func(resp *pb.OutcomesResponse) bool {
 		if !resp.GetLeader() {
 			return false
 		}

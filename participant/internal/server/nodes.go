@@ -71,7 +71,7 @@ func (s *Server) askLeader(ctx context.Context, req *pb.ApplicationOutcomesReque
 	if err != nil {
 		return nil, err
 	}
-	req.ClusterId, req.Participant, req.Epoch = cluster, s.cfg.Name, s.fence.epoch.number()
+	req.ClusterId, req.Participant, req.Epoch = cluster, s.cfg.Name, s.fence.epoch.now().number
 	nodes, n := s.cfg.Cluster.Nodes(), s.nextNode.Load()
 	if len(nodes) == 0 {
 		return nil, errors.New("no node is known")

@@ -89,7 +89,9 @@ class ClusterDecision implements Decision {
   /** Gives up the run, and returns its outcome if that is certain. */
   async #release(request: Request): Promise<string | undefined> {
     const receipts = [...request.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
-    const body = { run: request.run, since: this.status.index, receipts, held: this.plan.hold || undefined };
+    const participant = request.failure?.participant ?? request.failedParticipant;
+    const held = this.plan.hold || undefined;
+    const body = { run: request.run, since: this.status.index, receipts, held, participant };
 
     // The tries go on after the waiting, or the locks would stay until the run's timeout.
     const tries = within(10_000, undefined, (signal) =>

@@ -490,6 +490,8 @@ class Transaction:
 
     async def _send_release(self, run: _Run) -> str | None:
         body = {**run.identity(), "receipts": run.all_receipts()}
+        if run.failure and run.failure.participant:
+            body["participant"] = run.failure.participant
         try:
             answer = await self.cluster.call(self.runtime, run.id, f"/{run.id}:release", body, time.monotonic() + 10)
         except ClusterError:

@@ -110,6 +110,9 @@ final class Run {
     private Outcome release() {
         List<String> receipts = texts(all());
         Map<String, Object> body = describeRun(receipts.subList(0, Math.min(receipts.size(), Request.MAX_RECEIPTS)));
+        if (request.failure != null && !request.failure.participant().isEmpty()) {
+            body.put("participant", request.failure.participant());
+        }
         return cluster.release(status, request.id, body);
     }
 
