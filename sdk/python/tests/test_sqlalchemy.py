@@ -5,7 +5,6 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
-from typing import Any
 
 import pytest
 import sqlalchemy
@@ -76,7 +75,7 @@ class Order(Base):
 class Shop:
     """It collects its new orders on the session, and announces them after the commit."""
 
-    def __init__(self, directory: Path, delay: bool = True) -> None:
+    def __init__(self, directory: Path, delay: bool | None = True) -> None:
         engine = sqlalchemy.create_engine(f"sqlite:///{directory}/shop", poolclass=sqlalchemy.NullPool)
         Base.metadata.create_all(engine)
         self.session = Session(concordat.sqlalchemy.wrap(engine, delay_commit_listeners=delay))
@@ -136,11 +135,17 @@ def test_data_for_a_commit_listener_that_changes_after_the_commit_is_refused(tmp
     assert concordat.transaction(Shop(tmp_path, delay=False).order)(1, 2) == [1, 2]
 
 
-@pytest.mark.parametrize("by_thread", [True, False])
 @concordat.testing.enable()
-def test_a_commit_listener_whose_data_cannot_be_kept_is_refused(by_thread: bool, tmp_path: Path) -> None:
-    shop = Shop(tmp_path)
-    pending: Any = threading.local() if by_thread else {shop.session: ["mail"]}
-    sqlalchemy.event.listen(shop.session, "after_commit", lambda session: print(pending))
-    with pytest.raises(concordat.RollbackOnlyError, match="keep it in session"):
+def test_a_commit_listener_is_refused_unless_the_application_says_when_it_runs(tmp_path: Path) -> None:
+    shop = Shop(tmp_path, delay=None)
+    with pytest.raises(concordat.RollbackOnlyError, match=r"concordat\.after_commit.*delay_commit_listeners=True"):
         concordat.transaction(shop.order)(1)
+    assert shop.order(1) == [1]
+
+
+@concordat.testing.enable()
+def test_a_declared_commit_listener_may_refer_to_any_data(tmp_path: Path) -> None:
+    shop, mailer = Shop(tmp_path), threading.local()
+    sqlalchemy.event.listen(shop.session, "after_commit", lambda session: setattr(mailer, "connected", True))
+    concordat.transaction(shop.order)(1)
+    assert shop.announced == [1]

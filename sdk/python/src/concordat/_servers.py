@@ -1,6 +1,7 @@
 """What holding needs to know about the server: its threads, and how its workers can pass on a request.
 
-Neither WSGI nor ASGI tells the number of threads, or which middleware has run. The call stack does.
+WSGI does not tell the number of threads, so the application declares it. Neither WSGI nor ASGI tells which middleware
+has run, so the call stack decides whether a request may be passed on. If it may not, its sender tries again.
 """
 
 from __future__ import annotations
@@ -10,12 +11,10 @@ import functools
 import inspect
 import io
 import math
-import socketserver
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
-from types import FrameType
 from typing import Any
 
 from ._runtime import Asyncio, wait_for
@@ -70,8 +69,6 @@ class Arrival:
     """The framework's name for the application, if it has one."""
     obstacle: str = ""
     """Why this setup cannot hold, with the setting to change."""
-    stopping: bool = False
-    """Whether the server has begun a graceful stop."""
     _worker: Worker | None = field(default=None, init=False)
 
     @classmethod
@@ -82,7 +79,7 @@ class Arrival:
         if _PASSED in environ:
             return arrival
 
-        arrival.threads, arrival.stopping = _inspect_wsgi_server(environ)
+        arrival.threads = None if environ.get("wsgi.multithread") else 1
         if environ.get("wsgi.multiprocess") and _is_outermost():
             address = environ.get("SERVER_NAME"), environ.get("SERVER_PORT")
             if connection := environ.get("gunicorn.socket"):  # on a Unix socket, those two come from the client
@@ -114,37 +111,17 @@ class Arrival:
         return arrival
 
 
-def _stack() -> Iterator[tuple[str, FrameType]]:
-    """Yield the frames of this thread or task with their packages, the innermost first."""
+def _calling_packages() -> Iterator[str]:
+    """Yield the package of each frame of this thread or task, the innermost first."""
     frame = inspect.currentframe()
     while frame:
-        yield frame.f_globals.get("__name__", "").partition(".")[0], frame
+        yield frame.f_globals.get("__name__", "").partition(".")[0]
         frame = frame.f_back
 
 
 def _is_outermost() -> bool:
-    outer = next((package for package, _ in _stack() if package not in _NEUTRAL_PACKAGES), None)
+    outer = next((package for package in _calling_packages() if package not in _NEUTRAL_PACKAGES), None)
     return outer is None or outer in _SERVER_PACKAGES
-
-
-def _inspect_wsgi_server(environ: dict[str, Any]) -> tuple[float | None, bool]:
-    """Return the number of threads if the server is known, and whether it is stopping."""
-    for package, frame in _stack():
-        if package in ("gevent", "eventlet"):
-            return math.inf, False
-        if package not in ("gunicorn", "waitress", "socketserver"):
-            continue
-
-        owner: Any = frame.f_locals.get("self")
-        if isinstance(owner, socketserver.ThreadingMixIn):  # the development servers start a thread for each request
-            return math.inf, False
-
-        settings = getattr(owner, "cfg", None) or getattr(owner, "adj", None)
-        if threads := getattr(settings, "threads", None):
-            has_greenlets = any(base.__name__ == "AsyncWorker" for base in type(owner).__mro__)
-            return math.inf if has_greenlets else threads, not getattr(owner, "alive", True)
-
-    return None if environ.get("wsgi.multithread") else 1, False
 
 
 def _read_wsgi(environ: dict[str, Any]) -> bytes:

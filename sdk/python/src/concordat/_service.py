@@ -71,7 +71,7 @@ class ServiceOptions(Route, total=False):
     The default is three quarters of the pool's size, or 8 if it has no limit.
     """
     threads: int
-    """The threads for requests in each process. Holding needs it in a WSGI server other than gunicorn or waitress."""
+    """The threads for requests in each process. Holding needs it in a WSGI server, which does not tell them."""
     routes: Mapping[str, Route]
     """Options by pattern, such as "/orders/*" or "POST /bookings". The first that matches applies.
 
@@ -281,11 +281,7 @@ class _Admission:
         # Workers that all spent their threads on new holds could not pass on the calls of the hold that they wait for.
         worker = self.arrival._worker
         threads = max(2, self._threads - 1) if worker and worker.blocks else self._threads
-        if (
-            self.service._stopping
-            or self.arrival.stopping
-            or not self.holder.budget.admit_hold(self.signature, threads)
-        ):
+        if self.service._stopping or not self.holder.budget.admit_hold(self.signature, threads):
             return await self._busy()
 
         request = self._new_request(holding=True)
@@ -300,10 +296,13 @@ class _Admission:
         if 1 in (self._threads, self.arrival.threads):
             return (
                 "its server has one thread, which a request could block by waiting for a held row: start gunicorn or "
-                "waitress with --threads 4 or more"
+                "waitress with --threads 4 or more, and give the middleware that number as the option threads"
             )
         if not (self.service._threads or self.arrival.threads):
-            return "it must reserve threads, and does not know their number: give the middleware the option threads"
+            return (
+                "it must reserve threads, and does not know their number: give the middleware the option threads, "
+                "with the value of the server's --threads"
+            )
         if len(self.header.tickets or ()) >= MAX_TICKETS:
             return f"a transaction can hold at most {MAX_TICKETS} services: split it"
         return self.arrival.obstacle

@@ -51,6 +51,9 @@ if os.environ.get("MAX_HOLDS"):
     SERVICE["max_holds"] = int(os.environ["MAX_HOLDS"])
 
 THREADS = int(os.environ.get("THREADS") or 256)
+if os.environ.get("VARIANT", "").split("+")[1:2] in (["flask"], ["wsgi"]):
+    SERVICE["threads"] = THREADS
+
 PATHS = ["run", "default", "refused", "required", "guarded", *LEVELS]
 METHODS = ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"]
 STREAM = "text/event-stream"  # the middleware holds other responses up to 1 MiB

@@ -82,6 +82,7 @@ class Database:
                 self.create(pool, *DRIVERS[access]),
                 participant=pool.get("participant") or None,
                 strict=name == "strict",
+                delay_commit_listeners=True,
             )
             for name, pool in pools.items()
         }

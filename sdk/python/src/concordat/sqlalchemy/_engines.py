@@ -59,7 +59,7 @@ _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float(
 
 
 def wrap(
-    engine: EngineT, *, participant: str | None = None, strict: bool = False, delay_commit_listeners: bool = True
+    engine: EngineT, *, participant: str | None = None, strict: bool = False, delay_commit_listeners: bool | None = None
 ) -> EngineT:
     """Make an engine take part in transactions, and return it. Outside a run it works as before.
 
@@ -67,8 +67,10 @@ def wrap(
         engine: An engine for PostgreSQL, MariaDB or MySQL. Another is refused in a transaction, except in test mode.
         participant: The participant's name. It is needed only if the database has several.
         strict: Refuse work outside a run unless it is local, so that a lost context cannot commit alone.
-        delay_commit_listeners: In a run, call the listeners of a session's event after_commit after the global commit.
-            If False, they are called at the local commit, and must give their effects to ``concordat.after_commit``.
+        delay_commit_listeners: What a run does with the listeners of a session's event after_commit. By default, a
+            commit that has any fails the run. If True, they are called after the global commit, and must keep their
+            data on the session, as in ``session.info``. If False, they are called at the local commit, and must give
+            their effects to ``concordat.after_commit``.
     """
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
@@ -102,7 +104,7 @@ def _check_private_parts(engine: Engine) -> None:
 
 
 class _Engine(Database):
-    def __init__(self, engine: Engine, participant: str | None, delay_commit_listeners: bool) -> None:
+    def __init__(self, engine: Engine, participant: str | None, delay_commit_listeners: bool | None) -> None:
         super().__init__(
             _DRIVERS.get(engine.driver, "other"),
             participant,

@@ -2,19 +2,16 @@
 
 Such a listener usually sends what the transaction has collected in ``session.info``, and then clears that. By the
 time of the global commit, the session has expired its objects, and may serve another request. So this module keeps
-what the listeners would have seen.
+what the listeners would have seen. It cannot keep data that they collect elsewhere, so the application must declare
+that there is none.
 """
 
 from __future__ import annotations
 
 import copy
 import functools
-import threading
 from collections.abc import Callable, Iterable
-from contextlib import suppress
-from inspect import getclosurevars, isfunction, ismethod
 from typing import Any
-from weakref import WeakKeyDictionary
 
 from sqlalchemy import inspect, util
 from sqlalchemy.orm import Session
@@ -42,20 +39,6 @@ def _collected(session: Session) -> dict[str, Any]:
     return {name: _snapshot(value) for name, value in attributes.items() if name not in _BUILT_IN}
 
 
-def _collects_elsewhere(listener: object, session: Session) -> bool:
-    """Return whether a listener refers to data of this thread, or to a table with an entry for this session."""
-    values = list(getattr(getattr(listener, "__self__", listener), "__dict__", {}).values())
-    if isfunction(listener) or ismethod(listener):
-        with suppress(ValueError):  # one of its variables has no value yet
-            variables = getclosurevars(listener)
-            values += [*variables.nonlocals.values(), *variables.globals.values()]
-
-    # isinstance would evaluate proxies such as Flask's g.
-    tables = [value for value in values if issubclass(type(value), dict | WeakKeyDictionary)]
-    has_entry = any(session in table or id(session) in table for table in tables)
-    return has_entry or any(issubclass(type(value), threading.local) for value in values)
-
-
 class CommitListeners:
     """Those of one session in one request."""
 
@@ -67,7 +50,7 @@ class CommitListeners:
         self._at_commits: list[dict[str, Any]] = []
         self._suspended: Any = None
 
-    def intercept(self, on_loop: bool) -> None:
+    def intercept(self, on_loop: bool, declared: bool) -> None:
         """Replace the listeners for the commit in progress. SQLAlchemy has no event that could stop them."""
         dispatch: Any = self._session.dispatch
         # A session may have several connections, and a connection may outlive its session.
@@ -78,7 +61,7 @@ class CommitListeners:
             self.restore()
             self._own(session)
             if not self._request.ended:  # otherwise this only ends a transaction that has read
-                self._delay(listeners, on_loop)
+                self._delay(listeners, on_loop, declared)
 
         if listeners := [listener for listener in dispatch.after_commit if listener is not self._own]:
             self._suspended, dispatch.after_commit = dispatch.after_commit, delay
@@ -88,12 +71,12 @@ class CommitListeners:
         if self._suspended is not None:
             dispatch.after_commit, self._suspended = self._suspended, None
 
-    def _delay(self, listeners: Iterable[Callable[[Session], object]], on_loop: bool) -> None:
+    def _delay(self, listeners: Iterable[Callable[[Session], object]], on_loop: bool, declared: bool) -> None:
         self._at_commits.append(_collected(self._session))
-        if any(_collects_elsewhere(listener, self._session) for listener in listeners):
+        if not declared:
             self._request.forbid(
-                "the session's after_commit listeners must wait for the global commit, but by then their data would "
-                f"be lost or mixed with that of another transaction: keep it in session.info, or {_REMEDY}"
+                "the session has after_commit listeners, which would run although the transaction may still roll back: "
+                f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True instead"
             )
         if self._request.failure:  # an exception here would leave the session in the middle of its commit
             return

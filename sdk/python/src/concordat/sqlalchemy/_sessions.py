@@ -161,8 +161,9 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
 
         if session.bind is not connection:
             pooled.session_scope = scope
-        if database.delay_commit_listeners:
-            pooled.after_commit = lambda: _sessions(request).begun[session].intercept(on_loop=not database.blocks)
+        if database.delay_commit_listeners is not False:
+            on_loop, declared = not database.blocks, bool(database.delay_commit_listeners)
+            pooled.after_commit = lambda: _sessions(request).begun[session].intercept(on_loop, declared)
 
 
 @event.listens_for(Session, "after_attach", raw=True)
