@@ -15,5 +15,6 @@ export { ConcordatError, type ErrorKind } from "./errors.js";
 export { fetch } from "./fetch.js";
 export { finishHolds } from "./holds/holder.js";
 export type { RouteOptions, ServiceOptions } from "./options.js";
+export { tolerateRefusedWork } from "./rejections.js";
 export type { IsolationLevel } from "./sql/control.js";
 export type { CallOptions, Outcome, Result, Run, SubmitOptions, TransactionOptions } from "./transaction.js";

@@ -28,7 +28,6 @@ import type { Hold } from "./holds/hold.js";
 import { DONE, MAX_TICKETS, type Tickets } from "./holds/tickets.js";
 import { Mutex } from "./mutex.js";
 import { MAX_RECEIPTS, millis, participantOf } from "./names.js";
-import { tolerateRefusedWork } from "./rejections.js";
 import { type IsolationLevel, isStricter } from "./sql/control.js";
 import { race, within } from "./time.js";
 
@@ -136,7 +135,6 @@ export class Request {
     this.#deadline = performance.now() + options.timeout;
     this.#timer = setTimeout(() => this.cancel(this.#timedOut()), options.timeout);
     setMaxListeners(0, this.signal);
-    tolerateRefusedWork();
   }
 
   /** Aborts at the timeout, and when the request is cancelled. */

@@ -169,6 +169,7 @@ concordat satisfies Shared & {
   afterCommit: (callback: () => unknown) => Promise<unknown>;
   fetch: typeof fetch;
   finishHolds: (timeout?: number) => Promise<void>;
+  tolerateRefusedWork: () => void;
   independent: () => void;
   setRollbackOnly: () => void;
 };

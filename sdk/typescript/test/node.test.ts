@@ -61,7 +61,8 @@ test("a branch that has written names itself after the last one, unless a prepar
   assert.equal(await receipts("DELETE"), `1 ${RECEIPT}`);
 });
 
-test("a statement that nobody awaits is waited for, and its rollback does not end the process", async (t) => {
+test("a statement that nobody awaits is waited for, and its rollback need not end the process", async (t) => {
+  concordat.tolerateRefusedWork();
   t.mock.timers.enable({ apis: ["setTimeout"] }); // a failed request waits only briefly
   const cases = [
     [200, false, `1 ${RECEIPT}`],
@@ -86,8 +87,18 @@ test("a statement that nobody awaits is waited for, and its rollback does not en
 
 test("an unhandled rejection in a run that has not failed still ends the process", async () => {
   const program = `require("concordat/testing").enableTestMode();
+    require("concordat").tolerateRefusedWork();
     new (require("concordat").Client)().transaction(() => void Promise.reject(new Error("a bug")));`;
   await assert.rejects(promisify(execFile)(process.execPath, ["-e", program]), { code: 1, stderr: /Error: a bug/ });
+});
+
+test("the application's listener sees an unhandled rejection in a failed run", async () => {
+  const program = `require("concordat/testing").enableTestMode();
+    const { Client, setRollbackOnly } = require("concordat");
+    process.on("unhandledRejection", (error) => console.log(error.message));
+    new Client().transaction(() => { setRollbackOnly(); void Promise.reject(new TypeError("a bug")); }).catch(() => {});`;
+  const { stdout } = await promisify(execFile)(process.execPath, ["-e", program]);
+  assert.equal(stdout, "a bug\n");
 });
 
 test("a callback watches the branch that has written, not an earlier one on a read replica", async (t) => {
