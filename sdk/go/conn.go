@@ -51,10 +51,14 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 		return c.request, nil // a deferred reset often has another context, and must still reach this session
 	}
 
-	// The same holds for local work. Refusing its reset as a lost context would leave a tenant or a lock in the pool.
+	// The same holds for work outside a run. Refusing its reset as a lost context would leave a tenant or a lock in the pool.
 	c.usedLocally = c.usedLocally || request.IsLocal(ctx)
-	if c.usedLocally && !c.pool.Strict && request.From(ctx) == nil {
+	switch {
+	case request.From(ctx) != nil:
+	case c.usedLocally:
 		return nil, nil
+	case c.usedOutside:
+		return nil, request.CheckLostContext(ctx)
 	}
 
 	r, err := c.pool.Request(ctx)

@@ -49,7 +49,7 @@ func Independent(ctx context.Context) error {
 }
 
 // Local returns a context for work that takes no part in the run: its statements commit by themselves on another
-// connection, also on a [Strict] pool, and its calls have no header. It is cancelled with ctx, so use
+// connection, also on a strict pool, and its calls have no header. It is cancelled with ctx, so use
 // [context.WithoutCancel] too for work that outlives the request.
 func Local(ctx context.Context) context.Context { return request.Local(ctx) }
 

@@ -17,15 +17,21 @@ import (
 // A DBOption configures a wrapped pool.
 type DBOption func(*request.Pool)
 
-// Strict makes a pool refuse statements whose context was lost with [ErrNoTransaction], instead of committing them
-// outside the transaction. It accepts the context of a run, that of any request behind [Middleware], and a [Local] one,
-// as for migrations and background jobs. Ping, Prepare and SELECT VERSION() always work.
+// Lenient declares that statements with an unmarked context may commit by themselves, as they did before the pool was
+// wrapped. It is for an existing service whose jobs or handlers pass no context, or their own.
 //
-// Any wrapped pool notices a lost context on the goroutine that runs the handler or the transaction's function. A strict
-// pool notices it on all goroutines.
+// A lenient pool still refuses such a statement on the goroutine that runs a transaction's handler or function. It cannot
+// notice one on a goroutine that they have started: that statement commits outside the transaction.
+func Lenient() DBOption { return func(p *request.Pool) { p.Lenient = true } }
+
+// TenantFrom declares how the pool's connector or hooks choose a tenant, schema or database from the context with which a
+// connection is taken. A request takes one connection from each pool, and keeps it for all calls [WithHold]. So the run
+// fails if tenant returns another value for a later statement. tenant must be safe for concurrent use.
 //
-// While a handler is in [Client.Transaction], the pool also refuses the handler's own context.
-func Strict() DBOption { return func(p *request.Pool) { p.Strict = true } }
+// Without this option, such a statement runs as the first tenant, unnoticed.
+func TenantFrom(tenant func(context.Context) string) DBOption {
+	return func(p *request.Pool) { p.TenantFrom = tenant }
+}
 
 // WithParticipant names the pool's participant. It is needed only if several agents share the database.
 func WithParticipant(name string) DBOption { return func(p *request.Pool) { p.Participant = name } }
@@ -33,6 +39,12 @@ func WithParticipant(name string) DBOption { return func(p *request.Pool) { p.Pa
 // WrapDB returns a pool whose statements take part in the run of their context. Outside a run it works like db.
 // The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
 // A driver whose error codes cannot be read is refused at its first use in a run.
+//
+// The pool is strict, unless it has the option [Lenient]: a statement that has lost its context fails with
+// [ErrNoTransaction], instead of committing outside the transaction. It accepts the context of a run, that of any request
+// behind [Service.Middleware], and a [Local] one, as for migrations and background jobs, which can also keep using db.
+// While a handler is in [Client.Transaction], it refuses the handler's own context. Ping, Prepare and SELECT VERSION()
+// always work.
 //
 // In a run, all statements of a request share one connection and one database transaction, and run one at a time.
 // BeginTx sets a savepoint, and Commit keeps the work for the global commit. If a statement starts while rows are open,

@@ -6,6 +6,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"net/http"
 	"regexp"
 	"strings"
 	"testing"
@@ -138,7 +139,7 @@ func TestBrokenConnectionNeverRepeatsAStatement(t *testing.T) {
 func TestSetupsThatAreRefused(t *testing.T) {
 	for advice, change := range map[string]func(*world){
 		"use pgx":          func(w *world) { w.database.probed = errors.New("an error without a code") },
-		"call WrapDB once": func(w *world) { w.db = WrapDB(w.db) },
+		"call WrapDB once": func(w *world) { w.db = WrapDB(w.db, Lenient()) },
 	} {
 		w := newWorld(t)
 		change(w)
@@ -224,8 +225,8 @@ func TestBackgroundWorkIsToldToUseLocal(t *testing.T) {
 	}
 }
 
-func TestStrictPool(t *testing.T) {
-	_, db := openDatabase(t, &journal{}, "bank", Strict())
+func TestPoolIsStrictByDefault(t *testing.T) {
+	_, db := openDatabase(t, &journal{}, "bank")
 	_, err := db.Exec("UPDATE a")
 	is(t, err, ErrNoTransaction)
 	_, err = db.Begin()
@@ -233,6 +234,24 @@ func TestStrictPool(t *testing.T) {
 	_, err = db.ExecContext(Local(background), "UPDATE a")
 	must(t, errors.Join(err, db.Ping(), db.QueryRow("SELECT VERSION()").Scan(new(string))))
 	is(t, db.QueryRow("SELECT VERSION(), f()").Err(), ErrNoTransaction)
+}
+
+// A deferred reset often has no context. If a strict pool refused it, the tenant would stay in the pool.
+func TestStrictPoolAcceptsTheResetOfAnOrdinaryRequest(t *testing.T) {
+	j := &journal{}
+	_, db := openDatabase(t, j, "bank")
+	_, _, err := fetch(background, serve(t, newService(t, ServiceConfig{}).Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		conn, err := db.Conn(req.Context())
+		must(t, err)
+		_, setErr := conn.ExecContext(req.Context(), "SET app.tenant = 1")
+		_, resetErr := conn.ExecContext(background, "RESET app.tenant")
+		is(t, errors.Join(setErr, resetErr, conn.Close()), nil)
+
+		_, err = db.ExecContext(background, "UPDATE a")
+		is(t, err, ErrNoTransaction)
+	}))))
+	must(t, err)
+	equal(t, "statements", j.matching("RESET|UPDATE"), "RESET")
 }
 
 func TestConcurrentStatementsAndOpenRows(t *testing.T) {

@@ -19,16 +19,16 @@
 // CONCORDAT_SIGNING_KEYS, and joins only transactions that are signed with it. It needs no port, certificate or
 // registration, and never talks to the cluster.
 //
-//	db = concordat.WrapDB(db, concordat.Strict())
+//	db = concordat.WrapDB(db)
 //	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock"})
 //	http.ListenAndServe(":8080", service.Middleware(mux))
 //
 // The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
 // GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit outside the transaction, so it
-// fails with [ErrNoTransaction]. Only a [Strict] pool also notices that in goroutines that the handler has started.
+// fails with [ErrNoTransaction]: the pool is strict.
 //
-// Mark background jobs with [Local]. That is required for a strict pool, and faster for any other: to tell an unmarked
-// context from a forgotten one, the library has to take a stack trace.
+// Work outside any request, such as a migration or a job, must say so: mark its context with [Local], or give it the pool
+// that you have passed to WrapDB. If too much of an existing service passes no context, wrap its pool with [Lenient].
 //
 // If the handler answers with a status below 400, its work is prepared: stored, and ready for the caller's commit.
 // Otherwise it is rolled back. A request that is not part of a transaction works as before.
@@ -98,8 +98,9 @@
 // Your code may still call BeginTx, Commit and Rollback. In a run, such a local transaction becomes a savepoint, because
 // its work must stay open until the global commit. Rollback and SET LOCAL work as before.
 //
-// All local transactions of a request share one connection. So if two goroutines write, the second waits until the first
-// has ended its transaction. A query on the pool may see the uncommitted writes of an open transaction.
+// All local transactions of a request share one connection. So once one has written, a statement of another goroutine waits
+// for its end, as for a lock. After the run's lock timeout, a write fails with [ErrConflict], and a query runs. Such a
+// query sees the uncommitted writes of the open transaction, and so does one of that transaction's own goroutine.
 //
 // A savepoint cannot imitate everything. These fail the run with [ErrRollbackOnly], and the error says what to do:
 //
@@ -113,8 +114,10 @@
 // # Tenants
 //
 // A request takes one connection from each pool, with the context of its first statement. So a connector or driver hook
-// that chooses a database or tenant from the context is asked once, also for all calls of a hold. If a later statement
-// has another tenant in its context, the run fails. To use several tenants, set each with SET LOCAL instead.
+// that chooses a database or tenant from the context is asked once, also for all calls of a hold. Declare that with
+// [TenantFrom]: the run then fails if a later statement has another tenant in its context. The library cannot see into a
+// connector, so without the declaration that statement would run as the first tenant. To use several tenants, set each with
+// SET LOCAL instead.
 //
 // # Unit tests
 //
@@ -149,8 +152,8 @@
 //
 //	framework            version  what to add
 //	net/http             Go 1.26  Service.Middleware, Transport
-//	gin                  1.12     Service.Middleware, GinErrors
-//	Echo                 4.16     Service.Middleware, EchoErrors
+//	gin                  1.12     Service.Middleware, the module concordatgin
+//	Echo                 4.16     Service.Middleware, the module concordatecho
 //	connect-go           1.21     Service.Middleware, Transport; unary calls
 //	grpc-go              1.85     the module concordatgrpc; unary calls
 //	GORM                 1.31     WrapDB
@@ -160,8 +163,22 @@
 //	go-sql-driver/mysql  1.10     WrapDB
 //	OpenTelemetry        1.45     the module concordatotel
 //
-// Those modules are in the subdirectories of this one; add them to go.mod in the same way. [GinErrors] and [EchoErrors]
-// have examples. With gin, pass c.Request.Context() to statements, not c.
+// Those modules are in the subdirectories of this one; add them to go.mod in the same way.
+// With gin, pass c.Request.Context() to statements, not c.
 //
 // An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
+//
+// # Patches and guesses
+//
+// The library patches nothing. Go has no API for the following, so it looks for itself:
+//
+//   - It identifies a goroutine by the number in the first line of its stack trace. That tells whether a statement can wait for
+//     an open transaction, whether a callback belongs to one that rolls back, and whether a call or a statement on a [Lenient]
+//     pool has lost its context.
+//   - If no adapter watches a request, it looks for gin and Echo in the call stack, and then refuses the commit.
+//     It also recognizes Echo's response by its methods, which only chooses between two errors.
+//   - When the body of a redirect is closed, it looks for http.Client.Do in the call stack. The client has then rejected the
+//     redirect, and the service's writes must not commit.
+//   - It knows that the errors of pgx and lib/pq have a SQLSTATE. It tests any other driver, with one harmless error.
+//   - Without [WithName], a transaction is named after its function. Only reports and lock timeouts depend on that.
 package concordat

@@ -24,7 +24,7 @@ func Example_service() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	db = concordat.WrapDB(db, concordat.Strict())
+	db = concordat.WrapDB(db)
 
 	mux := http.NewServeMux()
 	mux.HandleFunc("POST /take/{item}", func(w http.ResponseWriter, r *http.Request) {

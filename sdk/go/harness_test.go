@@ -273,7 +273,7 @@ func newWorld(t testing.TB, statuses ...string) *world {
 	w.Client, err = NewClient(config)
 	must(t, err)
 	t.Cleanup(w.Close)
-	w.database, w.db = openDatabase(t, w.journal, "bank")
+	w.database, w.db = openDatabase(t, w.journal, "bank", Lenient())
 	return w
 }
 

@@ -26,14 +26,14 @@ func Middleware(next http.Handler) http.Handler {
 }
 
 // Middleware lets a handler take part in its callers' transactions. Put it around the router, or pass it to Echo's
-// WrapMiddleware. A request without a transaction works as before, also on a [Strict] pool. A transaction that cannot be
+// WrapMiddleware. A request without a transaction works as before, also on a strict pool. A transaction that cannot be
 // verified gets status 403, and the handler does not run.
 //
 // In a transaction, it buffers the response until the handler returns. If the status is below 400 and there is no
 // grpc-status other than 0, it prepares the handler's work and adds the receipts. Otherwise, and after a panic, a
 // cancellation or the timeout, it rolls back. If the work cannot commit, it replaces a successful response by status 409
 // or 500. A handler that reports a failure in any other way must call [SetRollbackOnly].
-// gin and Echo also need [GinErrors] or [EchoErrors].
+// gin and Echo also need the module concordatgin or concordatecho.
 //
 // A transaction [WithHold] ends with an OPTIONS request to the URL of its first call, which the middleware answers itself.
 // So it must come before whatever answers or rejects OPTIONS: the router, CORS and authentication.
@@ -138,7 +138,7 @@ func (b *bufferedResponse) WriteHeader(status int) {
 		b.status, b.header = status, b.Header().Clone()
 		// A router redirects with these before any of its middlewares runs.
 		moved := status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
-		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.couldMissFailure()
+		b.unwatched = status < http.StatusBadRequest && !moved && b.outcome.lacksAdapter()
 	}
 }
 

@@ -80,7 +80,7 @@ func TestOuterMiddlewareSeesThePattern(t *testing.T) {
 // An ordinary request may use a strict pool. That must not let its work escape a transaction that it begins.
 func TestHandlersContextInsideItsTransaction(t *testing.T) {
 	w := newWorld(t)
-	_, w.db = openDatabase(t, w.journal, "bank", Strict())
+	_, w.db = openDatabase(t, w.journal, "bank")
 
 	Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
 		outer := req.Context()

@@ -12,7 +12,7 @@ import (
 func TestTestMode(t *testing.T) {
 	t.Setenv("CONCORDAT_SIGNING_KEYS", "")
 	j := &journal{}
-	_, db := openDatabase(t, j, "bank", Strict())
+	_, db := openDatabase(t, j, "bank")
 	client := NewTestClient(TestConfig{ForceRetry: true, OnBranch: func(b Branch) { j.add(fmt.Sprintf("payload %s", b.Payload)) }})
 	defer client.Close()
 

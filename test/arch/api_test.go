@@ -20,7 +20,7 @@ var update = flag.Bool("update", false, "rewrite api.txt")
 
 // public are the packages that keep their API between releases, apart from the protos in rpc/pb.
 var public = []string{
-	"sdk/go", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel",
+	"sdk/go", "sdk/go/concordatpgx", "sdk/go/concordatgrpc", "sdk/go/concordatotel", "sdk/go/concordatgin", "sdk/go/concordatecho",
 	"participant", "participant/postgres", "participant/mysql", "participant/kv", "participant/tcc",
 	"participant/resource", "participant/conformance",
 }
@@ -32,7 +32,8 @@ func mayBeMentioned(importPath string) bool {
 	}
 	host, _, _ := strings.Cut(importPath, "/")
 	return !strings.Contains(host, ".") || strings.HasPrefix(importPath, "github.com/jackc/pgx/") ||
-		importPath == "google.golang.org/grpc" || importPath == "go.opentelemetry.io/otel/trace"
+		importPath == "google.golang.org/grpc" || importPath == "go.opentelemetry.io/otel/trace" ||
+		importPath == "github.com/gin-gonic/gin" || importPath == "github.com/labstack/echo/v4"
 }
 
 // api collects the exported names of packages: declarations, methods and fields.

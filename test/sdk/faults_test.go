@@ -86,7 +86,7 @@ var faults = []fault{
 		Postgres, "L4/a request cannot succeed while its call is in progress", "want an error of kind rollback-only"},
 	{"a request without work succeeds", unless(core+"service.go", "expected && !seen"),
 		Postgres, "L4/a successful request that should write but does no work forbids the commit", "rollback-only"},
-	{"a strict pool is not strict", also(core+"pool.go", "!p.Strict"),
+	{"a strict pool is not strict", also(core+"pool.go", "p.Lenient"),
 		Postgres, "L4/a strict pool refuses work outside a run", "want an error of kind no-transaction"},
 	{"a conflict that the application hides is missed", also(statementFile, "f != nil && f.Conflict == LockTimeout && s.ownWait"),
 		MariaDB, "L5/a conflict of a locking read counts too", `want status 409`},

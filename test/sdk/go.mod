@@ -69,6 +69,8 @@ require (
 	filippo.io/edwards25519 v1.2.0 // indirect
 	github.com/cespare/xxhash/v2 v2.3.0 // indirect
 	github.com/concordat-tx/concordat/sdk/go v0.1.0
+	github.com/concordat-tx/concordat/sdk/go/concordatecho v0.0.0
+	github.com/concordat-tx/concordat/sdk/go/concordatgin v0.0.0
 	github.com/concordat-tx/concordat/sdk/go/concordatgrpc v0.0.0
 	github.com/concordat-tx/concordat/sdk/go/concordatotel v0.0.0
 	github.com/concordat-tx/concordat/sdk/go/concordatpgx v0.0.0
@@ -102,3 +104,7 @@ replace github.com/concordat-tx/concordat/sdk/go/concordatpgx => ../../sdk/go/co
 replace github.com/concordat-tx/concordat/sdk/go/concordatgrpc => ../../sdk/go/concordatgrpc
 
 replace github.com/concordat-tx/concordat/sdk/go/concordatotel => ../../sdk/go/concordatotel
+
+replace github.com/concordat-tx/concordat/sdk/go/concordatgin => ../../sdk/go/concordatgin
+
+replace github.com/concordat-tx/concordat/sdk/go/concordatecho => ../../sdk/go/concordatecho

@@ -28,8 +28,7 @@ import (
 // If a statement starts while rows are open, those rows are read into memory; the results of a batch always are.
 // If the context of a statement ends while it runs, pgx closes the connection by default, and the request cannot commit.
 //
-// The pool's PrepareConn or BeforeAcquire may set a tenant from the context. It runs once for a request, or for all
-// calls of a transaction with concordat.WithHold. So the run fails if a later context has another tenant.
+// It is strict in the same way as the pool of concordat.WrapDB.
 type Pool struct {
 	pool         *pgxpool.Pool
 	db           db
@@ -37,12 +36,23 @@ type Pool struct {
 }
 
 // Wrap wraps a pool. Keep that pool to close it, and for Ping and Stat.
+//
+// The pool's PrepareConn or BeforeAcquire may set a tenant from the context, but runs only once for a request, or for all
+// calls of a transaction with concordat.WithHold. So Wrap panics for a pool with such a hook, unless it gets the option
+// concordat.TenantFrom. If the hook treats all contexts alike, pass a function that returns "".
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
 	p.Size = func() int { return int(pool.Stat().MaxConns()) }
 	p.Open = func() int { return int(pool.Stat().TotalConns()) }
 	for _, option := range options {
 		option(p)
+	}
+
+	config := pool.Config()
+	//lint:ignore SA1019 applications still set BeforeAcquire
+	if hasHook := config.PrepareConn != nil || config.BeforeAcquire != nil; hasHook && p.TenantFrom == nil {
+		panic("concordat: the pool has PrepareConn or BeforeAcquire, which runs only once in a transaction; pass concordat.TenantFrom " +
+			`with a function that returns the tenant that the hook reads from the context, or "" if it reads none`)
 	}
 	return &Pool{pool, db{pool: p, outside: pool}, pool.BeginTx}
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 	"github.com/jackc/pgx/v5/stdlib"
+	"github.com/jackc/pgx/v5/tracelog"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/sdk/go/concordatpgx"
@@ -72,8 +73,15 @@ func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
 	inner, err := pgxpool.NewWithConfig(t.Context(), config)
 	must(t, err)
 	defer inner.Close()
-	db := concordatpgx.Wrap(inner)
-	std := concordat.WrapDB(stdlib.OpenDB(*config.ConnConfig, stdlib.OptionAfterConnect(hook), stdlib.OptionResetSession(hook)))
+
+	func() {
+		defer func() { mentions(t, fmt.Errorf("%v", recover()), "TenantFrom") }()
+		concordatpgx.Wrap(inner)
+	}()
+
+	declared := concordat.TenantFrom(func(ctx context.Context) string { return ctx.Value(tenant{}).(*tenant).name })
+	db := concordatpgx.Wrap(inner, declared)
+	std := concordat.WrapDB(stdlib.OpenDB(*config.ConnConfig, stdlib.OptionAfterConnect(hook), stdlib.OptionResetSession(hook)), declared)
 	defer std.Close()
 
 	const insert = "INSERT INTO item (name) VALUES (current_setting('app.tenant'))"
@@ -113,6 +121,26 @@ func testTenantFromContext(t *testing.T, d *sdk.Database, run runner) {
 		}))
 	}))
 	same(t, "SET LOCAL overrides the hook", names(t, d), "a own")
+}
+
+// A pool reads values from the context that are no tenant, as a logger does. They may differ between statements and calls.
+func testRequestIDInContext(t *testing.T, d *sdk.Database, run runner) {
+	type requestID struct{}
+	config, err := pgx.ParseConfig(d.DSN)
+	must(t, err)
+	config.Tracer = &tracelog.TraceLog{
+		LogLevel: tracelog.LogLevelInfo,
+		Logger:   tracelog.LoggerFunc(func(ctx context.Context, _ tracelog.LogLevel, _ string, _ map[string]any) { ctx.Value(requestID{}) }),
+	}
+	db := concordat.WrapDB(stdlib.OpenDB(*config)) // it has no connection yet, so the first call opens one
+	defer db.Close()
+
+	url := serve(t, newService(t).Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+		_, err := db.ExecContext(context.WithValue(req.Context(), requestID{}, req.URL.Path), insertItem, "logged")
+		is(t, "insert", err, nil)
+	})))
+	must(t, run(t, func(ctx context.Context) { post(ctx, url+"/1"); post(ctx, url+"/2") }, concordat.WithHold()))
+	same(t, "items", names(t, d), "logged logged")
 }
 
 // A transaction without options expects the session's isolation level, not the weaker one of an earlier transaction.

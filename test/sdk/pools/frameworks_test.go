@@ -17,6 +17,8 @@ import (
 	"google.golang.org/protobuf/types/known/wrapperspb"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/concordatecho"
+	"github.com/concordat-tx/concordat/sdk/go/concordatgin"
 	"github.com/concordat-tx/concordat/test/sdk"
 )
 
@@ -61,13 +63,14 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 
 	e := echo.New()
 	e.Logger.SetOutput(io.Discard)
-	e.Use(middleware.Recover(), echo.WrapMiddleware(newService(t).Middleware), middleware.CORS(), concordat.EchoErrors)
+	e.Use(middleware.Recover(), echo.WrapMiddleware(newService(t).Middleware), middleware.CORS())
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
 		if errors.Is(err, hidden) {
 			_ = c.String(http.StatusOK, "sorry")
 		}
 		e.DefaultHTTPErrorHandler(err, c)
 	}
+	concordatecho.ReportErrors(e)
 
 	e.POST("/declined", func(echo.Context) error { return declined })
 	e.POST("/no-work", func(echo.Context) error { return nil })
@@ -120,7 +123,8 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 
 	// Gzip writes the status of an empty response only after the handler has returned.
 	compressing := echo.New()
-	compressing.Use(echo.WrapMiddleware(concordat.Middleware), middleware.Recover(), middleware.Gzip(), concordat.EchoErrors)
+	compressing.Use(echo.WrapMiddleware(concordat.Middleware), middleware.Recover(), middleware.Gzip())
+	concordatecho.ReportErrors(compressing)
 	compressing.POST("/", func(c echo.Context) error {
 		_, err := db.ExecContext(c.Request().Context(), insertItem, "compressed")
 		return errors.Join(err, c.NoContent(http.StatusCreated))
@@ -128,16 +132,22 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	must(t, run(t, func(ctx context.Context) { post(ctx, serve(t, compressing)) }))
 	same(t, "behind Gzip", names(t, d), "compressed")
 
-	// Here the recovery would hide a panic from the adapter.
-	misordered := echo.New()
-	misordered.Use(echo.WrapMiddleware(concordat.Middleware), concordat.EchoErrors, middleware.Recover())
-	misordered.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
-	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, misordered)) }), "after the recovery")
+	// A recovery further in hides the panic from every middleware.
+	recovering := echo.New()
+	recovering.Logger.SetOutput(io.Discard)
+	recovering.Use(echo.WrapMiddleware(concordat.Middleware))
+	concordatecho.ReportErrors(recovering)
+	recovering.POST("/", func(c echo.Context) error {
+		_, err := db.ExecContext(c.Request().Context(), insertItem, "recovered")
+		panic(errors.Join(err, c.NoContent(http.StatusOK), errors.New("on purpose")))
+	}, middleware.Recover())
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, recovering)) }), "the handler has failed")
+	same(t, "after an inner recovery", names(t, d), "")
 
 	bare := echo.New()
 	bare.Use(echo.WrapMiddleware(concordat.Middleware))
 	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
-	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "EchoErrors")
+	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "concordatecho")
 }
 
 func mentions(t *testing.T, err error, want string) {
@@ -171,12 +181,13 @@ func testGin(t *testing.T, d *sdk.Database, run runner) {
 		return run(t, func(ctx context.Context) { post(ctx, serve(t, concordat.Middleware(router))+path) })
 	}
 
-	must(t, call("/redirected/", recovery, concordat.GinErrors))
-	mentions(t, call("/panic", recovery, concordat.GinErrors), "the handler has failed")
-	mentions(t, call("/error", recovery, concordat.GinErrors), "the handler has failed")
-	mentions(t, call("/panic", recovery), "GinErrors")
-	mentions(t, call("/panic", concordat.GinErrors, recovery), "after the recovery")
-	same(t, "items", names(t, d), "redirected")
+	must(t, call("/redirected/", recovery, concordatgin.ReportErrors))
+	mentions(t, call("/panic", recovery, concordatgin.ReportErrors), "the handler has failed")
+	mentions(t, call("/error", recovery, concordatgin.ReportErrors), "the handler has failed")
+	mentions(t, call("/panic", recovery), "concordatgin")
+	mentions(t, call("/panic", concordatgin.ReportErrors, recovery), "the handler has failed")
+	must(t, call("/early-adapter", concordatgin.ReportErrors, recovery))
+	same(t, "items", names(t, d), "redirected early-adapter")
 }
 
 // This is also the example for connect-go, which needs only the middleware and the transport.

@@ -72,12 +72,13 @@ func start(t testing.TB) (client *concordat.Client, postgres, innoDB *sdk.Databa
 	return client, postgres, innoDB
 }
 
-// open returns a pool with one connection, so that a wrapper that needs a second one or loses this one hangs.
+// open returns a pool with one connection, so that a wrapper that needs a second one or loses this one hangs. It is lenient,
+// because the tests also use it outside transactions.
 func open(t testing.TB, name, dsn string) (inner, wrapped *sql.DB) {
 	inner, err := sql.Open(name, dsn)
 	must(t, err)
 	inner.SetMaxOpenConns(1)
-	wrapped = concordat.WrapDB(inner)
+	wrapped = concordat.WrapDB(inner, concordat.Lenient())
 	t.Cleanup(func() { must(t, wrapped.Close()) })
 	return inner, wrapped
 }
@@ -256,6 +257,7 @@ func TestPools(t *testing.T) {
 	}
 	for name, test := range map[string]func(*testing.T, *sdk.Database, runner){
 		"pgxpool": testPgx, "Raw": testRaw, "tenant from the context": testTenantFromContext, "Echo": testEcho, "gin": testGin, "connect-go": testConnect,
+		"request id in the context": testRequestIDInContext,
 	} {
 		t.Run(name, func(t *testing.T) { empty(t, postgres); test(t, postgres, run) })
 	}
@@ -412,7 +414,7 @@ func testPgx(t *testing.T, d *sdk.Database, run runner) {
 	inner, err := pgxpool.NewWithConfig(ctx, config)
 	must(t, err)
 	defer inner.Close()
-	wrapped := concordatpgx.Wrap(inner)
+	wrapped := concordatpgx.Wrap(inner, concordat.Lenient())
 	empty(t, d)
 	want := observePgx(ctx, t, inner, func() {})
 	empty(t, d)

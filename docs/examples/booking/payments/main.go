@@ -83,6 +83,6 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	http.Handle("POST /charge", charge(concordat.WrapDB(db, concordat.Strict())))
+	http.Handle("POST /charge", charge(concordat.WrapDB(db)))
 	log.Fatal(http.ListenAndServe(*listen, service.Middleware(http.DefaultServeMux)))
 }

@@ -82,8 +82,8 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	// Without Strict, a statement that lacks the request's context would commit by itself.
-	db, err := gorm.Open(postgres.New(postgres.Config{Conn: concordat.WrapDB(pool, concordat.Strict())}))
+	// The wrapped pool refuses a statement that lacks the request's context, because that would commit by itself.
+	db, err := gorm.Open(postgres.New(postgres.Config{Conn: concordat.WrapDB(pool)}))
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -55,7 +55,7 @@ type Branch struct {
 
 	conn       Conn            // nil when it is released
 	connectCtx context.Context // with which it was taken
-	routing    []routingValue  // what the pool has read from that context
+	tenant     string          // of that context
 	discard    bool            // conn must not go back to the pool
 	freePlace  func()          // gives up the place of a held branch; may be nil
 
@@ -180,9 +180,8 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 		b.freePlace, err = b.pool.takePlace(limited, r.hold.holder.maxHolds)
 	}
 	if err == nil {
-		routing := &routingContext{Context: limited}
-		b.conn, err = b.pool.Connect(routing)
-		b.routing = routing.valuesRead(b.isHeld())
+		b.tenant = b.pool.tenant(ctx)
+		b.conn, err = b.pool.Connect(limited)
 	}
 	if err == nil {
 		return nil

@@ -9,8 +9,8 @@ import (
 	"sync/atomic"
 )
 
-// goroutineID identifies the calling goroutine. The library uses it only to notice mistakes: it never decides to which
-// transaction a statement belongs. So a wrong answer causes a delay or an error, but no wrong write.
+// goroutineID identifies the calling goroutine, as other languages identify a thread. Go gives that number only in the
+// first line of a stack trace; no frame is read. It never decides to which transaction a statement belongs.
 func goroutineID() string {
 	var buffer [40]byte // for "goroutine 123 [running]:"
 	id, _, _ := bytes.Cut(buffer[:runtime.Stack(buffer[:], false)], []byte(" ["))
@@ -40,6 +40,7 @@ func (r *Request) ClaimGoroutine() (release func()) {
 }
 
 // CheckLostContext returns an error if ctx has no run although its goroutine works for one. The work would commit alone.
+// It is for calls and for pools that are not strict, which accept a context without any mark.
 // Finding the goroutine takes a stack trace, so that is left to unmarked contexts while the process is in a transaction.
 func CheckLostContext(ctx context.Context) error {
 	if claimCount.Load() == 0 || IsLocal(ctx) {

@@ -26,9 +26,10 @@ type Conn interface {
 type Pool struct {
 	Key         any // the application's pool
 	Connect     func(context.Context) (Conn, error)
-	Size        func() int // the limit of its connections, or 0
-	Open        func() int // how many connections it has now
-	Strict      bool
+	Size        func() int                   // the limit of its connections, or 0
+	Open        func() int                   // how many connections it has now
+	Lenient     bool                         // it is not strict
+	TenantFrom  func(context.Context) string // may be nil
 	Participant string
 	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
 
@@ -83,13 +84,15 @@ func (p *Pool) Request(ctx context.Context) (*Request, error) {
 	if r := From(ctx); r != nil || IsLocal(ctx) {
 		return r, nil
 	}
-	if !p.Strict {
+	if p.Lenient {
 		return nil, CheckLostContext(ctx)
 	}
 
 	switch handler, ok := ctx.Value(key{}).(*ordinary); {
 	case !ok:
-		return nil, fmt.Errorf("%w: the pool is strict; pass the context of a request behind the middleware, or mark the work with concordat.Local", ErrNoTransaction)
+		return nil, fmt.Errorf("%w: the pool is strict, and this context is neither that of a request behind the middleware nor that of a transaction; "+
+			"pass that context (with gin: c.Request.Context()), or mark background work with concordat.Local. "+
+			"If much of your code passes no context, wrap the pool with the option concordat.Lenient()", ErrNoTransaction)
 	case handler.runs.Load() > 0: // the transaction's function has probably captured the wrong context
 		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; "+
 			"pass the context that the transaction's function receives, or mark the work with concordat.Local", ErrNoTransaction)

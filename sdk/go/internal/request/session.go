@@ -49,7 +49,7 @@ func (b *Branch) attach(ctx context.Context, h *Handle) error {
 		return nil
 	}
 	h.attached, h.changes = true, b.session.changes
-	return b.checkRouting(h.routing(ctx))
+	return b.checkTenant(h.routing(ctx))
 }
 
 // use records a statement. It returns a failure if that would run with a state that was meant for other statements.

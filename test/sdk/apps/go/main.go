@@ -29,6 +29,8 @@ import (
 	"github.com/labstack/echo/v4"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/concordatecho"
+	"github.com/concordat-tx/concordat/sdk/go/concordatgin"
 )
 
 var (
@@ -47,8 +49,8 @@ func main() {
 	}
 	for name, config := range configs {
 		var options []concordat.DBOption
-		if name == "strict" {
-			options = append(options, concordat.Strict())
+		if name != "strict" {
+			options = append(options, concordat.Lenient())
 		}
 		if config.Participant != "" {
 			options = append(options, concordat.WithParticipant(config.Participant))
@@ -152,7 +154,8 @@ func router(web string) http.Handler {
 		return service.Middleware(guard(ginRouter()))
 	case "echo":
 		e := echo.New()
-		e.Use(echo.WrapMiddleware(service.Middleware), concordat.EchoErrors)
+		e.Use(echo.WrapMiddleware(service.Middleware))
+		concordatecho.ReportErrors(e)
 		e.Any("/*", echo.WrapHandler(guard(mux)))
 		return e
 	case "gzip-outside":
@@ -166,7 +169,7 @@ func router(web string) http.Handler {
 func ginRouter() http.Handler {
 	gin.SetMode(gin.ReleaseMode)
 	engine := gin.New()
-	engine.Use(gin.RecoveryWithWriter(nil), concordat.GinErrors)
+	engine.Use(gin.RecoveryWithWriter(nil), concordatgin.ReportErrors)
 
 	engine.GET("/pools", gin.WrapF(servePools))
 	engine.POST("/gateway", gin.WrapH(gateway))

@@ -16,6 +16,7 @@ import (
 	"gorm.io/gorm"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/concordatgin"
 	mysqlqueries "github.com/concordat-tx/concordat/test/sdk/apps/go/sqlc/mysql"
 	pgqueries "github.com/concordat-tx/concordat/test/sdk/apps/go/sqlc/postgres"
 )
@@ -28,7 +29,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	db = concordat.WrapDB(db, concordat.Strict())
+	db = concordat.WrapDB(db)
 	dialector, balance := postgres.New(postgres.Config{Conn: db}), pgqueries.New(db).Read
 	if driver == "mysql" {
 		dialector, balance = mysql.New(mysql.Config{Conn: db}), mysqlqueries.New(db).Read
@@ -39,7 +40,7 @@ func main() {
 	}
 
 	router := gin.Default()
-	router.Use(concordat.GinErrors)
+	router.Use(concordatgin.ReportErrors)
 	// This opens an account, and pays a welcome gift into it.
 	router.POST("/accounts/:id", func(c *gin.Context) {
 		ctx := c.Request.Context()

@@ -1,0 +1,22 @@
+package concordatgin_test
+
+import (
+	"log"
+	"net/http"
+
+	"github.com/gin-gonic/gin"
+
+	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/concordatgin"
+)
+
+func ExampleReportErrors() {
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock"})
+	if err != nil {
+		log.Fatal(err)
+	}
+
+	router := gin.Default() // has the recovery
+	router.Use(concordatgin.ReportErrors)
+	log.Fatal(http.ListenAndServe(":8080", service.Middleware(router)))
+}
