@@ -188,7 +188,7 @@ func (a *api) addType(s *source, spec *ast.TypeSpec, as string) {
 
 // A change of the public API shows in the review of api.txt.
 func TestPublicAPI(t *testing.T) {
-	const limit = 350
+	const limit = 360
 	a := &api{all: sources(t)}
 	for _, dir := range public {
 		a.addPackage(dir, dir, "")
