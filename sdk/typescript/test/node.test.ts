@@ -371,6 +371,7 @@ test("a parameter that cannot be copied fails the run only if it changes too ear
     const money = new Money();
     const sent = (await pool.connect()).query("INSERT t", [money]);
     if (req.method === "POST") await sent;
+    else sent.catch(() => {});
     money.add();
     res.end();
   });
