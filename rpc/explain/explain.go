@@ -414,6 +414,8 @@ var abortAdvice = map[pb.Reason_Code]string{
 	pb.Reason_APPLICATION: "The participant's application refused. Nothing was changed; the message says why.",
 }
 
+const nothingToDo = "Nothing needs to be done. During the retention period, submitting the same id returns the same outcome."
+
 func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 	switch {
 	case t.GetNeedsOperator():
@@ -425,7 +427,7 @@ func (e *Explanation) adviseFinished(t *pb.TransactionResponse) {
 		}
 		e.offer("acknowledge", "concordat tx resolve "+e.ID+" --acknowledge --reason TEXT", "Once the data is correct, acknowledge the transaction so that its record can expire:")
 	case t.GetState() == pb.State_STATE_COMMITTED:
-		e.advise("", "Nothing needs to be done. During the retention period, submitting the same id returns the same outcome.")
+		e.advise("", nothingToDo)
 	default:
 		command := ""
 		if t.GetReason().GetCode() == pb.Reason_INCARNATION {

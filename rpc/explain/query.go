@@ -54,6 +54,7 @@ func Transaction(ctx context.Context, c *client.Client, id string, census bool) 
 	if reports, _ := c.ListReports(ctx, &pb.ListReportsRequest{Id: id, Limit: 1}); len(reports.GetTransactions()) > 0 {
 		e.describeReport(reports.GetTransactions()[0])
 	}
+	e.describeUnlisted(details.GetUnlistedAt())
 	e.describeSplits(details.GetSplits())
 	return e, nil
 }

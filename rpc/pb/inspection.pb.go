@@ -424,7 +424,10 @@ type DetailsResponse struct {
 	Blocks []string `protobuf:"bytes,4,rep,name=blocks,proto3" json:"blocks,omitempty"`
 	// The branches of this id that have committed against the decision, each PARTICIPANT=BRANCH, until an operator
 	// acknowledges them (A8).
-	Splits        []string `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
+	Splits []string `protobuf:"bytes,5,rep,name=splits,proto3" json:"splits,omitempty"`
+	// The participants at which a branch of this id is rolled back, because its run has committed without listing it (A4).
+	// The leader knows only those of its own term, and the last 250 of each participant.
+	UnlistedAt    []string `protobuf:"bytes,6,rep,name=unlisted_at,json=unlistedAt,proto3" json:"unlisted_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -490,6 +493,13 @@ func (x *DetailsResponse) GetBlocks() []string {
 func (x *DetailsResponse) GetSplits() []string {
 	if x != nil {
 		return x.Splits
+	}
+	return nil
+}
+
+func (x *DetailsResponse) GetUnlistedAt() []string {
+	if x != nil {
+		return x.UnlistedAt
 	}
 	return nil
 }
@@ -616,14 +626,16 @@ const file_concordat_v1_inspection_proto_rawDesc = "" +
 	"\aseconds\x18\x01 \x01(\x01R\aseconds\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\x04R\x05count\" \n" +
 	"\x0eDetailsRequest\x12\x0e\n" +
-	"\x02id\x18\x01 \x01(\tR\x02id\"\xac\x01\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"\xcd\x01\n" +
 	"\x0fDetailsResponse\x12%\n" +
 	"\x0edecision_index\x18\x01 \x01(\x04R\rdecisionIndex\x12#\n" +
 	"\rdecision_term\x18\x02 \x01(\x04R\fdecisionTerm\x12\x1d\n" +
 	"\n" +
 	"blocked_by\x18\x03 \x01(\tR\tblockedBy\x12\x16\n" +
 	"\x06blocks\x18\x04 \x03(\tR\x06blocks\x12\x16\n" +
-	"\x06splits\x18\x05 \x03(\tR\x06splits\"\xa2\x01\n" +
+	"\x06splits\x18\x05 \x03(\tR\x06splits\x12\x1f\n" +
+	"\vunlisted_at\x18\x06 \x03(\tR\n" +
+	"unlistedAt\"\xa2\x01\n" +
 	"\vAgentStatus\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\bsettings\x18\x02 \x01(\tR\bsettings\x12 \n" +

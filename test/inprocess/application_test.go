@@ -280,6 +280,15 @@ func TestRunsThatDoNotCommit(t *testing.T) {
 			env.awaitOutcome(end, pb.Outcome_COMMIT)
 			env.want(appdb.Committed, r.receipts...)
 			env.await(appdb.RolledBack, unlisted)
+
+			_, err := env.ask(&pb.ApplicationOutcomesRequest{Prepared: []string{nameOf(unlisted)}}) // a second agent
+			env.must(err)
+			e, err := explain.Transaction(env.ctx(), env.client, r.id, false)
+			env.must(err)
+			counted := env.metric(0, "concordat_unlisted_branches_total", "bank")
+			if counted != 1 || !strings.Contains(e.Summary, "A further branch at bank") || len(e.Advice) != 1 || !strings.Contains(e.Advice[0].Text, "copied the header") {
+				t.Errorf("%v are counted, and the explanation is %+v", counted, e)
+			}
 		})
 		env.step("an aborted run loses the branches that it does not list", func() {
 			r := env.begin("aborted", "bank")

@@ -284,6 +284,7 @@ func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.Detai
 	}
 	return atLeader(ctx, s, pb.Inspection_Details_FullMethodName, req, func(l *coordinator.Leadership) (*pb.DetailsResponse, error) {
 		out := &pb.DetailsResponse{Splits: view(s, func(m *fsm.Machine) []string { return m.Splits(req.GetId()) })}
+		out.UnlistedAt = l.UnlistedAt(req.GetId())
 		if t := view(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(req.GetId()) }); t != nil && t.DecideIndex != 0 {
 			out.DecisionIndex = t.DecideIndex
 			// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.

@@ -302,6 +302,9 @@ func (l *Leadership) ApplicationOutcomes(ctx context.Context, req *pb.Applicatio
 		rec, refusal := l.run(b.ID, b.Run)
 		if d, lost := l.decisionOf(participant, b, rec, refusal); d != nil && (mayPresume || !d.GetPresumed()) {
 			out.Decisions = append(out.Decisions, d)
+			if runCommitted := rec != nil && rec.State.Commit(); runCommitted && d.GetOutcome() == pb.Outcome_ABORT {
+				l.noteUnlisted(participant, b)
+			}
 		} else if lost {
 			out.Lost = append(out.Lost, b.Name)
 		}

@@ -49,6 +49,7 @@ type Leadership struct {
 	backlog   backlog
 	heldRuns  recent[heldRun]
 	reports   *reports
+	unlisted  unlistedBranches
 	outages   outages
 	reach     sync.Map // twophase.Reach by participant, for drivers: they must not take mu
 
@@ -62,7 +63,8 @@ func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership)
 	ctx, end := context.WithCancel(ctx)
 	l := &Leadership{
 		Coordinator: c, alerts: AlertSet{Log: c.Log}, reports: newReports(),
-		ctx: ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
+		unlisted: unlistedBranches{latest: recent[preparedBranch]{perCaller: keptUnlisted}},
+		ctx:      ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},
 	}
 	l.driver = twophase.Config{RetryMin: c.Config.RetryMin, RetryMax: c.Config.RetryMax, Jitter: jitter, InOrder: l.inOrder, Reach: l.reachOf, Backlog: l.inactive.Load}

@@ -26,6 +26,7 @@ type metrics struct {
 	heuristics         *prometheus.CounterVec   // participant, settled
 	rejected           *prometheus.CounterVec   // reason
 	applications       *prometheus.CounterVec   // participant
+	unlisted           *prometheus.CounterVec   // participant
 	refusals           *prometheus.CounterVec   // cause
 
 	restarts, leaderships                prometheus.Counter
@@ -67,6 +68,9 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 		rejected: counters("admission_rejected_total",
 			"Rejected Submits. Reasons: load (a limit of the leader), participant (too many undelivered branches), disk (free space below the reserve).", "reason"),
 		applications: counters("application_branches_total", "Application branches of the transactions that this node decided as leader.", "participant"),
+		unlisted: counters("unlisted_branches_total",
+			"Application branches that this node as leader has had rolled back, because their run had committed without their receipt. "+
+				"A failed call causes that, and so does a copied transaction header.", "participant"),
 		refusals: counters("runs_refused_total",
 			"Refusals of runs that this node proposed as leader. Causes: released (by the caller), timed_out (an agent found a branch that nobody submitted).", "cause"),
 		restarts:       counter("restarts_total", "Transaction restarts caused by lock conflicts."),
@@ -108,6 +112,7 @@ func reasonLabel(code fsm.ReasonCode) string {
 
 func (m *metrics) addParticipant(name string) {
 	m.applications.WithLabelValues(name)
+	m.unlisted.WithLabelValues(name)
 	label := prometheus.Labels{"participant": name}
 	startAtZero(m.votes.MustCurryWith(label).WithLabelValues, pb.Vote_VOTE_PREPARED, pb.Vote_VOTE_READ_ONLY, pb.Vote_VOTE_ABORTED)
 	startAtZero(m.retries.MustCurryWith(label).WithLabelValues, slices.Collect(maps.Values(opNames))...)

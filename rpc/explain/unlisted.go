@@ -1,0 +1,23 @@
+package explain
+
+import (
+	"slices"
+	"strings"
+)
+
+// describeUnlisted adds the participants that have rolled back a branch of a committed run, because its Submit did not list it.
+func (e *Explanation) describeUnlisted(participants []string) {
+	if len(participants) == 0 {
+		return
+	}
+
+	for _, participant := range participants {
+		e.addEvent("delivery", nil, "%s was told to roll back a branch that the caller had not submitted", participant)
+	}
+	e.Summary += " A further branch at " + strings.Join(participants, ", ") + " is rolled back, because its receipt did not reach the caller."
+
+	e.Advice = slices.DeleteFunc(e.Advice, func(a Advice) bool { return a.Text == nothingToDo })
+	e.advise("", "That is right if a call of this transaction has failed or timed out, and the application has continued without it. "+
+		"Otherwise a proxy has repeated a request, or a gateway or handler has copied the header Concordat-Transaction to another one, whose writes are then lost. "+
+		"Look for this id in the log of the service that uses that database.")
+}
