@@ -10,6 +10,7 @@ import (
 const (
 	controlConnections = 16 // for the journal and for settling detached branches, unless Options.MaxConnections lowers it
 	pollConnections    = 1  // see manager.Poll
+	lookConnections    = 1  // the new connection of ListInstances, which belongs to no pool
 	keptPerBranch      = 2  // most sessions of prepared branches, as a multiple of MaxBranches; see sessions
 	reserve            = 8  // connections left for operators
 )
@@ -23,7 +24,7 @@ type poolSizes struct {
 // branches returns the size of the pool for branches.
 func (p poolSizes) branches() int { return (1 + keptPerBranch) * p.maxBranches }
 
-func (p poolSizes) total() int { return p.branches() + p.control + pollConnections }
+func (p poolSizes) total() int { return p.branches() + p.control + pollConnections + lookConnections }
 
 // sizePools divides limit among the pools. A limit of 0 means none.
 func sizePools(maxBranches, limit int) poolSizes {

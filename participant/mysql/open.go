@@ -59,7 +59,7 @@ type Options struct {
 	// to twice as many prepared branches also keep their connections.
 	MaxBranches int
 	// MaxConnections limits all connections of the Store together, and lowers MaxBranches if it must. It is at least
-	// 8. The default is 3 × MaxBranches + 17, or 23 without a Work. Unused connections close within 5 s.
+	// 9. The default is 3 × MaxBranches + 18, or 24 without a Work. Unused connections close within 5 s.
 	MaxConnections int
 	// AcceptLostCommits lets the database continue without an operator after a failover that has lost commits, provided
 	// that the cluster can name them all. The alert lost_commits fires all the same. Set it in all processes of the

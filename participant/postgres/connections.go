@@ -15,6 +15,8 @@ const (
 	// The sizes of the pools control and settlers, unless Options.MaxConnections lowers them.
 	controlConnections = 8
 	settleConnections  = 8
+	// lookConnections is the new connection of ListInstances, which belongs to no pool. A busy database gets one a second.
+	lookConnections = 1
 
 	// Every closeUnusedEvery, a pool closes the connections that were unused for maxUnused. That check reverses the order
 	// in which the pool hands them out, so with a shorter period an idle agent would keep two alive in turn.
@@ -28,7 +30,7 @@ const (
 // poolSizes are the most connections of each pool of a store.
 type poolSizes struct{ work, control, settlers int }
 
-func (p poolSizes) total() int { return p.work + p.control + p.settlers }
+func (p poolSizes) total() int { return p.work + p.control + p.settlers + lookConnections }
 
 // sizePools divides limit among the pools. A limit of 0 means none.
 func sizePools(maxBranches, limit int) poolSizes {

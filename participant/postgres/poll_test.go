@@ -31,7 +31,7 @@ func TestPoll(t *testing.T) {
 
 func TestSizePools(t *testing.T) {
 	for limit := sqldb.MinPostgresConnections; limit <= 40; limit++ {
-		if p := sizePools(16, limit); p.total() != min(limit, 32) || p.work < 1 || p.settlers < 1 || p.control < 2 {
+		if p := sizePools(16, limit); p.total() != min(limit, 33) || p.work < 1 || p.settlers < 1 || p.control < 2 {
 			t.Errorf("a limit of %d gives %+v", limit, p)
 		}
 	}

@@ -466,6 +466,7 @@ func TestNodeThatListsACopyIsAvoided(t *testing.T) {
 		h.list(n, copies)
 	}
 	for _, kind := range databases {
+		h.awaitOutput("alerts list", "ambiguous_primary .* participant "+kind+": its agents reach a logical copy")
 		h.awaitOutput("participants accept-instance "+kind, "is chosen, but it may lack commits")
 		h.awaitOutput("participants accept-instance "+kind, kind+" continues")
 	}

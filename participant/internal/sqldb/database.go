@@ -60,8 +60,8 @@ type PollResult struct {
 
 // The lowest limits of connections with which the resource managers work.
 const (
-	MinPostgresConnections = 4
-	MinMySQLConnections    = 8
+	MinPostgresConnections = 5
+	MinMySQLConnections    = 9
 )
 
 // ConnectionLimiter is an optional interface for a Database that limits its connections to the server.
