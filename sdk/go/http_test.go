@@ -144,6 +144,7 @@ func TestMiddleware(t *testing.T) {
 			must(t, err)
 			equal(t, "status", resp.StatusCode, c.status)
 			receipts, _, _ := strings.Cut(strings.Join(resp.Header["Concordat-Receipts"], ","), ";sig=")
+			receipts, _, _ = strings.Cut(receipts, ";reason=")
 			equal(t, "receipts", receipts, c.receipts)
 			if !strings.Contains(body, c.body) {
 				t.Errorf("the body %.200q lacks %q", body, c.body)

@@ -122,7 +122,7 @@ func (s *Service) joinAgain(r *request.Request, route Route, transaction []strin
 var errRouteRefuses = errors.New("this route refuses its callers' transactions; call it outside the transaction, or as local work")
 
 func refusal(why error) *Answer {
-	return &Answer{http.StatusForbidden, header.Refused, fmt.Errorf("concordat: transaction refused: %w", why)}
+	return &Answer{http.StatusForbidden, header.Refusal(why.Error()), fmt.Errorf("concordat: transaction refused: %w", why)}
 }
 
 func (r Route) options() request.Route {

@@ -196,7 +196,7 @@ func (b *bufferedResponse) answer(status int) Answer {
 		return b.request.Withdraw(status)
 
 	case b.unwatched:
-		_ = SetRollbackOnly(b.ctx) // fails only if the request has ended, and so cannot commit anyway
+		_ = b.request.request.SetRollbackOnly("the framework could hide a failure", errHiddenFailures) // fails only if the request has ended, and so cannot commit anyway
 		answer := b.request.Finish(http.StatusInternalServerError)
 		answer.Err = errHiddenFailures
 		return answer

@@ -2,6 +2,7 @@ package sdk
 
 import (
 	"net/http"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
@@ -33,6 +34,7 @@ var limitCases = []Case{
 		r.OK("ok")
 		_, r = hold()
 		r.Answers(409, lockTimedOut)
+		c.Check(strings.Contains(r.Parameter("reason"), "max holds"), "the reason does not name the limit: %v", r.Message)
 		c.PostTo(service, "/run", nil, c.Row("b").Read()).OK("100")
 
 		first.End("drop").OK()

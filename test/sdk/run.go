@@ -114,7 +114,7 @@ var ticketForm = regexp.MustCompile(`^([A-Za-z0-9._-]{1,64})@([A-Za-z0-9]{16}\.[
 
 func (r *Run) receive(header http.Header, result Result) Result {
 	r.c.Helper()
-	if got := result.Header.Get(ReceiptsHeader); got != "" && got != "refused" {
+	if got := result.Header.Get(ReceiptsHeader); got != "" && result.Receipts() != "refused" {
 		r.c.Check(got == r.Key.SignResponse(header, unsigned(got)), "wrong signature: %v", result.Message)
 	}
 

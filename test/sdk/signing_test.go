@@ -30,7 +30,7 @@ var signingCases = []Case{
 		never, valid := c.Never("the handler runs"), expiringIn(c, time.Minute)
 		refuses := func(values ...string) {
 			r := withHeader(c, never, values...)
-			c.Check(r.Status == 403 && r.Header.Get(ReceiptsHeader) == "refused", "%q: %v", values, r.Message)
+			c.Check(r.Status == 403 && r.Receipts() == "refused", "%q: %v", values, r.Message)
 		}
 
 		_, parameters, _ := strings.Cut(valid, ";")

@@ -12,6 +12,8 @@ export const RUN_HEADER = "concordat-run";
 
 /** By how much the clocks of a caller and a service may differ, in ms. */
 const CLOCK_SKEW = 30_000;
+/** The most characters that a service can put into its caller's error. */
+const MAX_REASON = 1000;
 
 /** The content of a transaction header. Times are in ms. */
 export interface RunParameters {
@@ -42,6 +44,8 @@ export interface Receipts {
   participant?: string;
   /** A database or service could not take part in the request or its calls. */
   unavailable?: boolean;
+  /** Why the request has failed or was refused. It is only for people to read. */
+  reason?: string;
 }
 
 /** Ties a response to one call, so that it cannot be replayed for another. */
@@ -145,13 +149,34 @@ function parseRequest(value: string): RunParameters | undefined {
   return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end } : undefined;
 }
 
-export function formatReceipts({ words, tickets, readOnly, reads, participant, unavailable }: Receipts): string {
+/** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
+export function printable(text: string): string {
+  const line = text.replace(/[^!-~]+/g, " ").trim();
+  return line.slice(0, MAX_REASON).trim();
+}
+
+/** Returns a header that has only a value, such as "refused", and its reason. */
+export function formatReason(value: string, reason: string): string {
+  return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason });
+}
+
+export function formatReceipts({
+  words,
+  tickets,
+  readOnly,
+  reads,
+  participant,
+  unavailable,
+  reason,
+}: Receipts): string {
   const parts = [words.join(" ")];
   if (tickets.size > 0) parts.push(`hold=${formatTickets(tickets)}`);
   if (tickets.size > 0 && readOnly) parts.push("read-only");
   if (reads.length > 0) parts.push(`read=${reads.join("+")}`);
   if (participant) parts.push(`participant=${participant}`);
   if (unavailable) parts.push("unavailable");
+  // A semicolon would end the parameter, and a comma would look like a repeated header.
+  if (reason) parts.push(`reason=${printable(reason).replace(/[%,;]/g, encodeURIComponent)}`);
   return parts.join(";");
 }
 
@@ -176,6 +201,7 @@ export function parseReceipts(value: string): Receipts | undefined {
     reads: reads.filter(isParticipant),
     participant: [parameter("participant")].find(isParticipant),
     unavailable: parts.includes("unavailable"),
+    reason: printable(parameter("reason").replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined,
   };
 }
 

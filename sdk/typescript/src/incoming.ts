@@ -1,7 +1,7 @@
 import { enter } from "./context.js";
 import { ConcordatError, messageOf } from "./errors.js";
 import { globals } from "./globals.js";
-import { type CallSignature, formatReceipts, RECEIPTS_HEADER, signResponse } from "./headers.js";
+import { type CallSignature, formatReason, formatReceipts, RECEIPTS_HEADER, signResponse } from "./headers.js";
 import type { Hold } from "./holds/hold.js";
 import type { Holder } from "./holds/holder.js";
 import { DONE, type Tickets } from "./holds/tickets.js";
@@ -61,7 +61,8 @@ export function reply(status: number, text: string, headers: Reply["headers"] = 
 }
 
 export function refusal(reason: string): Reply {
-  return reply(403, `the header Concordat-Transaction is refused: ${reason}`, { [RECEIPTS_HEADER]: "refused" });
+  const text = `the header Concordat-Transaction is refused: ${reason}`;
+  return reply(403, text, { [RECEIPTS_HEADER]: formatReason("refused", text) });
 }
 
 /** A request that has joined no transaction, and so has nothing to prepare or roll back. */
@@ -272,6 +273,7 @@ export class JoinedRequest implements IncomingRequest {
       reads: [...request.protectedReads],
       participant: request.failure && request.failedParticipant,
       unavailable: request.unavailable,
+      reason: request.failure?.message,
     });
     return { [RECEIPTS_HEADER]: signResponse(this.call, value) };
   }

@@ -1,6 +1,7 @@
 import type { HoldMode } from "./errors.js";
 import {
   type CallSignature,
+  formatReason,
   formatReceipts,
   loadSigningKeys,
   RECEIPTS_HEADER,
@@ -137,11 +138,8 @@ export class Service {
 
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
-      return reply(
-        409,
-        "the hold has ended, but its reads are unknown",
-        signed(verified.call, "failed conflict lost-hold"),
-      );
+      const reason = "the hold has ended, but its reads are unknown";
+      return reply(409, reason, signed(verified.call, formatReason("failed conflict lost-hold", reason)));
     }
 
     const value = formatReceipts({ words: ["none"], tickets: new Map(), readOnly: false, reads });

@@ -30,11 +30,10 @@ const (
 const (
 	// KeysVariable has the signing keys, unless the application passes them.
 	KeysVariable = "CONCORDAT_SIGNING_KEYS"
-	// Refused takes the place of the receipts if a service has not joined. It has no signature.
-	Refused = "refused"
 	// MaxTimeout is the longest timeout of a run.
 	MaxTimeout = time.Minute
 
+	refused      = "refused"
 	clockSkew    = 30 * time.Second // tolerated between a caller and a service
 	minKeyLength = 32
 	maxItems     = 64 // of a list

@@ -11,6 +11,7 @@ type Response struct {
 	Value       string   // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
 	Reads       []string // the participants in which protected reads have ended
 	Participant string   // where a failure has happened
+	Reason      string   // of a failure or refusal; only for people to read
 	Tickets     Tickets
 	ReadOnly    bool // the tickets stand for no new writes
 	Unavailable bool // a database or service could not take part in the request or its calls
@@ -55,6 +56,9 @@ func (r Response) String() string {
 			text += ";read-only"
 		}
 	}
+	if reason := Printable(r.Reason); reason != "" {
+		text += ";reason=" + reasonEncoder.Replace(reason)
+	}
 	return text
 }
 
@@ -65,6 +69,7 @@ func ParseResponse(text string) Response {
 	if name := strings.Join(parameters["participant"], ","); ValidParticipant(name) {
 		r.Participant = name
 	}
+	r.Reason = Printable(reasonDecoder.Replace(strings.Join(parameters["reason"], " ")))
 
 	tickets, ticketsOK := parameters.tickets()
 	reads, readsOK := parameters.list("read")

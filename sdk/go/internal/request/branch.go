@@ -193,7 +193,7 @@ func (b *Branch) connect(ctx context.Context) (err error) {
 	case errors.As(err, &refusal):
 		return r.Fail(refusal)
 	case limited.Err() != nil && ctx.Err() == nil:
-		return b.fail(conflict(LockTimeout, fmt.Errorf("the pool had no free connection for %v: %s", limit.Round(time.Millisecond), err.Error())))
+		return b.fail(&Failure{Kind: ErrConflict, Conflict: LockTimeout, Message: fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err)})
 	case !errors.Is(ctx.Err(), context.Canceled):
 		r.unavailable.Store(true)
 	}

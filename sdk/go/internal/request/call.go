@@ -88,7 +88,7 @@ func (r *Request) send(ctx context.Context, c Call, e *effect) (status int, err 
 	tickets := r.currentTickets()
 	reply, response, err := exchange{from: r, send: c.Send, header: c.Header, repeatable: c.Repeatable || r.holding, tickets: tickets}.run(ctx)
 	if gaveUp := (*Failure)(nil); errors.As(err, &gaveUp) {
-		return 0, r.Fail(reply.describe(gaveUp))
+		return 0, r.Fail(r.describe(gaveUp, reply, ""))
 	} else if err != nil {
 		return 0, err
 	}
@@ -111,10 +111,13 @@ func (r *Request) send(ctx context.Context, c Call, e *effect) (status int, err 
 	case failure == nil:
 		return reply.Status, nil
 	case failure.Kind == ErrConflict: // the application gets the response, and the run is retried whatever it does
+		if response.Reason != "" {
+			failure.Message = "a service reports: " + response.Reason
+		}
 		_ = r.Fail(failure)
 		return reply.Status, nil
 	}
-	return reply.Status, r.Fail(r.describe(failure, reply))
+	return reply.Status, r.Fail(r.describe(failure, reply, response.Reason))
 }
 
 // callResult is what a call adds to the run.

@@ -35,7 +35,8 @@ type Reply struct {
 }
 
 func (reply Reply) isRefusal() bool {
-	return reply.Status == http.StatusForbidden && slices.Equal(reply.Receipts, []string{header.Refused})
+	_, refused := header.ParseRefusal(reply.Receipts)
+	return refused && reply.Status == http.StatusForbidden
 }
 
 // isOutage reports whether the service could not take part. Status 500 does not say that: many services decline with it.
@@ -120,6 +121,10 @@ func (e exchange) try(ctx context.Context, newConnection bool) (Reply, header.Re
 	}
 
 	reply := e.send(ctx, Try{Header: headers, KeepBody: r.holding, NewConnection: newConnection})
+	if reply.isRefusal() {
+		reason, _ := header.ParseRefusal(reply.Receipts)
+		return reply, header.Response{Reason: reason}
+	}
 	return reply, header.ParseResponse(signed.VerifyResponse(reply.Receipts))
 }
 
@@ -135,10 +140,22 @@ func WithoutRun(headers http.Header) http.Header {
 	return headers
 }
 
-// describe adds the target and the start of the response to a failure's message.
-func (reply Reply) describe(f *Failure) *Failure {
-	if reply.Describe != nil {
-		f.Message += " (" + reply.Describe() + ")"
+// describe returns the target, the status, and the service's reason. Without a reason, the start of the body may explain.
+func (reply Reply) describe(reason string) string {
+	if reason != "" {
+		return reply.source() + ": " + reason
 	}
-	return f
+	if reply.Describe == nil {
+		return reply.source()
+	}
+	return header.Printable(reply.Describe())
+}
+
+// source returns the target and the status.
+func (reply Reply) source() string {
+	target := "the service"
+	if reply.Describe != nil {
+		target, _, _ = strings.Cut(reply.Describe(), ": ")
+	}
+	return fmt.Sprint(target, ": ", reply.Status)
 }

@@ -64,12 +64,13 @@ func (b *Branch) fail(f *Failure) error {
 	return b.r.Fail(f)
 }
 
-func (f *Failure) Error() string {
-	text := f.Kind.Error() + ": " + f.Message
-	if f.Cause != nil {
-		text += ": " + f.Cause.Error()
+func (f *Failure) Error() string { return f.Kind.Error() + ": " + f.reason() }
+
+func (f *Failure) reason() string {
+	if f.Cause == nil {
+		return f.Message
 	}
-	return text
+	return f.Message + ": " + f.Cause.Error()
 }
 
 func (f *Failure) Is(target error) bool { return target == f.Kind }
@@ -156,9 +157,9 @@ func (f *Failure) outranks(other *Failure) bool {
 func (f *Failure) response() header.Response {
 	value := "failed " + words[slices.Index(kinds, f.Kind)] + " "
 	if f.Kind == ErrSecondCall {
-		return header.Response{Value: value + f.participant}
+		return header.Response{Value: value + f.participant, Reason: f.reason()}
 	}
-	return header.Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant()}
+	return header.Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant(), Reason: f.reason()}
 }
 
 // parseFailure is the inverse of response.

@@ -133,7 +133,7 @@ func (r *Request) prepareRemote(h *remoteHold) error {
 	}
 
 	if failure != nil {
-		return r.Fail(reply.describe(failure))
+		return r.Fail(r.describe(failure, reply, response.Reason))
 	}
 	return nil
 }

@@ -6,7 +6,6 @@ package request
 
 import (
 	"context"
-	"fmt"
 	"slices"
 	"strings"
 )
@@ -30,18 +29,16 @@ func (r *Request) secondCall(participant, problem string) *Failure {
 	return &Failure{Kind: ErrSecondCall, participant: participant, Message: "participant " + participant + " " + problem + ". " + r.secondCallAdvice + adviceIndependent}
 }
 
-// describe is Reply.describe, but gives the advice for a second call only once: the service's response has it too.
-func (r *Request) describe(f *Failure, reply Reply) *Failure {
-	if f.Kind != ErrSecondCall || reply.Describe == nil {
-		return reply.describe(f)
+// describe adds the response that has caused a failure to its message. It gives the advice for a second call only once,
+// although the service's reason has it too.
+func (r *Request) describe(f *Failure, reply Reply, reason string) *Failure {
+	if f.Kind == ErrSecondCall && !r.holding { // that is the cause, so the service can add nothing
+		f.Message += " (" + reply.source() + ")"
+		return f
 	}
 
-	description := reply.Describe()
-	switch {
-	case !r.holding: // that is the cause, so the service can add nothing
-		target, _, _ := strings.Cut(description, ": ")
-		description = fmt.Sprint(target, ": ", reply.Status)
-	case strings.Contains(description, riskOfIndependence): // the service knows best why it has not used a hold
+	description := reply.describe(reason)
+	if f.Kind == ErrSecondCall && strings.Contains(description, riskOfIndependence) { // the service knows best why it has not used a hold
 		f.Message = strings.TrimSuffix(f.Message, ". "+r.secondCallAdvice+adviceIndependent)
 	}
 	f.Message += " (" + description + ")"

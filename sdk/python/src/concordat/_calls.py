@@ -169,13 +169,19 @@ class OutgoingCall:
             self._finish(succeeded=answer.status < 400)
 
         failure = failure or request.check_protected_reads()
-        if not failure or failure.kind is ConflictError:
+        if not failure:
+            return answer.response
+
+        reason = outcome.reason if outcome else ""
+        if failure.kind is ConflictError:
+            failure.message += f": {reason}" if reason else ""
             return answer.response
 
         # Only the body of an error explains anything, and another may be endless.
-        explanation = await discard(answer, read=answer.status >= 400)
+        body = await discard(answer, read=answer.status >= 400)
+        explanation = reason or body
         if failure.kind is SecondCallError and request.header.tickets is None:
-            # The body would repeat our advice. Keep only the cause that the service alone can know.
+            # It would repeat our advice. Keep only the cause that the service alone can know.
             explanation = f"but the service says: {TWO_ENGINES}" if TWO_ENGINES in explanation else ""
         if explanation:
             failure.message += f": {explanation}"

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
 from ._errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
-from ._headers import PARTICIPANT, RUN_HEADER, TRANSACTION_HEADER, ReceiptsHeader, TransactionHeader
+from ._headers import PARTICIPANT, RUN_HEADER, TRANSACTION_HEADER, ReceiptsHeader, TransactionHeader, printable
 from ._request import CONFLICT_KINDS, Failure, Request, lost_hold, milliseconds
 from ._runtime import Runtime, resolve
 from ._tracing import missing_trace_headers
@@ -54,16 +54,18 @@ async def discard(answer: Answer[Any], read: bool = True) -> str:
             body = await resolve(answer.read()) if read else b""
         finally:
             await resolve(answer.close())
-    return body[:1000].decode(errors="replace").strip()
+    return printable(body[:2048].decode(errors="replace"))
 
 
-def _is_refusal(answer: Answer[Any]) -> bool:
-    return answer.receipts == "refused" and answer.status == 403  # a service without our key cannot sign
+def _refusal(answer: Answer[Any]) -> ReceiptsHeader | None:
+    """A service without our key cannot sign. So anyone can send a refusal, and nothing but its reason is read."""
+    header = ReceiptsHeader.parse(answer.receipts) if answer.status == 403 else None
+    return ReceiptsHeader("refused", reason=header.reason) if header and header.value == "refused" else None
 
 
 def _is_outage(answer: Answer[Any]) -> bool:
     """Return whether the service could not take part. Status 500 does not say that: many services decline with it."""
-    return _is_refusal(answer) or answer.status in (502, 503, 504)
+    return bool(_refusal(answer)) or answer.status in (502, 503, 504)
 
 
 class UndeliverableError(Exception):
@@ -105,7 +107,7 @@ class Delivery:
             answer = await self.send_once(
                 Transmission({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end))
             )
-            receipts = ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
+            receipts = _refusal(answer) or ReceiptsHeader.parse(signature.verify_response(answer.receipts or ""))
 
             verdict, _, holder = (receipts.value if receipts else "").partition(" ")
             if (answer.status, verdict) == (421, "elsewhere") and header.tickets:
@@ -146,7 +148,7 @@ class Delivery:
     def failure(self, answer: Answer[Any], receipts: ReceiptsHeader | None) -> Failure | None:
         """Return the failure of the run that the service reports, if any."""
         source = f"{self.target} has answered with status {answer.status}"
-        if _is_refusal(answer):
+        if _refusal(answer):
             return Failure(RollbackOnlyError, f"{source}, and refused the transaction")
         if not receipts or receipts.value.split(" ")[0] != "failed":
             return None

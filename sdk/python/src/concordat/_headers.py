@@ -29,6 +29,7 @@ MAX_RECEIPTS: Final = 64
 MAX_TICKETS: Final = 32
 MAX_TIMEOUT: Final = 60.0
 CLOCK_SKEW: Final = 30.0
+MAX_REASON: Final = 1000  # the most characters that a service can put into its caller's error
 
 _PARAMETERS = {
     "timeout": "[0-9]{1,5}",
@@ -63,6 +64,21 @@ def _split(header: str) -> tuple[str, str] | None:
     """Return the signed part of a header and its signature."""
     match = re.fullmatch("([ -~]*);sig=([0-9a-f]{64})", header)
     return (match[1], match[2]) if match else None
+
+
+def printable(text: str) -> str:
+    """Make a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length."""
+    return re.sub("[^!-~]+", " ", text).strip()[:MAX_REASON].strip()
+
+
+def _format_reason(text: str) -> str:
+    # A semicolon would end the parameter, and a comma would look like a repeated header.
+    encoded = printable(text).replace("%", "%25").replace(",", "%2C").replace(";", "%3B")
+    return f";reason={encoded}" if encoded else ""
+
+
+def _parse_reason(encoded: str) -> str:
+    return printable(encoded.replace("%3B", ";").replace("%2C", ",").replace("%25", "%"))
 
 
 def _format_tickets(tickets: Tickets) -> str:
@@ -135,6 +151,7 @@ class ReceiptsHeader:
     tickets: Tickets = field(default_factory=dict)
     read_only: bool = False
     unavailable: bool = False
+    reason: str = ""  # of a failure or refusal; only for people to read
 
     def __str__(self) -> str:
         text = self.value
@@ -146,7 +163,7 @@ class ReceiptsHeader:
             text += ";unavailable"
         if self.tickets:
             text += _format_tickets(self.tickets) + (";read-only" if self.read_only else "")
-        return text
+        return text + _format_reason(self.reason)
 
     @staticmethod
     def parse(text: str | None) -> ReceiptsHeader | None:
@@ -161,12 +178,13 @@ class ReceiptsHeader:
 
         reads = joined("read").split("+") if joined("read") else []
         tickets = _parse_tickets(joined("hold"))
+        reason = _parse_reason(joined("reason"))
         if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
-            return ReceiptsHeader(value) if value.startswith("failed ") else None
+            return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
 
         participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
         return ReceiptsHeader(
-            value, reads, participant, tickets, "read-only" in parameters, "unavailable" in parameters
+            value, reads, participant, tickets, "read-only" in parameters, "unavailable" in parameters, reason
         )
 
     def receipts(self, request: TransactionHeader) -> list[str] | None:

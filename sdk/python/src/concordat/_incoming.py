@@ -6,6 +6,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
+from dataclasses import replace
 
 from ._branch import Branch
 from ._calls import REDIRECTS_WITHOUT_EFFECT
@@ -141,7 +142,7 @@ class IncomingRequest:
 
         reads, unavailable = sorted(request.protected_reads), request.unavailable
         if failure := request.failure:
-            return ReceiptsHeader(failure.header, reads, failure.participant, unavailable=unavailable)
+            return replace(failure.header, reads=reads, unavailable=unavailable)
         if not succeeded and not read_only:
             return ReceiptsHeader("none", reads, unavailable=unavailable)
 

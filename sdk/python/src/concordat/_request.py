@@ -25,7 +25,7 @@ from ._errors import (
     RunTimeoutError,
     SecondCallError,
 )
-from ._headers import DONE, MAX_RECEIPTS, MAX_TICKETS, Tickets, TransactionHeader
+from ._headers import DONE, MAX_RECEIPTS, MAX_TICKETS, ReceiptsHeader, Tickets, TransactionHeader
 from ._isolation import Isolation
 from ._runtime import Asyncio, Callback, Runtime, WaitQueue, wait_for
 
@@ -112,9 +112,10 @@ class Failure:
         return list(_FAILURES).index(self.kind), self.is_lock_timeout
 
     @property
-    def header(self) -> str:
+    def header(self) -> ReceiptsHeader:
         detail = self.participant if self.kind is SecondCallError else self.conflict
-        return f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
+        value = f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
+        return ReceiptsHeader(value, participant=self.participant, reason=self.message)
 
     @property
     def reported_kind(self) -> str:

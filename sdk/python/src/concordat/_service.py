@@ -170,7 +170,7 @@ class Service:
         try:
             header, signature = self._verify(method, route, arrival)
         except ValueError as error:
-            return text_reply(403, str(error), "refused")
+            return text_reply(403, str(error), str(ReceiptsHeader("refused", reason=str(error))))
 
         if (outer := current_incoming()) and outer._signature.digest == signature.digest and not outer._request.ended:
             # The outer middleware would replace the receipts of this one.
@@ -333,7 +333,7 @@ class _Admission:
         await request.vote(succeeded=False)
 
         if failure := request.failure:
-            return text_reply(409, failure.message, self.signature.sign_response(failure.header))
+            return text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
         outcome = ReceiptsHeader("none", sorted(request.protected_reads))
         return text_reply(200, "the hold is rolled back", self.signature.sign_response(str(outcome)))
 
@@ -365,7 +365,7 @@ class _Admission:
             budget.release(self.signature)
 
         failure = lost_hold("the worker process that held the transaction has ended, or has not finished its response")
-        return reply or text_reply(409, failure.message, self.signature.sign_response(failure.header))
+        return reply or text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
 
     async def _busy(self) -> Reply:
         await self._read_body()

@@ -45,7 +45,8 @@ class RemoteHold:
         answer, outcome = await self._delivery.send(request, header, request.expires)
         body = await discard(answer, read=outcome is not None or answer.status >= 400)
         if failure := self._delivery.failure(answer, outcome):
-            return replace(failure, message=f"{failure.message}: {body}")
+            reason = outcome.reason if outcome else ""
+            return replace(failure, message=f"{failure.message}: {reason or body}")
 
         receipts = outcome.receipts(header) if outcome else None
         if outcome and receipts is not None and answer.status < 400:

@@ -6,6 +6,7 @@ import { isConflictKind } from "../errors.js";
 import {
   type End,
   parseReceipts,
+  printable,
   RECEIPTS_HEADER,
   type Receipts,
   RUN_HEADER,
@@ -26,7 +27,6 @@ const MAX_MISSES = 256;
 const MISSES_WITHOUT_PAUSE = 32;
 /** This many answers in a row from one replica suggest a balancer that chooses by connection. */
 const STUCK = 4;
-const MAX_QUOTED_BODY = 2048;
 
 export type Target = Pick<CallRequest, "method" | "url" | "headers" | "withBody" | "signal">;
 
@@ -134,17 +134,19 @@ export class Exchange<T> {
     const { request } = this;
     const [first, kind, detail = ""] = receipts?.words ?? [];
 
-    const refused = isRefusal(response);
+    const refused = refusalIn(response);
     if (first !== "failed" && !refused) return;
 
     request.failedParticipant ??= receipts?.participant;
     const what = this.describe(response);
+    const reason = (refused ?? receipts)?.reason;
     if (kind === "conflict") {
-      request.failConflict(isConflictKind(detail) ? detail : "other", what);
+      request.failConflict(isConflictKind(detail) ? detail : "other", reason ? `${what}: ${reason}` : what);
       return;
     }
 
-    const cause = await quote(response);
+    const body = await quote(response);
+    const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
       // If this request does not hold, that is the cause, and the service could only repeat the advice.
       throw request.failSecondCall(detail, request.tickets ? `${what} ${cause ?? ""}` : what);
@@ -163,14 +165,15 @@ export class Exchange<T> {
   }
 }
 
-/** A service that refuses may have no key, so it cannot sign. A forged refusal can only roll the run back. */
-function isRefusal(response: CallResponse<unknown>): boolean {
-  return response.status === 403 && response.header(RECEIPTS_HEADER) === "refused";
+/** A service that refuses may have no key, so it cannot sign. So nothing but the reason is read. */
+function refusalIn(response: CallResponse<unknown>): { reason?: string } | undefined {
+  const header = response.status === 403 ? parseReceipts(response.header(RECEIPTS_HEADER) ?? "") : undefined;
+  return header?.words.join(" ") === "refused" ? { reason: header.reason } : undefined;
 }
 
 /** Reports whether the service could not take part. Status 500 does not say that: many services decline with it. */
 function isOutage(response: CallResponse<unknown>): boolean {
-  return isRefusal(response) || [502, 503, 504].includes(response.status);
+  return Boolean(refusalIn(response)) || [502, 503, 504].includes(response.status);
 }
 
 /** Discards a response, and returns the start of its body unless that does not arrive. */
@@ -179,5 +182,5 @@ export async function quote(response: CallResponse<unknown>): Promise<string | u
   const text = await within(1000, undefined, read).catch(() => "");
 
   response.discard();
-  return text.slice(0, MAX_QUOTED_BODY).trim() || undefined;
+  return printable(text) || undefined;
 }

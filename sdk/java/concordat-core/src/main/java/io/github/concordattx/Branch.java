@@ -258,8 +258,10 @@ final class Branch {
         try {
             if (!places.tryAcquire(wait, TimeUnit.MILLISECONDS)) {
                 request.check();
-                throw request.fail(
-                        Failure.lockTimeout("the pool was at its limit of max holds for " + wait + " ms", null));
+                throw request.fail(Failure.lockTimeout(
+                        "the pool was at its limit of max holds for " + wait
+                                + " ms. Raise the pool's size or max holds",
+                        null));
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();

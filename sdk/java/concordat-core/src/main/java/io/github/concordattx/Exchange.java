@@ -134,9 +134,12 @@ final class Exchange<R> {
     private static ReceiptsHeader verify(SignedHeader sent, int status, Transport.Headers received) {
         List<String> values = received.values(OutgoingCall.RECEIPTS);
 
-        // A refusal has no signature, because the service may lack the key. A forged one can only cause a rollback.
-        if (status == 403 && values.equals(List.of(ReceiptsHeader.REFUSED))) {
-            return ReceiptsHeader.of(ReceiptsHeader.REFUSED);
+        // A refusal has no signature, because the service may lack the key. So nothing but its reason is read.
+        if (status == 403 && values.size() == 1) {
+            ReceiptsHeader unsigned = ReceiptsHeader.parse(values.get(0));
+            if (unsigned.value().equals(ReceiptsHeader.REFUSED)) {
+                return ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(unsigned.reason());
+            }
         }
 
         // Anything else counts only if it was signed for this request: a foreign server could invent receipts.

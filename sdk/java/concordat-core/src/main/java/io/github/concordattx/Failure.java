@@ -11,8 +11,6 @@ import java.util.function.Supplier;
  * @param cause may be null
  */
 record Failure(Kind kind, String participant, String message, Throwable cause) {
-    private static final int MAX_REASON = 2000;
-
     /** The names are those of a {@link Report}. Of several failures, a request keeps the first of the highest rank. */
     enum Kind {
         OTHER_CONFLICT("conflict", 0),
@@ -82,7 +80,9 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
         Kind kind = Kind.parse(header.value());
         String message = source + " with \"" + header.value() + "\"";
         if (kind.isConflict()) { // The application gets this response, so its body must stay unread.
-            return conflict(kind, message, null).at(header.participant());
+            return header.reason().isEmpty()
+                    ? conflict(kind, message, null).at(header.participant())
+                    : new Failure(kind, header.participant(), message + ": " + header.reason(), null);
         }
 
         // If this request does not hold, that is the cause of a second call, and the service could only repeat the
@@ -91,20 +91,13 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
             return secondCall(header.value().split(" ", -1)[2], holding.adviceForSecondCall() + ". " + message);
         }
 
-        String reason = body.get().strip();
+        String reason = header.reason().isEmpty() ? ReceiptsHeader.printable(body.get()) : header.reason();
         if (!reason.isEmpty()) {
-            message += ": " + reason.substring(0, Math.min(reason.length(), MAX_REASON));
+            message += ": " + reason;
         }
-        if (kind != Kind.SECOND_CALL) {
-            return new Failure(kind, header.participant(), message, null);
-        }
-
-        // The service knows why it has not used a hold, but its own error page may leave that out.
-        if (!message.contains(Holding.RISK)) {
-            message += ". That service's log has the cause: it has max holds 0, it has received a call-back, or it"
-                    + " uses the same database as another part of this transaction";
-        }
-        return secondCall(header.value().split(" ", -1)[2], message);
+        return kind == Kind.SECOND_CALL
+                ? secondCall(header.value().split(" ", -1)[2], message)
+                : new Failure(kind, header.participant(), message, null);
     }
 
     Failure at(String where) {
@@ -112,9 +105,10 @@ record Failure(Kind kind, String participant, String message, Throwable cause) {
     }
 
     ReceiptsHeader header(List<String> reads) {
-        return kind == Kind.SECOND_CALL
+        ReceiptsHeader header = kind == Kind.SECOND_CALL
                 ? new ReceiptsHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
                 : new ReceiptsHeader("failed " + kind.words, reads, participant, List.of(), false);
+        return header.withReason(message);
     }
 
     boolean isConflict() {

@@ -11,7 +11,7 @@ enum Holding {
     ON("If two services, or a service and the caller, use the same database, let one of them do the work");
 
     /** Every library has these words in its advice. */
-    static final String RISK = "can lose updates";
+    private static final String RISK = "can lose updates";
 
     private final String remedy;
 

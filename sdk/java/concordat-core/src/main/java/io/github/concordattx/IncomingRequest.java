@@ -222,7 +222,7 @@ public final class IncomingRequest {
     private Reply reportFailure(int status) {
         rollBack();
 
-        // The handler's own error page may hide the advice, so it goes to the log too.
+        // Only the caller gets the reason, and the remedy is often this service's. So it goes to the log too.
         Failure failure = request.failure;
         ConcordatException error = failure.toException(request.id, handlerError);
         Request.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);

@@ -14,6 +14,7 @@ import java.util.stream.Collectors;
  * @param participant where a failure happened, or ""
  * @param readOnly whether the tickets stand for no write
  * @param unavailable whether a database or service could not take part in the request or its calls
+ * @param reason why the request has failed or was refused, or "". It is only for people to read
  */
 record ReceiptsHeader(
         String value,
@@ -21,11 +22,15 @@ record ReceiptsHeader(
         String participant,
         List<Ticket> tickets,
         boolean readOnly,
-        boolean unavailable) {
+        boolean unavailable,
+        String reason) {
     static final String NONE = "none";
     static final String BUSY = "busy";
     static final String ELSEWHERE = "elsewhere ";
     static final String REFUSED = "refused";
+
+    /** The most characters that a service can put into its caller's error. */
+    private static final int MAX_REASON = 1000;
 
     /** Stands for a header that is absent, repeated or not signed for this call. */
     static final ReceiptsHeader MISSING = of("");
@@ -33,11 +38,30 @@ record ReceiptsHeader(
     static final ReceiptsHeader MALFORMED = of("malformed");
 
     ReceiptsHeader(String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
-        this(value, reads, participant, tickets, readOnly, false);
+        this(value, reads, participant, tickets, readOnly, false, "");
     }
 
     ReceiptsHeader withUnavailable(boolean isUnavailable) {
-        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, isUnavailable);
+        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, isUnavailable, reason);
+    }
+
+    ReceiptsHeader withReason(String text) {
+        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, unavailable, printable(text));
+    }
+
+    /** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
+    static String printable(String text) {
+        String line = text.replaceAll("[^!-~]+", " ").strip();
+        return line.substring(0, Math.min(line.length(), MAX_REASON)).strip();
+    }
+
+    /** A semicolon would end the parameter, and a comma would look like a repeated header. */
+    private static String encode(String reason) {
+        return reason.replace("%", "%25").replace(",", "%2C").replace(";", "%3B");
+    }
+
+    private static String decode(String reason) {
+        return reason.replace("%3B", ";").replace("%2C", ",").replace("%25", "%");
     }
 
     static ReceiptsHeader of(String value) {
@@ -62,7 +86,8 @@ record ReceiptsHeader(
                     Receipt.isParticipant(participant) ? participant : "",
                     Ticket.parseAll(parameters.getOrDefault("hold", "")),
                     parameters.containsKey("read-only"),
-                    parameters.containsKey("unavailable"));
+                    parameters.containsKey("unavailable"),
+                    printable(decode(parameters.getOrDefault("reason", ""))));
         } catch (IllegalArgumentException e) {
             return of(value).isFailure() ? of(value) : MALFORMED;
         }
@@ -100,6 +125,7 @@ record ReceiptsHeader(
                 + (participant.isEmpty() ? "" : ";participant=" + participant)
                 + (unavailable ? ";unavailable" : "")
                 + (tickets.isEmpty() ? "" : ";hold=" + Ticket.join(tickets))
-                + (readOnly && !tickets.isEmpty() ? ";read-only" : "");
+                + (readOnly && !tickets.isEmpty() ? ";read-only" : "")
+                + (reason.isEmpty() ? "" : ";reason=" + encode(reason));
     }
 }

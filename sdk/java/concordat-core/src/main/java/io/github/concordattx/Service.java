@@ -192,8 +192,9 @@ public final class Service {
     }
 
     private static Answered refuse(String reason) {
+        ReceiptsHeader refusal = ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(reason);
         return new Answered(
-                new IncomingRequest.Reply(ReceiptsHeader.REFUSED, 403, "the transaction is refused: " + reason));
+                new IncomingRequest.Reply(refusal.toString(), 403, "the transaction is refused: " + reason));
     }
 
     private static Answered busy(SignedHeader header) {

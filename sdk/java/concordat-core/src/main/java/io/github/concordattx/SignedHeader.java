@@ -34,6 +34,7 @@ record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, 
             "read",
             "participant",
             "read-only",
+            "reason",
             "unavailable");
     private static final Pattern END = Pattern.compile("prepare|drop");
     private static final long CLOCK_SKEW = 30_000;

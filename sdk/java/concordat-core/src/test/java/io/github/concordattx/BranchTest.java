@@ -27,7 +27,7 @@ class BranchTest {
     }
 
     private String finish() {
-        return handler.finish(200).receipts().replaceFirst(";sig=.*", "");
+        return handler.finish(200).receipts().replaceFirst(";(reason|sig)=.*", "");
     }
 
     private static void execute(Connection connection, String sql) throws SQLException {
