@@ -142,7 +142,7 @@ type IncomingRequest struct {
 
 // Finish ends the request's work. If status, an HTTP status, is below 400, the work is prepared or held for the commit.
 // Otherwise its writes are undone. If the framework has reported an error, pass 500; if the caller gets a success nevertheless,
-// call [SetRollbackOnly] first. Call Finish only once.
+// call [IncomingRequest.Withdraw] afterwards. Call Finish only once.
 func (in *IncomingRequest) Finish(status int) Answer {
 	in.failure = in.request.Failure()
 	receipts, err := in.request.Respond(in.method, status)
@@ -151,13 +151,14 @@ func (in *IncomingRequest) Finish(status int) Answer {
 }
 
 // Withdraw takes Finish back, for a framework that reveals the handler's error only afterwards. It rolls the work back, so
-// the answer of Finish must never be sent. status is that of the response.
+// the answer of Finish must never be sent. status is that of the response. One below 400 fails the run, because the caller
+// could not tell that the work is gone, unless the request had nothing to commit.
 func (in *IncomingRequest) Withdraw(status int) Answer {
-	if status >= http.StatusBadRequest {
+	if status >= http.StatusBadRequest || in.request.WasReadOnly() {
 		return Answer{Status: status, Receipts: in.request.Withdraw(in.failure)}
 	}
 
-	failure := cmp.Or(in.failure, request.RollbackOnly("the handler has failed, but the response reports success; answer an error with a status of 400 or more", nil))
+	failure := cmp.Or(in.failure, request.RollbackOnly("the handler has failed after a write or a callback, but the response reports success; answer an error with a status of 400 or more", nil))
 	return *newAnswer(status, in.request.Withdraw(failure), failure)
 }
 

@@ -3,6 +3,8 @@ package sdk
 import (
 	"fmt"
 	"net/http"
+	"os"
+	"os/exec"
 	"slices"
 	"strings"
 	"sync"
@@ -172,6 +174,14 @@ var choiceCases = []Case{
 		} else {
 			r.Answers(500, "failed rollback-only").Says("cannot hold", "name")
 		}
+	}},
+	{Name: "H1/max holds without a name stops the start", Once: true, Thorough: true, Run: func(c *C) {
+		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{"SERVICE_NAME=", "MAX_HOLDS=2"})
+		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
+		app.Dir, app.Env = c.TempDir(), append(os.Environ(), env...)
+
+		output, err := app.CombinedOutput()
+		c.Check(err != nil && c.ctx.Err() == nil && strings.Contains(string(output), "cannot hold"), "the application has ended with %v: %s", err, output)
 	}},
 	{Name: "H1/with holding turned off a service prepares each call, and passes no tickets on", Once: true, Thorough: true, Run: func(c *C) {
 		off := c.StartApp(c.Pools, "SERVICE_NAME=legacy", "MAX_HOLDS=0")

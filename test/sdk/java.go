@@ -163,9 +163,6 @@ var javaCases = []Case{
 		x, y := c.Rows()
 		c.Script(Op("annotated_rollback", x.Add(1), c.Call(y.Add(1)))).Fails("rollback-only", "rolled back")
 	}},
-	{Name: "Spring/an exception handler cannot turn a failure into a commit", Layer: AdapterRule, Run: func(c *C) {
-		c.NewRun().Post(fmt.Sprintf("/add?row=%d&end=handled", c.Row("a").ID)).Answers(500, "failed rollback-only").Says("exception handler")
-	}},
 	{Name: "Spring/Hibernate's entities from before the transaction forbid a retry", Layer: AdapterRule, Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Op("load").With("row", x.ID), Transaction(Op("increment").With("row", x.ID), c.InRun(1, c.Replies(409, "failed conflict")))).

@@ -17,7 +17,7 @@ func init() {
 	blocking := Skip{"L9/cancellation*": uncancellable, "cluster/cancellation*": uncancellable, "asyncio/*": uncancellable}
 	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
 	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
-	sqlalchemy := Skip{"Django/*": "another ORM"}
+	sqlalchemy := Skip{"Django/*": "another ORM", "L2/a handled exception*callback": "FastAPI rolls back the session of its dependency, which drops the callback"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
 	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
 	skip := func(parts ...Skip) Skip {
@@ -39,6 +39,7 @@ func init() {
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},
+		Skip:  Skip{"H1/max holds without a name*": "the framework may give the name, which is known only with the first request"},
 		Cases: slices.Concat(pythonCases, pythonHoldCases),
 	}
 }

@@ -28,7 +28,7 @@ var (
 func TestMain(m *testing.M) { os.Exit(Main(m)) }
 
 // cases start in this order.
-var cases = slices.Concat(slowCases, headerCases, reasonCases, signingCases, sqlCases, clusterCases, requestCases, overlapCases, localRollbackCases,
+var cases = slices.Concat(slowCases, headerCases, reasonCases, exceptionCases, signingCases, sqlCases, clusterCases, requestCases, overlapCases, localRollbackCases,
 	responseCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, sessionLockCases,
 	afterCommitCases, timeoutCases, chosenIDCases, routeCases, protectedReadCases, reportCases, holdCases, loadCases)
 

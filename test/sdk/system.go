@@ -100,17 +100,23 @@ type App struct {
 // StartApp runs a test application until the test ends. env overrides its environment.
 func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, env ...string) *App {
 	t.Helper()
-	command, err := build(language)
-	must(t, err)
 	port := freePort(t)
-	env = append([]string{
-		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "SERVICE_NAME=" + ServiceName, "POOLS=" + string(JSON(pools)),
-		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile, keysSetting,
-	}, env...)
+	command, env := s.appCommand(t, language, variant, pools, port, env)
 	a := &App{Process: newProcess(t, "application", command, env, false), URL: fmt.Sprint("http://127.0.0.1:", port)}
 	must(t, a.Start())
 	a.Ready(t)
 	return a
+}
+
+// appCommand returns the command that starts an application, and its variables. Those of extra take precedence.
+func (s *System) appCommand(t testing.TB, language, variant string, pools Pools, port int, extra []string) (command, env []string) {
+	t.Helper()
+	command, err := build(language)
+	must(t, err)
+	return command, append([]string{
+		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "SERVICE_NAME=" + ServiceName, "POOLS=" + string(JSON(pools)),
+		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile, keysSetting,
+	}, extra...)
 }
 
 // Ready waits until the application answers.

@@ -25,8 +25,8 @@ def forgive(exception: Exception, context: object) -> HttpResponse:
 
 
 urlpatterns = [
-    path("rest", api_view()(lambda request: 1 / 0)),
-    path("fail", lambda request: HttpResponse(int("no number"))),
+    path("rest", api_view()(lambda request: concordat.after_commit(int) or 1 / 0)),
+    path("fail", lambda request: HttpResponse(concordat.after_commit(int) or int("no number"))),
     path("query/<alias>", lambda request, alias: HttpResponse(connections[alias].cursor().execute("SELECT 1"))),
 ]
 
@@ -48,7 +48,9 @@ def table() -> Iterator[None]:
 
 @pytest.mark.parametrize("url", ["/fail", "/rest"])
 def test_an_exception_cannot_be_turned_into_a_success(url: str) -> None:
-    assert receipts(Client().get(url, headers=signed())) == "failed rollback-only"
+    response = Client().get(url, headers=signed())
+    assert receipts(response) == "failed rollback-only"
+    assert b"has raised" in response.content
     assert Client().get(url).content == b"sorry"
 
 

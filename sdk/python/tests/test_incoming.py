@@ -118,16 +118,20 @@ def test_fastapi_cannot_turn_an_exception_into_a_success(error: Exception, repor
 
     @app.get("/")
     def fail() -> None:
+        if reported != "none":
+            concordat.after_commit(int)
         raise error
 
-    assert receipts(get_asgi(app, signed())) == reported
+    response = get_asgi(app, signed())
+    assert receipts(response) == reported
+    assert ("has raised" in response.text) == (reported != "none")
     assert get_asgi(app, {}).status_code == getattr(error, "status_code", 200)
 
 
 def test_flask_cannot_turn_an_exception_into_a_success() -> None:
     app = flask.Flask(__name__)
     app.register_error_handler(ValueError, lambda error: "sorry")
-    app.add_url_rule("/fail", "fail", lambda: str(int("no number")))
+    app.add_url_rule("/fail", "fail", lambda: str(concordat.after_commit(int) or int("no number")))
     app.add_url_rule("/redirect", "redirect", lambda: flask.abort(flask.redirect("/")))
 
     client = wsgi_client(app)
@@ -174,6 +178,7 @@ def test_routes_do_not_include_the_root_path() -> None:
     [
         {"incoming": "deny"},
         {"isolation": "1; DROP"},
+        {"max_holds": 2, "threads": 1},
         {"routes": {"book": {}}},
         {"routes": {"/orders/{id}": {}}},
         {"routes": {"/": {"refuse": True}}},

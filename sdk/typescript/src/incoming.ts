@@ -32,7 +32,7 @@ export interface IncomingRequest {
   run<T>(work: () => T): T;
   /** Applies the options of a route that was not known at the start. Look at `reply` again afterwards. */
   configure(route: ServiceOptions): void;
-  /** Reports an exception of the handler. Its work then cannot commit, even if an error handler answers 200. */
+  /** Reports an exception of the handler. Its writes then cannot commit, even if an error handler answers 200. */
   fail(): void;
   /** Rolls back, for example because the caller has disconnected. */
   cancel(reason: unknown): void;
@@ -99,6 +99,7 @@ export class OrdinaryRequest implements IncomingRequest {
 export class JoinedRequest implements IncomingRequest {
   readonly joined = true;
   reply?: Reply;
+  #handlerFailed = false;
 
   constructor(
     readonly request: Request,
@@ -146,11 +147,7 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   fail(): void {
-    // The application has chosen not to show this error to the caller, so the message leaves it out.
-    this.request.forbidSuccess(
-      "the handler has failed, but its response reports success, so the caller could not tell that its work is rolled back; " +
-        "answer errors with a status of 400 or more",
-    );
+    this.#handlerFailed = true;
   }
 
   cancel(reason: unknown): void {
@@ -177,6 +174,15 @@ export class JoinedRequest implements IncomingRequest {
     await request.drain();
     this.#checkDidWork(status);
     await request.endWork();
+
+    if (this.#handlerFailed && !(await request.isReadOnly())) {
+      // The application has chosen not to show this error to the caller, so the message leaves it out.
+      throw request.fail(
+        "rollback-only",
+        "the handler has failed after a write or a callback, but its response reports success, so the caller could not " +
+          "tell that its work is rolled back; answer errors with a status of 400 or more",
+      );
+    }
 
     if (!request.hold) return this.#prepare();
     return this.#keep(request.hold, { readOnly: await request.endCall(), failed: false });

@@ -355,6 +355,16 @@ export class Request {
   async endCall(): Promise<boolean> {
     this.checkAlive();
     await this.#each((branch) => branch.endCall());
+    return this.#onlyRead();
+  }
+
+  /** Reports whether the request has nothing to commit. Call `endWork` first. */
+  async isReadOnly(): Promise<boolean> {
+    await this.#each((branch) => branch.noteHiddenWrites());
+    return this.#onlyRead();
+  }
+
+  #onlyRead(): boolean {
     this.checkAlive();
 
     const hasWritten = [...this.branches.values()].some((branch) => branch.seemsWritten);

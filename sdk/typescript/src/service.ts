@@ -59,6 +59,9 @@ export class Service {
     if (maxHolds !== undefined && !(Number.isInteger(maxHolds) && maxHolds >= 0)) {
       throw new RangeError(`maxHolds must be a whole number, 0 or more; got ${maxHolds}`);
     }
+    if (maxHolds && !serviceName) {
+      throw new TypeError("this service cannot hold, because it has no name; set serviceName, or remove maxHolds");
+    }
 
     this.#options = mergeOptions({}, options);
     this.#keys = loadSigningKeys(options.signingKeys);

@@ -73,6 +73,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	concordatecho.ReportErrors(e)
 
 	e.POST("/declined", func(echo.Context) error { return declined })
+	e.POST("/hidden-early", func(echo.Context) error { return hidden })
 	e.POST("/no-work", func(echo.Context) error { return nil })
 	for name, end := range map[string]echo.HandlerFunc{
 		"created":    func(c echo.Context) error { return c.NoContent(http.StatusCreated) },
@@ -99,6 +100,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 		{"created", "[201]", "created", nil},
 		{"silent", "[200]", "silent", nil},
 		{"declined half panic created", "[402 402 500 201]", "created", nil},
+		{"hidden-early created", "[200 201]", "created", nil},
 		{"hidden", "[0]", "", concordat.ErrRollbackOnly},
 		{"no-work", "[0]", "", concordat.ErrRollbackOnly},
 		{"late-error", "[0]", "", concordat.ErrRollbackOnly},

@@ -41,6 +41,9 @@ func NewHolder(name string, maxHolds *int) (*Holder, error) {
 		if h.maxHolds = *maxHolds; h.maxHolds < 0 {
 			return nil, fmt.Errorf("concordat: ServiceConfig.MaxHolds must not be negative, got %d", h.maxHolds)
 		}
+		if h.maxHolds > 0 && name == "" {
+			return nil, errors.New("concordat: this service cannot hold, because it has no name; set ServiceConfig.Name, or remove MaxHolds")
+		}
 	}
 	return h, nil
 }

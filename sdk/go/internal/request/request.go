@@ -59,6 +59,8 @@ type Request struct {
 	hold     *hold // that it is a call of, until it ends; may be nil
 	kept     keptCall
 
+	readOnly bool // see WasReadOnly; only the goroutine that responds uses it
+
 	admitted   sync.WaitGroup // the statements that have begun, including those that wait
 	statements atomic.Int32   // their number
 

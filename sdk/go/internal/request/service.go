@@ -57,7 +57,7 @@ func (r *Request) Respond(method string, status int) (string, error) {
 	r.mu.Unlock()
 
 	if !succeeded(status) {
-		r.endFailed()
+		r.endFailed(status)
 		return r.failedResponse(r.Failure()), nil
 	}
 
@@ -73,8 +73,15 @@ func (r *Request) Respond(method string, status int) (string, error) {
 	if err := r.finish(keep); err != nil {
 		return r.failedResponse(r.Failure()), err
 	}
+
+	sum := r.Summary()
+	r.readOnly = len(sum.Own)+len(sum.Receipts) == 0 && (!r.holding || r.kept.readOnly)
 	return r.successResponse(), nil
 }
+
+// WasReadOnly reports whether Respond has found nothing to commit, so that a rollback loses nothing. After a failed
+// handler it knows that only for status 500, which stands for an error that the framework may still answer with a success.
+func (r *Request) WasReadOnly() bool { return r.readOnly && r.Failure() == nil }
 
 // PrepareHold is like Respond for a request with end=prepare, which has no handler.
 func (r *Request) PrepareHold() (string, error) {
@@ -103,7 +110,7 @@ func (r *Request) prepareAndWatch() error {
 }
 
 // endFailed ends a request whose handler has failed. None of its writes remain.
-func (r *Request) endFailed() {
+func (r *Request) endFailed(status int) {
 	r.mu.Lock()
 	r.ending = true
 	stillWorking := r.statements.Load() > 0 || r.calls > 0
@@ -115,9 +122,23 @@ func (r *Request) endFailed() {
 	r.end()
 	defer r.endTurn()
 
+	r.readOnly = status == http.StatusInternalServerError && r.failedBeforeWriting()
+
 	if r.hold == nil || r.keepFailedCall() != nil {
 		r.rollback()
 	}
+}
+
+// failedBeforeWriting is like onlyRead for a failed request, whose run may go on even if a connection is lost.
+func (r *Request) failedBeforeWriting() bool {
+	if r.Failure() != nil || r.ctx.Err() != nil || len(r.Callbacks()) > 0 || r.callsHaveWritten() {
+		return false
+	}
+
+	return !slices.ContainsFunc(r.branches, func(b *Branch) bool {
+		b.closeRows()
+		return b.state != running || b.lost != nil || b.assessCall() != nil || b.mayHaveWritten
+	})
 }
 
 // Withdraw takes back a successful Respond whose header was not sent, and returns the header of a failed request.

@@ -145,6 +145,15 @@ class Branch(ABC):
             if not self.request.failure:
                 self._fail(Failure(RollbackOnlyError, f"the branch could not be prepared: {error}", error))
 
+    def request_has_written(self) -> bool:
+        """End the request's local transactions, and return whether it may have written here."""
+        try:
+            with self.scheduler.last_turn(), self.fragile():
+                is_in_use = self._open and (self._in_call or not self.held)
+                return self._looked_like_write or (is_in_use and self._call_has_written())
+        except Exception:
+            return True
+
     def abandon(self) -> None:
         with self.request.mutex:
             if interrupt := self._interrupt:

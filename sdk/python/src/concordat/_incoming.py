@@ -92,6 +92,12 @@ class IncomingRequest:
         earlier_steps = request.hold.next_step if request.hold else 0
         try:
             with self._span.current():
+                if succeeded and self._exception and not await request.end_and_ask_if_read_only():
+                    request.forbid(
+                        f"the handler has raised {type(self._exception).__name__} after a write or a callback, but an "
+                        f"exception handler has answered with status {status}: answer with 400 or more, or catch the "
+                        "exception in the handler if it is harmless"
+                    )
                 outcome = await self._settle(succeeded, self._check_success(status) if succeeded else None)
 
             # Without its ticket, the caller could not reach the branches of this call, which would block a repetition.
@@ -155,11 +161,6 @@ class IncomingRequest:
         request = self._request
         used = [branch for branch in list(request.branches.values()) if branch.connected]
 
-        if self._exception:
-            request.forbid(
-                f"the handler has raised {type(self._exception).__name__}, but an exception handler has answered with "
-                f"status {status}: answer with 400 or more, or catch the exception in the handler if it is harmless"
-            )
         if self._expects_work and not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT:
             request.forbid(
                 "the request has used no wrapped database and made no call, so its work may have committed already, "
@@ -223,7 +224,8 @@ def current_incoming() -> IncomingRequest | None:
 def report_exception(error: BaseException) -> None:
     """Tell the current request, if there is one, that its handler has raised an exception that the framework handles.
 
-    The handler's work is then incomplete. So if the response is a success nevertheless, the run fails.
+    The handler's work is then incomplete. So if it has anything to commit and the response is a success
+    nevertheless, the run fails.
     """
     if (incoming := current_incoming()) and error is not incoming._older_exception:
         incoming._exception = error

@@ -374,6 +374,12 @@ class Request:
         await self._conclude(succeeded=True)
         return step, tickets, read_only
 
+    async def end_and_ask_if_read_only(self) -> bool:
+        """Take no more work, and return whether the request has nothing to commit (H2). It may still vote."""
+        self._stop_work(succeeded=True)
+        wrote = [await branch.run(branch.request_has_written) for branch in self.branches.values()]
+        return not (any(wrote) or self.wrote_elsewhere or self.callbacks())
+
     def _stop_work(self, succeeded: bool) -> None:
         with self.mutex:
             self.ended = True

@@ -111,6 +111,8 @@ class Service:
         self._max_holds, self._threads = options.get("max_holds"), options.get("threads")
         if options.get("max_holds", 0) < 0 or options.get("threads", 1) < 1:
             raise ValueError("max_holds must be at least 0, and threads at least 1")
+        if self._max_holds and self._threads == 1:
+            raise ValueError("this service cannot hold with a single thread: raise threads, or remove max_holds")
 
         self._ordinal = next(_ordinals)
         self._mutex = threading.Lock()

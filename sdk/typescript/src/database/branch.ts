@@ -177,11 +177,16 @@ export class Branch {
 
     // `execute` has refused the visible writes, but a stored function may have written too.
     if (this.#lostLocksAt !== undefined && (await this.protocol.callHasWritten?.())) throw this.#failLostLocks();
-    this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
+    await this.noteHiddenWrites();
 
     // The stricter levels prevent a lost update without the lock.
     const lostLocks = this.scheduler.releasedLocks && !isStricter(await this.isolation(), "read committed");
     if (lostLocks) this.#lostLocksAt ??= this.depth;
+  }
+
+  /** Makes `seemsWritten` cover the writes of stored functions, which only the database knows of. */
+  async noteHiddenWrites(): Promise<void> {
+    if (this.state === "running") this.seemsWritten ||= (await this.protocol.callHasWritten?.()) ?? true;
   }
 
   #failLostLocks(): Error {

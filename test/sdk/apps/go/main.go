@@ -212,7 +212,11 @@ func serveScript(lost context.Context, w http.ResponseWriter, r *http.Request) {
 	}
 	report := &report{Results: []*string{}}
 	w.Header().Set("Content-Type", "application/json")
-	if err := (scope{report: report, response: w, lost: lost}).run(ctx, script.Steps); err != nil {
+	err := scope{report: report, response: w, lost: lost}.run(ctx, script.Steps)
+	if c, isGin := lost.(*gin.Context); isGin && errors.Is(err, errThrown) {
+		_ = c.Error(err)
+		report.yield(new("handled"))
+	} else if err != nil {
 		var status failure
 		errors.As(err, &status)
 		w.WriteHeader(cmp.Or(int(status), http.StatusInternalServerError))

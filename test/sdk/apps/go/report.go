@@ -13,6 +13,9 @@ type failure int
 
 func (failure) Error() string { return "failed on purpose" }
 
+// errThrown is passed to the framework, and answered with status 200.
+var errThrown = errors.New("thrown on purpose")
+
 type report struct {
 	mu       sync.Mutex
 	Results  []*string         `json:"results"`

@@ -179,6 +179,8 @@ func (sc scope) control(ctx context.Context, s step) error {
 		sc.yield(new(kind(sc.run(ctx, s.Steps))))
 	case "fail":
 		return failure(s.Status)
+	case "throw":
+		return errThrown
 	case "panic":
 		panic(failure(0))
 	case "sleep":

@@ -123,6 +123,13 @@ class Panic(Exception):  # noqa: N818
     pass
 
 
+class ThrownError(Panic):
+    """The framework's error handler answers it with status 200 and HANDLED."""
+
+
+HANDLED = '{"results": ["handled"]}'
+
+
 class OnPurposeError(Exception):
     def __init__(self, status):
         super().__init__("failed on purpose")
@@ -284,6 +291,9 @@ class Scope:
 
     async def do_fail(self, step):
         raise OnPurposeError(step.get("status") or 500)
+
+    async def do_throw(self, step):
+        raise ThrownError
 
     async def do_panic(self, step):
         raise Panic

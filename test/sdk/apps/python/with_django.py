@@ -50,6 +50,9 @@ class Guard(MiddlewareMixin):
     def process_request(self, request):
         return HttpResponse(status=401) if script.is_forbidden(request.method, request.path, request.headers) else None
 
+    def process_exception(self, request, exception):
+        return HttpResponse(script.HANDLED) if isinstance(exception, script.ThrownError) else None
+
 
 def set_tenant(connection, **signal):
     if connection.alias == "hooked" and script.hook_tenant.get():

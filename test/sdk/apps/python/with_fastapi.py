@@ -66,6 +66,7 @@ def application(database):
 
     # uvicorn closes the connection after an exception, without saying so.
     app.add_exception_handler(Exception, lambda request, error: Response(None, 500, {"Connection": "close"}))
+    app.add_exception_handler(script.ThrownError, lambda request, error: Response(script.HANDLED))
     app.add_middleware(guard)
     app.add_middleware(concordat.asgi.Middleware, **script.SERVICE)
     for path in script.PATHS:

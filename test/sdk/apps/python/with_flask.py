@@ -7,6 +7,7 @@ import concordat.wsgi
 
 app = Flask(__name__)
 app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app, **script.SERVICE)
+app.register_error_handler(script.ThrownError, lambda error: script.HANDLED)
 
 
 @app.before_request

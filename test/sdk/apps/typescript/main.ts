@@ -6,8 +6,9 @@
 import type { IncomingMessage } from "node:http";
 import { promisify } from "node:util";
 import { finishHolds, type RouteOptions } from "concordat";
+import type { ErrorRequestHandler } from "express";
 import { accesses } from "./access.js";
-import { configs, pools, runScript, type Step, started } from "./script.js";
+import { configs, HANDLED, pools, runScript, type Step, started, Thrown } from "./script.js";
 
 const [access, web] = (process.env.VARIANT ?? "").split("+");
 const port = Number(process.env.PORT);
@@ -59,6 +60,10 @@ async function startExpress() {
     });
   }
 
+  const handle: ErrorRequestHandler = (error, _req, res, next) =>
+    error instanceof Thrown ? res.json(HANDLED) : next(error);
+  app.use(handle);
+
   const server = app.listen(port, "127.0.0.1");
   server.keepAliveTimeout = 0;
   return promisify(server.close.bind(server));
@@ -70,6 +75,9 @@ async function startFastify() {
   app.addHook("onRequest", (request, reply, done) => (isUnauthorized(request.raw) ? reply.code(401).send() : done()));
   app.register(plugin, options);
   app.get("/pools", inUse);
+  app.setErrorHandler((error, _request, reply) =>
+    error instanceof Thrown ? reply.code(200).send(HANDLED) : reply.send(error),
+  );
 
   // Fastify's own parser refuses an empty body.
   app.addContentTypeParser("application/json", { parseAs: "string" }, (_request, body, done) => {

@@ -66,6 +66,10 @@ class Failure extends Error {
 
 class Panic extends Error {}
 
+/** The framework's error handler answers it with status 200 and HANDLED. */
+export class Thrown extends Panic {}
+export const HANDLED = { results: ["handled"] };
+
 if (process.env.TEST_MODE) enableTestMode({ forceRetry: true });
 
 const ROLL_BACK = new Error("roll the transaction back");
@@ -182,6 +186,8 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
       );
     case "fail":
       throw new Failure(step.status);
+    case "throw":
+      throw new Thrown("on purpose");
     case "panic":
       throw new Panic("on purpose");
     case "sleep":

@@ -119,7 +119,12 @@ final class Plain extends HttpServlet {
         if (request.getRequestURI().equals("/pools")) {
             response.getWriter().write(Main.inUse(pools));
         } else {
-            Script.serve(variant, request, response);
+            try {
+                Script.serve(variant, request, response);
+            } catch (Script.Thrown e) {
+                ConcordatFilter.handlerFailed(request, e);
+                response.getWriter().write(Script.Thrown.REPORT);
+            }
         }
     }
 

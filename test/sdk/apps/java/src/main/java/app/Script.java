@@ -71,6 +71,12 @@ final class Script {
     private final ArrayNode results = report.putArray("results");
     private Thread caller; // guarded by this
 
+    /** The framework's exception handler answers it with status 200 and this report. */
+    @SuppressWarnings("serial")
+    static final class Thrown extends RuntimeException {
+        static final String REPORT = "{\"results\": [\"handled\"]}";
+    }
+
     private Script(Variant variant, HttpServletResponse response) {
         this.variant = variant;
         jdbc = new Jdbc(variant.access()::pool);
@@ -81,6 +87,8 @@ final class Script {
         Script script = new Script(variant, response);
         try {
             script.steps(Main.JSON.readTree(request.getInputStream()));
+        } catch (Thrown e) {
+            throw e;
         } catch (Exception e) {
             response.setStatus(e instanceof Failed failed ? failed.status : 500);
             script.describe(e);
@@ -208,6 +216,7 @@ final class Script {
                 }
             }
             case "fail" -> throw new Failed(s.get("status").asInt());
+            case "throw" -> throw new Thrown();
             case "panic" -> throw new AssertionError("panic on purpose");
             case "sleep" -> Thread.sleep(n);
             case "ask" ->

@@ -290,9 +290,9 @@ class Spring {
             return variant.access().read(db, 1, false);
         }
 
-        @ExceptionHandler(ArithmeticException.class)
+        @ExceptionHandler(Script.Thrown.class)
         String reportInBody() {
-            return "{}";
+            return Script.Thrown.REPORT;
         }
 
         @PostMapping("/async")
@@ -307,7 +307,6 @@ class Spring {
             switch (end) {
                 case "error" -> throw new ResponseStatusException(HttpStatus.NOT_FOUND);
                 case "exception" -> throw new IllegalStateException("failed on purpose");
-                case "handled" -> throw new ArithmeticException("failed on purpose");
                 case "redirect" -> response.sendRedirect("/pools");
                 case "writer" -> response.getWriter().write("{\"results\": [\"done\"]}");
                 default -> {

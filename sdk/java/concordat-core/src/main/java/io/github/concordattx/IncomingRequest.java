@@ -49,7 +49,7 @@ public final class IncomingRequest {
         }
     }
 
-    /** Reports an exception that the framework has caught. The request is then rolled back, whatever its status. */
+    /** Reports an exception that the framework has caught. None of the request's writes then commit, whatever its status. */
     public void handlerFailed(Throwable error) {
         handlerError = Objects.requireNonNull(error, "error");
     }
@@ -114,10 +114,10 @@ public final class IncomingRequest {
 
     /** Fails the run if a successful status would mislead the caller. */
     private void checkSuccess(int status) {
-        if (handlerError != null) {
+        if (handlerError != null && request.failure == null && !isReadOnly()) {
             request.failUnlessFailed(
-                    "the handler threw " + handlerError.getClass().getName() + ", so its work is rolled back, but"
-                            + " the response has status " + status
+                    "the handler threw " + handlerError.getClass().getName() + " after a write or a callback, so its"
+                            + " work is rolled back, but the response has status " + status
                             + ". Let the exception handler answer with 400 or more",
                     handlerError);
         }
@@ -129,6 +129,14 @@ public final class IncomingRequest {
                             + " option allowNoWork (in Spring, concordat.routes[N].allow-no-work)",
                     null);
         }
+    }
+
+    /** Returns whether the request has nothing to commit (H2). In a hold, the writes of earlier calls do not count. */
+    private boolean isReadOnly() {
+        return !request.effects.commitSomething()
+                && !request.effects.awaitOutcome()
+                && request.branches().stream()
+                        .noneMatch(request.hold != null ? Branch::callHasWritten : Branch::hasWritten);
     }
 
     /** Returns the receipts of the request's branches and of its calls. */
@@ -147,9 +155,7 @@ public final class IncomingRequest {
 
     /** Keeps the branches open for the caller's next call. */
     private ReceiptsHeader hold() {
-        boolean readOnly = !request.effects.commitSomething()
-                && !request.effects.awaitOutcome()
-                && request.branches().stream().noneMatch(Branch::callHasWritten);
+        boolean readOnly = isReadOnly();
 
         Branch watched = branchToWatch();
         for (Branch branch : request.branches()) {

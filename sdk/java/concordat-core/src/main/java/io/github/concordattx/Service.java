@@ -20,6 +20,12 @@ public final class Service {
         keys = builder.keys != null ? builder.keys : SigningKeys.fromEnvironment();
         tracing = builder.tracing;
         holds = new Holds(builder.name, builder.maxHolds, builder.threads);
+
+        Optional<String> obstacle = holds.obstacle();
+        boolean isMeantToHold = builder.maxHolds != null && builder.maxHolds > 0;
+        if (isMeantToHold && obstacle.isPresent()) {
+            throw new IllegalStateException(Holds.cannotHold(obstacle.get()) + ". Or remove max holds");
+        }
     }
 
     public static Builder builder() {
@@ -290,6 +296,7 @@ public final class Service {
             return this;
         }
 
+        /** @throws IllegalStateException if {@link #maxHolds} is above 0, but the service has no name or a single thread */
         public Service build() {
             return new Service(this);
         }
