@@ -14,8 +14,8 @@ func outer(pool string, steps ...Step) Step { return Op("outer", steps...).With(
 // pause lets concurrent steps interleave. No assertion depends on its length.
 var pause = Sleep(10 * time.Millisecond)
 
-// serialized reports whether concurrent writers have succeeded. A library may refuse them instead: on a busy machine,
-// it cannot tell a slow transaction from one that waits for the other.
+// serialized reports whether concurrent writers have succeeded. A library may refuse them instead, if one has read before
+// another's write.
 func serialized(r Result) bool {
 	r.c.Helper()
 	if r.Error.Kind == "" {
@@ -24,6 +24,15 @@ func serialized(r Result) bool {
 	}
 	r.Fails("rollback-only", "overlap")
 	return false
+}
+
+// besideOpenWriter runs steps in another task, while a local transaction has added 1 to x. That transaction runs
+// meanwhile when the other task has started, and then commits.
+func besideOpenWriter(c *C, x *Row, meanwhile Step, other ...Step) Step {
+	written, started := c.Event("the first task has written"), c.Event("the second task has started")
+	return Parallel(
+		Begin("a", x.Add(1), c.Then(func() { written.Set(); started.Wait() }), meanwhile),
+		Try(append([]Step{c.Then(func() { written.Wait(); started.Set() })}, other...)...))
 }
 
 var overlapCases = []Case{
@@ -50,6 +59,26 @@ var overlapCases = []Case{
 		c.Go(func() { held.Awaited(1); busy.Set(); linger(); release() })
 
 		run.Call(Parallel(rolledBack("a", held.Exec(1)), Try(c.Then(busy.Wait), Begin("a", x.Add(1))))).OK()
+		run.Commit(1)
+		x.Is(101)
+	}},
+	{Name: "L1/overlap: a writer waits for one of another task, however long that pauses", Layer: ProtocolRule, Run: func(c *C) {
+		x, y, run := c.Row("a"), c.Row("a"), c.NewRun()
+		longPause := Sleep(1500 * time.Millisecond) // the result must not depend on its length
+		run.Call(besideOpenWriter(c, x, longPause, Begin("a", y.Add(1)))).OK("ok")
+		run.Commit(1)
+		x.Is(101)
+		y.Is(101)
+	}},
+	{Name: "L1/overlap: after the lock timeout, a writer of another task has a conflict", Layer: ProtocolRule, Run: func(c *C) {
+		x, y, refused := c.Row("a"), c.Row("a"), c.Event("the second writer has given up")
+		steps := besideOpenWriter(c, x, c.Then(refused.Wait), Try(Begin("a", y.Add(1))), c.Then(refused.Set))
+		c.NewRun().With(Timeout, time.Second).Call(Try(steps)).Answers(409, "failed conflict lock-timeout").Says("overlap")
+	}},
+	{Name: "L1/overlap: after the lock timeout, a read of another task runs beside the writer", Layer: ProtocolRule, Run: func(c *C) {
+		x, y, read := c.Row("a"), c.Row("a"), c.Event("the second task has read")
+		run := c.NewRun().With(Timeout, time.Second)
+		run.Call(besideOpenWriter(c, x, c.Then(read.Wait), y.Read(), c.Then(read.Set))).OK("100", "ok")
 		run.Commit(1)
 		x.Is(101)
 	}},

@@ -141,32 +141,40 @@ test("a local rollback drops its own callbacks, but never silently those of anot
   assert.match(String(await concurrent()), /^500,failed rollback-only,.*may belong to it/);
 });
 
-test("a write that would wait for its own task fails without a long wait", async (t) => {
+test("a transaction's own code reads beside it without a wait, and cannot write", async (t) => {
   const { pool } = database();
   const call = await serve(t, async (_req, res) => {
     const client = await pool.connect();
     for (const text of ["BEGIN", "UPDATE t"]) await client.query(text);
 
     const timers = t.mock.method(globalThis, "setTimeout");
+    await sleep(1);
     await pool.query("SELECT 1");
+
+    await client.query("UPDATE t");
     await assert.rejects(pool.query("UPDATE u"), /overlap/);
-    res.status(400).json(timers.mock.calls.some((timer) => [100, 1000].includes(Number(timer.arguments[1]))));
+    res.status(400).json(timers.mock.calls.some((timer) => Number(timer.arguments[1]) === 20));
   });
   assert.deepEqual(await call(), [400, "failed rollback-only", "false"]);
 });
 
-test("after a timer, such a write does not wait as long as one of another task", async (t) => {
-  const { pool } = database();
+test("a write of a task that a transaction has started waits for it, however long it pauses", async (t) => {
+  const { pool, log } = database();
   const call = await serve(t, async (_req, res) => {
     const client = await pool.connect();
     for (const text of ["BEGIN", "UPDATE t"]) await client.query(text);
-    await sleep(1);
 
-    const timers = t.mock.method(globalThis, "setTimeout");
-    await assert.rejects(pool.query("UPDATE u"), /overlap/);
-    res.status(400).json(timers.mock.calls.some((timer) => timer.arguments[1] === 1000));
+    const background = sleep(1).then(() => pool.query("UPDATE u"));
+    await sleep(200);
+    await client.query("UPDATE v");
+    await client.query("COMMIT");
+    client.release();
+
+    await background;
+    res.end();
   });
-  assert.deepEqual(await call(), [400, "failed rollback-only", "false"]);
+  assert.equal((await call())[1], `1 ${RECEIPT}`);
+  assert.ok(log.indexOf("UPDATE v") < log.indexOf("UPDATE u"));
 });
 
 test("a transaction that is left open forbids the commit if it has written", async (t) => {

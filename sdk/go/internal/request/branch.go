@@ -166,10 +166,15 @@ func (r *Request) HasConnection(ctx context.Context, p *Pool) (has bool) {
 	return has
 }
 
+// connectionTimeout limits the wait for a connection that others use: one of the pool, or that of a branch.
+func (r *Request) connectionTimeout() time.Duration {
+	return max(r.config.Run.LockTimeout, time.Second)
+}
+
 // connect takes a connection. Pools can deadlock as locks do, so a run that may hold something else waits only briefly.
 func (b *Branch) connect(ctx context.Context) (err error) {
 	r := b.r
-	limited, limit := ctx, max(r.config.Run.LockTimeout, time.Second)
+	limited, limit := ctx, r.connectionTimeout()
 	if r.inService() || len(r.branches) > 0 || r.Summary().Exposed {
 		var cancel func()
 		limited, cancel = context.WithTimeout(ctx, limit)

@@ -6,7 +6,6 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
@@ -53,7 +52,6 @@ func (r *Request) Call(ctx context.Context, c Call) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.calls--
-	r.lastActive = time.Now()
 	return err
 }
 

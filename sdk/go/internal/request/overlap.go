@@ -4,21 +4,19 @@ package request
 // one would undo the other. So only one of them, the current one, has savepoints. When another sends a statement:
 //
 //   - If the current one has not written, it is suspended. It has nothing to roll back, so it needs no savepoint.
-//   - Otherwise the statement waits until the current one ends.
-//   - If that would never happen, a read runs beside the current one, and a write fails the run.
+//   - If it has, and the same goroutine has begun it, it cannot end first. A read runs beside it, and a write fails the run.
+//   - Otherwise the statement waits for it, as for a lock. After the lock timeout, a read runs beside it, and a write has
+//     a conflict.
 
 import (
 	"context"
+	"fmt"
 	"slices"
 	"time"
 )
 
-const (
-	// stallTimeout is how long a writer may be idle before it is assumed to wait for the statement that waits for it.
-	stallTimeout = time.Second
-	// besideSavepoint is the start of a read beside a writer.
-	besideSavepoint = "concordat_read"
-)
+// besideSavepoint is the start of a read beside a writer.
+const besideSavepoint = "concordat_read"
 
 // hasWritten reports whether the transaction has anything to roll back. Only the database can say no.
 func (tx *Tx) hasWritten() (bool, error) {
@@ -46,23 +44,37 @@ func (tx *Tx) otherWriter() (*Tx, error) {
 	return current, nil
 }
 
-// patience returns how long the calling goroutine should wait for this writer before it looks again, or 0 for not at all.
-func (tx *Tx) patience() time.Duration {
-	if tx.stalled || tx.goroutine == goroutineID() {
-		return 0
-	}
+// awaitWriter waits while another transaction has written and is open. If the statement must go on although that writer
+// has not ended, it returns the writer.
+func (s *Statement) awaitWriter() (*Tx, error) {
+	b, r := s.Branch, s.Branch.r
+	for {
+		writer, err := s.tx.otherWriter()
+		if writer == nil {
+			return nil, err
+		}
+		if writer.goroutine == goroutineID() || writer.overdue && s.canRunBeside() {
+			return writer, nil
+		}
 
-	// Any statement or call of the request may be one of the writer's goroutine.
-	r := tx.Request
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	if r.calls > 0 {
-		return stallTimeout
+		writer.await(s.Ctx, r.connectionTimeout())
+		if err := r.mayContinue(s.Ctx); err != nil {
+			return nil, err
+		}
+		if _, err := r.branch(s.Ctx, b.pool, ""); err != nil {
+			return nil, err
+		}
+
+		writer.overdue = b.current == writer
+		if writer.overdue && !s.canRunBeside() {
+			return nil, b.fail(conflict(LockTimeout, fmt.Errorf("local transactions overlap: one has written and did not end within %v, while "+
+				"another goroutine waited to write. If the first waits for the second, run them one after the other, or use one transaction",
+				r.connectionTimeout().Round(time.Millisecond))))
+		}
 	}
-	left := max(stallTimeout-time.Since(r.lastActive), 0)
-	tx.stalled = left == 0
-	return left
 }
+
+func (s *Statement) canRunBeside() bool { return !s.traits.Write && !s.traits.Session }
 
 // await gives up the turn until the transaction ends, or for d.
 func (tx *Tx) await(ctx context.Context, d time.Duration) {
@@ -121,7 +133,7 @@ func (tx *Tx) resumeSavepoints() (statements []string) {
 func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 	b, tx := s.Branch, s.tx
 	switch {
-	case s.traits.Write, s.traits.Session:
+	case !s.canRunBeside():
 		return nil, b.r.Fail(overlap("one has written and is still open, and another wants to write"))
 	case writer.aborted:
 		return nil, b.r.Fail(overlap("one has failed and is still open, and another wants to read"))

@@ -74,15 +74,14 @@ type Request struct {
 	allowNoWork bool
 	required    bool
 
-	ending     bool // no further work is admitted
-	ended      bool // admitted work is refused too
-	failure    *Failure
-	veto       *Failure // becomes the failure if the application reports success
-	usedPool   bool
-	calls      int       // in progress
-	lastActive time.Time // when a statement or call last ended
-	effects    []*effect
-	sum        Summary
+	ending   bool // no further work is admitted
+	ended    bool // admitted work is refused too
+	failure  *Failure
+	veto     *Failure // becomes the failure if the application reports success
+	usedPool bool
+	calls    int // in progress
+	effects  []*effect
+	sum      Summary
 
 	handlerWasClean bool // it has returned, and the request had no failure then
 

@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"slices"
 	"sync/atomic"
-	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
 )
@@ -194,29 +193,6 @@ func (s *Statement) callsAny(functions []string) bool {
 	return slices.ContainsFunc(s.traits.Functions, func(name string) bool { return slices.Contains(functions, name) })
 }
 
-// awaitWriter waits while another transaction has written and is open. It returns that writer if waiting is pointless.
-func (s *Statement) awaitWriter() (*Tx, error) {
-	r := s.Branch.r
-	for {
-		writer, err := s.tx.otherWriter()
-		if writer == nil {
-			return nil, err
-		}
-		patience := writer.patience()
-		if patience == 0 {
-			return writer, nil
-		}
-
-		writer.await(s.Ctx, patience)
-		if err := r.mayContinue(s.Ctx); err != nil {
-			return nil, err
-		}
-		if _, err := r.branch(s.Ctx, s.Branch.pool, ""); err != nil {
-			return nil, err
-		}
-	}
-}
-
 // enter gives the session the savepoints and settings of the statement's transaction. writer may be nil.
 func (s *Statement) enter(writer *Tx) (err error) {
 	b, tx := s.Branch, s.tx
@@ -276,10 +252,6 @@ func (s *Statement) End(err error, seen bool) {
 	s.unseen.Store(err != nil && !seen)
 
 	r := s.Branch.r
-	r.mu.Lock()
-	r.lastActive = time.Now()
-	r.mu.Unlock()
-
 	switch f := r.failureOf(final(err)); {
 	case f != nil && f.Conflict == LockTimeout && s.ownWait:
 	case f != nil:

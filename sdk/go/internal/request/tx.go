@@ -50,7 +50,7 @@ type Tx struct {
 	changedRows bool // in a held branch of PostgreSQL, another statement has looked like a write
 
 	stale       bool // another transaction has committed a write since this one has read
-	stalled     bool // it has kept another one waiting while it was idle
+	overdue     bool // another one has waited for it for the whole lock timeout
 	readsBeside int  // statements of other transactions that could see its writes
 }
 

@@ -99,7 +99,7 @@ class Branch(ABC):
 
             # Pools can deadlock as rows do, but not with a run that holds nothing yet.
             holds_nothing = request.is_caller and len(request.branches) == 1 and not request.called
-            wait = request.remaining() if holds_nothing else max(1, request.header.lock_timeout_ms / 1000)
+            wait = request.remaining() if holds_nothing else request.connection_timeout
             try:
                 self._lease_within(min(wait, request.remaining()), lease)
             except PoolTimeoutError as error:

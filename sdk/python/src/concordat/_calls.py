@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -72,7 +71,6 @@ class OutgoingCall:
 
         with self._request.mutex:
             self._request.calls_in_progress -= 1
-            self._request.last_call_ended = time.monotonic()
 
     @contextmanager
     def reading_body(self) -> Iterator[None]:

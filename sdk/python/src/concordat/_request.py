@@ -186,7 +186,6 @@ class Request:
         self.receipts: list[str] = []  # of its calls
         self.called = False
         self.calls_in_progress = 0
-        self.last_call_ended = 0.0
         self.wrote_elsewhere = False
         self.protected_reads: set[str] = set()  # the participants where one has ended
 
@@ -226,6 +225,11 @@ class Request:
         self._voted = False  # the failure is final
         self._timeout = Failure(RunTimeoutError, f"the run has exceeded {limit}")
         self._timer = runtime.later(header.timeout_ms / 1000, self.time_out)
+
+    @property
+    def connection_timeout(self) -> float:
+        """How many seconds it waits for a connection that others use: one of the pool, or that of a branch."""
+        return max(1, self.header.lock_timeout_ms / 1000)
 
     def remaining(self) -> float:
         return self.expires - time.monotonic()

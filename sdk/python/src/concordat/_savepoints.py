@@ -19,16 +19,15 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from ._driver import error_code
-from ._errors import Error
+from ._errors import ConflictError, Error
 from ._isolation import Isolation
-from ._request import LEFT_OPEN, Scope
+from ._request import LEFT_OPEN, LOCK_TIMEOUT, Failure, Scope
 from ._statements import UNKNOWN, Statement
 
 if TYPE_CHECKING:
     from ._branch import Branch
 
-_IDLE_LIMIT = 1.0  # a writer that is idle for so many seconds is probably waiting for those who wait for it
-_RECHECK = 0.1  # how often they look at that, and for a failure of the run
+_RECHECK = 0.1  # how often those who wait for a writer look for a failure of the run, in seconds
 _READ_ONLY = "SET LOCAL transaction_read_only = on"
 _RESTORE_SETTINGS = "SELECT concordat.restore_settings()"
 
@@ -74,13 +73,23 @@ class LocalTransaction:
     changed_rows: bool = False  # in PostgreSQL, another kind of statement has looked like a write
 
     worker: object = None  # the thread or task of its last statement
-    idle_since: float = 0.0
-    stalled: bool = False  # it has reached the idle limit
+    overdue: bool = False  # another has waited for it for the whole lock timeout
     ended: Future[None] | None = None  # set by those who wait for it
 
     saved_settings: bool = False
     suspended_settings: str = ""
     unknown_settings: bool = False  # it has changed one that cannot be restored
+
+
+def _can_run_beside(statement: Statement) -> bool:
+    return "write" not in statement.traits and "session" not in statement.traits
+
+
+def _describe_overlap(problem: str) -> str:
+    return (
+        f"two local transactions or connections of this request overlap: {problem}. They share one connection to "
+        "the database, so run them one after the other, or use one for both"
+    )
 
 
 class Scheduler:
@@ -94,6 +103,7 @@ class Scheduler:
 
         self.checkouts: set[Checkout] = set()  # that the application has not closed
         self._open: set[LocalTransaction] = set()  # that have sent a statement
+        self._sending: set[LocalTransaction] = set()  # whose statement is in progress, or waits for its turn
         self._current: LocalTransaction | None = None
         self._numbers = itertools.count(1)
         self._unknown_settings = False  # a committed transaction has left one behind
@@ -103,7 +113,7 @@ class Scheduler:
     @contextmanager
     def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
         """Surround a statement of the application."""
-        with self._turn(transaction):
+        with self._turn(transaction, statement):
             if self._finished or not self._branch.connected:
                 self._request.check()
             self._check_settings(transaction)
@@ -115,7 +125,7 @@ class Scheduler:
             statement = self._branch.admit(transaction, statement)
 
             writer = self._current if self._current is not transaction else None
-            if writer and (writer.aborted or "write" in statement.traits or "session" in statement.traits):
+            if writer and (writer.aborted or not _can_run_beside(statement)):
                 problem = "has failed and is not yet rolled back" if writer.aborted else "has written and is still open"
                 raise self._overlap(f"one {problem}, and cannot end while the other waits")
 
@@ -124,7 +134,6 @@ class Scheduler:
                 with self._beside(writer, transaction, statement) if writer else self._inside(transaction, statement):
                     yield
             finally:
-                transaction.idle_since = time.monotonic()
                 if not transaction.scope:
                     self._end(transaction, commit=True)
 
@@ -176,12 +185,15 @@ class Scheduler:
 
     @contextmanager
     def last_turn(self, succeeded: bool = True) -> Iterator[None]:
-        """Surround the end of the request. A success waits for a writer that is at work in another thread or task."""
-        with self._turn(None) if succeeded else self._branch.lock:
+        """Surround the end of the request. A success waits for the transactions whose statement is in progress."""
+        for transaction in self._sending.copy() if succeeded else ():
+            self._await_end(transaction)
+
+        with self._branch.lock:
             self._branch.check()
             self._finished = True
             if left_open := self._current:
-                if left_open.wrote and succeeded:
+                if succeeded and self._branch.running and self._has_written(left_open):
                     raise self._request.forbid(LEFT_OPEN)
                 self._end(left_open, commit=False)
             yield
@@ -189,30 +201,47 @@ class Scheduler:
     # Taking turns.
 
     @contextmanager
-    def _turn(self, transaction: LocalTransaction | None) -> Iterator[None]:
+    def _turn(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
         """Hold the branch's lock, once no writer is left to wait for."""
+        self._sending.add(transaction)
+        try:
+            while True:
+                with self._branch.lock:
+                    if not (writer := self._writer_to_await(transaction, statement)):
+                        yield
+                        return
+
+                writer.overdue = not self._await_end(writer)
+                if writer.overdue and not _can_run_beside(statement):
+                    problem = f"one has written, and did not end within {self._request.connection_timeout:.1f} s"
+                    raise self._request.fail(Failure(ConflictError, _describe_overlap(problem), None, LOCK_TIMEOUT))
+        finally:
+            self._sending.discard(transaction)
+
+    def _writer_to_await(self, transaction: LocalTransaction, statement: Statement) -> LocalTransaction | None:
+        self._branch.check()
+        other = self._current
+        if not other or other is transaction or not self._branch.running:
+            return None
+        if not self._has_written(other):
+            self._suspend(other)
+            return None
+
+        cannot_end_first = other.worker is self._database.worker()
+        return None if cannot_end_first or (other.overdue and _can_run_beside(statement)) else other
+
+    def _await_end(self, writer: LocalTransaction) -> bool:
+        """Wait for a transaction as for a lock. Return False if it is still the current one after the lock timeout."""
+        deadline = time.monotonic() + self._request.connection_timeout
         while True:
             with self._branch.lock:
                 self._branch.check()
-                other = self._current if self._current is not transaction and self._branch.running else None
-                if other and not self._has_written(other):
-                    if transaction:
-                        self._suspend(other)
-                    other = None
-
-                if not other or not self._can_end(other):
-                    yield
-                    return
-                ended = other.ended = other.ended or Future()
+                if not self._has_savepoints(writer) or not self._has_written(writer):
+                    return True
+                if time.monotonic() >= deadline:
+                    return False
+                ended = writer.ended = writer.ended or Future()
             self._database.wait(ended, _RECHECK)
-
-    def _can_end(self, writer: LocalTransaction) -> bool:
-        """Return whether a writer is likely to end while this thread or task waits."""
-        if writer.worker is self._database.worker():
-            return False
-        if not self._request.calls_in_progress:
-            writer.stalled |= time.monotonic() - max(writer.idle_since, self._request.last_call_ended) >= _IDLE_LIMIT
-        return not writer.stalled
 
     def _has_written(self, current: LocalTransaction) -> bool:
         if not current.wrote:
@@ -237,10 +266,7 @@ class Scheduler:
             transaction.first_read = transaction.last_statement
 
     def _overlap(self, problem: str) -> Error:
-        return self._request.forbid(
-            f"two local transactions or connections of this request overlap: {problem}. They share one connection to "
-            "the database, so run them one after the other, or use one for both"
-        )
+        return self._request.forbid(_describe_overlap(problem))
 
     # The current transaction.
 

@@ -3,9 +3,10 @@
 // Two transactions on one connection do not lock each other out, and the rollback of one would undo the other. So only
 // one of them, the current one, has savepoints, and the statements of the others wait until it ends.
 //
-// But the current one may itself be awaiting such a statement, and the library cannot always tell that. So a
-// statement waits only while the request makes progress. Then a current transaction that has only read is suspended.
-// Beside one that has written, only a read can run; anything else fails the run.
+// But the current one may itself be awaiting such a statement. If it has only read, it is suspended as soon as the
+// request has nothing else to do. If it has written, a read of its own code runs beside it, and a write of its own code
+// fails the run. Any other statement waits for it as for a lock. After the lock timeout, a read runs beside it, and a
+// write has a conflict.
 
 import { Mutex } from "../mutex.js";
 import type { Request } from "../request.js";
@@ -15,25 +16,25 @@ import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
 import type { Branch } from "./branch.js";
 import type { LocalTransaction, Scope } from "./local-transaction.js";
 
-/** For how long the request must make no progress until a statement stops waiting, in ms. */
-const PATIENCE = {
-  /** One turn of the event loop, within which an ORM sends the next statement of a transaction. */
-  minimum: 1,
-  /** For a single read beside a writer. That is common, and the writer holds locks meanwhile. */
-  read: 100,
-  /** For code that the writer has started. That is usually the writer itself, but may be a background task. */
-  descendant: 100,
-  /** For any other statement beside a writer. */
-  maximum: 1000,
-};
-/** How often a waiting statement looks whether a call is still in progress, in ms. */
-const CALL_POLL_INTERVAL = 20;
+/** One turn of the event loop, in ms. Within it, an ORM sends the next statement of a transaction. */
+const LOOP_TURN = 1;
+/** How often a waiting statement looks for the end of a call and for a failure of the run, in ms. */
+const POLL_INTERVAL = 20;
 
 export function overlapMessage(problem: string): string {
   return (
     `local transactions of one request overlap: ${problem}. They share one connection, ` +
     "so run them one after the other, or do all the work in one of them"
   );
+}
+
+/** What a statement knows from its earlier attempts. */
+interface Wait {
+  /** The request has done nothing for a turn of the event loop. */
+  idle: boolean;
+  /** The writer that it waits for, and the end of that wait by `performance.now()`. */
+  writer?: LocalTransaction;
+  deadline: number;
 }
 
 /** A statement of the application on its way to the database. */
@@ -61,8 +62,8 @@ export class Scheduler {
   #statements = 0;
   /** A transaction that has changed a setting which the library cannot restore. */
   #withUnknownSetting?: LocalTransaction;
-  /** A read has run beside a writer. The request's code works that way, so later reads wait as little as possible. */
-  #readsBesideWriters = false;
+  /** The writer that a statement has waited for in vain, for the whole lock timeout. */
+  #overdueWriter?: LocalTransaction;
 
   // Single reads have their own queue. The current transaction may await one, which must then overtake the others.
   readonly #singleReads = new Mutex();
@@ -93,25 +94,25 @@ export class Scheduler {
 
   async #runWhenPossible<T>(job: Job<T>): Promise<T> {
     const { branch, request } = this;
-    let waited = 0;
+    const wait: Wait = { idle: false, deadline: 0 };
+    let slept = false;
     let progress = request.progress;
 
     // Progress is counted and not timed, so that a slow machine does not make a busy transaction look idle.
     const attempt = () => {
       request.check(); // a held branch may be serving the next call by now
 
-      const idle = progress === request.progress && request.calls === 0 && request.ownership.delivering === 0;
-      const idleFor = idle ? waited : 0;
+      wait.idle = slept && progress === request.progress && request.calls === 0 && request.ownership.delivering === 0;
       progress = request.progress;
-      return branch.interruptible(() => this.#attempt(job, idleFor));
+      return branch.interruptible(() => this.#attempt(job, wait));
     };
 
     for (;;) {
       const outcome = await request.inTurn(attempt);
       if ("result" in outcome) return outcome.result;
 
-      waited = outcome.wait;
-      if (progress === request.progress) await this.#sleep(request.calls > 0 ? CALL_POLL_INTERVAL : waited);
+      slept = progress === request.progress;
+      if (slept) await this.#sleep(request.calls > 0 ? POLL_INTERVAL : outcome.sleep);
     }
   }
 
@@ -128,8 +129,8 @@ export class Scheduler {
     });
   }
 
-  /** Runs the statement, or returns for how long the request must be idle first. */
-  async #attempt<T>(job: Job<T>, idleFor: number): Promise<{ result: T } | { wait: number }> {
+  /** Runs the statement, or returns how many ms to sleep before the next attempt. */
+  async #attempt<T>(job: Job<T>, wait: Wait): Promise<{ result: T } | { sleep: number }> {
     const { branch } = this;
     const { transaction } = job.scope;
 
@@ -138,9 +139,10 @@ export class Scheduler {
     branch.protocol.inspect?.(job.statement);
 
     let other = this.#current === transaction ? undefined : this.#current;
-    if (other && idleFor < PATIENCE.minimum) return { wait: PATIENCE.minimum };
+    const mayGoOn = wait.idle || (other?.written && !this.#isOwnCode(job));
+    if (other && !mayGoOn) return { sleep: LOOP_TURN };
     if (other && (await this.#suspend(other))) other = undefined;
-    if (other && idleFor < this.#patience(job)) return { wait: this.#patience(job) };
+    if (other && this.#mustAwait(other, job, wait)) return { sleep: POLL_INTERVAL };
 
     job.admit();
     this.#start(transaction);
@@ -153,17 +155,31 @@ export class Scheduler {
     }
   }
 
-  #patience(job: Job): number {
-    if (this.#comesFromCurrent(job)) return PATIENCE.minimum;
-
+  /**
+   * Whether a statement counts as one of the current transaction's own code, which that cannot wait for. After a timer
+   * or a call, such code looks like a task that the transaction has started, and a write of such a task can wait.
+   */
+  #isOwnCode(job: Job): boolean {
     const descendsFromCurrent = job.ancestors.some((ancestor) => ancestor === this.#current);
-    const longest = descendsFromCurrent ? PATIENCE.descendant : PATIENCE.maximum;
-    if (!canRunBeside(job)) return longest;
-    if (this.#readsBesideWriters) return PATIENCE.minimum;
+    return this.#comesFromCurrent(job) || (descendsFromCurrent && canRunBeside(job));
+  }
 
-    // A transaction that reads now may write later, which is safe only if it has waited.
-    const { singleStatement, mode } = job.scope.transaction;
-    return singleStatement || mode.readOnly ? PATIENCE.read : longest;
+  /** Whether a statement must go on waiting for a writer. If it cannot run beside it, the lock timeout is a conflict. */
+  #mustAwait(writer: LocalTransaction, job: Job, wait: Wait): boolean {
+    if (this.#isOwnCode(job) || (writer === this.#overdueWriter && canRunBeside(job))) return false;
+
+    const { poolTimeout } = this.request;
+    if (wait.writer !== writer) {
+      wait.writer = writer;
+      wait.deadline = performance.now() + poolTimeout;
+    }
+    if (performance.now() < wait.deadline) return true;
+
+    this.#overdueWriter = writer;
+    if (canRunBeside(job)) return false;
+
+    const problem = `one has written and did not end within ${poolTimeout} ms, while another waited to write`;
+    throw this.request.failConflict("lock-timeout", overlapMessage(problem));
   }
 
   /** Records a statement of a transaction, unless it would see what it must not. */
@@ -288,7 +304,6 @@ export class Scheduler {
       throw this.#failOverlap("one has written and is still open, while another or a statement on the pool must write");
     }
 
-    this.#readsBesideWriters = true;
     for (const scope of this.#savepoints) scope.seenByReader ||= writer.written;
     return this.#postgres ? this.#readInSavepoint(writer, job) : this.#readWithCounters(job);
   }

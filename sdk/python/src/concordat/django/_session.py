@@ -86,7 +86,7 @@ class FirstSession:
 
         request = held.branch.request
         try:
-            wrapper._connect_within(max(1, request.header.lock_timeout_ms / 1000))
+            wrapper._connect_within(request.connection_timeout)
         except PoolTimeoutError as error:
             message = "no connection of the pool became free, from which this call could take its settings"
             raise request.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__

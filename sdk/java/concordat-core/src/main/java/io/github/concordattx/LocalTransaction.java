@@ -35,10 +35,9 @@ final class LocalTransaction {
     final LocalScope scope;
     final List<Mark> marks = new ArrayList<>();
 
-    /** The thread and the time of its last statement. The thread is null before the first. */
+    /** The thread of its last statement, or null before the first. */
     Thread thread;
 
-    long lastActive;
     boolean readOnly;
     /** Its statements have had a result that a later write may depend on. */
     boolean hasRead;

@@ -43,7 +43,6 @@ final class Request {
     private boolean usedDatabase;
     private int callsInProgress;
     private int statementsInProgress;
-    private long lastCallEnded = Timers.now();
     /** Why the request must not succeed, or null. Unlike a failure, it lets the application fail in its own way. */
     private String obstacleToSuccess;
 
@@ -188,7 +187,12 @@ final class Request {
     /** Returns how long a new branch may wait for a connection. Only a run that holds something can be in a deadlock. */
     synchronized long poolWait() {
         boolean holdsNothing = role != Role.SERVICE && !called && branches.size() == 1;
-        return holdsNothing ? Terms.MAX_TIMEOUT : Math.max(MIN_POOL_WAIT, terms.lockTimeout());
+        return holdsNothing ? Terms.MAX_TIMEOUT : connectionTimeout();
+    }
+
+    /** Returns how long it waits for a connection that others use, in ms: one of the pool, or that of a branch. */
+    long connectionTimeout() {
+        return Math.max(MIN_POOL_WAIT, terms.lockTimeout());
     }
 
     synchronized void beginStatement() {
@@ -217,12 +221,6 @@ final class Request {
 
     synchronized void endCall() {
         callsInProgress--;
-        lastCallEnded = Timers.now();
-    }
-
-    /** Returns the last time at which a call was in progress. */
-    synchronized long lastCall() {
-        return callsInProgress > 0 ? Timers.now() : lastCallEnded;
     }
 
     synchronized void addPayload(String participant, String json) {

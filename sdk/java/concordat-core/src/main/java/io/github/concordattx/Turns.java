@@ -15,9 +15,7 @@ import java.util.concurrent.locks.Condition;
  * explains fails the run. All methods need the lock of the branch.
  */
 final class Turns {
-    /** A writer that is idle for this many milliseconds is probably waiting for the statement that waits for it. */
-    private static final long IDLE_LIMIT = 1000;
-
+    private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
     private static final String BESIDE = "concordat_beside";
 
     private final Branch branch;
@@ -26,8 +24,8 @@ final class Turns {
     private LocalTransaction current;
     /** A plain read may have fixed the snapshot of the branch. */
     private boolean hasSnapshot;
-    /** The writer that was idle for too long, and that nobody waits for any more. */
-    private LocalTransaction idleWriter;
+    /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
+    private LocalTransaction overdueWriter;
     /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
     private LocalTransaction unknownSetter;
 
@@ -110,8 +108,6 @@ final class Turns {
         } catch (SQLException e) {
             transaction.statementFailed();
             throw e;
-        } finally {
-            transaction.lastActive = Timers.now();
         }
     }
 
@@ -120,16 +116,18 @@ final class Turns {
         branch.ownRun(() -> branch.database.beforeStatement(text));
     }
 
-    /** Makes a transaction the current one. Returns false if that would wait for a writer that cannot end first. */
+    /** Makes a transaction the current one. Returns false if its statement must run beside a writer instead. */
     private boolean awaitTurn(LocalTransaction transaction, SqlText next, Isolation level) throws SQLException {
         while (current != null && !current.equals(transaction)) {
             if (!current.hasSomethingToUndo()) {
                 branch.ownRun(current::suspend);
                 current = null;
-            } else if (current.thread.equals(Thread.currentThread()) || current.equals(idleWriter)) {
+            } else if (current.thread.equals(Thread.currentThread())) {
+                return false; // It cannot end while its thread waits.
+            } else if (current.equals(overdueWriter) && transaction.canRunBeside(next)) {
                 return false;
             } else {
-                awaitWriter();
+                awaitWriter(transaction.canRunBeside(next));
             }
         }
 
@@ -147,21 +145,31 @@ final class Turns {
         return true;
     }
 
-    @SuppressWarnings("WaitNotInLoop") // The loop is in awaitTurn.
-    private void awaitWriter() throws SQLException {
-        long idle = Timers.now() - Math.max(current.lastActive, branch.request.lastCall());
-        if (idle >= IDLE_LIMIT) {
-            idleWriter = current;
-            return;
-        }
-
+    /** Waits for the current transaction as for a lock. After the lock timeout, only a read can go on. */
+    private void awaitWriter(boolean canRunBeside) throws SQLException {
+        LocalTransaction writer = current;
+        long timeout = branch.request.connectionTimeout();
         try {
-            turnEnded.await(IDLE_LIMIT - idle, TimeUnit.MILLISECONDS);
+            long left = TimeUnit.MILLISECONDS.toNanos(timeout);
+            while (writer.equals(current) && left > 0) {
+                // A failure of the run sends no signal.
+                long pause = Math.min(left, FAILURE_CHECK_INTERVAL);
+                left -= pause - turnEnded.awaitNanos(pause);
+                branch.request.check();
+            }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
             throw new SQLException("interrupted while waiting for another local transaction of this request", e);
         }
-        branch.request.check();
+        if (!writer.equals(current)) {
+            return;
+        }
+
+        overdueWriter = writer;
+        if (!canRunBeside) {
+            String how = "one has written and did not end within " + timeout + " ms, while another waited to write";
+            throw branch.request.fail(Failure.lockTimeout(describe(how), null));
+        }
     }
 
     /** Runs a read inside the savepoint of a writer. The database confirms that it is one: its text could lie. */
