@@ -141,7 +141,7 @@ test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, te
 
 # $(call suite,LANGUAGE) runs the suite for libraries. The layer of each case says where it runs: see test/sdk/README.md.
 ifdef ALL
-suite = cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 3 && $(GOTEST) . -languages $(1) -all -targets 3 -databases mysql
+suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 3 && $(GOTEST) . -languages $(1) -all -targets 3 -databases mysql
 else
 suite = cd test/sdk && $(GOTEST) . -languages $(1) -databases postgres,mariadb,mysql
 endif

@@ -106,7 +106,7 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	pb.Report_MISSING_RECEIPT: {
 		"a call that did not join the transaction",
 		"That service may have committed its writes outside the transaction: check its data. Add Concordat's middleware to it, " +
-			"and let proxies and API gateways pass the headers Concordat-Transaction and Concordat-Receipts.",
+			"and let proxies and API gateways pass the headers Concordat-Transaction and Concordat-Receipts. A cache must not answer a request with the first.",
 	},
 	pb.Report_ROLLBACK_ONLY: {
 		"something that forbids a commit",

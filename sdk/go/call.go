@@ -1,6 +1,7 @@
 package concordat
 
 import (
+	"cmp"
 	"context"
 	"net/http"
 	"slices"
@@ -17,6 +18,8 @@ const (
 // A Call is one request to a service. It is for adapters of clients that cannot use [Transport].
 // A request that follows a redirect is a call of its own.
 type Call struct {
+	// Method is the HTTP method, which the signature covers. Empty means GET, and an RPC counts as a POST.
+	Method string
 	// Header has the application's headers, or the metadata of an RPC, with canonical names. It is not modified.
 	Header http.Header
 	// Send sends the request once, without following redirects. It is called again if no handler has run, because the
@@ -35,6 +38,10 @@ type Call struct {
 	// transaction, the call then fails instead of revealing the signed header.
 	CrossOrigin bool
 }
+
+// RegisterClient tells the library that the application has wrapped a client. An adapter calls it when it is created,
+// because a service that has wrapped neither a pool nor a client fails the requests that should write.
+func RegisterClient() { request.HasWrapped.Store(true) }
 
 // A Try says how to send a [Call] once.
 type Try struct {
@@ -63,7 +70,7 @@ type Reply struct {
 func (c Call) Do(ctx context.Context) error {
 	if r := request.From(ctx); r != nil {
 		return r.Call(ctx, request.Call{
-			Header: c.Header, Send: sendFunc(c.Send), EndHold: sendFunc(c.EndHold),
+			Method: cmp.Or(c.Method, http.MethodGet), Header: c.Header, Send: sendFunc(c.Send), EndHold: sendFunc(c.EndHold),
 			Repeatable: c.Repeatable, Redirects: c.Redirects, CrossOrigin: c.CrossOrigin,
 		})
 	}

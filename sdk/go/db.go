@@ -54,6 +54,8 @@ func WithParticipant(name string) DBOption { return func(p *request.Pool) { p.Pa
 // The connections stay those of db, so use db for SetMaxOpenConns and the other limits and for Stats, and
 // [Raw] instead of [sql.Conn.Raw]. Closing the returned pool closes db.
 func WrapDB(db *sql.DB, options ...DBOption) *sql.DB {
+	request.HasWrapped.Store(true)
+
 	c := &connector{db: db, shared: map[string]*sharedStmt{}}
 	c.pool.Key, c.pool.Connect = db, c.connectBranch
 	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }

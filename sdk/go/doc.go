@@ -20,8 +20,12 @@
 // registration, and never talks to the cluster.
 //
 //	db = concordat.WrapDB(db)
-//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock"})
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Routes: map[string]concordat.Route{
+//		"POST /take/{item}": {Incoming: concordat.Accept},
+//	}})
 //	http.ListenAndServe(":8080", service.Middleware(mux))
+//
+// Only the routes that it names take part, and the others refuse a transaction; see [ServiceConfig].
 //
 // The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
 // GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit outside the transaction, so it
@@ -135,7 +139,7 @@
 //
 //	tracer := concordatotel.Tracer(otel.GetTracerProvider())
 //	client, err := concordat.NewClient(concordat.Config{Tracer: tracer})
-//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Tracer: tracer})
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Routes: routes, Tracer: tracer})
 //
 // # Graceful shutdown
 //

@@ -18,7 +18,7 @@ var (
 	bank, shop *sql.DB // wrapped pools
 )
 
-// A service joins its callers' transactions with two changed lines.
+// A service joins its callers' transactions on the routes that it names.
 func Example_service() {
 	db, err := sql.Open("pgx", "postgres://localhost/stock")
 	if err != nil {
@@ -32,7 +32,14 @@ func Example_service() {
 			http.Error(w, err.Error(), http.StatusInternalServerError)
 		}
 	})
-	log.Fatal(http.ListenAndServe("localhost:8080", concordat.Middleware(mux)))
+
+	service, err := concordat.NewService(concordat.ServiceConfig{Routes: map[string]concordat.Route{
+		"POST /take/{item}": {Incoming: concordat.Accept},
+	}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	log.Fatal(http.ListenAndServe("localhost:8080", service.Middleware(mux)))
 }
 
 // A caller moves money between two databases of its own.
@@ -93,10 +100,10 @@ func ExampleClient_Submit() {
 // This service joins transactions on two routes only, and lets no caller hold its locks for more than 5 s.
 func ExampleNewService() {
 	service, err := concordat.NewService(concordat.ServiceConfig{
-		Default: concordat.Route{Incoming: concordat.Refuse, MaxTimeout: 5 * time.Second},
+		Default: concordat.Route{MaxTimeout: 5 * time.Second},
 		Routes: map[string]concordat.Route{
 			"POST /charges": {Incoming: concordat.Require, Isolation: sql.LevelSerializable},
-			"POST /quotes":  {Incoming: concordat.Accept, AllowNoWork: true},
+			"POST /quotes":  {Incoming: concordat.Accept},
 		},
 	})
 	if err != nil {

@@ -14,18 +14,23 @@ import (
 //
 // Call it with the request's context before the handler runs, and call failed after an error or a panic. The request is
 // then rolled back, whatever its status is. Outside a transaction, failed does nothing.
-func WatchHandler(ctx context.Context) (failed func()) {
+// pattern is as for [IncomingRequest.Matched].
+func WatchHandler(ctx context.Context, pattern string) (failed func()) {
 	outcome, ok := ctx.Value(handlerOutcomeKey{}).(*handlerOutcome)
 	if !ok {
 		return func() {}
 	}
 
 	outcome.watched.Store(true)
+	outcome.pattern.Store(pattern)
 	return func() { outcome.failed.Store(true) }
 }
 
 // handlerOutcome is what an adapter has seen of a handler.
-type handlerOutcome struct{ watched, failed atomic.Bool }
+type handlerOutcome struct {
+	watched, failed atomic.Bool
+	pattern         atomic.Value // a string, once it is watched
+}
 
 type handlerOutcomeKey struct{}
 

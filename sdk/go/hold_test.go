@@ -12,11 +12,22 @@ import (
 	"testing"
 )
 
+// newService returns a service whose routes all take part, unless config names some.
 func newService(t *testing.T, config ServiceConfig) *Service {
 	config.Name = "orders"
+	if config.Routes == nil {
+		config.Default.Incoming = Accept
+	}
+
 	service, err := NewService(config)
 	must(t, err)
 	return service
+}
+
+func onAllRoutes(t testing.TB, handler http.Handler) http.Handler {
+	service, err := NewService(ServiceConfig{Default: Route{Incoming: Accept}})
+	must(t, err)
+	return service.Middleware(handler)
 }
 
 // fetchAll is a transaction's function that ignores failed calls.
@@ -38,7 +49,7 @@ func mentions(t *testing.T, err error, want string) {
 
 func TestEndOfAHoldAndPatternsWithMethods(t *testing.T) {
 	w := newWorld(t)
-	service := newService(t, ServiceConfig{Default: Route{Incoming: Refuse}, Routes: map[string]Route{"GET /orders": {Incoming: Accept}}})
+	service := newService(t, ServiceConfig{Routes: map[string]Route{"GET /orders": {Incoming: Accept}}})
 	mux := http.NewServeMux()
 	mux.Handle("GET /orders", service.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { is(t, w.write(req.Context()), nil) })))
 

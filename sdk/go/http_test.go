@@ -23,8 +23,10 @@ const receipt = "1 bank=a:12345678:owner:1:0123456789ab"
 
 var keys = header.Keys{strings.Repeat("k", 32)}
 
-func newHeader() string {
-	return keys.Sign(header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
+func newHeader() string { return newHeaderFor(http.MethodGet) }
+
+func newHeaderFor(method string) string {
+	return keys.Sign(method, header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
 }
 
 var services = &http.Client{Transport: Transport(nil)}
@@ -57,7 +59,7 @@ func TestMiddleware(t *testing.T) {
 		*world
 		ctx context.Context
 	}
-	routes := map[string]Route{"lost context": {Incoming: Require}, "timeout": {MaxTimeout: 50 * time.Millisecond}, "inner route refuses": {Incoming: Refuse}}
+	routes := map[string]Route{"timeout": {Incoming: Accept, MaxTimeout: 50 * time.Millisecond}, "inner route refuses": {}}
 	for name, c := range map[string]struct {
 		handler        func(e env)
 		status         int
@@ -80,7 +82,7 @@ func TestMiddleware(t *testing.T) {
 			fmt.Fprint(e, "y")
 			is(e, e.write(e.ctx), ErrNoTransaction)
 		}, 200, receipt, "xy"},
-		"inner route refuses": {func(e env) { e.Error("called") }, 403, "failed rollback-only", "refuses"},
+		"inner route refuses": {func(e env) { e.Error("called") }, 403, "failed rollback-only", "ServiceConfig.Routes"},
 		"gRPC status after a flush": {func(e env) {
 			_ = e.write(e.ctx)
 			e.Header().Set("Content-Type", "application/grpc")
@@ -114,7 +116,6 @@ func TestMiddleware(t *testing.T) {
 			e.database.fail("BEGIN", postgresError("3F000"))
 			http.Error(e, fmt.Sprint(e.write(e.ctx)), 500)
 		}, 500, "none;unavailable", "concordat database setup"},
-		"lost context":                {func(e env) { _ = e.write(background) }, 500, "failed rollback-only", "no wrapped pool"},
 		"callback without a database": {func(e env) { _ = AfterCommit(e.ctx, func() { e.Error("called") }) }, 500, "failed rollback-only", "AfterCommit"},
 		"late Independent":            {func(e env) { _ = e.write(e.ctx); fmt.Fprint(e, Independent(e.ctx)) }, 200, receipt, "before the first statement"},
 		"timeout": {func(e env) {
@@ -130,9 +131,13 @@ func TestMiddleware(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			w := newWorld(t)
-			inner, err := NewService(ServiceConfig{Default: routes[name]})
+			route, ok := routes[name]
+			if !ok {
+				route.Incoming = Accept
+			}
+			inner, err := NewService(ServiceConfig{Default: route})
 			must(t, err)
-			handler := Middleware(inner.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { c.handler(env{rw, t, w, req.Context()}) })))
+			handler := onAllRoutes(t, inner.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { c.handler(env{rw, t, w, req.Context()}) })))
 			resp, body, err := fetch(background, serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 				defer func() {
 					if p := recover(); p != nil {
@@ -146,6 +151,7 @@ func TestMiddleware(t *testing.T) {
 			receipts, _, _ := strings.Cut(strings.Join(resp.Header["Concordat-Receipts"], ","), ";sig=")
 			receipts, _, _ = strings.Cut(receipts, ";reason=")
 			equal(t, "receipts", receipts, c.receipts)
+			equal(t, "Cache-Control", resp.Header.Get("Cache-Control"), "no-store")
 			if !strings.Contains(body, c.body) {
 				t.Errorf("the body %.200q lacks %q", body, c.body)
 			}
@@ -155,7 +161,7 @@ func TestMiddleware(t *testing.T) {
 }
 
 func TestResponseIsAsWithoutATransaction(t *testing.T) {
-	url := serve(t, Middleware(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+	url := serve(t, onAllRoutes(t, http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
 		w.Header().Set("Link", "</a>")
 		w.WriteHeader(http.StatusEarlyHints)
 		w.Header().Set("Trailer", "Sum")
@@ -173,6 +179,7 @@ func TestResponseIsAsWithoutATransaction(t *testing.T) {
 		resp, body, err := fetch(ctx, url, headers...)
 		must(t, err)
 		resp.Header.Del("Date")
+		resp.Header.Del("Cache-Control")
 		resp.Header.Del("Concordat-Receipts")
 		return text + fmt.Sprint(resp.Status, resp.Header, body, resp.Trailer)
 	}
@@ -197,7 +204,7 @@ func TestCompressionInEitherOrder(t *testing.T) {
 	}
 	w := newWorld(t)
 	handler := http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) { _ = w.write(req.Context()); fmt.Fprint(rw, "ok") })
-	for _, chain := range []http.Handler{compress(Middleware(handler)), Middleware(compress(handler))} {
+	for _, chain := range []http.Handler{compress(onAllRoutes(t, handler)), onAllRoutes(t, compress(handler))} {
 		for _, want := range []string{"ok", "concordat: cannot prepare the branch: ERROR: 23505\n"} {
 			if want != "ok" {
 				w.database.fail(markStatement, postgresError("23505"))
@@ -239,7 +246,7 @@ func TestReceiptsHeader(t *testing.T) {
 			t.Parallel()
 			w := newWorld(t)
 			url := serve(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
-				run, signed, err := keys.Verify(req.Header[TransactionHeader], time.Now())
+				run, signed, err := keys.Verify(req.Method, req.Header[TransactionHeader], time.Now())
 				is(t, err, nil)
 				for _, value := range strings.FieldsFunc(c.values, func(c rune) bool { return c == '|' }) {
 					rw.Header().Add(ReceiptsHeader, signed.SignResponse(strings.ReplaceAll(value, "RUN", run.ID+":"+run.Run)))
@@ -293,7 +300,7 @@ func TestLocalCallHasNoHeader(t *testing.T) {
 func TestCallbacksOfAService(t *testing.T) {
 	w := newWorld(t)
 	called := make(chan int, 2)
-	url := serve(t, Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+	url := serve(t, onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
 		ctx := req.Context()
 		is(t, errors.Join(AfterCommit(ctx, func() { called <- 1 }), w.write(ctx), AfterCommit(ctx, func() { called <- 2 })), nil)
 	})))
@@ -330,7 +337,7 @@ func TestRedirectAfterAWrite(t *testing.T) {
 	mentions(t, err, "another origin")
 
 	// A service that passes the failure on must not return the ticket of that write as if it had only read.
-	gateway, err := NewService(ServiceConfig{Name: "gateway"})
+	gateway, err := NewService(ServiceConfig{Name: "gateway", Default: Route{Incoming: Accept}})
 	must(t, err)
 	_, err = w.Transaction(background, fetchAll(serve(t, gateway.Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 		_, _, _ = fetch(req.Context(), url+"/write?then=/missing")
@@ -382,7 +389,7 @@ func TestNotFoundWhoseIsolationLevelIsUnknown(t *testing.T) {
 	w := newWorld(t)
 	w.database.fail("SELECT concordat.protected_reads", postgresError("57014"))
 
-	_, err := w.Transaction(background, fetchAll(serve(t, Middleware(http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
+	_, err := w.Transaction(background, fetchAll(serve(t, onAllRoutes(t, http.HandlerFunc(func(rw http.ResponseWriter, req *http.Request) {
 		_, err := w.db.ExecContext(req.Context(), "SELECT 1")
 		is(t, err, nil)
 		http.NotFound(rw, req)
@@ -408,7 +415,7 @@ func TestResetOfALocalConnectionIsNoLostContext(t *testing.T) {
 
 func TestLostContextOnTheGoroutineOfARun(t *testing.T) {
 	w := newWorld(t)
-	url := serve(t, Middleware(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+	url := serve(t, onAllRoutes(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
 		w.add("called")
 		is(t, w.write(background), ErrNoTransaction)
 	})))
@@ -432,7 +439,7 @@ func TestCallbackWatchesABranchThatHasWritten(t *testing.T) {
 	replica.decide("absent")
 	w.database.decide("committed")
 
-	_, _, err := fetch(background, serve(t, Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+	_, _, err := fetch(background, serve(t, onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
 		ctx := req.Context()
 		_, err := replicaDB.ExecContext(ctx, "SELECT 1")
 		is(t, errors.Join(err, w.write(ctx), AfterCommit(ctx, func() { w.add("called") })), nil)

@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log"
 	"net/http"
+	"slices"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
@@ -16,7 +18,8 @@ import (
 type Answer struct {
 	// Status is the HTTP status. The library's own are 200, 400, 403, 409, 421, 429 and 500.
 	Status int
-	// Receipts is the value of [ReceiptsHeader]. Send it unless it is empty.
+	// Receipts is the value of [ReceiptsHeader]. Unless it is empty, send it, and over HTTP also
+	// "Cache-Control: no-store" instead of the handler's value: a response may show data that never commits.
 	Receipts string
 	// Err, unless it is nil, replaces the handler's response: its text is the body.
 	Err error
@@ -44,29 +47,30 @@ func newAnswer(status int, receipts string, err error) *Answer {
 //
 // If it returns an answer, send that, and do not run the handler. For status 421 and 429, read the request's body first.
 //
-// Otherwise run the handler with the returned context. If the request is not nil, finish it before the first byte of the
-// response, and close it. It is nil if there is no transaction, or if an adapter further out has joined it.
+// Otherwise run the handler with the returned context, and without [TransactionHeader]: a handler that passed it on would
+// cause work that nobody commits. If the request is not nil, finish it before the first byte of the response, and close it.
+// It is nil if there is no transaction, if the route ignores it, or if an adapter further out has joined it.
 func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *IncomingRequest, *Answer) {
 	transaction := headers[TransactionHeader]
-	route := s.route(method, path, len(transaction) > 0)
 
 	// A context has a run only if it was passed on: by an adapter further out, or by code that calls a handler directly.
 	// Treating the latter as an ordinary request would commit its work alone.
-	if outer := request.From(ctx); outer != nil && (outer.Serves(transaction) || len(transaction) == 0) {
-		return ctx, nil, s.joinAgain(outer, route, transaction)
+	if outer := request.From(ctx); outer != nil && (len(transaction) == 0 || serves(outer, transaction)) {
+		return ctx, nil, s.joinAgain(outer, method, path)
 	}
 
-	if len(transaction) == 0 {
+	route := s.route(method, path, len(transaction) > 0)
+	if len(transaction) == 0 || route.Incoming == Ignore {
 		if route.Incoming == Require {
 			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this request must be part of one, and has no header %s", ErrNoTransaction, TransactionHeader))
 		}
 		return request.Ordinary(ctx), nil, nil
 	}
 
-	run, signed, err := s.keys.Verify(transaction, time.Now())
+	run, signed, err := s.keys.Verify(method, transaction, time.Now())
 	switch {
-	case run.End == "" && route.Incoming == Refuse: // the end of a hold belongs to the routes that have accepted its calls
-		return ctx, nil, refusal(errRouteRefuses)
+	case run.End == "" && !route.takesPart(): // the end of a hold belongs to the routes that have accepted its calls
+		return ctx, nil, refusal(route.whyNot(method, path))
 	case err != nil:
 		return ctx, nil, refusal(err)
 	case run.End != "" && method != http.MethodOptions:
@@ -79,7 +83,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 
 	traced, endSpan := s.tracer.Start(ctx, "concordat.request", headers)
 	r := request.Start(traced, request.Config{Run: run, Keys: s.keys, Incoming: &signed, InjectTrace: s.tracer.Inject})
-	in := &IncomingRequest{request: r, method: method, endSpan: endSpan}
+	in := &IncomingRequest{request: r, method: method, path: path, route: route, endSpan: endSpan}
 
 	err = s.holder.Admit(r)
 	if err == nil && run.End == "" {
@@ -100,13 +104,20 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	return ctx, nil, newAnswer(0, in.Finish(http.StatusInternalServerError).Receipts, err)
 }
 
+// serves reports whether r was begun for these values of the transaction header.
+func serves(r *request.Request, transaction []string) bool {
+	return r.Incoming() != nil && slices.Equal(transaction, []string{r.Incoming().Value})
+}
+
 // joinAgain applies the keys and the route of this service to a request that is in a run already.
-func (s *Service) joinAgain(r *request.Request, route Route, transaction []string) *Answer {
+func (s *Service) joinAgain(r *request.Request, method, path string) *Answer {
+	route := s.route(method, path, true)
+
 	var err error
-	if route.Incoming == Refuse {
-		err = errRouteRefuses
-	} else if len(transaction) > 0 && len(s.keys) > 0 {
-		_, _, err = s.keys.Verify(transaction, time.Now())
+	if !route.takesPart() {
+		err = route.whyNot(method, path)
+	} else if signed := r.Incoming(); signed != nil && len(s.keys) > 0 {
+		_, _, err = s.keys.Verify(signed.Method, []string{signed.Value}, time.Now())
 	}
 	if err != nil {
 		_ = r.SetRollbackOnly("the request has reached a route that does not join", err)
@@ -119,21 +130,31 @@ func (s *Service) joinAgain(r *request.Request, route Route, transaction []strin
 	return nil
 }
 
-var errRouteRefuses = errors.New("this route refuses its callers' transactions; call it outside the transaction, or as local work")
+func (r Route) takesPart() bool { return r.Incoming == Accept || r.Incoming == Require }
+
+// whyNot explains the refusal of a route that takes no part.
+func (e *routeEntry) whyNot(method, path string) error {
+	if e == ambiguousPath {
+		return fmt.Errorf(`routers disagree about the path %s, so its route is unknown; send it without "%%2F", "/./" and "/../"`, path)
+	}
+	return fmt.Errorf("%s %s takes no part in transactions; name it in ServiceConfig.Routes with Incoming: concordat.Accept, or call it as local work", method, path)
+}
 
 func refusal(why error) *Answer {
 	return &Answer{http.StatusForbidden, header.Refusal(why.Error()), fmt.Errorf("concordat: transaction refused: %w", why)}
 }
 
 func (r Route) options() request.Route {
-	return request.Route{Required: r.Incoming == Require, AllowNoWork: r.AllowNoWork, Isolation: levelName(r.Isolation), MaxTimeout: r.MaxTimeout}
+	return request.Route{Isolation: levelName(r.Isolation), MaxTimeout: r.MaxTimeout}
 }
 
 // An IncomingRequest is a request in a caller's transaction; see [Service.Join]. It is not safe for concurrent use.
 type IncomingRequest struct {
-	request *request.Request
-	method  string
-	failure *request.Failure // that the handler had before Finish
+	request      *request.Request
+	method, path string
+	route        *routeEntry
+	pattern      string
+	failure      *request.Failure // that the handler had before Finish
 
 	releaseGoroutine func()                                       // may be nil
 	endSpan          func(attributes map[string]any, failed bool) // nil once it is called
@@ -145,9 +166,32 @@ type IncomingRequest struct {
 // call [IncomingRequest.Withdraw] afterwards. Call Finish only once.
 func (in *IncomingRequest) Finish(status int) Answer {
 	in.failure = in.request.Failure()
-	receipts, err := in.request.Respond(in.method, status)
+	if in.shouldWork() && in.request.ExpectWork(status) {
+		in.warnOfNoWork()
+	}
+
+	receipts, err := in.request.Respond(status)
 	in.succeeded = err == nil && status < http.StatusBadRequest
 	return *newAnswer(status, receipts, err)
+}
+
+func (in *IncomingRequest) shouldWork() bool {
+	writingMethods := []string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}
+	return in.route.Incoming == Require || slices.Contains(writingMethods, in.method)
+}
+
+// Matched reports the pattern that the framework's router has matched, so that a warning is logged once for each.
+// Call it before Finish.
+func (in *IncomingRequest) Matched(pattern string) { in.pattern = pattern }
+
+// warnOfNoWork logs once for each method and pattern. Without a pattern, the route of the configuration counts.
+func (in *IncomingRequest) warnOfNoWork() {
+	if _, warned := in.route.warned.LoadOrStore(in.method+" "+in.pattern, true); warned {
+		return
+	}
+	log.Printf("concordat: %s %s has succeeded in transaction %s without a wrapped pool or a call. If it has written, that has committed outside the transaction: "+
+		"wrap the pool, and pass the request's context to every statement (with gin: c.Request.Context()). This is logged once for each route",
+		in.method, in.path, in.request.ID)
 }
 
 // Withdraw takes Finish back, for a framework that reveals the handler's error only afterwards. It rolls the work back, so

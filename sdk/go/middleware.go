@@ -2,6 +2,7 @@ package concordat
 
 import (
 	"bufio"
+	"cmp"
 	"context"
 	"fmt"
 	"io"
@@ -15,19 +16,11 @@ import (
 // maxBuffered is how much of a response the middleware buffers.
 const maxBuffered = 1 << 20
 
-// Middleware is [Service.Middleware] with the default configuration, which has no name and so cannot serve
-// transactions [WithHold]. It panics if CONCORDAT_SIGNING_KEYS has an invalid key.
-func Middleware(next http.Handler) http.Handler {
-	service, err := NewService(ServiceConfig{})
-	if err != nil {
-		panic(err)
-	}
-	return service.Middleware(next)
-}
-
-// Middleware lets a handler take part in its callers' transactions. Put it around the router, or pass it to Echo's
-// WrapMiddleware. A request without a transaction works as before, also on a strict pool. A transaction that cannot be
-// verified gets status 403, and the handler does not run.
+// Middleware lets the routes of [ServiceConfig] take part in their callers' transactions. Put it around the router, or pass
+// it to Echo's WrapMiddleware. A request without a transaction works as before, also on a strict pool. A transaction that
+// cannot be verified, or that reaches another route, gets status 403, and the handler does not run.
+//
+// Handlers do not see [TransactionHeader], and a response in a transaction has "Cache-Control: no-store".
 //
 // In a transaction, it buffers the response until the handler returns. If the status is below 400 and there is no
 // grpc-status other than 0, it prepares the handler's work and adds the receipts. Otherwise, and after a panic, a
@@ -47,20 +40,31 @@ func (s *Service) Middleware(next http.Handler) http.Handler {
 		case answer != nil:
 			writeAnswer(w, req, answer)
 		case incoming == nil:
-			serveWith(ctx, next, w, req)
+			serveWith(next, w, req, forHandler(ctx, req))
 		default:
 			buffered := &bufferedResponse{ResponseWriter: w, request: incoming, ctx: ctx, client: req.Context(), before: w.Header().Clone()}
 			defer buffered.close()
-			serveWith(context.WithValue(ctx, handlerOutcomeKey{}, &buffered.outcome), next, buffered, req)
+			buffered.inner = forHandler(context.WithValue(ctx, handlerOutcomeKey{}, &buffered.outcome), req)
+			serveWith(next, buffered, req, buffered.inner)
 			buffered.handlerReturned()
 		}
 	})
 }
 
-// serveWith calls a handler with another context. That takes a copy of the request, but code further out reads what the
-// handler sets in it: metrics use the pattern, and the server deletes the files of the form.
-func serveWith(ctx context.Context, next http.Handler, w http.ResponseWriter, req *http.Request) {
+// forHandler returns a copy of a request with another context, and without the transaction header. If the handler passed
+// that on, as a reverse proxy does, the next service would prepare work that nobody commits.
+func forHandler(ctx context.Context, req *http.Request) *http.Request {
 	inner := req.WithContext(ctx)
+	if req.Header[TransactionHeader] != nil {
+		inner.Header = req.Header.Clone()
+		inner.Header.Del(TransactionHeader)
+	}
+	return inner
+}
+
+// serveWith calls a handler with a copy of the request. Code further out reads what the handler sets in it: metrics use the
+// pattern, and the server deletes the files of the form.
+func serveWith(next http.Handler, w http.ResponseWriter, req, inner *http.Request) {
 	defer func() {
 		if inner.Pattern != req.Pattern || inner.MultipartForm != req.MultipartForm {
 			req.Pattern, req.MultipartForm = inner.Pattern, inner.MultipartForm
@@ -76,13 +80,19 @@ func writeAnswer(w http.ResponseWriter, req *http.Request, answer *Answer) {
 	}
 
 	if answer.Receipts != "" {
-		w.Header().Set(ReceiptsHeader, answer.Receipts)
+		setReceipts(w.Header(), answer.Receipts)
 	}
 	if answer.Err == nil {
 		w.WriteHeader(answer.Status)
 		return
 	}
 	http.Error(w, answer.Err.Error(), answer.Status)
+}
+
+// setReceipts also keeps caches from storing the response, which may show data that never commits.
+func setReceipts(header http.Header, receipts string) {
+	header.Set(ReceiptsHeader, receipts)
+	header.Set("Cache-Control", "no-store")
 }
 
 // effectiveStatus returns 500 for a failure of the gRPC protocol, which has status 200 and reports in a header or trailer.
@@ -107,6 +117,7 @@ const (
 type bufferedResponse struct {
 	http.ResponseWriter
 	request *IncomingRequest
+	inner   *http.Request   // that the handler has got
 	ctx     context.Context // of the handler
 	client  context.Context // ends when the client is gone
 	state   responseState
@@ -188,6 +199,9 @@ func (b *bufferedResponse) finish() {
 
 // answer ends the request. Its work may commit only if both the status and the framework say that it has succeeded.
 func (b *bufferedResponse) answer(status int) Answer {
+	ofFramework, _ := b.outcome.pattern.Load().(string)
+	b.request.Matched(cmp.Or(b.inner.Pattern, ofFramework))
+
 	switch {
 	case b.outcome.failed.Load():
 		if answer := b.request.Finish(http.StatusInternalServerError); status >= http.StatusBadRequest {
@@ -220,7 +234,7 @@ func (b *bufferedResponse) finishImplicitly() {
 		answer = b.request.Withdraw(http.StatusOK)
 		b.cancelLog = context.AfterFunc(b.client, func() { log.Print(err) })
 	}
-	b.Header().Set(ReceiptsHeader, answer.Receipts)
+	setReceipts(b.Header(), answer.Receipts)
 	b.state = implicit
 }
 
@@ -250,13 +264,13 @@ func (b *bufferedResponse) send(answer Answer) {
 
 	if b.err != nil {
 		maps.Copy(header, b.before)
-		header.Set(ReceiptsHeader, answer.Receipts)
+		setReceipts(header, answer.Receipts)
 		http.Error(b.ResponseWriter, b.err.Error(), answer.Status)
 		return
 	}
 
 	maps.Copy(header, b.header)
-	header.Set(ReceiptsHeader, answer.Receipts)
+	setReceipts(header, answer.Receipts)
 	for name, values := range later {
 		if strings.HasPrefix(name, http.TrailerPrefix) { // HTTP/1.1 must know of trailers before it chooses the encoding
 			header[name] = values
@@ -286,6 +300,7 @@ func (b *bufferedResponse) close() {
 	// That answer may even have status 200, and "none" would then tell the caller that all is well. Without the header,
 	// an error status is a failed call, and any other fails the run.
 	b.Header().Del(ReceiptsHeader)
+	b.Header().Set("Cache-Control", "no-store")
 	if receipts := b.request.Finish(http.StatusInternalServerError).Receipts; strings.HasPrefix(receipts, "failed") {
 		b.Header().Set(ReceiptsHeader, receipts)
 	}

@@ -11,23 +11,27 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
-// Incoming says what a route does with its callers' transactions.
+// Incoming says what a route does with its callers' transactions. With the zero value, it refuses them with status 403.
+//
+// Only the database rolls back, and the caller decides whether it does. So before a route takes part, check it for
+// caches, files, messages and writes that must stay: see the guide "Existing code inside a transaction".
 type Incoming int
 
 const (
-	// Accept joins a transaction whose header it can verify, and also serves requests without one. It is the default.
+	// Accept joins a transaction whose header it can verify, and also serves requests without one.
 	Accept Incoming = iota + 1
 	// Require is like Accept, but answers a request without a transaction with status 400.
 	Require
-	// Refuse answers a request in a transaction with status 403. The caller decides which parts of the
-	// request's work commit. So refuse on a route that begins a transaction of its own and must decide it alone.
-	Refuse
+	// Ignore serves every request as if it had no transaction, so its work commits at once. It is for a route that only
+	// handles a gateway's subrequests, such as those of nginx's auth_request, which carry a copy of the caller's header.
+	Ignore
 )
 
 // A Route has the options for some requests of a [Service].
@@ -40,13 +44,9 @@ type Route struct {
 	// MaxTimeout lowers the run's timeout. The handler must return and the caller must commit within that time, or the
 	// work is rolled back. A deadline of the context limits only the handler.
 	MaxTimeout time.Duration
-	// AllowNoWork lets a request succeed that has used no wrapped pool and made no call. By default that fails the run
-	// for POST, PUT, PATCH, DELETE and gRPC, and with [Require] for all methods, because the handler has probably lost
-	// its context and committed outside the transaction.
-	AllowNoWork bool
 }
 
-// ServiceConfig configures a [Service]. The zero value is valid.
+// ServiceConfig configures a [Service]. With the zero value, no route takes part.
 type ServiceConfig struct {
 	// Name lets the service take part in transactions that call it several times; see [WithHold]. It has 1 to 64 of
 	// [A-Za-z0-9._-], is the same in all replicas, and differs from that of every other service.
@@ -60,13 +60,11 @@ type ServiceConfig struct {
 	// at least 32 printable ASCII characters. All verify incoming transactions, and the first signs the service's own
 	// calls. Without a key, the service refuses every transaction.
 	SigningKeys []string
-	// Default applies to the requests that match none of Routes.
+	// Default applies to the requests that match none of Routes. With its zero value they refuse transactions, and with
+	// Route{Incoming: Accept} all routes take part.
 	Default Route
-	// Routes has options by pattern of [http.ServeMux], without a host: "POST /orders/{id}", "/admin/", or for gRPC
-	// "/shop.Orders/Create". A zero Incoming, Isolation or MaxTimeout is that of Default.
-	//
-	// The patterns are independent of the application's router, which may know other spellings of a path. So to keep
-	// transactions out reliably, set [Refuse] in Default and list the routes that accept them.
+	// Routes names the routes that take part, by pattern of [http.ServeMux] without a host: "POST /orders/{id}", "/admin/",
+	// or for gRPC "/shop.Orders/Create". A zero field is that of Default, and one of the two must set Incoming.
 	Routes map[string]Route
 }
 
@@ -75,15 +73,19 @@ type Service struct {
 	keys     header.Keys
 	holder   *request.Holder
 	tracer   Tracer
-	fallback Route
-	routes   *http.ServeMux // of routeEntry; nil if there are none
+	fallback *routeEntry
+	routes   *http.ServeMux // of *routeEntry; nil if there are none
 }
 
-// routeEntry lets a ServeMux find a route. It is never served.
+// routeEntry is a route of the configuration.
 type routeEntry struct {
-	http.Handler
-	route Route
+	http.Handler // so that a ServeMux can find it; it is never served
+	Route
+	warned sync.Map // has the method and pattern of each request without work that was logged
 }
+
+// ambiguousPath is the route of a path that routers read in different ways. It refuses transactions.
+var ambiguousPath = &routeEntry{}
 
 // neverMatches finds the patterns that a ServeMux accepts, but that would silently apply to no request: those with a
 // host, or with a wildcard of another router.
@@ -105,7 +107,7 @@ func NewService(config ServiceConfig) (*Service, error) {
 		return nil, err
 	}
 
-	s := &Service{keys: keys, holder: holder, tracer: orNoTracer(config.Tracer), fallback: config.Default}
+	s := &Service{keys: keys, holder: holder, tracer: orNoTracer(config.Tracer), fallback: &routeEntry{Route: config.Default}}
 	if len(config.Routes) > 0 {
 		s.routes = http.NewServeMux()
 	}
@@ -118,16 +120,20 @@ func NewService(config ServiceConfig) (*Service, error) {
 		}
 
 		route.Incoming = cmp.Or(route.Incoming, config.Default.Incoming)
+		if route.Incoming == 0 {
+			return nil, fmt.Errorf("concordat: the route %q would take no part; give it Incoming: concordat.Accept, or remove it", pattern)
+		}
 		route.Isolation = cmp.Or(route.Isolation, config.Default.Isolation)
 		route.MaxTimeout = cmp.Or(route.MaxTimeout, config.Default.MaxTimeout)
-		s.routes.Handle(pattern, routeEntry{route: route})
+		s.routes.Handle(pattern, &routeEntry{Route: route})
 	}
 	return s, nil
 }
 
-// route finds the options of a request. Routers disagree about unusual paths, and a caller must not use that to get past
-// a route that refuses or requires transactions. So if two readings of the path have different options, neither is trusted.
-func (s *Service) route(method, escapedPath string, inTransaction bool) Route {
+// route finds the options of a request. Routers disagree about unusual paths, and a caller must not use that to reach a
+// route that takes no part, or to evade one that requires a transaction. So if two readings of the path have different options,
+// neither is trusted.
+func (s *Service) route(method, escapedPath string, inTransaction bool) *routeEntry {
 	if s.routes == nil {
 		return s.fallback
 	}
@@ -138,8 +144,8 @@ func (s *Service) route(method, escapedPath string, inTransaction bool) Route {
 	hasDots := slices.ContainsFunc(strings.Split(decoded, "/"), func(segment string) bool { return segment == "." || segment == ".." })
 
 	switch {
-	case inTransaction && (hasDots || asSent != asDecoded):
-		return Route{Incoming: Refuse}
+	case inTransaction && (hasDots || asSent.Route != asDecoded.Route):
+		return ambiguousPath
 	case asDecoded.Incoming == Require:
 		return asDecoded
 	}
@@ -147,11 +153,11 @@ func (s *Service) route(method, escapedPath string, inTransaction bool) Route {
 }
 
 // match ignores a doubled slash, and a trailing one unless a pattern names just that.
-func (s *Service) match(method, escapedPath string) Route {
-	find := func(escaped string) (routeEntry, string, bool) {
+func (s *Service) match(method, escapedPath string) *routeEntry {
+	find := func(escaped string) (*routeEntry, string, bool) {
 		unescaped, _ := url.PathUnescape(escaped)
 		handler, pattern := s.routes.Handler(&http.Request{Method: method, URL: &url.URL{Path: unescaped, RawPath: escaped}})
-		entry, ok := handler.(routeEntry)
+		entry, ok := handler.(*routeEntry)
 		return entry, pattern, ok
 	}
 
@@ -162,9 +168,9 @@ func (s *Service) match(method, escapedPath string) Route {
 
 	switch {
 	case hasSlashed && (slashIsMeant || !hasPlain):
-		return slashed.route
+		return slashed
 	case hasPlain:
-		return plain.route
+		return plain
 	}
 	return s.fallback
 }

@@ -3,67 +3,111 @@ package concordat
 import (
 	"context"
 	"errors"
+	"log"
 	"net/http"
 	"net/http/httptest"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
 func TestRoutes(t *testing.T) {
 	service, err := NewService(ServiceConfig{
-		Default: Route{Incoming: Refuse},
 		Routes: map[string]Route{
 			"/open/":           {Incoming: Accept},
-			"/open/checkout":   {},
-			"POST /items/{id}": {Incoming: Accept, AllowNoWork: true},
-			"/open/list":       {Incoming: Accept},
-			"/open/list/":      {},
+			"POST /items/{id}": {Incoming: Accept},
+			"/list":            {Incoming: Accept},
+			"/list/":           {Incoming: Ignore},
 			"/required":        {Incoming: Require},
 		},
 	})
 	must(t, err)
 
-	for request, want := range map[string]int{
-		"GET /other":           403,
-		"GET /open/a":          200,
-		"PUT /open/a":          500,
-		"GET /open/checkout":   403,
-		"GET /open/checkout/":  403,
-		"GET /open//checkout":  403,
-		"GET /open/%63heckout": 403,
-		"GET /open/../other":   403,
-		"GET /other/../open/a": 403,
-		"POST /items/a":        200,
-		"POST /items/a%2Fb":    403,
-		"GET /open/a%2Fb":      200,
-		"GET /open/list%2Fall": 403,
-		"GET /open/list":       200,
-		"GET /open/list/":      403,
-		"DELETE /items/1":      403,
-		"GET /required":        500,
+	for request, want := range map[string]string{
+		"GET /other":           "refused",
+		"GET /open/a":          "joined",
+		"PUT /open/a":          "joined",
+		"GET /%6Fpen//a":       "joined",
+		"GET /open/../other":   "refused",
+		"GET /other/../open/a": "refused",
+		"POST /items/a":        "joined",
+		"POST /items/a/":       "joined",
+		"POST /items/a%2Fb":    "refused",
+		"GET /open/a%2Fb":      "joined",
+		"GET /list%2Fall":      "refused",
+		"GET /list":            "joined",
+		"GET /list/":           "ignored",
+		"DELETE /items/1":      "refused",
+		"GET /required":        "joined",
 	} {
 		method, path, _ := strings.Cut(request, " ")
-		req, resp, ran := httptest.NewRequest(method, path, nil), httptest.NewRecorder(), false
-		req.Header.Set(TransactionHeader, newHeader())
+		req, resp, got := httptest.NewRequest(method, path, nil), httptest.NewRecorder(), "refused"
+		req.Header.Set(TransactionHeader, newHeaderFor(method))
 
-		service.Middleware(http.HandlerFunc(func(http.ResponseWriter, *http.Request) { ran = true })).ServeHTTP(resp, req)
-		equal(t, request, resp.Code, want)
-		equal(t, request+" has run", ran, want != 403)
+		service.Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+			got = map[bool]string{true: "joined", false: "ignored"}[InTransaction(req.Context())]
+		})).ServeHTTP(resp, req)
+		equal(t, request, got, want)
+		equal(t, request+" has status 403", resp.Code == http.StatusForbidden, want == "refused")
+	}
+}
+
+func TestRouteWithoutIncomingIsRejected(t *testing.T) {
+	_, err := NewService(ServiceConfig{Routes: map[string]Route{"/orders": {}}})
+	mentions(t, err, "Incoming")
+}
+
+func TestServiceThatHasWrappedNothingFails(t *testing.T) {
+	defer request.HasWrapped.Store(true)
+
+	for wrapped, wrap := range map[string]func(){
+		"nothing":  func() {},
+		"a pool":   func() { newWorld(t) },
+		"a client": func() { Transport(nil) },
+	} {
+		newWorld(t) // for the signing key
+		request.HasWrapped.Store(false)
+		wrap()
+
+		req, resp := httptest.NewRequest("POST", "/", nil), httptest.NewRecorder()
+		req.Header.Set(TransactionHeader, newHeaderFor("POST"))
+		onAllRoutes(t, http.HandlerFunc(func(http.ResponseWriter, *http.Request) {})).ServeHTTP(resp, req)
+		equal(t, "failed with "+wrapped, strings.HasPrefix(resp.Header().Get(ReceiptsHeader), "failed rollback-only"), wrapped == "nothing")
+	}
+}
+
+func TestWarningIsLoggedOnceForEachPatternOfTheRouter(t *testing.T) {
+	newWorld(t)
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+
+	mux := http.NewServeMux()
+	mux.HandleFunc("/orders/{id}", func(http.ResponseWriter, *http.Request) {})
+	mux.HandleFunc("/quotes", func(http.ResponseWriter, *http.Request) {})
+	handler := onAllRoutes(t, mux)
+
+	for _, path := range []string{"/orders/1", "/orders/2", "/quotes"} {
+		req := httptest.NewRequest("POST", path, nil)
+		req.Header.Set(TransactionHeader, newHeaderFor("POST"))
+		handler.ServeHTTP(httptest.NewRecorder(), req)
+		equal(t, path+" is logged", strings.Contains(logged.String(), path), path != "/orders/2")
 	}
 }
 
 func TestPatternsThatWouldNeverMatch(t *testing.T) {
 	for _, pattern := range []string{"example.com/a", "POST example.com/a", "/orders/:id", "/files/*"} {
-		_, err := NewService(ServiceConfig{Routes: map[string]Route{pattern: {}}})
+		_, err := NewService(ServiceConfig{Routes: map[string]Route{pattern: {Incoming: Accept}}})
 		equal(t, pattern+" is rejected", err != nil, true)
 	}
 }
 
 func TestInnerServiceVerifiesWithItsOwnKeys(t *testing.T) {
-	inner, err := NewService(ServiceConfig{SigningKeys: []string{strings.Repeat("x", 32)}})
+	inner, err := NewService(ServiceConfig{Default: Route{Incoming: Accept}, SigningKeys: []string{strings.Repeat("x", 32)}})
 	must(t, err)
 
-	resp, _, err := fetch(background, serve(t, Middleware(inner.Middleware(http.NotFoundHandler()))), newHeader())
+	resp, _, err := fetch(background, serve(t, onAllRoutes(t, inner.Middleware(http.NotFoundHandler()))), newHeader())
 	must(t, err)
 	equal(t, "status", resp.StatusCode, http.StatusForbidden)
 }
@@ -73,7 +117,7 @@ func TestOuterMiddlewareSeesThePattern(t *testing.T) {
 	mux.Handle("/items/{id}", http.NotFoundHandler())
 	req := httptest.NewRequest("GET", "/items/1", nil)
 
-	Middleware(mux).ServeHTTP(httptest.NewRecorder(), req)
+	onAllRoutes(t, mux).ServeHTTP(httptest.NewRecorder(), req)
 	equal(t, "pattern", req.Pattern, "/items/{id}")
 }
 
@@ -82,7 +126,7 @@ func TestHandlersContextInsideItsTransaction(t *testing.T) {
 	w := newWorld(t)
 	_, w.db = openDatabase(t, w.journal, "bank")
 
-	Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
+	onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) {
 		outer := req.Context()
 		_, err := w.Transaction(outer, func(context.Context) error { return w.write(outer) })
 		is(t, err, ErrNoTransaction)
@@ -99,7 +143,7 @@ func TestHandlersContextInsideItsTransaction(t *testing.T) {
 
 func TestHandlerThatIsCalledDirectlyStaysInTheRun(t *testing.T) {
 	w := newWorld(t)
-	handler := Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { must(t, w.write(req.Context())) }))
+	handler := onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { must(t, w.write(req.Context())) }))
 
 	_, err := w.Transaction(background, func(ctx context.Context) error {
 		handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "POST", "/", nil))

@@ -17,7 +17,7 @@ func TestTestMode(t *testing.T) {
 	defer client.Close()
 
 	url := serve(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { j.add("call" + req.Header.Get(TransactionHeader)) }))
-	handler := Middleware(http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { play(req.Context(), db, "UPDATE") }))
+	handler := onAllRoutes(t, http.HandlerFunc(func(_ http.ResponseWriter, req *http.Request) { play(req.Context(), db, "UPDATE") }))
 	work := func(ctx context.Context) error {
 		handler.ServeHTTP(httptest.NewRecorder(), httptest.NewRequestWithContext(ctx, "POST", "/", nil))
 		_, _, err := fetch(ctx, url)

@@ -23,7 +23,10 @@ import (
 // A call can also fail after its service has succeeded: the body breaks off, or CheckRedirect rejects the redirect.
 // If that service has written, return the error. Going on would commit those writes, so it ends in [ErrRollbackOnly].
 // It is fine to leave a body unread, and to stop at a redirect with [http.ErrUseLastResponse].
-func Transport(base http.RoundTripper) http.RoundTripper { return &transport{base} }
+func Transport(base http.RoundTripper) http.RoundTripper {
+	RegisterClient()
+	return &transport{base}
+}
 
 type transport struct{ base http.RoundTripper }
 
@@ -41,7 +44,7 @@ func (t *transport) CloseIdleConnections() {
 
 func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
 	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
-	call := Call{Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
+	call := Call{Method: req.Method, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
 
 	first := req
 	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {

@@ -107,7 +107,7 @@ func (b *bench) startOrderService(db *server, dsn string) string {
 	pool.SetMaxIdleConns(2 * holdCallers)
 	orders := concordat.WrapDB(pool)
 
-	service := must(concordat.NewService(concordat.ServiceConfig{Name: "orders"}))
+	service := must(concordat.NewService(concordat.ServiceConfig{Name: "orders", Default: concordat.Route{Incoming: concordat.Accept}}))
 	server := httptest.NewServer(service.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		for name := range strings.SplitSeq(r.URL.Path[1:], "/") {
 			if err := orders.QueryRowContext(r.Context(), orderStatements[name], r.URL.RawQuery).Scan(new(int64)); err != nil {

@@ -97,7 +97,8 @@ type step func(ctx context.Context, account uint64) error
 
 // serve starts an HTTP service that does work, and returns a call of it.
 func (b *bench) serve(work step) step {
-	service := httptest.NewServer(concordat.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+	allRoutes := must(concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Accept}}))
+	service := httptest.NewServer(allRoutes.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		account, err := strconv.ParseUint(r.URL.RawQuery, 10, 64)
 		if err == nil {
 			err = work(r.Context(), account)

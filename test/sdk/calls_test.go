@@ -1,9 +1,14 @@
 package sdk
 
 import (
+	"encoding/json"
+	"math"
 	"net/http"
+	"regexp"
 	"strings"
 	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 var independent = Op("independent")
@@ -116,22 +121,30 @@ var aloneCases = []Case{
 		ended.Set()
 		done.Wait()
 	}},
-	{Name: "L4/a successful request that should write but does no work forbids the commit", Layer: ProtocolRule, Run: func(c *C) {
-		for _, path := range []string{"/default", "/required"} {
-			c.NewRun().Post(path, Try(Op("lost", c.Row("a").Read()))).Answers(500, "failed rollback-only").Says("may have committed already", "allow")
+	{Name: "L4/a successful request that should write but does no work is logged once for each route", Layer: ProtocolRule, Run: func(c *C) {
+		warnings := func(request string) int {
+			return len(regexp.MustCompile(strings.Replace(request, " ", " '?", 1)+"'? has succeeded").FindAllString(c.App.Tail(math.MaxInt32), -1))
 		}
-		for _, method := range []string{"PUT", "PATCH", "DELETE"} {
-			withoutBody(c, method, c.unregisteredRun().Header()).Answers(500, "failed rollback-only")
-		}
-	}},
-	{Name: "L4/a GET, a read, a call, a failure or a redirect raises no suspicion", Layer: ProtocolRule, Run: func(c *C) {
+
+		// A GET, a read, a call, a failure or a redirect raises no suspicion. No other case uses this route.
 		run := c.NewRun()
-		withoutBody(c, "GET", run.Header()).Answers(200, "none")
-		run.Post("/default", c.Row("a").Read()).Answers(200, "none")
-		run.Post("/default", c.Replies(200, "none")).Answers(200, "none")
-		run.Post("/default", Fail(404)).Answers(404, "none")
-		run.Post("/default", Fail(307)).Answers(307, "none")
-		c.Post("/default", nil).OK()
+		send(c, "GET", "/idle", run.HeaderFor("GET")).Answers(200, "none")
+		run.Post("/idle", c.Row("a").Read()).Answers(200, "none")
+		run.Post("/idle", c.Replies(200, "none")).Answers(200, "none")
+		run.Post("/idle", Fail(404)).Answers(404, "none")
+		run.Post("/idle", Fail(307)).Answers(307, "none")
+		c.Post("/idle", nil).OK()
+
+		for range 2 {
+			send(c, "PUT", "/idle", run.HeaderFor("PUT")).Answers(200, "none")
+			send(c, "PUT", "/default", run.HeaderFor("PUT")).Answers(200, "none")
+		}
+		send(c, "GET", "/required", run.HeaderFor("GET")).Answers(200, "none")
+		eventually.True(c, "the last warning is logged", func() bool { return warnings("GET /required") > 0 })
+
+		for request, want := range map[string]int{"GET /idle": 0, "POST /idle": 0, "PUT /idle": 1, "PUT /default": 1} {
+			c.Check(warnings(request) == want, "%s: got %d warnings, want %d", request, warnings(request), want)
+		}
 	}},
 	{Name: "L4/a strict pool refuses work outside a run", Layer: AdapterRule, Run: func(c *C) {
 		c.UseStrict()
@@ -186,12 +199,21 @@ var aloneCases = []Case{
 	}},
 }
 
-// withoutBody sends a request to the route without options.
+// withoutBody sends a request to a route that accepts all methods.
 func withoutBody(c *C, method string, header http.Header) Result {
 	c.Helper()
-	response, err := Send(c.Context(), plain, c.App.URL, &Message{Method: method, Path: "/default", Header: header})
+	return send(c, method, "/default", header)
+}
+
+// send sends a request without a body.
+func send(c *C, method, path string, header http.Header) Result {
+	c.Helper()
+	response, err := Send(c.Context(), plain, c.App.URL, &Message{Method: method, Path: path, Header: header})
 	c.Must(err)
-	return Result{Response{Message: response}, c}
+
+	r := Response{Message: response}
+	_ = json.Unmarshal(response.Body, &r.Report) // the library may have replaced the response
+	return Result{r, c}
 }
 
 var routeCases = []Case{
@@ -207,11 +229,11 @@ var routeCases = []Case{
 		run.Commit(1)
 		x.Is(101)
 	}},
-	{Name: "L11/a route that refuses transactions decides its own alone", Layer: AdapterRule, Run: func(c *C) {
+	{Name: "L11/a route that is not named refuses transactions, and decides its own alone", Layer: AdapterRule, Run: func(c *C) {
 		// If the booking joined, its caller could submit one of the two receipts.
 		x, y := c.Rows()
 		booking := Transaction(x.Add(-10), c.Call(y.Add(10)))
-		c.NewRun().Post("/refused", c.Never("the handler runs"), booking).Answers(403, "refused")
+		c.NewRun().Post("/refused", c.Never("the handler runs"), booking).Answers(403, "refused").Says("/refused", "routes", "accept")
 
 		c.Post("/refused", nil, booking).OK()
 		x.Is(90)

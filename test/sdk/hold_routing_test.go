@@ -131,7 +131,7 @@ var holdEndCases = []Case{
 		run.Call(x.Add(1)).OK()
 		for _, request := range []*Message{
 			{Method: "OPTIONS"},
-			{Method: "OPTIONS", Header: run.Header()},
+			{Method: "OPTIONS", Header: run.HeaderFor("OPTIONS")},
 			{Method: "POST", Header: run.Header(), Body: script([]Step{c.Never("the handler runs")})},
 		} {
 			request.Path = "/guarded"
@@ -145,15 +145,16 @@ var holdEndCases = []Case{
 		older := run.Call(x.Add(1)).OK().Parameter("hold")
 		run.Call(x.Add(2)).OK()
 
-		leaked := run.Header().Get(TransactionHeader)
+		leaked := run.HeaderFor("OPTIONS").Get(TransactionHeader)
 		for _, forged := range []string{
 			strings.Replace(leaked, ";sig=", ";end=drop;sig=", 1), leaked + ";end=drop", unsigned(leaked) + ";end=prepare",
-			foreignKey.SignRequest(unsigned(leaked) + ";end=prepare"), FirstKey.SignRequest(unsigned(leaked) + ";end=commit"),
+			foreignKey.SignRequestFor("OPTIONS", unsigned(leaked)+";end=prepare"), FirstKey.SignRequestFor("OPTIONS", unsigned(leaked)+";end=commit"),
 		} {
 			withoutBody(c, "OPTIONS", http.Header{TransactionHeader: {forged}}).Answers(403, "refused")
 		}
-		c.Post("/run", run.headerWith(";end=drop"), never).Answers(403, "refused")
+		c.Post("/run", run.headerWith("POST", ";end=drop"), never).Answers(403, "refused")
 
+		leaked = run.Header().Get(TransactionHeader)
 		withHeader(c, never, replaceParameter(leaked, "hold", ";hold="+older)).Answers(403, "refused")
 		for _, tickets := range malformedTickets {
 			withHeader(c, never, FirstKey.SignRequest(replaceParameter(unsigned(leaked), "hold", ";hold="+tickets))).Answers(403, "refused")

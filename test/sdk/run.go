@@ -72,15 +72,18 @@ func (r *Run) With(timeout, lockTimeout time.Duration) *Run {
 	return r
 }
 
-// Header returns the signed header of a new call.
-func (r *Run) Header() http.Header { return r.headerWith("") }
+// Header returns the signed header of a new POST.
+func (r *Run) Header() http.Header { return r.HeaderFor(http.MethodPost) }
+
+// HeaderFor is Header for any method.
+func (r *Run) HeaderFor(method string) http.Header { return r.headerWith(method, "") }
 
 // headerWith adds parameters, each after a semicolon.
-func (r *Run) headerWith(parameters string) http.Header {
+func (r *Run) headerWith(method, parameters string) http.Header {
 	if r.Tickets != nil {
 		parameters = ";hold=" + strings.Join(slices.Sorted(maps.Values(r.Tickets)), "+") + parameters
 	}
-	return http.Header{TransactionHeader: {r.Key.SignRequest(r.unsignedHeader(time.Now().Add(r.Timeout)) + parameters)}}
+	return http.Header{TransactionHeader: {r.Key.SignRequestFor(method, r.unsignedHeader(time.Now().Add(r.Timeout))+parameters)}}
 }
 
 func (r *Run) unsignedHeader(expires time.Time) string {
@@ -104,7 +107,7 @@ func (r *Run) Post(path string, steps ...Step) Result {
 // End ends the service's hold with "prepare" or "drop".
 func (r *Run) End(how string) Result {
 	r.c.Helper()
-	header := r.headerWith(";end=" + how)
+	header := r.headerWith(http.MethodOptions, ";end="+how)
 	response, err := Send(r.c.ctx, plain, r.App.URL, &Message{Method: "OPTIONS", Path: "/run", Header: header})
 	r.c.Must(err)
 	return r.receive(header, Result{Response{Message: response}, r.c})
@@ -210,7 +213,7 @@ func (c *C) Sent(request *Message) Sent {
 	timeout, _ := time.ParseDuration(m[3] + "ms")
 	lockTimeout, _ := time.ParseDuration(m[4] + "ms")
 	c.Check(max(timeout, lockTimeout) <= time.Minute, "more than 60 s: %q", values)
-	c.Check(m[0] == FirstKey.SignRequest(unsigned(m[0])), "not signed with the first key: %q", values)
+	c.Check(m[0] == FirstKey.SignRequestFor(request.Method, unsigned(m[0])), "not signed with the first key: %q", values)
 	expires, _ := strconv.ParseInt(m[5], 10, 64)
 	return Sent{ID: m[1], Run: m[2], Timeout: timeout, LockTimeout: lockTimeout, Expires: time.UnixMilli(expires), Call: m[6]}
 }

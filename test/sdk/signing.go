@@ -22,8 +22,13 @@ const (
 	keysSetting = KeysVariable + "=" + string(FirstKey) + ", " + string(SecondKey)
 )
 
-// SignRequest appends the signature to the value of a transaction header.
-func (k Key) SignRequest(value string) string { return k.sign("concordat-request\n", value) }
+// SignRequest appends the signature to the transaction header of a POST.
+func (k Key) SignRequest(value string) string { return k.SignRequestFor(http.MethodPost, value) }
+
+// SignRequestFor is SignRequest for any method.
+func (k Key) SignRequestFor(method, value string) string {
+	return k.sign("concordat-request\n"+method+"\n", value)
+}
 
 // SignResponse appends the signature to the receipts that answer a request with these headers.
 func (k Key) SignResponse(request http.Header, receipts string) string {

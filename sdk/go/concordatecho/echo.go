@@ -21,7 +21,7 @@ func ReportErrors(e *echo.Echo) {
 	// A recovery further in, as that of a group, passes its panic to the error handler, and returns no error.
 	handleError := e.HTTPErrorHandler
 	e.HTTPErrorHandler = func(err error, c echo.Context) {
-		failed := concordat.WatchHandler(c.Request().Context())
+		failed := concordat.WatchHandler(c.Request().Context(), c.Path())
 		failed()
 		handleError(err, c)
 	}
@@ -29,7 +29,7 @@ func ReportErrors(e *echo.Echo) {
 
 func watch(next echo.HandlerFunc) echo.HandlerFunc {
 	return func(c echo.Context) error {
-		failed := concordat.WatchHandler(c.Request().Context())
+		failed := concordat.WatchHandler(c.Request().Context(), c.Path())
 		succeeded := false // also after a panic
 		defer func() {
 			if !succeeded {

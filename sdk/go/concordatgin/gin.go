@@ -22,7 +22,7 @@ import (
 // c.Error or sets a status of 400 or more, as gin's own does.
 func ReportErrors(c *gin.Context) {
 	ctx := c.Request.Context()
-	failed := concordat.WatchHandler(ctx)
+	failed := concordat.WatchHandler(ctx, c.FullPath())
 	if concordat.InTransaction(ctx) {
 		c.Writer = watchedWriter{c.Writer, failed}
 	}

@@ -12,7 +12,9 @@ import (
 
 // This service joins the transactions of its callers, and passes them on to the service that it calls.
 func Example() {
-	service, err := concordat.NewService(concordat.ServiceConfig{})
+	service, err := concordat.NewService(concordat.ServiceConfig{Routes: map[string]concordat.Route{
+		"/shop.Orders/Create": {Incoming: concordat.Accept},
+	}})
 	if err != nil {
 		log.Fatal(err)
 	}

@@ -1,6 +1,8 @@
 // Package concordatgrpc lets unary gRPC calls take part in the transactions of package concordat.
 //
-//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders"})
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders", Routes: map[string]concordat.Route{
+//		"/shop.Orders/Create": {Incoming: concordat.Accept},
+//	}})
 //	server := grpc.NewServer(concordatgrpc.ServerOptions(service)...)
 //	concordatgrpc.Register(server, service)
 //	conn, err := grpc.NewClient(target, append(concordatgrpc.DialOptions(), credentials)...)
@@ -69,6 +71,7 @@ func Register(registrar grpc.ServiceRegistrar, service *concordat.Service) {
 // A call that fails leaves nothing, and the run may continue. A call that succeeds without receipts returns
 // concordat.ErrMissingReceipt, so call servers that take no part with a context of concordat.Local.
 func DialOptions() []grpc.DialOption {
+	concordat.RegisterClient()
 	return []grpc.DialOption{grpc.WithChainUnaryInterceptor(call), grpc.WithChainStreamInterceptor(openStream)}
 }
 
@@ -79,10 +82,13 @@ func (s server) serve(ctx context.Context, req any, info *grpc.UnaryServerInfo, 
 	if answer != nil {
 		return nil, send(ctx, *answer)
 	}
+
+	ctx = withoutTransaction(ctx)
 	if incoming == nil {
 		return handler(ctx, req)
 	}
 	defer incoming.Close()
+	incoming.Matched(info.FullMethod)
 
 	outcome := http.StatusInternalServerError // also after a panic
 	defer func() {
@@ -141,6 +147,18 @@ func incomingHeader(ctx context.Context) http.Header {
 	return toHeader(md)
 }
 
+// withoutTransaction hides the header from a handler. If that passed its metadata on, the next service would prepare work
+// that nobody commits.
+func withoutTransaction(ctx context.Context) context.Context {
+	if len(metadata.ValueFromIncomingContext(ctx, transactionKey)) == 0 {
+		return ctx
+	}
+
+	md, _ := metadata.FromIncomingContext(ctx) // a copy
+	md.Delete(transactionKey)
+	return metadata.NewIncomingContext(ctx, md)
+}
+
 func outgoingHeader(ctx context.Context) http.Header {
 	md, _ := metadata.FromOutgoingContext(ctx)
 	return toHeader(md)
@@ -188,7 +206,7 @@ func withHeader(ctx context.Context, header http.Header) context.Context {
 }
 
 func call(ctx context.Context, method string, req, resp any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) (err error) {
-	c := concordat.Call{Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
+	c := concordat.Call{Method: http.MethodPost, Header: outgoingHeader(ctx), Repeatable: true, EndHold: holdEnder(method, conn, invoke, options)}
 	c.Send = func(ctx context.Context, try concordat.Try) concordat.Reply {
 		var trailer metadata.MD
 		err = invoke(withHeader(ctx, try.Header), method, req, resp, conn, append([]grpc.CallOption{grpc.Trailer(&trailer)}, options...)...)

@@ -81,7 +81,7 @@ func TestCalls(t *testing.T) {
 		{"", nil, codes.Unknown, concordat.ErrMissingReceipt, "[]"},
 	} {
 		last := start(t, nil, func(ctx context.Context) error {
-			run, signed, err := keys.Verify(metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
+			run, signed, err := keys.Verify("POST", metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
 			if err != nil || run.LockTimeout != time.Second {
 				t.Errorf("the last server got %+v, %v", run, err)
 			}
@@ -90,7 +90,7 @@ func TestCalls(t *testing.T) {
 			}
 			return grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, signed.SignResponse(c.trailer)))
 		})
-		service := start(t, joining(t, concordat.Route{}), func(ctx context.Context) error {
+		service := start(t, joining(t, concordat.Route{Incoming: concordat.Accept}), func(ctx context.Context) error {
 			md, _ := metadata.FromIncomingContext(ctx)
 			_, _ = last.Check(metadata.NewOutgoingContext(ctx, md), nil) // as a proxy does
 			return c.returned
@@ -103,13 +103,29 @@ func TestCalls(t *testing.T) {
 	}
 }
 
-func TestRoutes(t *testing.T) {
-	for want, route := range map[string]concordat.Route{"AllowNoWork": {}, "<nil>": {AllowNoWork: true}, "refuses": {Incoming: concordat.Refuse}} {
-		service := start(t, joining(t, route), func(context.Context) error { return nil })
-		r := run(t)
-		_, _ = service.Check(r.Context(), nil)
-		if !strings.Contains(fmt.Sprint(r.Err()), want) {
-			t.Errorf("%+v: the run has the failure %v, want %s", route, r.Err(), want)
+func TestMethodThatIsNotNamedRefuses(t *testing.T) {
+	service, err := concordat.NewService(concordat.ServiceConfig{SigningKeys: keys})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	r := run(t)
+	_, _ = start(t, ServerOptions(service), nil).Check(r.Context(), nil)
+	if !strings.Contains(fmt.Sprint(r.Err()), "ServiceConfig.Routes") {
+		t.Errorf("the run has the failure %v, want one that names the setting", r.Err())
+	}
+}
+
+func TestHandlerDoesNotSeeTheHeader(t *testing.T) {
+	for incoming, want := range map[concordat.Incoming]error{concordat.Accept: nil, concordat.Ignore: concordat.ErrMissingReceipt} {
+		service := start(t, joining(t, concordat.Route{Incoming: incoming}), func(ctx context.Context) error {
+			if seen := metadata.ValueFromIncomingContext(ctx, transactionKey); seen != nil {
+				t.Errorf("the handler sees %q", seen)
+			}
+			return nil
+		})
+		if _, err := service.Check(run(t).Context(), nil); !errors.Is(err, want) {
+			t.Errorf("got %v, want %v", err, want)
 		}
 	}
 }
@@ -128,7 +144,7 @@ func TestOutsideARun(t *testing.T) {
 }
 
 func TestStreamsTakeNoPart(t *testing.T) {
-	service := start(t, joining(t, concordat.Route{}), nil)
+	service := start(t, joining(t, concordat.Route{Incoming: concordat.Accept}), nil)
 	ctx := run(t).Context()
 	for i, c := range []struct {
 		ctx  context.Context
@@ -150,7 +166,7 @@ func TestStreamsTakeNoPart(t *testing.T) {
 
 func TestServerWithoutRegisterIsNamedInTheError(t *testing.T) {
 	service := start(t, nil, func(ctx context.Context) error {
-		_, signed, _ := keys.Verify(metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
+		_, signed, _ := keys.Verify("POST", metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
 		return grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, signed.SignResponse("none;hold=orders@Holder7890123456.Step567890123456")))
 	})
 	run := header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, Expires: time.Now().Add(time.Minute), Hold: true}

@@ -3,7 +3,7 @@
 //
 //	tracer := concordatotel.Tracer(otel.GetTracerProvider())
 //	client, err := concordat.NewClient(concordat.Config{Tracer: tracer})
-//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders", Tracer: tracer})
+//	service, err := concordat.NewService(concordat.ServiceConfig{Name: "orders", Routes: routes, Tracer: tracer})
 //
 // A caller records the span concordat.transaction, which covers all retries, and a service records concordat.request.
 package concordatotel

@@ -41,6 +41,7 @@ type Pool struct {
 // calls of a transaction with concordat.WithHold. So Wrap panics for a pool with such a hook, unless it gets the option
 // concordat.TenantFrom. If the hook treats all contexts alike, pass a function that returns "".
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
+	request.HasWrapped.Store(true)
 	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
 	p.Size = func() int { return int(pool.Stat().MaxConns()) }
 	p.Open = func() int { return int(pool.Stat().TotalConns()) }

@@ -21,7 +21,7 @@ from aiohttp import (
 )
 
 import concordat
-from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
+from concordat.adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission, register_client
 
 
 async def _begin_call(session: ClientSession, context: SimpleNamespace, event: object) -> None:
@@ -33,6 +33,8 @@ async def _end_call(session: ClientSession, context: SimpleNamespace, event: obj
     if call := vars(context).pop("call", None):
         call.__exit__(type(error) if error else None)
 
+
+register_client()
 
 # These events surround a call with all its redirects, while a middleware sees each of them.
 calls = TraceConfig()
@@ -62,7 +64,7 @@ async def join_transaction(request: ClientRequest, handler: ClientHandlerType) -
         return Answer(response, response.status, receipts, response.read, response.release)
 
     response = await call.asend(
-        str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body
+        request.method, str(request.url), request.headers.copy(), transmit, repeatable=call.holding or not request.body
     )
     response.content = cast(StreamReader, _WatchedBody(response.content, call))
     return response

@@ -10,6 +10,7 @@ def pytest_configure() -> None:
         ALLOWED_HOSTS=["*"],
         DATABASES={"default": sqlite, "apart": {**sqlite, "CONCORDAT": {"LOCAL": True}}},
         INSTALLED_APPS=["concordat.django"],
+        CONCORDAT_SERVICE={"incoming": "accept"},
         MIDDLEWARE=["concordat.django.Middleware", "test_django.Forgiving"],
         REST_FRAMEWORK={
             "DEFAULT_AUTHENTICATION_CLASSES": [],

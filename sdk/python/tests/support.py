@@ -12,14 +12,14 @@ from concordat._headers import TransactionHeader, verify_request
 KEY = "a-key-for-tests-0123456789abcdefgh"
 
 
-def signed(**parameters: Any) -> dict[str, str]:
+def signed(method: str = "GET", **parameters: Any) -> dict[str, str]:
     header = TransactionHeader("id", "Run45678", 60_000, 1000, int(time.time() * 1000) + 60_000, **parameters)
-    return {"Concordat-Transaction": header.sign(KEY)[0]}
+    return {"Concordat-Transaction": header.sign(KEY, "OPTIONS" if header.end else method)[0]}
 
 
-def answer(request_header: str, value: str) -> dict[str, str]:
+def answer(method: str, request_header: str, value: str) -> dict[str, str]:
     """Return the headers with which a service reports a value."""
-    _, signature = verify_request(request_header, [KEY], int(time.time() * 1000))
+    _, signature = verify_request(method, request_header, [KEY], int(time.time() * 1000))
     return {"Concordat-Receipts": signature.sign_response(value)}
 
 
@@ -27,8 +27,13 @@ def receipts(response: Any) -> str:
     return str(response.headers["Concordat-Receipts"].partition(";")[0])
 
 
+def with_routes(options: dict[str, Any]) -> Any:
+    """Let all routes take part, unless the options name some."""
+    return options if "routes" in options else {"incoming": "accept", **options}
+
+
 def wsgi_client(app: Any, **options: Any) -> httpx.Client:
-    transport = httpx.WSGITransport(concordat.wsgi.Middleware(app, **options))
+    transport = httpx.WSGITransport(concordat.wsgi.Middleware(app, **with_routes(options)))
     return httpx.Client(transport=transport, base_url="http://service")
 
 

@@ -51,7 +51,7 @@ class Stock(BaseHTTPRequestHandler):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
         self.server.seen.append((self.command, self.headers["Authorization"], body))
         self.send_response_only(status)
-        self.send_header(*answer(self.headers["Concordat-Transaction"], value).popitem())
+        self.send_header(*answer(self.command, self.headers["Concordat-Transaction"], value).popitem())
         self.end_headers()
 
 
@@ -84,8 +84,8 @@ def test_a_client_repeats_a_streamed_body_and_ends_the_hold_after_it_is_closed(c
             asyncio.run(call_async())
 
     async def serve() -> object:
-        service = Service(service_name="orders")
-        incoming = await service.abegin("POST", "/", arrival(tickets={}))
+        service = Service(incoming="accept", service_name="orders")
+        incoming = await service.abegin("GET", "/", arrival(tickets={}))
         assert isinstance(incoming, IncomingRequest)
 
         async with aiohttp.ClientSession(middlewares=[join_transaction], trace_configs=[calls]) as session:
@@ -110,14 +110,16 @@ def test_an_exception_that_reaches_the_server_drops_the_holds_of_its_request() -
 
     def stock(request: httpx.Request) -> httpx.Response:
         sent.append(request.headers["Concordat-Transaction"])
-        return httpx.Response(200, headers=answer(sent[-1], f"none;hold=stock@{TICKET};read-only"))
+        return httpx.Response(200, headers=answer(request.method, sent[-1], f"none;hold=stock@{TICKET};read-only"))
 
     def handler() -> None:
         concordat.httpx.wrap(httpx.Client(transport=httpx.MockTransport(stock))).get("http://stock")
         raise EOFError
 
     def threaded_server(environ: dict[str, Any], start: Any) -> Any:
-        middleware = concordat.wsgi.Middleware(application(handler), service_name="orders", threads=8)
+        middleware = concordat.wsgi.Middleware(
+            application(handler), incoming="accept", service_name="orders", threads=8
+        )
         return middleware(environ | {"wsgi.multithread": True}, start)
 
     with pytest.raises(EOFError):
@@ -132,10 +134,12 @@ def test_a_write_cannot_commit_if_its_call_fails_in_the_body(parameter: str, fai
         raise httpx.ReadTimeout("the rest is missing")
 
     def service(request: httpx.Request) -> httpx.Response:
-        headers = answer(request.headers["Concordat-Transaction"], f"none;hold=stock@{TICKET}{parameter}")
+        headers = answer(
+            request.method, request.headers["Concordat-Transaction"], f"none;hold=stock@{TICKET}{parameter}"
+        )
         return httpx.Response(200, headers=headers, content=body())
 
-    orders = Service(service_name="orders")
+    orders = Service(incoming="accept", service_name="orders")
     incoming = orders.begin("GET", "/", arrival(tickets={}))
     assert isinstance(incoming, IncomingRequest)
     with incoming.context(), pytest.raises(httpx.ReadTimeout):
@@ -147,10 +151,10 @@ def test_a_write_cannot_commit_if_its_call_fails_in_the_body(parameter: str, fai
 
 
 def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
-    incoming = Service(service_name="orders").begin("GET", "/", arrival(tickets={}))
+    incoming = Service(incoming="accept", service_name="orders").begin("GET", "/", arrival(tickets={}))
     assert isinstance(incoming, IncomingRequest)
     with incoming.context(), pytest.raises(concordat.RollbackOnlyError, match="cannot hold"), OutgoingCall() as call:
-        call.send("http://other", {}, lambda transmission: pytest.fail("it is sent"), repeatable=False)
+        call.send("GET", "http://other", {}, lambda transmission: pytest.fail("it is sent"), repeatable=False)
     incoming.end(None)
 
 
@@ -159,7 +163,7 @@ def test_an_adapter_that_cannot_repeat_a_request_cannot_hold() -> None:
     [({}, 8, "service_name"), ({"service_name": "s"}, None, "option threads"), ({"service_name": "s"}, 1, "--threads")],
 )
 def test_a_service_that_cannot_hold_names_the_setting(options: Any, threads: int | None, advice: str) -> None:
-    reply = Service(**options).begin("GET", "/", arrival(threads, tickets={}))
+    reply = Service(incoming="accept", **options).begin("GET", "/", arrival(threads, tickets={}))
     assert isinstance(reply, Reply)
     assert "cannot hold" in reply.body.decode()
     assert advice in reply.body.decode()
@@ -172,7 +176,7 @@ def test_an_unknown_server_holds_with_the_option_threads() -> None:
 
 def test_a_middleware_that_is_not_the_first_cannot_hold() -> None:
     app = fastapi.FastAPI(title="Order service")
-    app.add_middleware(concordat.asgi.Middleware)
+    app.add_middleware(concordat.asgi.Middleware, incoming="accept")
     app.add_middleware(CORSMiddleware)
     client = httpx.AsyncClient(transport=httpx.ASGITransport(app))
     assert "after adding the others" in asyncio.run(client.get("http://service", headers=signed(tickets={}))).text

@@ -14,18 +14,20 @@ from django.core.exceptions import ImproperlyConfigured
 from fastapi.middleware.gzip import GZipMiddleware
 from sqlalchemy.orm import Session
 from starlette.background import BackgroundTask
-from support import application, handle, receipts, signed, wsgi_client
+from support import application, handle, receipts, signed, with_routes, wsgi_client
 
 import concordat
 import concordat.asgi
 import concordat.django
+import concordat.httpx
 import concordat.sqlalchemy
 import concordat.testing
 import concordat.wsgi
+from concordat._request import has_wrapped
 
 
 def get_asgi(app: Any, headers: dict[str, str], path: str = "/", root_path: str = "", **options: Any) -> httpx.Response:
-    transport = httpx.ASGITransport(concordat.asgi.Middleware(app, **options), root_path=root_path)
+    transport = httpx.ASGITransport(concordat.asgi.Middleware(app, **with_routes(options)), root_path=root_path)
     return asyncio.run(httpx.AsyncClient(transport=transport).get(f"http://service{path}", headers=headers))
 
 
@@ -142,35 +144,37 @@ def test_flask_cannot_turn_an_exception_into_a_success() -> None:
 
 def test_a_grpc_status_is_a_failure() -> None:
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> list[bytes]:
+        concordat.after_commit(print)
         start("200 OK", [("grpc-status", environ["QUERY_STRING"])])
         return []
 
-    # Only a success without work fails the run.
-    assert receipts(wsgi_client(app).post("/?0", headers=signed())) == "failed rollback-only"
-    assert receipts(wsgi_client(app).post("/?9", headers=signed())) == "none"
+    # Only a success is checked for callbacks that could not learn the outcome.
+    assert receipts(wsgi_client(app).get("/?0", headers=signed())) == "failed rollback-only"
+    assert receipts(wsgi_client(app).get("/?5", headers=signed())) == "none"
 
 
 @pytest.mark.parametrize(
-    ("method", "path", "status"),
+    ("method", "path", "header"),
     [
-        ("GET", "/other", 403),
-        ("POST", "/api/", 200),
-        ("GET", "/api/book%0A", 403),
-        ("GET", "/api/a/b", 200),
-        ("GET", "/api//book/", 403),
-        ("HEAD", "/api/book", 403),
-        ("PUT", "/api/book", 200),
+        ("GET", "/other", "refused"),
+        ("POST", "/api/", "none"),
+        ("GET", "/api/auth%0A", ""),
+        ("GET", "/api/a/b", "none"),
+        ("GET", "/api//auth/", ""),
+        ("HEAD", "/api/auth", ""),
+        ("PUT", "/api/auth", "none"),
     ],
 )
-def test_the_first_matching_route_overrides_the_service(method: str, path: str, status: int) -> None:
-    routes = {"GET /api/book": {"incoming": "refuse"}, "/api/*": {"incoming": "accept"}}
-    options: Any = {"incoming": "refuse", "allow_no_work": True, "routes": routes}
-    assert wsgi_client(application(int), **options).request(method, path, headers=signed()).status_code == status
+def test_the_first_matching_route_applies(method: str, path: str, header: str) -> None:
+    has_wrapped.set()
+    routes = {"GET /api/auth": {"incoming": "ignore"}, "/api/*": {"incoming": "accept"}}
+    response = wsgi_client(application(int), routes=routes).request(method, path, headers=signed(method))
+    assert response.headers.get("Concordat-Receipts", "").partition(";")[0] == header
 
 
 def test_routes_do_not_include_the_root_path() -> None:
-    routes = {"/book": {"incoming": "refuse"}}
-    assert get_asgi(fastapi.FastAPI(), signed(), "/shop/book", "/shop", routes=routes).status_code == 403
+    routes = {"/book": {"incoming": "accept"}}
+    assert receipts(get_asgi(fastapi.FastAPI(), signed(), "/shop/book", "/shop", routes=routes)) == "none"
 
 
 @pytest.mark.parametrize(
@@ -179,8 +183,9 @@ def test_routes_do_not_include_the_root_path() -> None:
         {"incoming": "deny"},
         {"isolation": "1; DROP"},
         {"max_holds": 2, "threads": 1},
-        {"routes": {"book": {}}},
-        {"routes": {"/orders/{id}": {}}},
+        {"routes": {"book": {"incoming": "accept"}}},
+        {"routes": {"/orders/{id}": {"incoming": "accept"}}},
+        {"routes": {"/orders": {}}},
         {"routes": {"/": {"refuse": True}}},
     ],
 )
@@ -190,10 +195,44 @@ def test_a_mistyped_option_is_an_error(options: Any) -> None:
 
 
 def test_a_second_middleware_cannot_lose_its_receipts() -> None:
-    inner = concordat.wsgi.Middleware(application(lambda: pytest.fail("the handler runs")))
+    inner = concordat.wsgi.Middleware(application(lambda: pytest.fail("the handler runs")), incoming="accept")
     response = wsgi_client(inner).get("/", headers=signed())
     assert receipts(response) == "failed rollback-only"
     assert "installed twice" in response.text
+
+    response = get_asgi(concordat.asgi.Middleware(fastapi.FastAPI(), incoming="accept"), signed())
+    assert "installed twice" in response.text
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda: concordat.httpx.wrap(httpx.Client()),
+        lambda: concordat.sqlalchemy.wrap(sqlalchemy.create_engine("sqlite://")),
+    ],
+)
+def test_a_service_that_has_wrapped_nothing_fails_a_post(wrap: Callable[[], object]) -> None:
+    client = wsgi_client(application(int))
+    has_wrapped.clear()
+    assert receipts(client.post("/", headers=signed("POST"))) == "failed rollback-only"
+
+    wrap()
+    assert receipts(client.post("/", headers=signed("POST"))) == "none"
+
+
+def test_a_warning_is_logged_once_for_each_pattern_of_the_router(caplog: pytest.LogCaptureFixture) -> None:
+    has_wrapped.set()
+    wsgi, asgi = flask.Flask("orders"), fastapi.FastAPI()
+    for name in "orders", "quotes":
+        wsgi.add_url_rule(f"/{name}/<id>", name, lambda id: "", methods=["POST"])
+        asgi.post(f"/{name}/{{id}}")(lambda id: "")
+
+    transport = httpx.ASGITransport(concordat.asgi.Middleware(asgi, incoming="accept"))
+    clients = wsgi_client(wsgi), httpx.AsyncClient(transport=transport, base_url="http://service")
+    for path, warnings in ("/orders/1", 2), ("/orders/2", 0), ("/quotes/1", 2):
+        clients[0].post(path, headers=signed("POST"))
+        asyncio.run(clients[1].post(path, headers=signed("POST")))
+        assert caplog.text.count(f"{path!r} has succeeded") == warnings
 
 
 @concordat.testing.enable()

@@ -30,7 +30,7 @@ def test_httpx_keeps_its_mounts_and_leaves_the_request_unchanged(package: Any) -
     def service(request: Any) -> Any:
         sent.append((request.headers.get_list("Concordat-Transaction"), request.extensions["timeout"]))
         header = request.headers.get("Concordat-Transaction")
-        return package.Response(200, headers=header and answer(header, "none"))
+        return package.Response(200, headers=header and answer(request.method, header, "none"))
 
     client = package.Client(
         mounts={"http://other": package.MockTransport(service)}, timeout=package.Timeout(None, connect=1)
@@ -62,7 +62,9 @@ def test_requests_covers_later_adapters_and_hides_secrets() -> None:
 @pytest.mark.parametrize("package", [httpx, httpx2])
 def test_an_async_client_takes_part(package: Any) -> None:
     def service(request: Any) -> Any:
-        return package.Response(200, headers=answer(request.headers["Concordat-Transaction"], f"1 {RECEIPT}"))
+        return package.Response(
+            200, headers=answer(request.method, request.headers["Concordat-Transaction"], f"1 {RECEIPT}")
+        )
 
     client = concordat.httpx.wrap(package.AsyncClient(transport=package.MockTransport(service)))
     assert receipts(handle(lambda: asyncio.run(client.post("http://other")))) == f"1 {RECEIPT}"
@@ -85,9 +87,13 @@ def test_the_example_for_aiohttp(path: str, reported: str, text: str) -> None:
     async def service(request: web.BaseRequest) -> web.Response:
         header = request.headers["Concordat-Transaction"]
         return {
-            "/create": web.Response(status=303, headers={"Location": "/show", **answer(header, f"1 {RECEIPT}")}),
-            "/show": web.Response(headers=answer(header, "none")),
-            "/fail": web.Response(status=500, text="sold out", headers=answer(header, "failed rollback-only")),
+            "/create": web.Response(
+                status=303, headers={"Location": "/show", **answer(request.method, header, f"1 {RECEIPT}")}
+            ),
+            "/show": web.Response(headers=answer(request.method, header, "none")),
+            "/fail": web.Response(
+                status=500, text="sold out", headers=answer(request.method, header, "failed rollback-only")
+            ),
             "/plain": web.Response(),
         }[request.path]
 
@@ -117,7 +123,7 @@ def test_a_streamed_body_that_breaks_off_fails_the_run_if_the_application_has_se
     read_errors = package.TransportError, requests.RequestException, aiohttp.ClientPayloadError
 
     async def service(request: web.BaseRequest) -> web.StreamResponse:
-        response = web.StreamResponse(headers=answer(request.headers["Concordat-Transaction"], work))
+        response = web.StreamResponse(headers=answer(request.method, request.headers["Concordat-Transaction"], work))
         response.content_length = None if chunked else 100
         await response.prepare(request)
         await response.write(b"half")
@@ -160,10 +166,10 @@ def redirecting_client(kind: str, location: str, seen: list[str]) -> Any:
         seen.append(str(request.url))
         header = request.headers["Concordat-Transaction"]
         if request.method == "POST":
-            return 303, {"Location": location, **answer(header, f"1 {RECEIPT}")}
+            return 303, {"Location": location, **answer(request.method, header, f"1 {RECEIPT}")}
         if location == "/lost":
             raise EOFError
-        return int(location[-3:]), answer(header, "none")
+        return int(location[-3:]), answer(request.method, header, "none")
 
     def for_httpx(request: httpx.Request) -> httpx.Response:
         status, headers = service(request)

@@ -52,7 +52,7 @@ class Shop(Database):
 
 @pytest.fixture
 def service() -> Iterator[Service]:
-    service = Service(service_name="orders", threads=8)
+    service = Service(incoming="accept", service_name="orders", threads=8)
     yield service
     asyncio.run(service.astop())
 

@@ -49,7 +49,8 @@ def test_a_service_that_wraps_no_engine_commits_nothing_alone() -> None:
     program = f"""
 import concordat.wsgi, sqlalchemy
 engine = sqlalchemy.create_engine("sqlite://")
-print(*concordat.wsgi.Middleware(lambda *_: engine.connect().exec_driver_sql("SELECT 1"))({environ}, print))
+app = concordat.wsgi.Middleware(lambda *_: engine.connect().exec_driver_sql("SELECT 1"), incoming="accept")
+print(*app({environ}, print))
 """
     output = subprocess.check_output(
         [sys.executable, "-c", program], cwd=Path(concordat.__file__).parents[1], text=True

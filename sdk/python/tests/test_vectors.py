@@ -17,16 +17,16 @@ STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
 @pytest.mark.parametrize("case", HEADERS["requests"], ids=lambda case: case["name"])
 def test_request(case: dict[str, Any]) -> None:
     if case["valid"]:
-        header, _ = verify_request(case["header"], HEADERS["keys"], case["now"])
+        header, _ = verify_request(case["method"], case["header"], HEADERS["keys"], case["now"])
         assert case["header"].startswith(f"{header.id}:{header.run};timeout={header.timeout_ms};")
     else:
         with pytest.raises(ValueError, match="Concordat-Transaction"):
-            verify_request(case["header"], HEADERS["keys"], case["now"])
+            verify_request(case["method"], case["header"], HEADERS["keys"], case["now"])
 
 
 @pytest.mark.parametrize("case", HEADERS["responses"], ids=lambda case: case["name"])
 def test_response(case: dict[str, Any]) -> None:
-    _, signature = verify_request(case["request"], HEADERS["keys"], HEADERS["requests"][0]["now"])
+    _, signature = verify_request("POST", case["request"], HEADERS["keys"], HEADERS["requests"][0]["now"])
     assert signature.verify_response(case["header"]) == (case["header"].rpartition(";")[0] if case["valid"] else None)
 
 

@@ -1,7 +1,7 @@
 // What it takes to support another web framework, HTTP client or pool. This library's HTTP adapters use nothing else.
 
-export { type CallRequest, type CallResponse, makeCall, type OutgoingCall } from "./calls/outgoing.js";
-export { isActive, isLocal, local, waitForCallbacks } from "./context.js";
+export { type CallRequest, type CallResponse, makeCall, type OutgoingCall, registerClient } from "./calls/outgoing.js";
+export { isActive, isLocal, local, setRollbackOnly, waitForCallbacks } from "./context.js";
 export { type CustomPool, joinPool } from "./drivers/custom.js";
 export type { JoinedPool } from "./drivers/pool.js";
 export { TRANSACTION_HEADER } from "./headers.js";

@@ -2,7 +2,14 @@ import { PassThrough, Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { urlToHttpOptions } from "node:url";
 import type { AxiosError, AxiosInstance, AxiosRequestConfig, AxiosResponse, InternalAxiosRequestConfig } from "axios";
-import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
+import {
+  type CallResponse,
+  isLocal,
+  makeCall,
+  type OutgoingCall,
+  registerClient,
+  TRANSACTION_HEADER,
+} from "./adapter.js";
 import { watchBody } from "./response-body.js";
 import { checkVersion } from "./versions.js";
 
@@ -14,6 +21,7 @@ import { checkVersion } from "./versions.js";
  */
 export function wrap<Axios extends { interceptors: object; create: unknown }>(axios: Axios): Axios {
   checkVersion("axios", (axios as { VERSION?: string }).VERSION); // an instance has no VERSION
+  registerClient();
 
   // The types of axios for ESM and for CommonJS are not assignable to each other.
   const instance = axios as unknown as AxiosInstance;

@@ -31,6 +31,7 @@ export function bufferResponse(request: IncomingRequest, res: ServerResponse): v
     state = "preparing";
     pretend("headersSent");
     const [code, headers] = [res.statusCode, res.getHeaders()];
+    request.matched ??= (res.req as { route?: object }).route; // of Express
     const grpcFailed = String(headers["grpc-status"] ?? 0) !== "0";
     const finished = await request.finish(grpcFailed ? 500 : code, { streaming: !res.writableEnded });
 

@@ -13,13 +13,11 @@ interface App {
 }
 
 /**
- * Lets the routes after it take part in their callers' transactions, as `serve` of `concordat/http` describes.
+ * Lets the routes that the options name take part in their callers' transactions, as `serve` of `concordat/http`
+ * describes. Add it once, before the routes.
  *
  * With `serviceName`, add it with `app.use` on the outermost application. It then answers the requests that end a hold
  * before all other middleware, such as CORS and authentication, even if that was added earlier.
- *
- * Use it again on a route to override `incoming`, `isolation` or `allowNoWork`. Express runs middleware in order, so a
- * request that the first one rejects never gets there: put such an exception, with its route, before the general one.
  *
  * @throws {TypeError | RangeError} for an invalid option or key, or an unsupported version of Express
  */
@@ -32,7 +30,7 @@ export function middleware(options: ServiceOptions = {}): Middleware {
       if (req.app && incomingOf(req)?.joined) watchErrors(req.app);
       next();
     };
-    serve(service, req, res, handler, options).catch(next);
+    serve(service, req, res, handler).catch(next);
   };
 
   const probe = installedExpress()?.().use("/", handle);

@@ -1,18 +1,11 @@
 import type { FastifyInstance, FastifyPluginAsync } from "fastify";
-import { type RouteOptions, Service, type ServiceOptions, waitForCallbacks } from "./adapter.js";
+import { Service, type ServiceOptions, waitForCallbacks } from "./adapter.js";
 import { incomingOf, intercept, serve } from "./http.js";
 import { checkVersion } from "./versions.js";
 
-declare module "fastify" {
-  interface FastifyContextConfig {
-    /** Overrides the options of Concordat's plugin for this route. */
-    concordat?: RouteOptions;
-  }
-}
-
 /**
- * Lets all routes take part in their callers' transactions, as `serve` of `concordat/http` describes. A route overrides
- * the options with `{ config: { concordat: { … } } }`. Closing the server waits for the callbacks of `afterCommit`.
+ * Lets the routes that the options name take part in their callers' transactions, as `serve` of `concordat/http`
+ * describes. Closing the server waits for the callbacks of `afterCommit`.
  */
 export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, options) => {
   checkVersion("fastify", fastify.version);
@@ -20,8 +13,12 @@ export const plugin: FastifyPluginAsync<ServiceOptions> = async (fastify, option
   if (options.serviceName) interceptFirst(fastify, service);
 
   fastify.addHook("onRequest", (request, reply, done) => {
-    const route = { ...options, ...request.routeOptions.config.concordat };
-    serve(service, request.raw, reply.raw, done, route).catch(done);
+    const handler = () => {
+      const incoming = incomingOf(request.raw);
+      if (incoming?.joined) incoming.matched = request.routeOptions.config;
+      done();
+    };
+    serve(service, request.raw, reply.raw, handler).catch(done);
   });
   fastify.addHook("onError", (request, _reply, _error, done) => {
     incomingOf(request.raw)?.fail();

@@ -1,6 +1,13 @@
 import { AsyncLocalStorage } from "node:async_hooks";
 import { hasSubscribers } from "node:diagnostics_channel";
-import { type CallResponse, isLocal, makeCall, type OutgoingCall, TRANSACTION_HEADER } from "./adapter.js";
+import {
+  type CallResponse,
+  isLocal,
+  makeCall,
+  type OutgoingCall,
+  registerClient,
+  TRANSACTION_HEADER,
+} from "./adapter.js";
 import { watchBody } from "./response-body.js";
 
 type Input = string | URL | Request;
@@ -17,6 +24,8 @@ const REQUEST = Symbol("request");
  * If the service has written, and the body of its response breaks off while you read it, the run is `rollback-only`.
  */
 export async function fetch(input: Input, init?: RequestInit): Promise<Response> {
+  registerClient();
+
   const inRun = makeCall(() => callOf(new Request(input, init), init));
   return inRun ?? send(input, isLocal() ? withoutTransaction(input, init) : init);
 }

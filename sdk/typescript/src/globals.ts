@@ -20,6 +20,8 @@ interface Globals {
   pendingCallbacks: Set<Promise<void>>;
   /** One for each service that has a name. */
   holders: Set<Holder>;
+  /** Whether any pool or HTTP client is wrapped. */
+  hasWrapped?: boolean;
   /** Set in test mode. */
   testCluster?: TestCluster;
 }

@@ -81,19 +81,25 @@ function splitSignature(header: string): [value: string, signature: string] {
   return [value, signature];
 }
 
-export function signRequest(key: string, parameters: RunParameters): CallSignature & { header: string } {
+/** The header is valid only with this HTTP method, so that of a POST is useless in a gateway's GET subrequest. */
+export function signRequest(
+  key: string,
+  method: string,
+  parameters: RunParameters,
+): CallSignature & { header: string } {
   const { id, run, timeout, lockTimeout, expires, tickets, end } = parameters;
   let value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockTimeout)};expires=${expires};call=${randomName(16)}`;
   if (tickets) value += `;hold=${formatTickets(tickets)}`;
   if (end) value += `;end=${end}`;
 
-  const signature = hmac(key, "concordat-request", value);
+  const signature = hmac(key, "concordat-request", method, value);
   return { key, signature, header: `${value};sig=${signature}` };
 }
 
 /** Returns the content of a transaction header, or the reason to refuse it. */
 export function verifyRequest(
   keys: readonly string[],
+  method: string,
   header: string,
   now = Date.now(),
 ): { parameters: RunParameters; call: CallSignature } | { refusal: string } {
@@ -104,11 +110,13 @@ export function verifyRequest(
   }
 
   const [value, signature] = splitSignature(header);
-  const key = keys.find((key) => matches(signature, hmac(key, "concordat-request", value)));
+  const key = keys.find((key) => matches(signature, hmac(key, "concordat-request", method, value)));
   if (!key) {
     return {
       refusal:
-        "it is repeated or has no valid signature; send it once, and give caller and service the same CONCORDAT_SIGNING_KEYS",
+        "it is repeated or has no valid signature; send it once, let no gateway or redirect change the method, " +
+        "and give caller and service the same CONCORDAT_SIGNING_KEYS. " +
+        'If a gateway has copied it to a subrequest, give this route incoming: "ignore"',
     };
   }
 

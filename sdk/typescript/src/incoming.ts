@@ -5,8 +5,8 @@ import { type CallSignature, formatReason, formatReceipts, RECEIPTS_HEADER, sign
 import type { Hold } from "./holds/hold.js";
 import type { Holder } from "./holds/holder.js";
 import { DONE, type Tickets } from "./holds/tickets.js";
-import { mergeOptions, type RouteOptions, type ServiceOptions } from "./options.js";
 import type { Request } from "./request.js";
+import type { Route } from "./routes.js";
 import type { Span } from "./tracing.js";
 
 /** A response of the library, which the adapter sends instead of the handler's. */
@@ -28,10 +28,10 @@ export interface IncomingRequest {
   readonly holder?: string;
   /** If it has joined, this aborts at the timeout and on `cancel`. */
   readonly signal?: AbortSignal;
+  /** Set it before `finish` to the framework's object for the request's route, so that a warning is logged once for each. */
+  matched?: object;
   /** Calls work in the request's transaction, or else as local work. */
   run<T>(work: () => T): T;
-  /** Applies the options of a route that was not known at the start. Look at `reply` again afterwards. */
-  configure(route: ServiceOptions): void;
   /** Reports an exception of the handler. Its writes then cannot commit, even if an error handler answers 200. */
   fail(): void;
   /** Rolls back, for example because the caller has disconnected. */
@@ -40,7 +40,7 @@ export interface IncomingRequest {
    * Prepares or holds the work if the status is below 400, and otherwise rolls it back. Call it once, before the first
    * byte of the response; with `streaming` if the handler is still running. It never rejects.
    *
-   * @returns the headers to add to the response, and a replacement for it if it claims a success that cannot commit
+   * @returns the headers to set in the response, and a replacement for it if it claims a success that cannot commit
    */
   finish(
     status: number,
@@ -48,7 +48,10 @@ export interface IncomingRequest {
   ): Promise<{ headers: Reply["headers"]; replacement?: Reply }>;
 }
 
-export const ROUTE_REFUSES = "this route refuses transactions; call it outside the transaction, or as local work";
+/** A response may show data that never commits, so no cache may store it. */
+export function transactionHeaders(receipts: string): Reply["headers"] {
+  return { [RECEIPTS_HEADER]: receipts, "cache-control": "no-store" };
+}
 
 export function reply(status: number, text: string, headers: Reply["headers"] = {}): Reply {
   const body = `${text}\n`;
@@ -62,29 +65,18 @@ export function reply(status: number, text: string, headers: Reply["headers"] = 
 
 export function refusal(reason: string): Reply {
   const text = `the header Concordat-Transaction is refused: ${reason}`;
-  return reply(403, text, { [RECEIPTS_HEADER]: formatReason("refused", text) });
+  return reply(403, text, transactionHeaders(formatReason("refused", text)));
 }
 
 /** A request that has joined no transaction, and so has nothing to prepare or roll back. */
 export class OrdinaryRequest implements IncomingRequest {
   readonly joined = false;
 
-  constructor(
-    options: RouteOptions,
-    public reply?: Reply,
-  ) {
-    this.configure(options);
-  }
+  constructor(readonly reply?: Reply) {}
 
   /** Strict pools allow local work. This also replaces a context that the request has inherited from another. */
   run<T>(work: () => T): T {
     return enter("local", work);
-  }
-
-  configure(route: RouteOptions): void {
-    // In test mode no call has the header, so such a route could not be tested.
-    if (mergeOptions({}, route).incoming !== "require" || globals.testCluster) return;
-    this.reply ??= reply(400, "this route requires a transaction; call it with the header Concordat-Transaction");
   }
 
   fail(): void {}
@@ -98,14 +90,14 @@ export class OrdinaryRequest implements IncomingRequest {
 
 export class JoinedRequest implements IncomingRequest {
   readonly joined = true;
-  reply?: Reply;
+  matched?: object;
   #handlerFailed = false;
 
   constructor(
     readonly request: Request,
     private readonly call: CallSignature,
-    private readonly method: string,
-    private options: RouteOptions,
+    private readonly head: { method: string; path: string },
+    private readonly route: Route,
     private readonly span: Span,
     private readonly service?: Holder,
   ) {
@@ -125,27 +117,6 @@ export class JoinedRequest implements IncomingRequest {
     return this.span.run(() => enter(this.request, work));
   }
 
-  configure(route: ServiceOptions): void {
-    this.options = mergeOptions(this.options, route);
-
-    if (route.maxTimeout !== undefined && route.maxTimeout < this.request.remaining) {
-      throw new TypeError(
-        "maxTimeout cannot shorten a request that has begun; set it on the request's first middleware",
-      );
-    }
-
-    const hasOtherKeys = route.signingKeys && !route.signingKeys.includes(this.call.key);
-    if (route.incoming === "refuse" || hasOtherKeys) {
-      const reason = hasOtherKeys
-        ? "this route has its own signingKeys; sign the call with one of them"
-        : ROUTE_REFUSES;
-      this.reply = refusal(reason);
-      this.cancel(new Error(reason));
-    } else if (route.isolation) {
-      this.request.setIsolation(route.isolation);
-    }
-  }
-
   fail(): void {
     this.#handlerFailed = true;
   }
@@ -156,7 +127,6 @@ export class JoinedRequest implements IncomingRequest {
 
   async finish(status: number, { streaming = false } = {}) {
     const { request } = this;
-    if (this.reply) return { headers: this.reply.headers, replacement: this.reply };
     request.responding = streaming;
 
     return this.span.run(async () => {
@@ -255,14 +225,18 @@ export class JoinedRequest implements IncomingRequest {
 
   /** A handler that has lost its context, or uses a pool that is not wrapped, looks as if it had done nothing. */
   #checkDidWork(status: number): void {
-    const { request, options, method } = this;
-    const expectsWork = ["POST", "PUT", "PATCH", "DELETE"].includes(method) || options.incoming === "require";
+    const { request, route, head } = this;
     const didWork = request.usedPool || request.exposed;
     const onlyRedirects = [301, 307, 308].includes(status);
-    if (expectsWork && !didWork && !onlyRedirects && !options.allowNoWork) {
+    if (didWork || onlyRedirects || !route.shouldWork(head.method)) return;
+
+    if (globals.hasWrapped) {
+      // The handler may be correct, as when a cache had the answer.
+      route.warnOfNoWork(head.method, head.path, request.id, this.matched);
+    } else {
       request.forbidSuccess(
-        `this ${method} succeeded without a wrapped pool or a call, so its work may have committed already, outside the transaction; ` +
-          "wrap the pool, and keep the context with AsyncResource.bind. If there is no such work, set allowNoWork for the route or the service",
+        "this service has wrapped no pool and no HTTP client, so the handler's work may have committed already; wrap its pool. " +
+          "If it has none and only makes calls with fetch, call registerClient() of concordat/adapter at the start",
       );
     }
   }
@@ -281,7 +255,7 @@ export class JoinedRequest implements IncomingRequest {
       unavailable: request.unavailable,
       reason: request.failure?.message,
     });
-    return { [RECEIPTS_HEADER]: signResponse(this.call, value) };
+    return transactionHeaders(signResponse(this.call, value));
   }
 
   #words(receipts: string[]): string[] {

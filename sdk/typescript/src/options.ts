@@ -1,23 +1,27 @@
-import { checkIsolation, type IsolationLevel } from "./sql/control.js";
+import type { IsolationLevel } from "./sql/control.js";
 
-/** The options that a route can override. */
+/** How the requests of a route take part. As options of the service, these apply to all its routes. */
 export interface RouteOptions {
   /**
-   * - `accept`, the default: join the caller's transaction, if there is one.
+   * Without this option, a request in a transaction is refused with status 403.
+   *
+   * - `accept`: join the caller's transaction, if there is one.
    * - `require`: also answer 400 to a request without one.
-   * - `refuse`: answer 403 to a request with one. Use it where a handler begins a transaction that it must decide alone.
+   * - `ignore`: serve every request as if it had none. It is for a route that only handles a gateway's subrequests, such
+   *   as those of nginx's `auth_request`.
    */
-  incoming?: "accept" | "require" | "refuse";
+  incoming?: "accept" | "require" | "ignore";
   /** The isolation level in a caller's transaction. By default, the request's first statement fixes it. */
   isolation?: IsolationLevel;
-  /**
-   * Lets a POST, PUT, PATCH or DELETE succeed although it has used no wrapped pool and made no call. By default that
-   * fails the run, because the handler's work has probably escaped the transaction.
-   */
-  allowNoWork?: boolean;
 }
 
 export interface ServiceOptions extends RouteOptions {
+  /**
+   * The routes that take part, by pattern such as `"POST /bookings"` or `"/orders/*"`. The first that matches applies.
+   * A pattern has the whole path, with any prefix of a router. `*` also matches slashes. Case, and trailing or repeated
+   * slashes, do not count.
+   */
+  routes?: Record<string, RouteOptions>;
   /** The keys shared with callers, each of at least 32 characters. The default is CONCORDAT_SIGNING_KEYS. */
   signingKeys?: readonly string[];
   /** The longest that a caller may keep this service's locks: 1 to 60000 ms, which is the default. */
@@ -32,15 +36,4 @@ export interface ServiceOptions extends RouteOptions {
    * if that has no limit. 0 turns holding off: the service then prepares after each call.
    */
   maxHolds?: number;
-}
-
-export function mergeOptions(base: RouteOptions, route: RouteOptions): RouteOptions {
-  const { incoming = base.incoming, isolation = base.isolation, allowNoWork = base.allowNoWork } = route;
-
-  // A misspelled "refuse" must not accept.
-  if (incoming !== undefined && !["accept", "require", "refuse"].includes(incoming)) {
-    throw new TypeError(`incoming must be "accept", "require" or "refuse"; got "${incoming}"`);
-  }
-  checkIsolation(isolation);
-  return { incoming, isolation, allowNoWork };
 }

@@ -1,10 +1,10 @@
 import type { HoldMode } from "./errors.js";
+import { globals } from "./globals.js";
 import {
   type CallSignature,
   formatReason,
   formatReceipts,
   loadSigningKeys,
-  RECEIPTS_HEADER,
   type RunParameters,
   signResponse,
   TRANSACTION_HEADER,
@@ -18,20 +18,23 @@ import {
   JoinedRequest,
   OrdinaryRequest,
   type Reply,
-  ROUTE_REFUSES,
   refusal,
   reply,
+  transactionHeaders,
 } from "./incoming.js";
 import { MAX_TIMEOUT } from "./names.js";
-import { mergeOptions, type RouteOptions, type ServiceOptions } from "./options.js";
+import type { ServiceOptions } from "./options.js";
 import { Request } from "./request.js";
+import { type Route, Routes } from "./routes.js";
 import { duration } from "./time.js";
 import { startSpan } from "./tracing.js";
 
 /** What the library needs to know of an incoming request. */
 export interface RequestHead {
-  /** In upper case. */
+  /** In upper case, as the caller has sent it. */
   method: string;
+  /** The whole path of the URL, without the query. */
+  path: string;
   /** Returns a header by its name in lower case. Join repeated headers with a comma. */
   header(name: string): string | null | undefined;
 }
@@ -39,6 +42,7 @@ export interface RequestHead {
 /** A request with a valid transaction header. */
 interface Verified {
   head: RequestHead;
+  route: Route;
   parameters: RunParameters;
   call: CallSignature;
   /** This service's own ticket. */
@@ -47,7 +51,7 @@ interface Verified {
 
 /** Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster. */
 export class Service {
-  readonly #options: RouteOptions;
+  readonly #routes: Routes;
   readonly #keys: readonly string[];
   readonly #maxTimeout: number;
   readonly #mayHold: boolean;
@@ -63,7 +67,7 @@ export class Service {
       throw new TypeError("this service cannot hold, because it has no name; set serviceName, or remove maxHolds");
     }
 
-    this.#options = mergeOptions({}, options);
+    this.#routes = new Routes(options);
     this.#keys = loadSigningKeys(options.signingKeys);
     this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
     this.#mayHold = maxHolds !== 0;
@@ -73,20 +77,25 @@ export class Service {
   /**
    * Begins a request. Call it for every request, also an OPTIONS request or one without a transaction, and await the
    * result. That is a promise only in a holding run, whose calls are served one at a time.
+   *
+   * Then remove `TRANSACTION_HEADER` from the request. If a handler passed it on with the other headers, the next service
+   * would prepare work that nobody commits.
    */
-  receive(head: RequestHead, route: RouteOptions = {}): IncomingRequest | Promise<IncomingRequest> {
-    const options = mergeOptions(this.#options, route);
-    const verified = this.#verify(head);
-    if (!verified) return new OrdinaryRequest(options);
-    if ("refusal" in verified)
-      return answered(refusal(options.incoming === "refuse" ? ROUTE_REFUSES : verified.refusal));
+  receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
+    const route = this.#routes.find(head.method, head.path);
+    const verified = this.#verify(head, route);
+    if (!verified) return withoutTransaction(route);
+    if ("refusal" in verified) return answered(refusal(verified.refusal));
 
-    // The route of an OPTIONS request is not the one that has begun the hold, so its options do not apply.
+    // The route of an OPTIONS request is not the one that has begun the hold, so it need not take part.
     const withoutHandler = this.#answerItself(verified);
     if (withoutHandler) return withoutHandler.then(answered);
-    if (options.incoming === "refuse") return answered(refusal(ROUTE_REFUSES));
 
-    return this.#modeOf(verified) === "holding" ? this.#admit(verified, options) : this.#join(verified, options);
+    if (!route.incoming) {
+      const advice = 'name it in the option routes with incoming: "accept", or call it as local work';
+      return answered(refusal(`${head.method} ${head.path} takes no part in transactions; ${advice}`));
+    }
+    return this.#modeOf(verified) === "holding" ? this.#admit(verified) : this.#join(verified);
   }
 
   /**
@@ -95,20 +104,21 @@ export class Service {
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
-    const verified = hasTickets && this.#verify(head);
+    const verified = hasTickets && this.#verify(head, this.#routes.find(head.method, head.path));
     return verified && "call" in verified && verified.ticket ? this.#answerItself(verified) : undefined;
   }
 
-  #verify(head: RequestHead): Verified | { refusal: string } | undefined {
+  /** Returns undefined for an ordinary request. */
+  #verify(head: RequestHead, route: Route): Verified | { refusal: string } | undefined {
     const header = head.header(TRANSACTION_HEADER);
-    if (header === undefined || header === null) return undefined;
+    if (header === undefined || header === null || route.incoming === "ignore") return undefined;
 
-    const verified = verifyRequest(this.#keys, header);
+    const verified = verifyRequest(this.#keys, head.method, header);
     if ("refusal" in verified) return verified;
 
     const { end, tickets } = verified.parameters;
     if (end && head.method !== "OPTIONS") return { refusal: "it ends a hold, which needs the method OPTIONS" };
-    return { ...verified, head, ticket: this.#holder && tickets?.get(this.#holder.name) };
+    return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
   }
 
   #modeOf({ parameters, ticket }: Verified): HoldMode {
@@ -137,7 +147,7 @@ export class Service {
   /** Ends a hold. The signature is the authorization, and no code of the application runs. */
   async #end(verified: Verified): Promise<Reply> {
     const hold = this.#find(verified);
-    if (verified.parameters.end === "prepare") return this.#join(verified, {}, hold).prepareHold(hold, verified.ticket);
+    if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
 
     const reads = await hold?.drop({ needsReads: true });
     if (!reads) {
@@ -150,7 +160,7 @@ export class Service {
   }
 
   /** Begins or continues a hold. */
-  async #admit(verified: Verified, options: RouteOptions): Promise<IncomingRequest> {
+  async #admit(verified: Verified): Promise<IncomingRequest> {
     const holder = this.#holder;
     const { call, ticket } = verified;
     if (holder?.stopping && !ticket) {
@@ -158,13 +168,13 @@ export class Service {
     }
 
     const found = this.#find(verified);
-    const incoming = this.#join(verified, options, found);
+    const incoming = this.#join(verified, found);
     const { request } = incoming;
     try {
       if (!holder) {
         throw request.fail(
           "rollback-only",
-          "this service cannot hold, because it has no name; give its first Concordat middleware the option serviceName, " +
+          "this service cannot hold, because it has no name; give the middleware the option serviceName, " +
             "or maxHolds: 0 if no transaction calls it twice",
         );
       }
@@ -183,8 +193,8 @@ export class Service {
     return this.#holder?.find(`${id}:${run}`, ticket);
   }
 
-  #join(verified: Verified, options: RouteOptions, hold?: Hold): JoinedRequest {
-    const { head, parameters, call } = verified;
+  #join(verified: Verified, hold?: Hold): JoinedRequest {
+    const { head, route, parameters, call } = verified;
     const holdMode = this.#modeOf(verified);
     const holder = holdMode === "holding" ? this.#holder : undefined;
 
@@ -195,12 +205,18 @@ export class Service {
       holdMode,
       role: "service",
       signingKey: this.#keys[0],
-      isolation: options.isolation,
+      isolation: parameters.end ? undefined : route.isolation,
     });
     const span = startSpan("concordat.request", (name) => head.header(name));
-    return new JoinedRequest(request, call, head.method, options, span, holder);
+    return new JoinedRequest(request, call, head, route, span, holder);
   }
 }
 
-const answered = (reply: Reply) => new OrdinaryRequest({}, reply);
-const signed = (call: CallSignature, value: string) => ({ [RECEIPTS_HEADER]: signResponse(call, value) });
+function withoutTransaction(route: Route): IncomingRequest {
+  // In test mode no call has the header, so such a route could not be tested.
+  if (route.incoming !== "require" || globals.testCluster) return new OrdinaryRequest();
+  return answered(reply(400, "this route requires a transaction; call it with the header Concordat-Transaction"));
+}
+
+const answered = (reply: Reply) => new OrdinaryRequest(reply);
+const signed = (call: CallSignature, value: string) => transactionHeaders(signResponse(call, value));

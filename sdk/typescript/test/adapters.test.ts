@@ -4,6 +4,7 @@ import assert from "node:assert/strict";
 import { PassThrough } from "node:stream";
 import { text } from "node:stream/consumers";
 import { test } from "node:test";
+import axios from "axios";
 import * as concordat from "concordat";
 import { Service } from "concordat/adapter";
 import { wrap as wrapAxios } from "concordat/axios";
@@ -15,8 +16,19 @@ import express from "express";
 import fastify from "fastify";
 import { Hono } from "hono";
 import Koa from "koa";
+import { globals } from "../dist/globals.js";
 import { middleware as honoMiddleware } from "./hono.js";
-import { coordinator, database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
+import {
+  ALL_ROUTES,
+  coordinator,
+  database,
+  listen,
+  listenAsService,
+  RECEIPT,
+  serve,
+  signed,
+  summary,
+} from "./support.js";
 
 type Send = (init: RequestInit) => Response | Promise<Response>;
 
@@ -24,6 +36,8 @@ const at =
   (url: string): Send =>
   (init) =>
     fetch(url, init);
+
+const ROUTES = { routes: { "POST /": ALL_ROUTES } };
 
 /** Each runs work in a handler, and has an error handler that answers 200. */
 const frameworks: Record<string, (t: test.TestContext, work: () => Promise<string>) => Promise<Send>> = {
@@ -33,7 +47,7 @@ const frameworks: Record<string, (t: test.TestContext, work: () => Promise<strin
       await listen(
         t,
         express()
-          .use(middleware())
+          .use(middleware(ROUTES))
           .post("/", async (_req, res) => res.send(await work()))
           .use(hide),
       ),
@@ -41,7 +55,7 @@ const frameworks: Record<string, (t: test.TestContext, work: () => Promise<strin
   },
 
   async Fastify(t, work) {
-    const app = fastify().register(plugin);
+    const app = fastify().register(plugin, ROUTES);
     await app
       .setErrorHandler((_error, _request, reply) => reply.code(200).send("sorry"))
       .post("/", work)
@@ -50,7 +64,7 @@ const frameworks: Record<string, (t: test.TestContext, work: () => Promise<strin
   },
 
   async Koa(t, work) {
-    const service = new Service();
+    const service = new Service(ROUTES);
     const app = new Koa()
       .use((ctx, next) => next().catch(() => Object.assign(ctx, { body: "sorry" })))
       .use((ctx, next) => serveHttp(service, ctx.req, ctx.res, next))
@@ -59,7 +73,7 @@ const frameworks: Record<string, (t: test.TestContext, work: () => Promise<strin
   },
 
   async Hono(_t, work) {
-    const app = new Hono().use(honoMiddleware()).onError((_error, c) => c.text("sorry"));
+    const app = new Hono().use(honoMiddleware(ROUTES)).onError((_error, c) => c.text("sorry"));
     app.post("/", async (c) => c.text(await work()));
     return (init) => app.request("/", init);
   },
@@ -77,33 +91,82 @@ for (const [name, start] of Object.entries(frameworks)) {
     const post = async (headers = {}) => summary(await send({ method: "POST", headers }));
 
     assert.match(String(await post({ "concordat-transaction": "id:Run45678" })), /^403,refused,.*SIGNING_KEYS/);
+    assert.match(String(await summary(await send({ headers: signed() }))), /^403,refused,.*option routes/);
     assert.deepEqual(await post(), [200, null, "done"]);
     assert.deepEqual(log, ["UPDATE t"]);
-    assert.deepEqual(await post(signed()), [200, `1 ${RECEIPT}`, "done"]);
+    assert.deepEqual(await post(signed("POST")), [200, `1 ${RECEIPT}`, "done"]);
 
     fails = true;
     assert.deepEqual(await post(), [200, null, "sorry"]);
-    assert.match(String(await post(signed())), /^500,failed rollback-only,the handler has failed/);
+    assert.match(String(await post(signed("POST"))), /^500,failed rollback-only,the handler has failed/);
     assert.equal(log.at(-1), "ROLLBACK");
   });
 }
 
-test("a second middleware does not ignore its own keys or its maxTimeout", async (t) => {
-  const withKeys = await serve(t, middleware({ signingKeys: ["k".repeat(32)] }));
-  assert.match(String(await withKeys()), /^403,refused,.*its own signingKeys/);
-
-  const withTimeout = await serve(t, middleware({ maxTimeout: 1 }));
-  assert.match(String(await withTimeout()), /^500,none,.*maxTimeout cannot shorten/s);
+test("a second middleware is an error, because its routes and keys could not apply", async (t) => {
+  const call = await serve(t, middleware({ signingKeys: ["k".repeat(32)] }));
+  assert.match(String(await call()), /^500,failed rollback-only,.*installed twice/);
 });
 
-test("glue that loses the context between the middleware and the handler is noticed", async (t) => {
-  const { pool } = database();
-  const url = await listen(t, async (req, res) => {
-    await new Promise((next) => middleware()(req, res, next));
-    pool.query("UPDATE t", () => res.end());
-  });
-  const answer = await summary(await fetch(url, { method: "POST", headers: signed() }));
-  assert.match(String(answer), /^500,failed rollback-only,.*may have committed already.*allowNoWork/);
+test("the first route that matches applies, in every spelling of its path", async () => {
+  const routes = { "GET /api/auth": { incoming: "ignore" }, "/api/*": ALL_ROUTES, "POST /a/*/b": ALL_ROUTES } as const;
+  const service = new Service({ routes });
+
+  for (const [method, path, expected] of [
+    ["GET", "/other", "refused"],
+    ["GET", "/apis", "refused"],
+    ["GET", "/api", "joined"],
+    ["PUT", "/api/auth", "joined"],
+    ["HEAD", "/API//%61uth/", "ignored"],
+    ["GET", "/api/%2e%2e/other", "refused"],
+    ["POST", "/a/1/2/b", "joined"],
+    ["POST", "/a/b", "refused"],
+    ["PUT", "/a/1/b", "refused"],
+  ] as const) {
+    const incoming = await service.receive({ method, path, header: () => signed(method)["concordat-transaction"] });
+    assert.equal(incoming.reply ? "refused" : incoming.joined ? "joined" : "ignored", expected, `${method} ${path}`);
+    await incoming.finish(500);
+  }
+
+  assert.throws(() => new Service({ routes: { "/orders/:id": ALL_ROUTES } }), /not a pattern/);
+  assert.throws(() => new Service({ routes: { "/orders": {} } }), /would take no part/);
+});
+
+test("a warning is logged once for each route of the framework", async (t) => {
+  database();
+  const emitWarning = t.mock.method(process, "emitWarning", () => {});
+
+  const [withExpress, withFastify] = [express().use(middleware(ALL_ROUTES)), fastify().register(plugin, ALL_ROUTES)];
+  for (const prefix of ["/orders", "/quotes"]) {
+    withExpress.use(
+      prefix,
+      express.Router().post("/:id", (_req, res) => res.end()),
+    );
+    withFastify.post(`${prefix}/:id`, async () => "");
+  }
+  await withFastify.ready();
+
+  for (const url of [await listen(t, withExpress), await listen(t, withFastify.routing)]) {
+    emitWarning.mock.resetCalls();
+    for (const path of ["/orders/1", "/orders/2", "/quotes/1"]) {
+      await fetch(url + path, { method: "POST", headers: signed("POST") });
+    }
+    const paths = emitWarning.mock.calls.map((call) => String(call.arguments[0]).split(" ")[1]);
+    assert.deepEqual(paths, ["/orders/1", "/quotes/1"]);
+  }
+});
+
+test("a service that has wrapped nothing fails a POST", async (t) => {
+  const call = await serve(t, (_req, res) => res.end());
+  const post = () => call({ method: "POST", headers: signed("POST") });
+
+  for (const wrapSomething of [database, () => wrapAxios(axios.create())]) {
+    globals.hasWrapped = false;
+    assert.match(String(await post()), /^500,failed rollback-only,.*wrapped no pool/);
+
+    wrapSomething();
+    assert.deepEqual(await post(), [200, "none", ""]);
+  }
 });
 
 test("a handler can read its request's body inside its own transaction", async (t) => {

@@ -35,7 +35,7 @@ type Kind =
   | "unknown-outcome"
   | "no-transaction"
   | "cluster";
-type Route = { incoming: "accept" | "require" | "refuse"; isolation: Level; allowNoWork: boolean };
+type Route = { incoming: "accept" | "require" | "ignore"; isolation: Level };
 type Call = { deadline: number; signal: AbortSignal };
 type Submit = Call & { id: string; timeout: number };
 type Result = { id: string; pending: string[]; results: Record<string, unknown> };
@@ -59,11 +59,16 @@ export type AllOptions = Fits<
     Options<concordat.RouteOptions | adapter.RouteOptions, Route>,
     Options<
       concordat.ServiceOptions | adapter.ServiceOptions,
-      Route & { signingKeys: string[]; maxTimeout: number; serviceName: string; maxHolds: number }
+      Route & {
+        routes: Record<string, Route>;
+        signingKeys: string[];
+        maxTimeout: number;
+        serviceName: string;
+        maxHolds: number;
+      }
     >,
     Options<concordat.PoolOptions, { participant: string; strict: boolean }>,
     Options<testing.TestModeOptions, { forceRetry: boolean }>,
-    Options<import("fastify").FastifyContextConfig, { concordat: Route }>,
   ],
   true[]
 >;
@@ -72,7 +77,7 @@ export type Inputs = [
   Fits<Level, concordat.IsolationLevel>,
   Fits<Kind, concordat.ErrorKind>,
   Accepts<concordat.Payload, { participant: string; payload: unknown }>,
-  Accepts<adapter.RequestHead, { method: string; header: Header }>,
+  Accepts<adapter.RequestHead, { method: string; path: string; header: Header }>,
   Accepts<
     adapter.CallResponse<Date>,
     {
@@ -135,8 +140,8 @@ export type Outputs = [
       joined: boolean;
       holder: string;
       signal: AbortSignal;
+      matched: object;
       run: <T>(work: () => T) => T;
-      configure: (route: adapter.ServiceOptions) => void;
       fail: () => void;
       cancel: (reason: unknown) => void;
       finish: (
@@ -178,14 +183,13 @@ adapter satisfies Shared & {
   Service: new (
     options?: adapter.ServiceOptions,
   ) => {
-    receive: (
-      head: adapter.RequestHead,
-      route?: adapter.RouteOptions,
-    ) => adapter.IncomingRequest | Promise<adapter.IncomingRequest>;
+    receive: (head: adapter.RequestHead) => adapter.IncomingRequest | Promise<adapter.IncomingRequest>;
     intercept: (head: adapter.RequestHead) => Promise<adapter.Reply> | undefined;
   };
   TRANSACTION_HEADER: "concordat-transaction";
   isLocal: () => boolean;
+  registerClient: () => void;
+  setRollbackOnly: () => void;
   joinPool: (pool: adapter.CustomPool<Date>, options?: concordat.PoolOptions) => adapter.JoinedPool<Date>;
   makeCall: <T>(describe: () => adapter.OutgoingCall<T>) => Promise<T> | undefined;
 };
@@ -193,18 +197,12 @@ adapter satisfies Shared & {
 http satisfies {
   incomingOf: (req: IncomingMessage) => adapter.IncomingRequest | undefined;
   intercept: (service: adapter.Service, req: IncomingMessage, res: ServerResponse) => Promise<void> | undefined;
-  serve: (
-    service: adapter.Service,
-    req: IncomingMessage,
-    res: ServerResponse,
-    handler: () => unknown,
-    route?: adapter.RouteOptions,
-  ) => Promise<void>;
+  serve: (service: adapter.Service, req: IncomingMessage, res: ServerResponse, handler: () => unknown) => Promise<void>;
 };
 
 express.middleware satisfies (options?: concordat.ServiceOptions) => express.Middleware;
 fastify.plugin satisfies import("fastify").FastifyPluginAsync<concordat.ServiceOptions>;
-koa.install satisfies (app: import("koa"), options?: concordat.ServiceOptions) => adapter.Service;
+koa.install satisfies (app: import("koa"), options?: concordat.ServiceOptions) => void;
 testing.enableTestMode satisfies (options?: testing.TestModeOptions) => testing.TestMode;
 
 axios.wrap satisfies (instance: import("axios").AxiosInstance) => import("axios").AxiosInstance;

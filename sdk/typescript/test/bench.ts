@@ -26,13 +26,13 @@ async function serve(web: string, mode: string): Promise<void> {
   process.on("disconnect", () => process.exit());
   if (web === "Express") {
     const app = express();
-    if (joins) app.use((await import("concordat/express")).middleware());
+    if (joins) app.use((await import("concordat/express")).middleware({ incoming: "accept" }));
     app.get("/", async (_req, res) => res.json(await query()));
     const server = app.listen(0, "127.0.0.1", () => process.send?.(server.address()));
     server.keepAliveTimeout = 0;
   } else {
     const app = fastify();
-    if (joins) app.register((await import("concordat/fastify")).plugin);
+    if (joins) app.register((await import("concordat/fastify")).plugin, { incoming: "accept" });
     await app.get("/", query).listen({ host: "127.0.0.1", port: 0 });
     process.send?.(app.server.address());
   }
@@ -44,7 +44,7 @@ async function start(web: string, mode: string) {
   const [{ port }] = (await once(service, "message")) as [AddressInfo];
   for (let i = 0; mode === MODES[2] && i < 100; i++) {
     const response = await fetch(`http://127.0.0.1:${port}`, {
-      headers: signed({ id: `t${service.pid}-${i}` }),
+      headers: signed("GET", { id: `t${service.pid}-${i}` }),
     });
     assert.deepEqual(await summary(response), [200, "none", '[{"n":1}]']);
   }

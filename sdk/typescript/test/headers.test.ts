@@ -5,15 +5,15 @@ import { signResponse, verifyRequest, verifyResponse } from "../dist/headers.js"
 const { keys, requests, responses } = require("../../testdata/headers.json");
 
 test("requests are verified as in all libraries", () => {
-  for (const { name, now, header, valid } of requests) {
-    assert.equal("call" in verifyRequest(keys, header, now), valid, name);
-    assert.ok("refusal" in verifyRequest([], header, now), name);
+  for (const { name, now, method, header, valid } of requests) {
+    assert.equal("call" in verifyRequest(keys, method, header, now), valid, name);
+    assert.ok("refusal" in verifyRequest([], method, header, now), name);
   }
 });
 
 test("responses are signed and verified as in all libraries", () => {
   for (const { name, request, header, valid } of responses) {
-    const verified = verifyRequest(keys, request, requests[0].now);
+    const verified = verifyRequest(keys, "POST", request, requests[0].now);
     assert.ok("call" in verified, name);
 
     const [value] = header.split(";sig=");

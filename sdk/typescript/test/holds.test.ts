@@ -24,7 +24,7 @@ import { parseReceipts } from "../dist/headers.js";
 import { middleware as honoMiddleware } from "./hono.js";
 import { coordinator, database, listen, RECEIPT, signed } from "./support.js";
 
-const OPTIONS = { serviceName: "orders", maxHolds: 1 };
+const OPTIONS = { incoming: "accept", serviceName: "orders", maxHolds: 1 } as const;
 const HOLD = { hold: true, maxRetries: 0 };
 
 const post = (url: string) => concordat.fetch(url, { method: "POST" });
@@ -73,7 +73,8 @@ for (const [name, start] of Object.entries(frameworks)) {
     assert.deepEqual(log.join().match(/BEGIN|UPDATE|PREPARE/g), ["BEGIN", "UPDATE", "UPDATE", "PREPARE"]);
     assert.equal(requests[0]?.receipts?.length, 1);
 
-    for (const headers of [{}, signed()]) assert.equal((await fetch(url, { method: "OPTIONS", headers })).status, 401);
+    for (const headers of [{}, signed("OPTIONS")])
+      assert.equal((await fetch(url, { method: "OPTIONS", headers })).status, 401);
   });
 }
 
@@ -196,8 +197,9 @@ test("the branch of a forgotten step stays open, and only the first drop knows i
     t,
     serviceOf((req, res) => (req.path === "/first" ? first : second).pool.query("UPDATE t", () => res.end())),
   );
-  const send = async (path: string, run: Parameters<typeof signed>[0]) => {
-    const { headers } = await fetch(url + path, { method: run?.end ? "OPTIONS" : "POST", headers: signed(run) });
+  const send = async (path: string, run: Parameters<typeof signed>[1]) => {
+    const method = run?.end ? "OPTIONS" : "POST";
+    const { headers } = await fetch(url + path, { method, headers: signed(method, run) });
     return { ...parseReceipts(headers.get("concordat-receipts") ?? "") };
   };
 
@@ -230,7 +232,7 @@ test("a failed call that has lost its connection asks about its reads on another
       }),
     );
 
-    const { headers } = await fetch(url, { headers: signed(run) });
+    const { headers } = await fetch(url, { headers: signed("GET", run) });
     assert.match(headers.get("concordat-receipts") ?? "", /^none;sig/);
     assert.match(log.join(), /ROLLBACK,SELECT concordat.protected_reads/);
     assert.equal(pool.idleCount, 1);
@@ -264,7 +266,7 @@ test("a graceful stop takes no new hold, and lets an open one commit", async (t)
   await client.transaction(async () => {
     await post(url);
     stopped = concordat.finishHolds(60_000);
-    assert.equal((await fetch(url, { headers: signed({ tickets: new Map() }) })).status, 429);
+    assert.equal((await fetch(url, { headers: signed("GET", { tickets: new Map() }) })).status, 429);
     assert.equal((await post(url)).status, 200);
   }, HOLD);
   await stopped;
@@ -284,9 +286,10 @@ test("workers on one port pass a call to its holder, but not one to another addr
     t.after(() => agent.destroy());
     return agent;
   };
-  const send = async (agent: Agent, port: number, run?: Parameters<typeof signed>[0]) => {
-    const headers = { ...(run && signed(run)), "content-type": "text/plain" };
-    const sent = request({ host: "127.0.0.1", port, agent, headers, method: run?.end ? "OPTIONS" : "POST" });
+  const send = async (agent: Agent, port: number, run?: Parameters<typeof signed>[1]) => {
+    const method = run?.end ? "OPTIONS" : "POST";
+    const headers = { ...(run && signed(method, run)), "content-type": "text/plain" };
+    const sent = request({ host: "127.0.0.1", port, agent, headers, method });
     const [response] = await once(sent.end(run?.end ? undefined : "body"), "response");
     return { body: await text(response), ...parseReceipts(response.headers["concordat-receipts"] ?? "") };
   };

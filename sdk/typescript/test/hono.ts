@@ -1,6 +1,6 @@
 // An example of an adapter for a framework with the Fetch standard's Request and Response: Hono.
 
-import { type Reply, Service, type ServiceOptions } from "concordat/adapter";
+import { type Reply, Service, type ServiceOptions, TRANSACTION_HEADER } from "concordat/adapter";
 import type { MiddlewareHandler } from "hono";
 
 const toResponse = ({ body, status, headers }: Reply) => new Response(body, { status, headers });
@@ -12,6 +12,7 @@ export function middleware(options?: ServiceOptions): MiddlewareHandler {
   return async (c, next) => {
     const incoming = await service.receive(c.req);
     if (incoming.reply) return toResponse(incoming.reply);
+    c.req.raw.headers.delete(TRANSACTION_HEADER);
 
     const { signal } = c.req.raw;
     signal.addEventListener("abort", () => incoming.cancel(signal.reason));

@@ -29,7 +29,7 @@ test("the events of a request's body keep its context", async (t) => {
     req.resume().on("end", () => pool.query("UPDATE t", () => res.end("done")));
     body.end();
   });
-  const response = call({ method: "POST", headers: signed(), body, duplex: "half" });
+  const response = call({ method: "POST", headers: signed("POST"), body, duplex: "half" });
   assert.deepEqual(await response, [200, `1 ${RECEIPT}`, "done"]);
 });
 
@@ -51,7 +51,7 @@ test("a branch that has written names itself after the last one, unless a prepar
       throw Object.assign(new Error(), { severity: "ERROR", code: "40001" });
   });
   const call = await serve(t, (req, res) => pool.query(`${req.method} t`, () => res.end()));
-  const receipts = async (method: string) => (await call({ method, headers: signed() }))[1];
+  const receipts = async (method: string) => (await call({ method, headers: signed(method) }))[1];
   assert.equal(await receipts("DELETE"), `1 ${RECEIPT}`);
   assert.match(String(await receipts("DELETE")), /^1 shop=id:Run45678:q:\d{1,5}:[0-9a-f]{12}$/);
   assert.equal(await receipts("GET"), `1 ${RECEIPT}`);
@@ -198,7 +198,7 @@ test("a transaction that is left open forbids the commit if it has written", asy
     const [status, receipts, text] = await call();
     assert.equal(receipts, expected, `${statements} ${end}`);
     assert.match(String(text), status === 200 ? /OK/ : /still open/);
-    assert.deepEqual((await call({ method: "POST", headers: signed() })).slice(0, 2), [404, "none"]);
+    assert.deepEqual((await call({ method: "POST", headers: signed("POST") })).slice(0, 2), [404, "none"]);
   }
 });
 
@@ -258,7 +258,7 @@ test("an earlier middleware may use a wrapped pool when the response ends", asyn
   };
   const url = await listen(
     t,
-    express().use(session, middleware(), (_req, res) => res.end()),
+    express().use(session, middleware({ incoming: "accept" }), (_req, res) => res.end()),
   );
   assert.deepEqual(await summary(await fetch(url, { headers: signed() })), [200, "none", ""]);
   assert.deepEqual(log, ["UPDATE sessions"]);
@@ -311,7 +311,7 @@ test("a short wait ends in a conflict if the pool is exhausted, but not if it op
   await exhausted.pool.connect();
   const call = async (pool: pg.Pool) => {
     const send = await serve(t, (_req, res) => pool.query("UPDATE t", () => res.end()));
-    return (await send({ headers: signed({ lockTimeout: 10 }) }))[1];
+    return (await send({ headers: signed("GET", { lockTimeout: 10 }) }))[1];
   };
   const slow = call(opening.pool);
   const open = (await opened) as () => void;
@@ -384,7 +384,7 @@ test("a parameter that cannot be copied fails the run only if it changes too ear
     res.end();
   });
 
-  assert.equal((await call({ method: "POST", headers: signed() }))[0], 200);
+  assert.equal((await call({ method: "POST", headers: signed("POST") }))[0], 200);
   assert.match(String(await call()), /^500,failed rollback-only,.*changed before/);
 });
 
@@ -436,7 +436,7 @@ test("a second response does not change the first while that is prepared", async
 
 test("Fastify sends streams of any size, and one reply of an async handler", async (t) => {
   const { pool } = database();
-  const app = fastify().register(plugin);
+  const app = fastify().register(plugin, { incoming: "accept" });
   app.get<{ Params: { n: string } }>("/:n", async (request, reply) => {
     await pool.query("CALL p()");
     const n = Number(request.params.n);

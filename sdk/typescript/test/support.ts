@@ -17,12 +17,14 @@ import type { Report } from "../dist/report.js";
 const KEY = "a-key-for-the-unit-tests-0123456789";
 process.env.CONCORDAT_SIGNING_KEYS = KEY;
 
+export const ALL_ROUTES = { incoming: "accept" } as const;
+
 export const RECEIPT = "shop=id:Run45678:q";
 
 /** Returns the headers of a call in a transaction. */
-export function signed(changes: Partial<RunParameters> = {}) {
+export function signed(method = "GET", changes: Partial<RunParameters> = {}) {
   const run = { id: "id", run: "Run45678", timeout: 60_000, lockTimeout: 60_000, expires: Date.now() + 60_000 };
-  return { "concordat-transaction": signRequest(KEY, { ...run, ...changes }).header };
+  return { "concordat-transaction": signRequest(KEY, method, { ...run, ...changes }).header };
 }
 
 /** Returns a wrapped pool with one connection, the statements that it got, and its options. */
@@ -66,7 +68,7 @@ export async function coordinator(t: TestContext) {
 }
 
 export function listenAsService(t: TestContext, handler: express.RequestHandler): Promise<string> {
-  return listen(t, express().set("env", "test").use(middleware(), handler));
+  return listen(t, express().set("env", "test").use(middleware(ALL_ROUTES), handler));
 }
 
 /** Returns a function that calls the handler, by default in a transaction. */

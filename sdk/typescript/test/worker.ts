@@ -9,7 +9,7 @@ import { database } from "./support.js";
 async function start(): Promise<number> {
   const { pool } = database();
   const server = express()
-    .use(express.text(), middleware({ serviceName: "orders", maxHolds: 1 }))
+    .use(express.text(), middleware({ incoming: "accept", serviceName: "orders", maxHolds: 1 }))
     .post("/", (req, res) => pool.query("UPDATE t", () => res.send(`${process.pid} ${req.ip} ${req.body}`)))
     .listen(0, "127.0.0.1");
 

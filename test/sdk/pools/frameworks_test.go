@@ -32,7 +32,7 @@ func serve(t *testing.T, handler http.Handler) string {
 
 // newService returns a service that may hold the only connection of a pool.
 func newService(t *testing.T) *concordat.Service {
-	service, err := concordat.NewService(concordat.ServiceConfig{Name: "items", MaxHolds: new(1)})
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "items", Default: concordat.Route{Incoming: concordat.Accept}, MaxHolds: new(1)})
 	must(t, err)
 	return service
 }
@@ -102,7 +102,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 		{"declined half panic created", "[402 402 500 201]", "created", nil},
 		{"hidden-early created", "[200 201]", "created", nil},
 		{"hidden", "[0]", "", concordat.ErrRollbackOnly},
-		{"no-work", "[0]", "", concordat.ErrRollbackOnly},
+		{"no-work", "[200]", "", nil},
 		{"late-error", "[0]", "", concordat.ErrRollbackOnly},
 		{"late-panic", "[0]", "", concordat.ErrMissingReceipt},
 	} {
@@ -125,7 +125,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 
 	// Gzip writes the status of an empty response only after the handler has returned.
 	compressing := echo.New()
-	compressing.Use(echo.WrapMiddleware(concordat.Middleware), middleware.Recover(), middleware.Gzip())
+	compressing.Use(echo.WrapMiddleware(newService(t).Middleware), middleware.Recover(), middleware.Gzip())
 	concordatecho.ReportErrors(compressing)
 	compressing.POST("/", func(c echo.Context) error {
 		_, err := db.ExecContext(c.Request().Context(), insertItem, "compressed")
@@ -137,7 +137,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	// A recovery further in hides the panic from every middleware.
 	recovering := echo.New()
 	recovering.Logger.SetOutput(io.Discard)
-	recovering.Use(echo.WrapMiddleware(concordat.Middleware))
+	recovering.Use(echo.WrapMiddleware(newService(t).Middleware))
 	concordatecho.ReportErrors(recovering)
 	recovering.POST("/", func(c echo.Context) error {
 		_, err := db.ExecContext(c.Request().Context(), insertItem, "recovered")
@@ -147,7 +147,7 @@ func testEcho(t *testing.T, d *sdk.Database, run runner) {
 	same(t, "after an inner recovery", names(t, d), "")
 
 	bare := echo.New()
-	bare.Use(echo.WrapMiddleware(concordat.Middleware))
+	bare.Use(echo.WrapMiddleware(newService(t).Middleware))
 	bare.POST("/", func(c echo.Context) error { return c.NoContent(http.StatusOK) })
 	mentions(t, run(t, func(ctx context.Context) { post(ctx, serve(t, bare)) }), "concordatecho")
 }
@@ -180,7 +180,7 @@ func testGin(t *testing.T, d *sdk.Database, run runner) {
 				_ = c.Error(errors.New("on purpose"))
 			}
 		})
-		return run(t, func(ctx context.Context) { post(ctx, serve(t, concordat.Middleware(router))+path) })
+		return run(t, func(ctx context.Context) { post(ctx, serve(t, newService(t).Middleware(router))+path) })
 	}
 
 	must(t, call("/redirected/", recovery, concordatgin.ReportErrors))

@@ -88,12 +88,12 @@ type Run struct {
 
 // Signed is a request header with a valid signature. It signs and verifies the response to that one request.
 type Signed struct {
-	Value          string
+	Method, Value  string
 	key, signature string
 }
 
-// Sign returns the header for one call. There must be a key.
-func (keys Keys) Sign(run Run) Signed {
+// Sign returns the header for one call with this HTTP method. There must be a key.
+func (keys Keys) Sign(method string, run Run) Signed {
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
 		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
 	if run.Hold {
@@ -103,12 +103,16 @@ func (keys Keys) Sign(run Run) Signed {
 		text += ";end=" + run.End
 	}
 
-	signature := sign(keys[0], requestPrefix+text)
-	return Signed{text + ";sig=" + signature, keys[0], signature}
+	signature := sign(keys[0], requestMessage(method, text))
+	return Signed{method, text + ";sig=" + signature, keys[0], signature}
 }
 
+// requestMessage includes the method, so that the header of a POST is useless in a gateway's GET subrequest.
+// It leaves out the URL, which gateways rewrite.
+func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
+
 // Verify checks the values of a request header. Its errors are for the sender, who may be a stranger.
-func (keys Keys) Verify(values []string, now time.Time) (Run, Signed, error) {
+func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Signed, error) {
 	if len(keys) == 0 {
 		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
 	}
@@ -117,9 +121,10 @@ func (keys Keys) Verify(values []string, now time.Time) (Run, Signed, error) {
 	}
 
 	text, signature, _ := strings.Cut(values[0], ";sig=")
-	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestPrefix+text, signature) })
+	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestMessage(method, text), signature) })
 	if signer < 0 {
-		return Run{}, Signed{}, errors.New("the header Concordat-Transaction has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service")
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, " +
+			"and no gateway or redirect may change the method. If a gateway has copied the header to a subrequest, give this route Incoming: concordat.Ignore")
 	}
 
 	run, ok := parse(text)
@@ -134,7 +139,7 @@ func (keys Keys) Verify(values []string, now time.Time) (Run, Signed, error) {
 	}
 	run.Timeout = min(run.Timeout, validUntil.Sub(now))
 
-	return run, Signed{values[0], keys[signer], signature}, nil
+	return run, Signed{method, values[0], keys[signer], signature}, nil
 }
 
 // parameters has the values of each ";name=value" of a header.

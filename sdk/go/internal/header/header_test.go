@@ -13,9 +13,9 @@ func TestSharedVectors(t *testing.T) {
 	var file struct {
 		Keys                Keys
 		Requests, Responses []struct {
-			Name, Request, Header string
-			Now                   int64
-			Valid                 bool
+			Name, Method, Request, Header string
+			Now                           int64
+			Valid                         bool
 		}
 	}
 	text, err := os.ReadFile("../../../testdata/headers.json")
@@ -28,7 +28,7 @@ func TestSharedVectors(t *testing.T) {
 
 	for _, v := range file.Requests {
 		now := time.UnixMilli(v.Now)
-		run, _, err := file.Keys.Verify([]string{v.Header}, now)
+		run, _, err := file.Keys.Verify(v.Method, []string{v.Header}, now)
 		if (err == nil) != v.Valid {
 			t.Errorf("request %q: got the error %v", v.Name, err)
 		}
@@ -38,7 +38,7 @@ func TestSharedVectors(t *testing.T) {
 	}
 
 	for _, v := range file.Responses {
-		_, signed, err := file.Keys.Verify([]string{v.Request}, time.UnixMilli(file.Requests[0].Now))
+		_, signed, err := file.Keys.Verify("POST", []string{v.Request}, time.UnixMilli(file.Requests[0].Now))
 		text := signed.VerifyResponse([]string{v.Header})
 		if err != nil || (text != "") != v.Valid || v.Valid && signed.SignResponse(text) != v.Header {
 			t.Errorf("response %q: got %q, %v", v.Name, text, err)

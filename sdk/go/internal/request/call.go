@@ -12,6 +12,7 @@ import (
 
 // Call is a call to a service. Package concordat documents its fields.
 type Call struct {
+	Method        string
 	Header        http.Header
 	Send, EndHold SendFunc
 	Repeatable    bool
@@ -84,7 +85,7 @@ func (r *Request) send(ctx context.Context, c Call, e *effect) (status int, err 
 	}
 
 	tickets := r.currentTickets()
-	reply, response, err := exchange{from: r, send: c.Send, header: c.Header, repeatable: c.Repeatable || r.holding, tickets: tickets}.run(ctx)
+	reply, response, err := exchange{from: r, send: c.Send, method: c.Method, header: c.Header, repeatable: c.Repeatable || r.holding, tickets: tickets}.run(ctx)
 	if gaveUp := (*Failure)(nil); errors.As(err, &gaveUp) {
 		return 0, r.Fail(r.describe(gaveUp, reply, ""))
 	} else if err != nil {
@@ -158,7 +159,7 @@ func (r *Request) readResponse(reply Reply, response header.Response) (callResul
 
 func missingReceipt() *Failure {
 	return &Failure{Kind: ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
-		"put the middleware around the service's router, or make the call with concordat.Local"}
+		"put the middleware around the service's router, let a cache in front of it pass requests with the header Concordat-Transaction, or make the call with concordat.Local"}
 }
 
 // addResult records the result of a call, and returns the failure that this causes, or nil.

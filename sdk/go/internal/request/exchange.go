@@ -51,6 +51,7 @@ type SendFunc func(context.Context, Try) Reply
 type exchange struct {
 	from       *Request
 	send       SendFunc
+	method     string
 	header     http.Header // the application's
 	repeatable bool
 	tickets    header.Tickets
@@ -109,7 +110,7 @@ func (e exchange) try(ctx context.Context, newConnection bool) (Reply, header.Re
 	r := e.from
 	run := r.config.Run
 	run.Timeout, run.Hold, run.Tickets, run.End = r.Remaining(), r.holding, e.tickets, e.end
-	signed := r.config.Keys.Sign(run)
+	signed := r.config.Keys.Sign(e.method, run)
 
 	headers := WithoutRun(e.header)
 	headers.Set(header.TransactionName, signed.Value)

@@ -113,7 +113,7 @@ func (r *Request) prepareRemoteHolds() error {
 }
 
 func (r *Request) prepareRemote(h *remoteHold) error {
-	reply, response, err := exchange{from: r, send: h.send, header: h.header, repeatable: true, tickets: r.currentTickets(), end: header.Prepare}.run(r.ctx)
+	reply, response, err := exchange{from: r, send: h.send, method: http.MethodOptions, header: h.header, repeatable: true, tickets: r.currentTickets(), end: header.Prepare}.run(r.ctx)
 	result, failure := r.readResponse(reply, response)
 	unsigned := response.Value == ""
 
@@ -149,7 +149,7 @@ func dropAll(holds []*remoteHold, patience time.Duration) {
 			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.ctx), max(patience, dropTimeout))
 			defer cancel()
 
-			_, response, _ := exchange{from: h.begunBy, send: h.send, header: h.header, repeatable: true, tickets: header.Tickets{h.ticket}, end: header.Drop}.run(ctx)
+			_, response, _ := exchange{from: h.begunBy, send: h.send, method: http.MethodOptions, header: h.header, repeatable: true, tickets: header.Tickets{h.ticket}, end: header.Drop}.run(ctx)
 			switch {
 			case !h.begunBy.writeMayFollow():
 			case response.Value == header.ReceiptList(nil) && !response.Malformed:

@@ -71,8 +71,6 @@ type Request struct {
 	deadline    time.Time
 	isolation   string
 	independent bool
-	allowNoWork bool
-	required    bool
 
 	ending   bool // no further work is admitted
 	ended    bool // admitted work is refused too

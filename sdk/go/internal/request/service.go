@@ -5,23 +5,23 @@ import (
 	"context"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 )
 
+// HasWrapped says whether this process has wrapped any pool or client.
+var HasWrapped atomic.Bool
+
 // Route has the options of a service for one request. A zero field changes nothing.
 type Route struct {
-	Required    bool
-	AllowNoWork bool
-	Isolation   string
-	MaxTimeout  time.Duration
+	Isolation  string
+	MaxTimeout time.Duration
 }
 
-// Serves reports whether the request was begun for these values of the transaction header.
-func (r *Request) Serves(values []string) bool {
-	return r.inService() && slices.Equal(values, []string{r.config.Incoming.Value})
-}
+// Incoming returns the header for which the request was begun. It is nil in a caller.
+func (r *Request) Incoming() *header.Signed { return r.config.Incoming }
 
 // Apply sets the options of a route. Each middleware that the request passes calls it.
 func (r *Request) Apply(route Route) error {
@@ -30,9 +30,6 @@ func (r *Request) Apply(route Route) error {
 	}
 
 	return r.change(func() error {
-		r.required = r.required || route.Required
-		r.allowNoWork = r.allowNoWork || route.AllowNoWork
-
 		if deadline := time.Now().Add(route.MaxTimeout); route.MaxTimeout > 0 && deadline.Before(r.deadline) {
 			r.deadline = deadline
 			timer := time.AfterFunc(route.MaxTimeout, r.cancel)
@@ -51,7 +48,7 @@ type keptCall struct {
 
 // Respond ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but
 // its work cannot commit, it also returns the error that must replace the response.
-func (r *Request) Respond(method string, status int) (string, error) {
+func (r *Request) Respond(status int) (string, error) {
 	r.mu.Lock()
 	r.handlerWasClean = r.failure == nil
 	r.mu.Unlock()
@@ -62,9 +59,6 @@ func (r *Request) Respond(method string, status int) (string, error) {
 	}
 
 	r.awaitStatements()
-	if !moved(status) {
-		r.expectWork(method)
-	}
 
 	keep := r.prepareAndWatch
 	if r.holding {
@@ -177,16 +171,25 @@ func (r *Request) sign(response header.Response) string {
 	return r.config.Incoming.SignResponse(response.String())
 }
 
-// expectWork vetoes a request that should have changed something, but of whose work the library has seen nothing.
-// Its handler has probably lost the context, and committed outside the transaction.
-func (r *Request) expectWork(method string) {
+// ExpectWork is called before Respond for a request that should have changed something. It reports whether the request
+// succeeds although the library has seen no work of it. That may be correct, as when a cache had the answer.
+// But in a process that has wrapped nothing, no work can ever take part, so there it vetoes the request.
+func (r *Request) ExpectWork(status int) (missing bool) {
+	if !succeeded(status) || moved(status) {
+		return false
+	}
+	r.awaitStatements()
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
-	expected := r.required || slices.Contains([]string{http.MethodPost, http.MethodPut, http.MethodPatch, http.MethodDelete}, method)
-	seen := r.usedPool || r.sum.Exposed
-	if expected && !seen && !r.allowNoWork {
-		r.veto = cmp.Or(r.veto, RollbackOnly("the handler has succeeded, but has used no wrapped pool and made no call, so its work may have committed already; "+
-			"wrap the pool and pass the request's context to every statement (with gin: c.Request.Context()), or set Route.AllowNoWork if there is no such work", nil))
+	if r.usedPool || r.sum.Exposed {
+		return false
 	}
+	if HasWrapped.Load() {
+		return true
+	}
+	r.veto = cmp.Or(r.veto, RollbackOnly("this service has wrapped no pool and no client, so the handler's work may have committed already; "+
+		"use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))
+	return false
 }

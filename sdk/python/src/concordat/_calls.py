@@ -13,7 +13,7 @@ from urllib.parse import urlsplit
 from ._delivery import Answer, Delivery, Transmission, UndeliverableError, discard
 from ._errors import TWO_ENGINES, ConflictError, MissingReceiptError, SecondCallError
 from ._headers import KEYS_VARIABLE, ReceiptsHeader, Tickets
-from ._request import Failure, current, require_request
+from ._request import Failure, current, has_wrapped, require_request
 from ._runtime import Asyncio, Threads, drive
 from ._tickets import RemoteHold
 
@@ -23,6 +23,14 @@ REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
 _REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
 
 _current: ContextVar[OutgoingCall | None] = ContextVar("concordat_call", default=None)
+
+
+def register_client() -> None:
+    """Tell the library that the application has wrapped an HTTP client. An adapter calls it when it wraps one.
+
+    A service that has wrapped neither a database nor a client fails the requests that should write.
+    """
+    has_wrapped.set()
 
 
 @dataclass
@@ -39,7 +47,7 @@ class OutgoingCall:
     """One call of the application in the active transaction, with all its redirects::
 
         with OutgoingCall() as call:
-            response = call.send(url, headers, transmit, repeatable=True)
+            response = call.send(method, url, headers, transmit, repeatable=True)
 
     Pass each redirect to ``send`` too, and let the client's exceptions leave the block. The constructor raises
     NoTransactionError outside a transaction.
@@ -111,12 +119,19 @@ class OutgoingCall:
         return self._redirected_by is not None
 
     def send(
-        self, url: str, headers: Mapping[str, str], transmit: Callable[[Transmission], Answer[R]], *, repeatable: bool
+        self,
+        method: str,
+        url: str,
+        headers: Mapping[str, str],
+        transmit: Callable[[Transmission], Answer[R]],
+        *,
+        repeatable: bool,
     ) -> R:
         """Send one HTTP request, and return the response for the application.
 
         Args:
-            url: The request's URL.
+            method: The request's HTTP method, in upper case. The signature covers it.
+            url: Its URL.
             headers: Its headers. A hold is ended with the same credentials.
             transmit: Sends the request once. It is called again if the request has reached the wrong replica or a busy
                 one, and perhaps from another thread to end a hold.
@@ -125,10 +140,11 @@ class OutgoingCall:
         Raises:
             concordat.Error: The run has failed, before this request or because of its response.
         """
-        return cast(R, drive(self._send(Delivery(Threads(), url, headers, transmit, repeatable))))
+        return cast(R, drive(self._send(Delivery(Threads(), method, url, headers, transmit, repeatable))))
 
     async def asend(
         self,
+        method: str,
         url: str,
         headers: Mapping[str, str],
         transmit: Callable[[Transmission], Awaitable[Answer[R]]],
@@ -136,7 +152,7 @@ class OutgoingCall:
         repeatable: bool,
     ) -> R:
         """Like ``send``, for a client on asyncio."""
-        return cast(R, await self._send(Delivery(Asyncio(), url, headers, transmit, repeatable)))
+        return cast(R, await self._send(Delivery(Asyncio(), method, url, headers, transmit, repeatable)))
 
     async def _send(self, delivery: Delivery) -> Any:
         request = self._request
@@ -249,8 +265,8 @@ class OutgoingCall:
             return Failure(
                 MissingReceiptError,
                 f"{delivery.target} has answered with status {answer.status} but without valid receipts, so its work "
-                "may have committed outside the transaction: add the middleware to that service, or make the call in "
-                "concordat.local()",
+                "may have committed outside the transaction: add the middleware to that service, let a cache in front "
+                "of it pass requests with the header Concordat-Transaction, or make the call in concordat.local()",
             )
 
         self._work.receipts += receipts

@@ -76,6 +76,7 @@ class UndeliverableError(Exception):
 @dataclass(frozen=True)
 class Delivery:
     runtime: Runtime  # of the HTTP client, which may differ from that of the request
+    method: str
     url: str
     headers: Mapping[str, str]  # the application's
     transmit: Callable[[Transmission], Any]
@@ -102,7 +103,8 @@ class Delivery:
         misses: list[str] = []
         rejections = 0
         while True:
-            value, signature = replace(header, timeout_ms=milliseconds(request.remaining())).sign(request.keys[0])
+            remaining = milliseconds(request.remaining())
+            value, signature = replace(header, timeout_ms=remaining).sign(request.keys[0], self.method)
             timeout = max(0.001, deadline - time.monotonic())
             answer = await self.send_once(
                 Transmission({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end))

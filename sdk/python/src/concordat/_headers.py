@@ -122,8 +122,8 @@ class TransactionHeader:
     tickets: Tickets | None = None  # None unless the run holds
     end: str = ""  # "prepare" or "drop" in the request that ends a hold
 
-    def sign(self, key: str) -> tuple[str, Signature]:
-        """Return the header's value for a new call."""
+    def sign(self, key: str, method: str) -> tuple[str, Signature]:
+        """Return the header's value for a new call. It is valid only with this HTTP method."""
         value = (
             f"{self.id}:{self.run};timeout={self.timeout_ms};lock-timeout={self.lock_timeout_ms}"
             f";expires={self.expires_ms};call={random_name(16)}"
@@ -133,7 +133,7 @@ class TransactionHeader:
         if self.end:
             value += f";end={self.end}"
 
-        digest = _sign(key, "concordat-request", value)
+        digest = _sign(key, "concordat-request", method, value)
         return f"{value};sig={digest}", Signature(key, digest)
 
     def valid_for(self, now_ms: int) -> float:
@@ -199,7 +199,7 @@ class ReceiptsHeader:
         return words if is_complete and is_of_run else None
 
 
-def verify_request(value: str, keys: Sequence[str], now_ms: int) -> tuple[TransactionHeader, Signature]:
+def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) -> tuple[TransactionHeader, Signature]:
     """Parse a transaction header, or raise a ValueError that tells its sender what to do."""
     advice = f"give the caller and this service the same {KEYS_VARIABLE}"
     if not keys:
@@ -211,10 +211,13 @@ def verify_request(value: str, keys: Sequence[str], now_ms: int) -> tuple[Transa
     signed, digest = parts
 
     # Repeated headers arrive joined by commas, which no signature covers.
-    key = next((key for key in keys if hmac.compare_digest(_sign(key, "concordat-request", signed), digest)), None)
+    message = "concordat-request", method, signed
+    key = next((key for key in keys if hmac.compare_digest(_sign(key, *message), digest)), None)
     if key is None:
         raise ValueError(
-            f"the header {TRANSACTION_HEADER} has a wrong signature: send it once and unchanged, and {advice}"
+            f"the header {TRANSACTION_HEADER} has a wrong signature: send it once and unchanged, let no gateway or "
+            f"redirect change the method, and {advice}. If a gateway has copied it to a subrequest, "
+            "give this route the option incoming='ignore'"
         )
 
     header = _parse(signed)

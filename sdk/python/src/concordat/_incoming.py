@@ -13,7 +13,7 @@ from ._calls import REDIRECTS_WITHOUT_EFFECT
 from ._errors import ConflictError, RollbackOnlyError, SecondCallError
 from ._headers import DONE, RECEIPTS_HEADER, ReceiptsHeader, Signature, Tickets
 from ._holder import Holder
-from ._request import Bound, Failure, Request, current, logger, require_request
+from ._request import Bound, Failure, Request, current, has_wrapped, logger, require_request
 from ._runtime import Asyncio, Backoff, drive
 from ._servers import Reply
 from ._tracing import Span
@@ -23,29 +23,45 @@ Headers = Iterable[tuple[str, str]]
 _MAX_BUFFERED = 1 << 20
 
 
+def _transaction_headers(receipts: str) -> list[tuple[str, str]]:
+    """A response may show data that never commits, so no cache may store it."""
+    return [(RECEIPTS_HEADER, receipts), ("Cache-Control", "no-store")]
+
+
 def text_reply(status: int, text: str, receipts: str | None = None) -> Reply:
     body = f"concordat: {text}\n".encode()
     headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(body)))]
-    return Reply(status, [*headers, (RECEIPTS_HEADER, receipts)] if receipts else headers, body)
+    return Reply(status, [*headers, *_transaction_headers(receipts)] if receipts else headers, body)
 
 
 class IncomingRequest:
     """A request that takes part in a transaction. ``Service.begin`` creates it.
 
     Run the handler inside ``context()``, and buffer its response. Call ``end`` or ``aend`` once, before the first
-    byte is sent. Then send the Reply that it returns, or else the response with ``receipts`` as Concordat-Receipts.
+    byte is sent. Then send the Reply that it returns, or else the response with ``headers``.
     """
 
     receipts: str
-    """The value of the response's header, after ``end``. It replaces one that the handler has copied from a call."""
+    """The value of the header Concordat-Receipts, after ``end``."""
+
+    pattern = ""
+    """Set it before ``end`` to what the framework's router has matched, so that a warning is logged once for each."""
 
     callbacks_done: Future[None] | None = None
     """Set by ``end`` if after_commit callbacks wait for the outcome. ``Service.astop`` waits for this."""
 
-    def __init__(self, request: Request, signature: Signature, expects_work: bool, holder: Holder, span: Span) -> None:
+    def __init__(
+        self,
+        request: Request,
+        signature: Signature,
+        warn_of_no_work: Callable[[str, str], None] | None,
+        holder: Holder,
+        span: Span,
+    ) -> None:
+        """``warn_of_no_work`` is None unless the request should write. It gets ``pattern`` and the transaction's id."""
         self._request = request
         self._signature = signature
-        self._expects_work = expects_work
+        self._warn_of_no_work = warn_of_no_work
         self._holder = holder
         self._span = span
         self._exception: BaseException | None = None
@@ -57,6 +73,11 @@ class IncomingRequest:
         """Return a context for the application's code. Use it for a streamed body too, or that would commit alone."""
         with Bound(self._request), self._span.current():
             yield
+
+    @property
+    def headers(self) -> list[tuple[str, str]]:
+        """The response's Concordat-Receipts and Cache-Control, after ``end``. They replace those of the handler."""
+        return _transaction_headers(self.receipts)
 
     @property
     def failed(self) -> bool:
@@ -161,12 +182,15 @@ class IncomingRequest:
         request = self._request
         used = [branch for branch in list(request.branches.values()) if branch.connected]
 
-        if self._expects_work and not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT:
-            request.forbid(
-                "the request has used no wrapped database and made no call, so its work may have committed already, "
-                "on a connection that is not wrapped or in a thread without the context. If it has no such work, give "
-                "its route or the middleware the option allow_no_work"
-            )
+        has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
+        if has_no_work and self._warn_of_no_work:
+            if has_wrapped.is_set():  # it may be correct, as when a cache had the answer
+                self._warn_of_no_work(self.pattern, request.id)
+            else:
+                request.forbid(
+                    "this service has wrapped no database and no HTTP client, so the handler's work may have committed "
+                    "already: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or concordat.requests.wrap"
+                )
 
         if not request.callbacks():
             return None

@@ -64,6 +64,7 @@ CONFLICT_KINDS: Final = {
 }
 
 logger = logging.getLogger("concordat")
+has_wrapped = threading.Event()  # whether this process has wrapped any database or HTTP client
 context: ContextVar[Request | Literal["local"] | None] = ContextVar("concordat", default=None)
 _entered_scopes: ContextVar[tuple[Scope, ...]] = ContextVar("concordat_scopes", default=())
 

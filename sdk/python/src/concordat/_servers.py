@@ -12,7 +12,7 @@ import inspect
 import io
 import math
 import sys
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
@@ -32,6 +32,7 @@ _ASGI_REQUEST = {
     *("headers", "client", "server"),
 }
 _PASSED = "concordat.passed"
+_HIDDEN = "concordat.transaction"
 
 
 @dataclass(frozen=True)
@@ -55,6 +56,25 @@ class Worker:
     blocks: bool  # passing a request on occupies one of the server's threads
 
 
+def hide_header(request: MutableMapping[str, Any]) -> None:
+    """Remove the transaction header from a WSGI environ or an ASGI scope, before the application sees it.
+
+    If a handler passed it on with the other headers, the next service would prepare work that nobody commits.
+    """
+    if "HTTP_CONCORDAT_TRANSACTION" in request:
+        request[_HIDDEN] = request.pop("HTTP_CONCORDAT_TRANSACTION")
+
+    headers = request.get("headers", ())
+    if values := [value.decode("latin-1") for name, value in headers if name == b"concordat-transaction"]:
+        request[_HIDDEN] = ",".join(values)
+        request["headers"] = [(name, value) for name, value in headers if name != b"concordat-transaction"]
+
+
+def _hidden_header(request: Mapping[str, Any]) -> dict[str, str]:
+    """A second middleware must still find the header. It would otherwise run the handler outside the transaction."""
+    return {"concordat-transaction": request[_HIDDEN]} if _HIDDEN in request else {}
+
+
 @dataclass
 class Arrival:
     """How a request with a transaction header has arrived. ``from_wsgi`` and ``from_asgi`` find that out."""
@@ -71,11 +91,17 @@ class Arrival:
     """Why this setup cannot hold, with the setting to change."""
     _worker: Worker | None = field(default=None, init=False)
 
+    @staticmethod
+    def has_header(request: Mapping[str, Any]) -> bool:
+        """Return whether a WSGI environ or an ASGI scope has a transaction header, also after ``hide_header``."""
+        in_scope = any(name == b"concordat-transaction" for name, _ in request.get("headers", ()))
+        return in_scope or "HTTP_CONCORDAT_TRANSACTION" in request or _HIDDEN in request
+
     @classmethod
     def from_wsgi(cls, environ: dict[str, Any], app: Callable[..., Any]) -> Arrival:
         """Describe a WSGI request. ``app``, which includes the middleware, serves the requests of other workers."""
         headers = {key[5:].lower().replace("_", "-"): value for key, value in environ.items() if key[:5] == "HTTP_"}
-        arrival = cls(headers, functools.partial(_read_wsgi, environ))
+        arrival = cls(_hidden_header(environ) | headers, functools.partial(_read_wsgi, environ))
         if _PASSED in environ:
             return arrival
 
@@ -101,7 +127,8 @@ class Arrival:
         values: dict[str, list[str]] = {}
         for name, value in scope["headers"]:
             values.setdefault(name.decode("latin-1"), []).append(value.decode("latin-1"))
-        arrival = cls({name: ",".join(each) for name, each in values.items()}, read_body, math.inf)
+        headers = {name: ",".join(each) for name, each in values.items()}
+        arrival = cls(_hidden_header(scope) | headers, read_body, math.inf)
 
         additions = {key.partition(".")[0] for key in scope} - _ASGI_REQUEST - {"app", "state", "extensions"}
         if scope.get("server") and additions <= _NEUTRAL_PACKAGES and _is_outermost():

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import math
 import os
 import re
 import threading
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import TYPE_CHECKING, Literal, TypedDict
@@ -30,7 +31,7 @@ from ._headers import (
 from ._holder import Holder
 from ._incoming import IncomingRequest, current_incoming, text_reply
 from ._isolation import Isolation, check_level
-from ._request import INDEPENDENT_CALLS, Request, lost_hold, milliseconds
+from ._request import INDEPENDENT_CALLS, Request, logger, lost_hold, milliseconds
 from ._runtime import Asyncio, Runtime, Threads, drive, resolve
 from ._servers import Arrival, Reply
 from ._tracing import Span
@@ -43,14 +44,16 @@ _ordinals = itertools.count()
 
 
 class Route(TypedDict, total=False):
-    """How requests take part. A service has these options for all its routes, and a route can override each."""
+    """How the requests of a route take part. As options of the service, these apply to all its routes."""
 
-    incoming: Literal["accept", "require", "refuse"]
-    """By default, accept a verified transaction. "require" answers 400 without one, and "refuse" 403 with one."""
+    incoming: Literal["accept", "require", "ignore"]
+    """Without this option, a request in a transaction is refused with status 403.
+
+    "accept" joins a verified transaction, and "require" also answers 400 without one. "ignore" serves every request as
+    if it had none. It is for a route that only handles a gateway's subrequests, such as those of nginx's auth_request.
+    """
     isolation: Isolation | None
     """The isolation level of a request's branches, such as "SERIALIZABLE"."""
-    allow_no_work: bool
-    """Whether a POST, PUT, PATCH or DELETE may succeed although it has used no wrapped database and made no call."""
 
 
 class ServiceOptions(Route, total=False):
@@ -73,7 +76,7 @@ class ServiceOptions(Route, total=False):
     threads: int
     """The threads for requests in each process. Holding needs it in a WSGI server, which does not tell them."""
     routes: Mapping[str, Route]
-    """Options by pattern, such as "/orders/*" or "POST /bookings". The first that matches applies.
+    """The routes that take part, by pattern such as "/orders/*" or "POST /bookings". The first that matches applies.
 
     A pattern is as for ``fnmatch``, so * also matches slashes. Trailing and repeated slashes do not count. These are
     no decorators, because they must apply before the statements of other middleware, such as an authentication.
@@ -83,8 +86,8 @@ class ServiceOptions(Route, total=False):
 def _check_options(options: Route, known: Iterable[str]) -> None:
     if unknown := options.keys() - set(known):
         raise TypeError(f"the options {sorted(unknown)} are unknown: use {sorted(known)}")
-    if options.get("incoming", "accept") not in ("accept", "require", "refuse"):
-        raise ValueError(f"incoming is {options['incoming']!r}, and must be 'accept', 'require' or 'refuse'")
+    if options.get("incoming", "accept") not in ("accept", "require", "ignore"):
+        raise ValueError(f"incoming is {options['incoming']!r}, and must be 'accept', 'require' or 'ignore'")
     check_level(options.get("isolation"))
 
 
@@ -93,12 +96,38 @@ def _normalize(path: str) -> str:
     return "/" + "/".join(filter(None, path.rstrip("\n").split("/")))
 
 
+class _RouteEntry:
+    """A route of the configuration."""
+
+    def __init__(self, options: Route) -> None:
+        self.options = options
+        self.incoming = options.get("incoming")
+        self._first_warnings: dict[tuple[str, str], object] = {}  # by method and pattern
+
+    def should_work(self, method: str) -> bool:
+        return self.incoming == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
+
+    def warn_of_no_work(self, method: str, path: str, pattern: str, transaction_id: str) -> None:
+        warning = object()
+        if (
+            self._first_warnings.setdefault((method, pattern), warning) is warning
+        ):  # atomic, unlike a test and an insertion
+            logger.warning(
+                "%s %r has succeeded in transaction %s without a wrapped database or a call. If it has written, that "
+                "has committed outside the transaction: wrap the database, and pass the context on to other threads. "
+                "This is logged once for each route",
+                method,
+                path,
+                transaction_id,
+            )
+
+
 class Service:
     """The options of one middleware. A wrong one raises ValueError or TypeError."""
 
     def __init__(self, **options: Unpack[ServiceOptions]) -> None:
         _check_options(options, ServiceOptions.__optional_keys__)
-        self._default: Route = options
+        self._default = _RouteEntry(options)
         self._keys = load_keys(options.get("signing_keys"))
 
         self._max_timeout = options.get("max_timeout", MAX_TIMEOUT)
@@ -119,13 +148,17 @@ class Service:
         self._holders: dict[int, Holder] = {}  # by process
         self._stopping = False
 
-        self._routes: list[tuple[str | None, str, Route]] = []
+        self._routes: list[tuple[str | None, str, _RouteEntry]] = []
         for pattern, route in options.get("routes", {}).items():
             _check_options(route, Route.__optional_keys__)
             match = re.fullmatch("(?:([A-Z]+) )?(/[^{<]*)", pattern)  # a router's own placeholders would never match
             if not match:
                 raise ValueError(f"the route {pattern!r} is not a pattern such as '/orders/*' or 'POST /bookings'")
-            self._routes.append((match[1], _normalize(match[2]), self._default | route))
+
+            entry = _RouteEntry(self._default.options | route)
+            if not entry.incoming:
+                raise ValueError(f"the route {pattern!r} would take no part: give it incoming='accept', or remove it")
+            self._routes.append((match[1], _normalize(match[2]), entry))
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
         """Decide about a request before its handler runs.
@@ -138,6 +171,7 @@ class Service:
         Returns:
             An IncomingRequest if it takes part. A Reply if the library has answered: do not run the handler. None for
             an ordinary request: run the handler in ``concordat.local()``, as a server may leak another's context.
+            A request to a route that ignores transactions is an ordinary one.
         """
         if arrival is None:
             return self._ordinary(method.upper(), path)
@@ -163,14 +197,19 @@ class Service:
             self._stopping = False  # a test may start the application again
 
     def _ordinary(self, method: str, path: str) -> Reply | None:
-        if self._route(method, path).get("incoming") == "require" and not _testmode.active:
+        if self._route(method, path).incoming == "require" and not _testmode.active:
             return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
         return None
 
-    async def _begin(self, runtime: Runtime, method: str, path: str, arrival: Arrival) -> IncomingRequest | Reply:
+    async def _begin(
+        self, runtime: Runtime, method: str, path: str, arrival: Arrival
+    ) -> IncomingRequest | Reply | None:
         route = self._route(method, path)
+        if route.incoming == "ignore":
+            return None
+
         try:
-            header, signature = self._verify(method, route, arrival)
+            header, signature = self._verify(method, path, route, arrival)
         except ValueError as error:
             return text_reply(403, str(error), str(ReceiptsHeader("refused", reason=str(error))))
 
@@ -179,20 +218,25 @@ class Service:
             problem = "the middleware is installed twice: remove the inner one"
             return text_reply(500, str(outer._request.forbid(problem)))
 
-        should_work = route.get("incoming") == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
-        expects_work = should_work and not route.get("allow_no_work") and not header.end
+        expects_work = route.should_work(method) and not header.end
+        warn = functools.partial(route.warn_of_no_work, method, _normalize(path)) if expects_work else None
         holder = self._holder(arrival)
-        return await _Admission(self, holder, runtime, arrival, header, signature, route, expects_work).decide()
+        return await _Admission(self, holder, runtime, arrival, header, signature, route.options, warn).decide()
 
-    def _verify(self, method: str, route: Route, arrival: Arrival) -> tuple[TransactionHeader, Signature]:
+    def _verify(
+        self, method: str, path: str, route: _RouteEntry, arrival: Arrival
+    ) -> tuple[TransactionHeader, Signature]:
         """Return the header with the timeout that applies here, or raise a ValueError that says why it is refused."""
         now = milliseconds(time.time())
-        header, signature = verify_request(arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
+        header, signature = verify_request(method, arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
 
         if header.end and method != "OPTIONS":
             raise ValueError("a request that ends a hold must have the method OPTIONS")
-        if route.get("incoming") == "refuse" and not header.end:  # the hold's route may accept only POST
-            raise ValueError("this route refuses transactions: call it outside a transaction, or as local work")
+        if not route.incoming and not header.end:  # the hold's route may accept only POST
+            raise ValueError(
+                f"{method} {_normalize(path)} takes no part in transactions: name it in the option routes with "
+                "incoming='accept', or call it as local work"
+            )
 
         timeout = min(header.timeout_ms / 1000, header.valid_for(now), self._max_timeout)
         return replace(header, timeout_ms=milliseconds(timeout)), signature
@@ -204,7 +248,7 @@ class Service:
                 self._holders[os.getpid()] = Holder(name, self._ordinal)
             return self._holders[os.getpid()]
 
-    def _route(self, method: str, path: str) -> Route:
+    def _route(self, method: str, path: str) -> _RouteEntry:
         methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers give HEAD to a GET handler
         for wanted, pattern, route in self._routes:
             if wanted in methods and any(fnmatchcase(_normalize(path) + end, pattern) for end in ("", "/")):
@@ -223,7 +267,7 @@ class _Admission:
     header: TransactionHeader
     signature: Signature
     route: Route
-    expects_work: bool
+    warn_of_no_work: Callable[[str, str], None] | None
 
     async def decide(self) -> IncomingRequest | Reply:
         tickets, name = self.header.tickets, self.holder.service_name
@@ -262,7 +306,7 @@ class _Admission:
 
     def _join(self, request: Request) -> IncomingRequest:
         span = Span("concordat.request", self.arrival.headers)
-        return IncomingRequest(request, self.signature, self.expects_work, self.holder, span)
+        return IncomingRequest(request, self.signature, self.warn_of_no_work, self.holder, span)
 
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
         worker = self.arrival._worker

@@ -24,7 +24,7 @@ class RemoteHold:
         self._name = name
         self._first_ticket = first_ticket
         headers = {name: value for name, value in delivery.headers.items() if not _OF_ONE_CALL.fullmatch(name)}
-        self._delivery = replace(delivery, headers=headers)
+        self._delivery = replace(delivery, method="OPTIONS", headers=headers)
 
     async def prepare(self, request: Request) -> None:
         """Exchange the ticket for receipts, or record a failure."""

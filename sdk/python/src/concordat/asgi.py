@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import TYPE_CHECKING, Any
 
 from . import _versions, local
-from .adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, ServiceOptions, must_send
+from .adapters import Arrival, IncomingRequest, Reply, Service, ServiceOptions, hide_header, must_send
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -23,7 +23,7 @@ Application = Callable[[Message, Receive, Send], Awaitable[None]]
 
 
 class Middleware:
-    """Run each request that has a verified transaction header as a part of that transaction.
+    """Let the routes that the options name take part in their callers' transactions. The others refuse them.
 
     Its response is buffered until the application returns, so the request includes the end of its dependencies. One
     of more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
@@ -51,14 +51,17 @@ class Middleware:
         request = await self._begin(scope, receive) if scope["type"] == "http" else None
         if isinstance(request, Reply):
             await _send_reply(send, request)
-        elif request is None:
+            return
+
+        hide_header(scope)
+        if request is None:
             with local():  # asyncio can pass on the context of the connection's previous request
                 await self.app(scope, receive, send)
         else:
             await _Exchange(request, scope, receive, send).run(self.app)
 
     def _begin(self, scope: Message, receive: Receive) -> Awaitable[IncomingRequest | Reply | None]:
-        has_header = any(name == b"concordat-transaction" for name, _ in scope["headers"])
+        has_header = Arrival.has_header(scope)
         path = f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
         return self._service.abegin(scope["method"], path, self._arrival(scope, receive) if has_header else None)
 
@@ -171,12 +174,13 @@ class _Exchange:
 
     async def _start(self, status: int | None, headers: Headers = (), *, streaming: bool = False) -> None:
         self._started = True
+        self._request.pattern = repr(self._scope.get("route"))  # Starlette's, with its path and its handler's name
         if reply := await self._request.aend(status, self._buffered_headers()):
             self._replaced = True
             await _send_reply(self._send, reply, self._closing if streaming else headers)
             return
 
-        own = dict(_encode([(RECEIPTS_HEADER, self._request.receipts), *headers]))
+        own = dict(_encode([*self._request.headers, *headers]))
         others = [header for header in self._buffered[0].get("headers", ()) if header[0] not in own]
         self._buffered[0] = {**self._buffered[0], "headers": [*others, *own.items()]}
 

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
 from . import Error, in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission, register_client
 
 __all__ = ["wrap"]
 
@@ -29,6 +29,7 @@ def wrap(client: ClientT) -> ClientT:
     if select is None:
         raise TypeError(f"{type(client)} is not a Client or AsyncClient of httpx 0.x or httpx2 2.x")
 
+    register_client()
     if not isinstance(select, _Selector):
         vars(client).update(_transport_for_url=_Selector(client, select), send=_as_one_call(client))
     return client
@@ -144,7 +145,9 @@ class _Transport:
         call = _current_call()
         if call.holding:
             request.read()
-        response = call.send(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+        response = call.send(
+            request.method, str(request.url), request.headers, transmit, repeatable=_has_content(request)
+        )
         return _watch_body(response, call)
 
     async def handle_async_request(self, request: Any) -> Any:
@@ -160,7 +163,9 @@ class _Transport:
         call = _current_call()
         if call.holding:
             await request.aread()
-        response = await call.asend(str(request.url), request.headers, transmit, repeatable=_has_content(request))
+        response = await call.asend(
+            request.method, str(request.url), request.headers, transmit, repeatable=_has_content(request)
+        )
         return _watch_body(response, call)
 
     def _build(self, request: Any, transmission: Transmission) -> Any:

@@ -10,7 +10,7 @@ import requests
 from requests.adapters import BaseAdapter
 
 from . import in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission
+from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission, register_client
 
 __all__ = ["wrap"]
 
@@ -22,6 +22,7 @@ def wrap(session: SessionT) -> SessionT:
 
     A call then waits at most until the run's timeout, and raises MissingReceiptError if its service takes no part.
     """
+    register_client()
     get_adapter, send = session.get_adapter, session.send
 
     def get_joining_adapter(url: str) -> Any:
@@ -70,7 +71,9 @@ class _Adapter:
             return Answer(response, response.status_code, receipts, lambda: response.content, response.close)
 
         headers: Any = request.headers
-        response = call.send(str(request.url), headers, transmit, repeatable=_is_in_memory(template.body))
+        response = call.send(
+            str(request.method), str(request.url), headers, transmit, repeatable=_is_in_memory(template.body)
+        )
         if options.get("stream"):
             _watch_body(response.raw, call)
         return response

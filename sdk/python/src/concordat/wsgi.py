@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 
 from . import local
 from .adapters import (
-    RECEIPTS_HEADER,
     Arrival,
     IncomingRequest,
     Reply,
     Service,
     ServiceOptions,
+    hide_header,
     must_send,
     report_exception,
 )
@@ -27,19 +27,21 @@ if TYPE_CHECKING:
 
 __all__ = ["Middleware"]
 
+_PATTERN = "concordat.pattern"
+
 StartResponse = Callable[..., Any]
 Application = Callable[[dict[str, Any], StartResponse], Iterable[bytes]]
 
 
 class Middleware:
-    """Run each request that has a verified transaction header as a part of that transaction.
+    """Let the routes that the options name take part in their callers' transactions. The others refuse them.
 
     Its response is buffered until it is complete. One of more than 1 MiB or of the type text/event-stream is sent
     earlier, and its statements fail from then on. A process that exits normally waits for its after_commit callbacks,
     and rolls back its holds.
 
     Args:
-        app: The application. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app)``.
+        app: The application. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app, routes=...)``.
         options: See ``concordat.adapters.ServiceOptions``.
     """
 
@@ -51,10 +53,12 @@ class Middleware:
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
         path = environ.get("PATH_INFO", "").encode("latin-1", "replace").decode(errors="replace")
-        arrival = self._arrival(environ) if "HTTP_CONCORDAT_TRANSACTION" in environ else None
+        arrival = self._arrival(environ) if Arrival.has_header(environ) else None
         request = self._service.begin(environ["REQUEST_METHOD"], path, arrival)
         if isinstance(request, Reply):
             return _reply(start_response, request)
+
+        hide_header(environ)
         if request:
             return _Exchange(request).run(self.app, environ, start_response)
 
@@ -72,10 +76,17 @@ class Middleware:
 
 @functools.cache
 def _watch_flask() -> None:
-    """Notice the exceptions that an error handler turns into a response. Flask has a signal only for the others."""
-    from flask import Flask
+    """Notice the rule that a request has matched, and the exceptions that an error handler turns into a response."""
+    from flask import Flask, request, request_started
     from werkzeug.exceptions import HTTPException
 
+    def note_rule(app: Flask) -> None:
+        if request.url_rule:
+            request.environ[_PATTERN] = request.url_rule.rule
+
+    request_started.connect(note_rule, weak=False)
+
+    # Flask has a signal only for the exceptions that no handler takes.
     original = Flask.handle_user_exception
 
     @functools.wraps(original)
@@ -145,12 +156,14 @@ class _Exchange:
             raise
 
         self._started = True
+        request.pattern = environ.get(_PATTERN, "")
         if reply := request.end(int(self._status[:3]), self._headers):
             self.close()
             return _reply(start_response, reply)
 
-        others = [header for header in self._headers if header[0].lower() != RECEIPTS_HEADER.lower()]
-        start_response(self._status, [*others, (RECEIPTS_HEADER, request.receipts)])
+        own = {name.lower() for name, _ in request.headers}
+        others = [header for header in self._headers if header[0].lower() not in own]
+        start_response(self._status, [*others, *request.headers])
         return self
 
     def _start(self, status: str, headers: list[tuple[str, str]], exc_info: Any = None) -> Callable[[bytes], None]:

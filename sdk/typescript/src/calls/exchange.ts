@@ -107,7 +107,14 @@ export class Exchange<T> {
       );
     }
 
-    const signed = signRequest(signingKey, { id, run, timeout: remaining, lockTimeout, expires, ...hold });
+    const signed = signRequest(signingKey, target.method, {
+      id,
+      run,
+      timeout: remaining,
+      lockTimeout,
+      expires,
+      ...hold,
+    });
     const headers = {
       ...(!call.propagatesTrace && traceHeaders()),
       ...target.headers,

@@ -1,4 +1,5 @@
 import { current } from "../context.js";
+import { globals } from "../globals.js";
 import { BUSY, holderOf, type Tickets } from "../holds/tickets.js";
 import type { Request } from "../request.js";
 import { type Answer, Exchange, type Target } from "./exchange.js";
@@ -69,6 +70,14 @@ export function makeCall<T>(describe: () => OutgoingCall<T>): Promise<T> | undef
   if (!request) return undefined;
   if (request.role === "test" && !request.ended && !request.failure) return undefined;
   return new Call(request, describe()).make();
+}
+
+/**
+ * Tells the library that the application has wrapped an HTTP client. An adapter calls it when it wraps one, because a
+ * service that has wrapped neither a pool nor a client fails the requests that should write.
+ */
+export function registerClient(): void {
+  globals.hasWrapped = true;
 }
 
 /** A call with its redirects. What they return counts only in the end, because a later one may still fail. */
@@ -186,7 +195,8 @@ class Call<T> {
       throw this.request.fail(
         "missing-receipt",
         "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
-          `add the middleware to the service, or make the call in local() (${exchange.describe(response)})`,
+          "add the middleware to the service, let a cache in front of it pass requests with the header Concordat-Transaction, " +
+          `or make the call in local() (${exchange.describe(response)})`,
       );
     }
 

@@ -52,6 +52,8 @@ export function join<Connection extends EventEmitter>(
     throw new TypeError(`participant must be 1 to 64 of [a-z0-9-], got "${participant}"`);
   }
 
+  globals.hasWrapped = true;
+
   const source: Source<Connection> = {
     ...driver,
     participant,

@@ -28,7 +28,7 @@ func init() { grpcConn = sync.OnceValues(dialGRPC) }
 // serveGRPC starts a replica. Its one method runs a list of steps, and returns the report. Status 503 of the step fail
 // becomes UNAVAILABLE.
 func serveGRPC() (string, error) {
-	replica, err := concordat.NewService(concordat.ServiceConfig{Name: "grpc"})
+	replica, err := concordat.NewService(concordat.ServiceConfig{Name: "grpc", Default: concordat.Route{Incoming: concordat.Accept}})
 	if err != nil {
 		return "", err
 	}

@@ -11,6 +11,7 @@ import (
 	"database/sql"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"log"
 	"net/http"
@@ -87,14 +88,15 @@ func newService() (*concordat.Service, error) {
 		Tracer:  tracer,
 		Default: concordat.Route{MaxTimeout: 30 * time.Second},
 		Routes: map[string]concordat.Route{
-			"/run":      {AllowNoWork: true},
-			"/guarded":  {AllowNoWork: true},
 			"/required": {Incoming: concordat.Require},
-			"/refused":  {Incoming: concordat.Refuse},
+			"/ignored":  {Incoming: concordat.Ignore},
 		},
 	}
+	for _, path := range []string{"/run", "/default", "/idle", "/guarded", "/headers", "/gateway"} {
+		config.Routes[path] = concordat.Route{Incoming: concordat.Accept}
+	}
 	for name, level := range levels {
-		config.Routes["/"+name] = concordat.Route{Isolation: level}
+		config.Routes["/"+name] = concordat.Route{Incoming: concordat.Accept, Isolation: level}
 	}
 	if n, err := strconv.Atoi(os.Getenv("MAX_HOLDS")); err == nil {
 		config.MaxHolds = &n
@@ -127,7 +129,7 @@ func serve(handler http.Handler) {
 	}
 }
 
-var scriptPaths = []string{"/run", "/default", "/required", "/refused", "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted", "/guarded"}
+var scriptPaths = []string{"/run", "/default", "/idle", "/required", "/refused", "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted", "/guarded"}
 
 // guard is the application's authentication, for the route /guarded.
 func guard(next http.Handler) http.Handler {
@@ -145,6 +147,8 @@ func router(web string) http.Handler {
 	mux := http.NewServeMux()
 	mux.HandleFunc("GET /pools", servePools)
 	mux.Handle("POST /gateway", gateway)
+	mux.HandleFunc("/headers", serveHeaders)
+	mux.HandleFunc("/ignored", serveHeaders)
 	for _, path := range scriptPaths {
 		mux.HandleFunc(path, func(w http.ResponseWriter, r *http.Request) { serveScript(context.Background(), w, r) })
 	}
@@ -173,6 +177,8 @@ func ginRouter() http.Handler {
 
 	engine.GET("/pools", gin.WrapF(servePools))
 	engine.POST("/gateway", gin.WrapH(gateway))
+	engine.Any("/headers", gin.WrapF(serveHeaders))
+	engine.Any("/ignored", gin.WrapF(serveHeaders))
 	for _, path := range scriptPaths {
 		// A *gin.Context is a context.Context, but it hides the values of the request.
 		engine.Any(path, func(c *gin.Context) { serveScript(c, c.Writer, c.Request) })
@@ -192,6 +198,11 @@ func servePools(w http.ResponseWriter, _ *http.Request) {
 		inUse += p.inUse()
 	}
 	_ = json.NewEncoder(w).Encode(map[string]int{"in_use": inUse})
+}
+
+func serveHeaders(w http.ResponseWriter, r *http.Request) {
+	w.Header().Set("Cache-Control", "max-age=60")
+	fmt.Fprintf(w, `{"results": ["%t", "%t"]}`, concordat.InTransaction(r.Context()), r.Header[concordat.TransactionHeader] != nil)
 }
 
 // serveScript runs a script. lost is the context that a careless handler would use.

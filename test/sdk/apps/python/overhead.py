@@ -38,7 +38,7 @@ def serve_fastapi(url, joined, listener):
         import concordat.sqlalchemy
 
         concordat.sqlalchemy.wrap(engine)
-        app.add_middleware(concordat.asgi.Middleware)
+        app.add_middleware(concordat.asgi.Middleware, incoming="accept")
 
     @app.get("/")
     async def query():
@@ -56,7 +56,7 @@ def serve_flask(url, joined, listener):
         import concordat.wsgi
 
         concordat.sqlalchemy.wrap(engine)
-        app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app)
+        app.wsgi_app = concordat.wsgi.Middleware(app.wsgi_app, incoming="accept")
 
     @app.get("/")
     def query():
@@ -81,6 +81,7 @@ def serve_django(url, joined, listener):
         ALLOWED_HOSTS=["*"],
         ROOT_URLCONF=__name__,
         DATABASES={"default": database},
+        CONCORDAT_SERVICE={"incoming": "accept"},
         MIDDLEWARE=["concordat.django.Middleware"] * joined + ["django.middleware.common.CommonMiddleware"],
     )
     waitress.serve(get_wsgi_application(), sockets=[listener], threads=1)

@@ -38,11 +38,11 @@ LEVELS = {
 SERVICE = {
     "max_timeout": 30,
     "routes": {
-        "POST /run": {"allow_no_work": True},
-        "/refused": {"incoming": "refuse"},
+        "/run": {"incoming": "accept"},
         "/required": {"incoming": "require"},
-        "/guarded": {"allow_no_work": True},
-        **{f"/{name}": {"isolation": level} for name, level in LEVELS.items()},
+        "/ignored": {"incoming": "ignore"},
+        **{f"/{name}": {"incoming": "accept"} for name in ("default", "idle", "guarded", "headers")},
+        **{f"/{name}": {"incoming": "accept", "isolation": level} for name, level in LEVELS.items()},
     },
 }
 if os.environ.get("SERVICE_NAME"):
@@ -54,8 +54,18 @@ THREADS = int(os.environ.get("THREADS") or 256)
 if os.environ.get("VARIANT", "").split("+")[1:2] in (["flask"], ["wsgi"]):
     SERVICE["threads"] = THREADS
 
-PATHS = ["run", "default", "refused", "required", "guarded", *LEVELS]
+PATHS = ["run", "default", "idle", "refused", "required", "guarded", *LEVELS]
 METHODS = ["GET", "HEAD", "OPTIONS", "POST", "PUT", "PATCH", "DELETE"]
+HEADERS_PATHS = ["headers", "ignored"]
+CACHEABLE = {"Cache-Control": "max-age=60"}
+
+
+def headers_report(names):
+    """Return the body for HEADERS_PATHS, from all the names of headers that the framework shows."""
+    sees_header = any("concordat-transaction" in str(name).lower().replace("_", "-") for name in names)
+    return json.dumps({"results": [str(concordat.in_transaction()).lower(), str(sees_header).lower()]})
+
+
 STREAM = "text/event-stream"  # the middleware holds other responses up to 1 MiB
 
 tasks = set()

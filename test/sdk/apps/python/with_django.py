@@ -252,8 +252,14 @@ async def respond(request):
     )
 
 
+def headers(request):
+    in_scope = [name for name, _ in getattr(request, "scope", {}).get("headers", ())]
+    return HttpResponse(script.headers_report([*request.headers, *request.META, *in_scope]), headers=script.CACHEABLE)
+
+
 def application(web):
     run = respond if script.ASYNC else lambda request: script.finish(respond(request))
     urlpatterns.extend(path(name, run) for name in script.PATHS)
+    urlpatterns.extend(path(name, headers) for name in script.HEADERS_PATHS)
     urlpatterns.append(path("pools", lambda request: JsonResponse({"in_use": script.database.in_use()})))
     return get_wsgi_application() if web == "wsgi" else get_asgi_application()

@@ -25,6 +25,10 @@ async def respond(body, **extras):
     return Response(steps.body(), steps.status)
 
 
+async def headers(request: Request):
+    return Response(script.headers_report(request.headers), headers=script.CACHEABLE)
+
+
 def guard(app):
     async def guarded(scope, receive, send):
         forbidden = scope["type"] == "http" and script.is_forbidden(
@@ -71,5 +75,7 @@ def application(database):
     app.add_middleware(concordat.asgi.Middleware, **script.SERVICE)
     for path in script.PATHS:
         app.add_api_route(f"/{path}", run, methods=script.METHODS)
+    for path in script.HEADERS_PATHS:
+        app.add_api_route(f"/{path}", headers, methods=script.METHODS)
     app.get("/pools")(lambda: {"in_use": database.in_use()})
     return app

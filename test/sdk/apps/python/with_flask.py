@@ -22,6 +22,12 @@ def run():
     return steps.body(), steps.status
 
 
+def headers():
+    return script.headers_report(request.headers.keys()), script.CACHEABLE
+
+
+for path in script.HEADERS_PATHS:
+    app.add_url_rule(f"/{path}", view_func=headers, methods=script.METHODS)
 for path in script.PATHS:
     app.add_url_rule(f"/{path}", view_func=run, methods=script.METHODS)
 

@@ -5,7 +5,7 @@
 
 import type { IncomingMessage } from "node:http";
 import { promisify } from "node:util";
-import { finishHolds, type RouteOptions } from "concordat";
+import { finishHolds, isActive, type RouteOptions, type ServiceOptions } from "concordat";
 import type { ErrorRequestHandler } from "express";
 import { accesses } from "./access.js";
 import { configs, HANDLED, pools, runScript, type Step, started, Thrown } from "./script.js";
@@ -13,18 +13,29 @@ import { configs, HANDLED, pools, runScript, type Step, started, Thrown } from "
 const [access, web] = (process.env.VARIANT ?? "").split("+");
 const port = Number(process.env.PORT);
 const { SERVICE_NAME, MAX_HOLDS, OTEL_EXPORTER_OTLP_ENDPOINT } = process.env;
-const options = { maxTimeout: 30_000, serviceName: SERVICE_NAME, maxHolds: MAX_HOLDS ? Number(MAX_HOLDS) : undefined };
-const routes: Record<string, RouteOptions | undefined> = {
-  "/default": undefined,
-  "/run": { allowNoWork: true },
-  "/refused": { incoming: "refuse" },
+const routes: Record<string, RouteOptions> = {
+  "/run": { incoming: "accept" },
+  "/default": { incoming: "accept" },
+  "/idle": { incoming: "accept" },
+  "/guarded": { incoming: "accept" },
   "/required": { incoming: "require" },
-  "/serializable": { isolation: "serializable" },
-  "/repeatable-read": { isolation: "repeatable read" },
-  "/read-committed": { isolation: "read committed" },
-  "/read-uncommitted": { isolation: "read uncommitted" },
-  "/guarded": { allowNoWork: true },
+  "/serializable": { incoming: "accept", isolation: "serializable" },
+  "/repeatable-read": { incoming: "accept", isolation: "repeatable read" },
+  "/read-committed": { incoming: "accept", isolation: "read committed" },
+  "/read-uncommitted": { incoming: "accept", isolation: "read uncommitted" },
 };
+const scriptPaths = [...Object.keys(routes), "/refused"];
+const options: ServiceOptions = {
+  routes: { ...routes, "/headers": { incoming: "accept" }, "/ignored": { incoming: "ignore" } },
+  maxTimeout: 30_000,
+  serviceName: SERVICE_NAME,
+  maxHolds: MAX_HOLDS ? Number(MAX_HOLDS) : undefined,
+};
+
+function headersReport({ headers, headersDistinct, rawHeaders }: IncomingMessage) {
+  const seesHeader = /concordat-transaction/i.test(JSON.stringify([headers, headersDistinct, rawHeaders]));
+  return { results: [String(isActive()), String(seesHeader)] };
+}
 
 const isUnauthorized = ({ url, method, headers }: IncomingMessage) =>
   url === "/guarded" && (method === "OPTIONS" || headers.authorization !== "Bearer secret");
@@ -50,9 +61,9 @@ async function startExpress() {
   app.use((req, res, next) => (isUnauthorized(req) ? res.sendStatus(401) : next()));
   app.use(middleware(options), express.json());
   app.get("/pools", (_req, res) => res.json(inUse()));
+  app.all(["/headers", "/ignored"], (req, res) => res.set("Cache-Control", "max-age=60").json(headersReport(req)));
 
-  for (const [path, route] of Object.entries(routes)) {
-    if (route) app.all(path, middleware(route));
+  for (const path of scriptPaths) {
     app.all(path, async (req, res) => {
       const [status, report] = await runScript(req.body?.steps, res);
       if (started.has(res)) res.end(JSON.stringify(report));
@@ -78,14 +89,17 @@ async function startFastify() {
   app.setErrorHandler((error, _request, reply) =>
     error instanceof Thrown ? reply.code(200).send(HANDLED) : reply.send(error),
   );
+  for (const path of ["/headers", "/ignored"]) {
+    app.all(path, (request, reply) => reply.header("Cache-Control", "max-age=60").send(headersReport(request.raw)));
+  }
 
   // Fastify's own parser refuses an empty body.
   app.addContentTypeParser("application/json", { parseAs: "string" }, (_request, body, done) => {
     done(null, JSON.parse(String(body) || "{}"));
   });
 
-  for (const [path, concordat] of Object.entries(routes)) {
-    app.all<{ Body?: { steps: Step[] } }>(path, { config: { concordat } }, async (request, reply) => {
+  for (const path of scriptPaths) {
+    app.all<{ Body?: { steps: Step[] } }>(path, async (request, reply) => {
       const [status, report] = await runScript(request.body?.steps, reply.raw);
       if (!started.has(reply.raw)) return reply.code(status).send(report);
       reply.hijack().raw.end(JSON.stringify(report));

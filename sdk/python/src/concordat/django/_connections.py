@@ -32,7 +32,7 @@ from .. import _versions
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection
 from .._driver import Lease, PoolTimeoutError
-from .._request import LOCAL, Bound, Request, callback_decorators, context, current
+from .._request import LOCAL, Bound, Request, callback_decorators, context, current, has_wrapped
 from .._runtime import Callback, thread_cleanups
 from ._session import FirstSession, SessionChanges
 
@@ -40,6 +40,7 @@ _DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql"}
 
 
 def install() -> None:
+    has_wrapped.set()
     create = connections.create_connection
     vars(connections)["create_connection"] = lambda alias: _extend(create(alias))
     for wrapper in connections.all(initialized_only=True) if settings.configured else ():

@@ -9,7 +9,7 @@ import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
-from typing import Any
+from typing import Any, cast
 
 from asgiref.sync import async_to_sync, iscoroutinefunction, markcoroutinefunction, sync_to_async
 from django.conf import settings
@@ -24,13 +24,13 @@ from django.urls import set_urlconf
 from django.utils.module_loading import import_string
 
 from .. import local
-from ..adapters import RECEIPTS_HEADER, Arrival, IncomingRequest, Reply, Service, report_exception
+from ..adapters import Arrival, IncomingRequest, Reply, Service, hide_header, report_exception
 
 Context = Callable[[], AbstractContextManager[None]]
 
 
 class Middleware:
-    """Run each request that has a verified transaction header as a part of that transaction.
+    """Let the routes that the settings name take part in their callers' transactions. The others refuse them.
 
     The setting CONCORDAT_SERVICE is a dictionary of ``concordat.adapters.ServiceOptions``.
     A StreamingHttpResponse is prepared before its first part, and its statements fail.
@@ -55,6 +55,8 @@ class Middleware:
         incoming = self._service.begin(request.method or "", request.path_info, self._arrival(request))
         if isinstance(incoming, Reply):
             return _response(request, incoming)
+
+        _hide_header(request)
         if incoming is None:
             with local():
                 return _stream_in(local, self._get_response(request))
@@ -65,12 +67,16 @@ class Middleware:
         except BaseException:
             incoming.end(None, responds=False)
             raise
+
+        incoming.pattern = request.resolver_match.route if request.resolver_match else ""
         return _finish(request, incoming, response, incoming.end(response.status_code, response.items()))
 
     async def _acall(self, request: HttpRequest) -> HttpResponseBase:
         incoming = await self._service.abegin(request.method or "", request.path_info, self._arrival(request))
         if isinstance(incoming, Reply):
             return _response(request, incoming)
+
+        _hide_header(request)
         if incoming is None:
             with local():
                 return _stream_in(local, await self._get_response(request))
@@ -81,10 +87,12 @@ class Middleware:
         except BaseException:
             await incoming.aend(None, responds=False)
             raise
+
+        incoming.pattern = request.resolver_match.route if request.resolver_match else ""
         return _finish(request, incoming, response, await incoming.aend(response.status_code, response.items()))
 
     def _arrival(self, request: HttpRequest) -> Arrival | None:
-        if "HTTP_CONCORDAT_TRANSACTION" not in request.META:
+        if not Arrival.has_header(request.scope if isinstance(request, ASGIRequest) else request.META):
             return None
         _watch_rest_framework()  # not at the start, where it would change the order of the application's imports
 
@@ -102,6 +110,16 @@ class Middleware:
                 'connection: move "concordat.django.Middleware" to the top of MIDDLEWARE'
             )
         return arrival
+
+
+def _hide_header(request: HttpRequest) -> None:
+    if "HTTP_CONCORDAT_TRANSACTION" not in request.META:
+        return
+
+    hide_header(request.META)
+    vars(request).pop("headers", None)  # a cached copy of META
+    if isinstance(request, ASGIRequest):
+        hide_header(cast("dict[str, Any]", request.scope))
 
 
 async def _server_loop() -> asyncio.AbstractEventLoop:
@@ -219,7 +237,8 @@ def _finish(
         return replacement
 
     _delay_stop(request, response, incoming.callbacks_done)
-    response[RECEIPTS_HEADER] = incoming.receipts
+    for name, value in incoming.headers:
+        response[name] = value
     return _stream_in(incoming.context, response)
 
 

@@ -25,7 +25,7 @@ from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection, CursorCall
 from .._driver import Lease, PoolTimeoutError, query
 from .._errors import Error
-from .._request import LOCAL, Bound, Request, Scope, current
+from .._request import LOCAL, Bound, Request, Scope, current, has_wrapped
 from .._runtime import Asyncio, Runtime
 from .._savepoints import LocalTransaction
 from .._statements import Statement
@@ -76,6 +76,7 @@ def wrap(
     if wrapped_database(sync):
         raise ValueError("the engine or its pool is wrapped already")
     _check_private_parts(sync)
+    has_wrapped.set()
 
     dialect: Any = sync.dialect
     database = (_AsyncEngine if dialect.is_async else _Engine)(sync, participant, delay_commit_listeners)

@@ -65,5 +65,9 @@ func main() {
 		}
 		c.JSON(http.StatusCreated, gin.H{"results": []string{strconv.FormatInt(n, 10)}})
 	})
-	log.Fatal(http.ListenAndServe(os.Getenv("LISTEN"), concordat.Middleware(router)))
+	service, err := concordat.NewService(concordat.ServiceConfig{Routes: map[string]concordat.Route{"POST /accounts/{id}": {Incoming: concordat.Accept}}})
+	if err != nil {
+		log.Fatal(err)
+	}
+	log.Fatal(http.ListenAndServe(os.Getenv("LISTEN"), service.Middleware(router)))
 }

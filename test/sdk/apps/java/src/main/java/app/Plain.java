@@ -94,23 +94,23 @@ final class Plain extends HttpServlet {
                 ((HttpServletResponse) response).setStatus(401);
             }
         };
-        context.addFilter("concordat-holds", ConcordatFilter.beforeSecurity(service))
+        context.addFilter("concordat-holds", ConcordatFilter.beforeSecurity(service, Plain::route))
                 .addMappingForUrlPatterns(null, false, "/*");
         context.addFilter("security", security).addMappingForUrlPatterns(null, false, "/guarded");
         context.addFilter("concordat", new ConcordatFilter(service, Plain::route))
                 .addMappingForUrlPatterns(null, false, "/*");
-        context.addServlet("scripts", this).addMapping("/*");
+        context.addServlet("scripts", this).addMapping("/*", "/idle");
     }
 
     private static Route route(HttpServletRequest request) {
-        Route route = Route.DEFAULT.withMaxTimeout(Duration.ofSeconds(30));
+        Route route = Route.ACCEPT.withMaxTimeout(Duration.ofSeconds(30));
         return switch (request.getRequestURI()) {
-            case "/run", "/guarded" -> route.withAllowNoWork(true);
+            case "/run", "/default", "/idle", "/guarded", "/headers" -> route;
             case "/required" -> route.withIncoming(Route.Incoming.REQUIRE);
-            case "/refused" -> route.withIncoming(Route.Incoming.REFUSE);
+            case "/ignored" -> route.withIncoming(Route.Incoming.IGNORE);
             case "/serializable", "/repeatable-read", "/read-committed", "/read-uncommitted" ->
                 route.withIsolation(Script.isolation(request.getRequestURI().substring(1)));
-            default -> route;
+            default -> null;
         };
     }
 
@@ -118,6 +118,8 @@ final class Plain extends HttpServlet {
     protected void service(HttpServletRequest request, HttpServletResponse response) throws IOException {
         if (request.getRequestURI().equals("/pools")) {
             response.getWriter().write(Main.inUse(pools));
+        } else if (request.getRequestURI().matches("/headers|/ignored")) {
+            Script.serveHeaders(request, response);
         } else {
             try {
                 Script.serve(variant, request, response);

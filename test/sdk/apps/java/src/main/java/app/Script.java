@@ -30,6 +30,7 @@ import java.sql.ResultSet;
 import java.sql.Statement;
 import java.time.Duration;
 import java.util.ArrayList;
+import java.util.Collections;
 import java.util.HashMap;
 import java.util.LinkedHashMap;
 import java.util.List;
@@ -94,6 +95,16 @@ final class Script {
             script.describe(e);
         }
         response.getOutputStream().write(script.report().getBytes(StandardCharsets.UTF_8));
+    }
+
+    static void serveHeaders(HttpServletRequest request, HttpServletResponse response) throws IOException {
+        String name = "Concordat-Transaction";
+        boolean seesHeader = request.getHeader(name) != null
+                || request.getHeaders(name).hasMoreElements()
+                || Collections.list(request.getHeaderNames()).stream().anyMatch(name::equalsIgnoreCase);
+
+        response.setHeader("Cache-Control", "max-age=60");
+        response.getWriter().write("{\"results\": [\"%s\", \"%s\"]}".formatted(Concordat.isActive(), seesHeader));
     }
 
     private synchronized String report() {

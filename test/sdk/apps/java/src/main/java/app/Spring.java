@@ -272,6 +272,7 @@ class Spring {
         @RequestMapping({
             "/run",
             "/default",
+            "/idle",
             "/required",
             "/refused",
             "/guarded",
@@ -282,6 +283,11 @@ class Spring {
         })
         void run(HttpServletRequest request, HttpServletResponse response) throws IOException {
             Script.serve(variant, request, response);
+        }
+
+        @RequestMapping({"/headers", "/ignored"})
+        void headers(HttpServletRequest request, HttpServletResponse response) throws IOException {
+            Script.serveHeaders(request, response);
         }
 
         /** The service of the benchmark. */

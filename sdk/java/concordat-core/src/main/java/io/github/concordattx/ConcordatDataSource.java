@@ -44,6 +44,7 @@ public final class ConcordatDataSource implements DataSource {
     }
 
     private ConcordatDataSource(DataSource pool, String participant, boolean strict, boolean plainPool) {
+        Service.HAS_WRAPPED.set(true);
         this.pool = pool;
         this.participant = participant;
         this.strict = strict;

@@ -84,7 +84,8 @@ final class Exchange<R> {
      */
     Answer<R> send(Collection<Ticket> tickets, SignedHeader.End end) throws IOException, NotAccepted {
         while (true) {
-            SignedHeader header = request.sign(request.tickets.areUsed() ? List.copyOf(tickets) : null, end);
+            SignedHeader header =
+                    request.sign(target.method(), request.tickets.areUsed() ? List.copyOf(tickets) : null, end);
             Transport.Response<R> response = transport.send(message(header));
             int status = response.status();
             Answer<R> answer =

@@ -5,6 +5,7 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
+import java.util.function.Consumer;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 
@@ -16,23 +17,25 @@ import java.util.stream.Stream;
 public final class IncomingRequest {
     final Request request;
     private final SignedHeader header;
-    private final boolean expectsWork;
+    private final Consumer<String> onNoWork;
     private final Holds holds;
     private volatile Throwable handlerError;
+    private volatile String pattern = "";
 
     /**
      * What the adapter must send.
      *
-     * @param receipts the value of the header {@link OutgoingCall#RECEIPTS}, or null for no header
+     * @param receipts the value of the header {@link OutgoingCall#RECEIPTS}, or null for no header. Send it with {@code
+     *     Cache-Control: no-store} instead of the handler's value, because a response may show data that never commits
      * @param status the HTTP status
      * @param text null to send the handler's response; otherwise the plain text that replaces it
      */
     public record Reply(String receipts, int status, String text) {}
 
-    IncomingRequest(Request request, SignedHeader header, boolean expectsWork, Holds holds) {
+    IncomingRequest(Request request, SignedHeader header, Consumer<String> onNoWork, Holds holds) {
         this.request = request;
         this.header = header;
-        this.expectsWork = expectsWork;
+        this.onNoWork = onNoWork;
         this.holds = holds;
     }
 
@@ -47,6 +50,11 @@ public final class IncomingRequest {
             handlerFailed(e);
             throw e;
         }
+    }
+
+    /** Reports the pattern that the framework's router has matched, so that a warning is logged once for each. */
+    public void matched(String routePattern) {
+        pattern = Objects.requireNonNull(routePattern, "routePattern");
     }
 
     /** Reports an exception that the framework has caught. None of the request's writes then commit, whatever its status. */
@@ -121,13 +129,8 @@ public final class IncomingRequest {
                             + ". Let the exception handler answer with 400 or more",
                     handlerError);
         }
-        if (expectsWork && !request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
-            request.failUnlessFailed(
-                    "the request succeeded without a wrapped data source or a call, so its work"
-                            + " may have committed already, outside the transaction. Wrap the pool, and use"
-                            + " Concordat.propagate for other threads. If the route may have nothing to do, set its"
-                            + " option allowNoWork (in Spring, concordat.routes[N].allow-no-work)",
-                    null);
+        if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
+            onNoWork.accept(pattern);
         }
     }
 

@@ -52,6 +52,14 @@ public final class OutgoingCall implements AutoCloseable {
     }
 
     /**
+     * Tells the library that the application has wrapped an HTTP client. An adapter calls it when it wraps one, because
+     * a service that has wrapped neither a data source nor a client fails the requests that should write.
+     */
+    public static void registerClient() {
+        Service.HAS_WRAPPED.set(true);
+    }
+
+    /**
      * Begins a call, or returns null if it takes no part: outside a run, and in {@link TestMode}. Then remove a
      * header that the application has copied from its own request, because no caller would commit that call's work.
      *
@@ -66,8 +74,8 @@ public final class OutgoingCall implements AutoCloseable {
      * Returns a value of the request header, for an adapter that cannot be sure that the request will pass {@link
      * #send}. If it does not, the header keeps the service from committing alone, and the open call fails the run.
      */
-    public String fallbackHeader() {
-        return request.sign(null, null).value();
+    public String fallbackHeader(String method) {
+        return request.sign(method, null, null).value();
     }
 
     /**
@@ -190,7 +198,8 @@ public final class OutgoingCall implements AutoCloseable {
     private ConcordatException missingReceipt(Exchange.Answer<?> answer) {
         String message =
                 answer.source() + " without valid receipts, so its work may have committed alone. Add Concordat"
-                        + " to that service, or wrap the call in Concordat.local if it should take no part";
+                        + " to that service, let a cache in front of it pass requests with the header " + TRANSACTION
+                        + ", or wrap the call in Concordat.local if it should take no part";
         return request.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
     }
 

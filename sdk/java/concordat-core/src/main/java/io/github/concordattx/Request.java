@@ -215,8 +215,8 @@ final class Request {
         called = true;
     }
 
-    SignedHeader sign(List<Ticket> sent, SignedHeader.End end) {
-        return SignedHeader.sign(terms.limit(timeLeft()), sent, end, keys.keys.get(0));
+    SignedHeader sign(String method, List<Ticket> sent, SignedHeader.End end) {
+        return SignedHeader.sign(method, terms.limit(timeLeft()), sent, end, keys.keys.get(0));
     }
 
     synchronized void endCall() {

@@ -5,18 +5,17 @@ import java.util.Objects;
 import java.util.Set;
 
 /**
- * How a route of a service treats the transactions of its callers. Start from {@link #DEFAULT}.
+ * How a route of a service takes part in the transactions of its callers. Start from {@link #ACCEPT}. A route without
+ * such options refuses transactions with status 403.
  *
  * @param incoming whether the route joins them
  * @param isolation the isolation level in the service's own databases
- * @param allowNoWork whether a POST, PUT, PATCH or DELETE may succeed although it has used no wrapped data source and
- *     made no call. Otherwise that fails the transaction, because the work has probably committed outside it
  * @param maxTimeout the longest that a caller can make the route hold locks: 1 ms to 60 s
  */
-public record Route(Incoming incoming, Isolation isolation, boolean allowNoWork, Duration maxTimeout) {
-    /** Accepts transactions of up to 60 s, and expects work. */
-    public static final Route DEFAULT =
-            new Route(Incoming.ACCEPT, Isolation.DEFAULT, false, Duration.ofMillis(Terms.MAX_TIMEOUT));
+public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout) {
+    /** Accepts transactions of up to 60 s. */
+    public static final Route ACCEPT =
+            new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT));
 
     private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
 
@@ -26,8 +25,11 @@ public record Route(Incoming incoming, Isolation isolation, boolean allowNoWork,
         ACCEPT,
         /** Joins a verified transaction, and answers 400 without one. */
         REQUIRE,
-        /** Answers 403 to a transaction. This suits a route that begins its own, and must decide it alone. */
-        REFUSE
+        /**
+         * Serves every request as if it had no transaction, so its work commits at once. It is for a route that only
+         * handles a gateway's subrequests, such as those of nginx's auth_request, which carry a copy of the header.
+         */
+        IGNORE
     }
 
     public Route {
@@ -37,22 +39,18 @@ public record Route(Incoming incoming, Isolation isolation, boolean allowNoWork,
     }
 
     boolean expectsWork(String method) {
-        return !allowNoWork && (incoming == Incoming.REQUIRE || WRITING_METHODS.contains(method));
+        return incoming == Incoming.REQUIRE || WRITING_METHODS.contains(method);
     }
 
     public Route withIncoming(Incoming value) {
-        return new Route(value, isolation, allowNoWork, maxTimeout);
+        return new Route(value, isolation, maxTimeout);
     }
 
     public Route withIsolation(Isolation value) {
-        return new Route(incoming, value, allowNoWork, maxTimeout);
-    }
-
-    public Route withAllowNoWork(boolean value) {
-        return new Route(incoming, isolation, value, maxTimeout);
+        return new Route(incoming, value, maxTimeout);
     }
 
     public Route withMaxTimeout(Duration value) {
-        return new Route(incoming, isolation, allowNoWork, value);
+        return new Route(incoming, isolation, value);
     }
 }

@@ -1,9 +1,13 @@
 package io.github.concordattx;
 
+import java.lang.System.Logger.Level;
 import java.time.Duration;
 import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * An application that joins the transactions of its callers. Create one for each server, and give it to {@link
@@ -12,9 +16,16 @@ import java.util.Optional;
  * <p>The adapter of another server calls {@link #endHold} before authentication, and {@link #join} after it.
  */
 public final class Service {
+    private static final System.Logger LOG = System.getLogger(Service.class.getName());
+
+    /** Whether this process has wrapped any data source or HTTP client. */
+    static final AtomicBoolean HAS_WRAPPED = new AtomicBoolean();
+
     private final SigningKeys keys;
     private final Tracing tracing;
     private final Holds holds;
+    /** The methods and patterns of the routes for which a request without work was logged. */
+    private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
     private Service(Builder builder) {
         keys = builder.keys != null ? builder.keys : SigningKeys.fromEnvironment();
@@ -54,12 +65,18 @@ public final class Service {
     /**
      * Verifies a request's transaction, and joins it. This may wait for an earlier call of the same transaction.
      *
-     * @param method the HTTP method, in upper case
-     * @return null if the request has no transaction. Run its handler through {@link Concordat#local}
+     * <p>Hide the header {@link OutgoingCall#TRANSACTION} from the handler. If that passed it on with the other headers,
+     * the next service would prepare work that nobody commits.
+     *
+     * @param route null if the request's route takes no part
+     * @param method the HTTP method as the caller has sent it, in upper case
+     * @param path the path of the URL, for messages
+     * @return null if the request has no transaction, or its route ignores it. Run its handler through {@link
+     *     Concordat#local}
      */
-    public IncomingRequest join(Route route, String method, Transport.Headers headers) throws Answered {
-        if (headers.values(OutgoingCall.TRANSACTION).isEmpty()) {
-            if (route.incoming() == Route.Incoming.REQUIRE) {
+    public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
+        if (headers.values(OutgoingCall.TRANSACTION).isEmpty() || ignores(route)) {
+            if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
                 String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
                         + " client that sends the header " + OutgoingCall.TRANSACTION;
                 throw new Answered(new IncomingRequest.Reply(null, 400, advice));
@@ -67,12 +84,14 @@ public final class Service {
             return null;
         }
 
-        endHold(method, headers);
-        if (route.incoming() == Route.Incoming.REFUSE) {
-            throw refuse("this route refuses all transactions. Call it outside the transaction, or as local work");
+        endHold(route, method, headers);
+        if (route == null) {
+            throw refuse(method + " " + path
+                    + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
+                    + " (without Spring, in the routes of ConcordatFilter), or call it as local work");
         }
 
-        Arrival arrival = new Arrival(verify(headers), route, method, headers);
+        Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
         Optional<String> obstacle = FrameworkHooks.obstacleToRun();
         if (obstacle.isPresent()) {
             throw fail(arrival.header, Failure.rollbackOnly(obstacle.get(), null));
@@ -91,19 +110,22 @@ public final class Service {
     /**
      * Answers the request with which a caller prepares or rolls back a held transaction, and does nothing for any other.
      * Its signature authorizes it. It is an OPTIONS request, which security and CORS middleware often reject.
+     *
+     * @param route as for {@link #join}. It need not take part, because the hold may belong to that of another method
      */
-    public void endHold(String method, Transport.Headers headers) throws Answered {
-        if (headers.values(OutgoingCall.TRANSACTION).stream().noneMatch(value -> value.contains(";end="))) {
+    public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
+        boolean endsHold = headers.values(OutgoingCall.TRANSACTION).stream().anyMatch(value -> value.contains(";end="));
+        if (!endsHold || ignores(route)) {
             return;
         }
 
-        SignedHeader header = verify(headers);
+        SignedHeader header = verify(method, headers);
         if (!method.equals("OPTIONS")) {
             throw refuse("only an OPTIONS request can end a held transaction");
         }
 
         if (header.end() == SignedHeader.End.PREPARE) {
-            throw new Answered(resumeHold(new Arrival(header, Route.DEFAULT, method, headers))
+            throw new Answered(resumeHold(new Arrival(header, Route.ACCEPT, method, "", headers))
                     .prepareHold());
         }
 
@@ -113,17 +135,24 @@ public final class Service {
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
+    private static boolean ignores(Route route) {
+        return route != null && route.incoming() == Route.Incoming.IGNORE;
+    }
+
     /** A request whose header is verified. */
-    private record Arrival(SignedHeader header, Route route, String method, Transport.Headers headers) {
+    private record Arrival(SignedHeader header, Route route, String method, String path, Transport.Headers headers) {
         Terms terms() {
             return header.terms().limit(route.maxTimeout().toMillis());
         }
     }
 
-    private SignedHeader verify(Transport.Headers headers) throws Answered {
+    private SignedHeader verify(String method, Transport.Headers headers) throws Answered {
         try {
             return SignedHeader.verify(
-                    String.join(",", headers.values(OutgoingCall.TRANSACTION)), keys, System.currentTimeMillis());
+                    method,
+                    String.join(",", headers.values(OutgoingCall.TRANSACTION)),
+                    keys,
+                    System.currentTimeMillis());
         } catch (IllegalArgumentException e) {
             throw refuse(e.getMessage());
         }
@@ -194,7 +223,28 @@ public final class Service {
         trace.span().attribute("concordat.id", terms.id());
 
         Request request = new Request(Request.Role.SERVICE, terms, keys, arrival.route.isolation(), tickets, trace);
-        return new IncomingRequest(request, arrival.header, arrival.route.expectsWork(arrival.method), holds);
+        return new IncomingRequest(request, arrival.header, pattern -> noteNoWork(arrival, request, pattern), holds);
+    }
+
+    /** The handler may have used a pool that is not wrapped. But it may also be correct, as when a cache had the answer. */
+    private void noteNoWork(Arrival arrival, Request request, String pattern) {
+        if (!arrival.route.expectsWork(arrival.method)) {
+            return;
+        }
+
+        if (!HAS_WRAPPED.get()) {
+            request.failUnlessFailed(
+                    "this service has wrapped no data source and no HTTP client, so the handler's work may have"
+                            + " committed already. Use ConcordatDataSource or ConcordatHttpClient",
+                    null);
+        } else if (warned.add(arrival.method + " " + pattern)) {
+            LOG.log(
+                    Level.WARNING,
+                    arrival.method + " " + arrival.path + " has succeeded in transaction " + request.id
+                            + " without a wrapped data source or a call. If it has written, that has committed outside"
+                            + " the transaction: wrap the pool, and use Concordat.propagate for other threads. This is"
+                            + " logged once for each route");
+        }
     }
 
     private static Answered refuse(String reason) {

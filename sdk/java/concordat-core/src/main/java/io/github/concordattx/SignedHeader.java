@@ -39,32 +39,39 @@ record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, 
     private static final Pattern END = Pattern.compile("prepare|drop");
     private static final long CLOCK_SKEW = 30_000;
     private static final String SEPARATOR = ";sig=";
-    private static final String REQUEST_PREFIX = "concordat-request\n";
     private static final Pattern NAME = Pattern.compile("(" + Receipt.ID + "):(" + Receipt.RUN + ")");
     private static final Pattern NUMBER = Pattern.compile("[0-9]{1,15}");
     private static final Pattern CALL = Pattern.compile("[A-Za-z0-9]{16}");
 
-    static SignedHeader sign(Terms terms, List<Ticket> tickets, End end, SigningKeys.Key key) {
+    static SignedHeader sign(String method, Terms terms, List<Ticket> tickets, End end, SigningKeys.Key key) {
         String content = terms.name() + ";timeout=" + terms.timeout() + ";lock-timeout=" + terms.lockTimeout()
                 + ";expires=" + terms.expires() + ";call=" + Transaction.random(16)
                 + (tickets == null ? "" : ";hold=" + Ticket.join(tickets))
                 + (end == null ? "" : ";end=" + end.name().toLowerCase(Locale.ROOT));
-        return new SignedHeader(terms, tickets, end, content, key.sign(REQUEST_PREFIX + content), key);
+        return new SignedHeader(terms, tickets, end, content, key.sign(requestMessage(method, content)), key);
     }
 
     /** Throws IllegalArgumentException, with advice for the sender, unless the header is valid at this time. */
-    static SignedHeader verify(String value, SigningKeys keys, long now) {
+    static SignedHeader verify(String method, String value, SigningKeys keys, long now) {
         require(!keys.keys.isEmpty(), "this service has no key; set " + SigningKeys.VARIABLE + " as in its callers");
         require(!value.contains(","), "its header is repeated; check the proxies in front of this service");
 
         String[] parts = value.split(SEPARATOR, 2);
         for (SigningKeys.Key key : keys.keys) {
-            if (parts.length == 2 && key.verifies(REQUEST_PREFIX + parts[0], parts[1])) {
+            if (parts.length == 2 && key.verifies(requestMessage(method, parts[0]), parts[1])) {
                 return parse(parts[0], parts[1], key, now);
             }
         }
-        throw new IllegalArgumentException("its header has no valid signature. The first key in the sender's "
-                + SigningKeys.VARIABLE + " must be one of this service's keys");
+        throw new IllegalArgumentException(
+                "its header has no valid signature. The first key in the sender's " + SigningKeys.VARIABLE
+                        + " must be one of this service's keys, and "
+                        + "no gateway or redirect may change the method. If a gateway has copied the header to a subrequest,"
+                        + " set this route's incoming to ignore");
+    }
+
+    /** It has the method, so that the header of a POST is useless in a gateway's GET subrequest. */
+    private static String requestMessage(String method, String content) {
+        return "concordat-request\n" + method + "\n" + content;
     }
 
     private static SignedHeader parse(String content, String signature, SigningKeys.Key key, long now) {

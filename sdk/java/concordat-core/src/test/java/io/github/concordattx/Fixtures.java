@@ -13,7 +13,7 @@ final class Fixtures {
 
     static IncomingRequest incoming() {
         try {
-            return Service.builder().signingKeys(KEYS).build().join(Route.DEFAULT, "GET", headers(null));
+            return Service.builder().signingKeys(KEYS).build().join(Route.ACCEPT, "GET", "/", headers(null));
         } catch (Service.Answered e) {
             throw new AssertionError(e);
         }
@@ -26,7 +26,8 @@ final class Fixtures {
 
     static Transport.Headers headers(List<Ticket> tickets, SignedHeader.End end) {
         Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000);
-        String header = SignedHeader.sign(terms, tickets, end, KEYS.keys.get(0)).value();
+        String header = SignedHeader.sign(end == null ? "GET" : "OPTIONS", terms, tickets, end, KEYS.keys.get(0))
+                .value();
         return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();
     }
 

@@ -29,7 +29,7 @@ class HoldTest {
 
     private IncomingRequest.Reply call(Service callee, Action<Exception> handler) throws Exception {
         try {
-            IncomingRequest request = callee.join(Route.DEFAULT, "GET", Fixtures.headers(tickets));
+            IncomingRequest request = callee.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
             request.run(handler);
             IncomingRequest.Reply reply = request.finish(200);
             tickets = ReceiptsHeader.parse(reply.receipts()).tickets();
@@ -78,7 +78,7 @@ class HoldTest {
 
     @Test
     void aCallThatEndsWhileItsHoldIsBeingDroppedFails() throws Exception {
-        IncomingRequest incoming = service.join(Route.DEFAULT, "GET", Fixtures.headers(tickets));
+        IncomingRequest incoming = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
         incoming.run(() -> update(source));
         Thread drop = new Thread(incoming.request.hold::drop);
 
@@ -96,7 +96,7 @@ class HoldTest {
     @Test
     void aFailedFirstCallIsHeldWithoutItsWritesAndCallbacks() throws Exception {
         List<Outcome> outcomes = new ArrayList<>();
-        IncomingRequest incoming = service.join(Route.DEFAULT, "GET", Fixtures.headers(tickets));
+        IncomingRequest incoming = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
         incoming.run(() -> {
             update(source);
             Concordat.afterCompletion(outcomes::add);
@@ -110,7 +110,7 @@ class HoldTest {
 
     private String drop() {
         try {
-            service.endHold("OPTIONS", Fixtures.headers(tickets, SignedHeader.End.DROP));
+            service.endHold(null, "OPTIONS", Fixtures.headers(tickets, SignedHeader.End.DROP));
             throw new AssertionError("the drop has no answer");
         } catch (Service.Answered answered) {
             return answered.reply().receipts();
@@ -154,7 +154,7 @@ class HoldTest {
             }
 
             String header = message.headers().get(OutgoingCall.TRANSACTION).get(0);
-            String written = SignedHeader.verify(header, Fixtures.KEYS, System.currentTimeMillis())
+            String written = SignedHeader.verify(message.method(), header, Fixtures.KEYS, System.currentTimeMillis())
                     .signResponse("none;hold=stock@Holder7890123456.Step567890123456");
             return new Transport.Response<>("", 404, name -> List.of(written), () -> "", () -> {});
         };

@@ -17,11 +17,13 @@ class SignedHeaderTest {
     void verifiesTheSharedRequests() {
         assertThat(vectors.at("/requests").elements()).isNotEmpty().allSatisfy(vector -> {
             String header = vector.at("/header").text();
+            String method = vector.at("/method").text();
             long now = Long.parseLong(vector.at("/now").text());
             if (vector.at("/valid").value().equals(true)) {
-                assertThat(SignedHeader.verify(header, keys, now).value()).isEqualTo(header);
+                assertThat(SignedHeader.verify(method, header, keys, now).value())
+                        .isEqualTo(header);
             } else {
-                assertThatThrownBy(() -> SignedHeader.verify(header, keys, now))
+                assertThatThrownBy(() -> SignedHeader.verify(method, header, keys, now))
                         .isInstanceOf(IllegalArgumentException.class);
             }
         });
@@ -30,7 +32,8 @@ class SignedHeaderTest {
     @Test
     void verifiesAndSignsTheSharedResponses() {
         assertThat(vectors.at("/responses").elements()).isNotEmpty().allSatisfy(vector -> {
-            SignedHeader request = SignedHeader.verify(vector.at("/request").text(), keys, 1_800_000_000_000L);
+            SignedHeader request =
+                    SignedHeader.verify("POST", vector.at("/request").text(), keys, 1_800_000_000_000L);
             String header = vector.at("/header").text();
             Optional<String> expected =
                     vector.at("/valid").value().equals(true) ? Optional.of(header) : Optional.empty();

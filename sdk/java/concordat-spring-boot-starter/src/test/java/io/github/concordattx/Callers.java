@@ -9,13 +9,13 @@ public final class Callers {
     private Callers() {}
 
     /** Returns the receipts header with which a service that has written answers a request header. */
-    public static String receiptFor(String header) {
-        SignedHeader request = SignedHeader.verify(header, KEYS, System.currentTimeMillis());
+    public static String receiptFor(String method, String header) {
+        SignedHeader request = SignedHeader.verify(method, header, KEYS, System.currentTimeMillis());
         return request.signResponse("1 shop=" + request.terms().name() + ":q");
     }
 
     public static String header() {
-        return SignedHeader.sign(Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.get(0))
+        return SignedHeader.sign("GET", Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.get(0))
                 .value();
     }
 }

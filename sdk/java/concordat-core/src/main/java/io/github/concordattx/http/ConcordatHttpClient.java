@@ -36,6 +36,7 @@ public final class ConcordatHttpClient extends HttpClient {
 
     public ConcordatHttpClient(HttpClient client) {
         this.client = Objects.requireNonNull(client, "client");
+        OutgoingCall.registerClient();
     }
 
     @Override

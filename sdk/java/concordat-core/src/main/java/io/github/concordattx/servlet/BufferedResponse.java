@@ -40,7 +40,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
 
     static void sendReply(HttpServletResponse response, IncomingRequest.Reply reply) throws IOException {
         if (reply.receipts() != null) {
-            response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
+            setReceipts(response, reply);
         }
 
         byte[] body = ("concordat: " + reply.text() + "\n").getBytes(StandardCharsets.UTF_8);
@@ -48,6 +48,12 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         response.setContentType("text/plain;charset=UTF-8");
         response.setContentLength(body.length);
         response.getOutputStream().write(body);
+    }
+
+    /** Also keeps caches from storing the response, which may show data that never commits. */
+    private static void setReceipts(HttpServletResponse response, IncomingRequest.Reply reply) {
+        response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
+        response.setHeader("Cache-Control", "no-store");
     }
 
     void ignoreFlushes() {
@@ -86,7 +92,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
             response.reset();
             pass(() -> sendReply(response, reply));
         } else {
-            response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
+            setReceipts(response, reply);
         }
     }
 
@@ -174,7 +180,7 @@ final class BufferedResponse extends HttpServletResponseWrapper {
         stream = null;
         writer = null;
         if (reply != null) {
-            response.setHeader(OutgoingCall.RECEIPTS, reply.receipts());
+            setReceipts(response, reply);
         }
     }
 

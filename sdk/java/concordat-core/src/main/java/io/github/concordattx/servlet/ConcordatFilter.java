@@ -25,9 +25,9 @@ import java.util.Objects;
 import java.util.function.Function;
 
 /**
- * Makes an application a service: a request with a verified transaction header takes part in that transaction. The
- * filter buffers the response, and prepares the request's work before the first byte is sent. A request without the
- * header runs as {@link Concordat#local local} work. Install the filter after authentication, and {@link
+ * Makes an application a service: a request with a verified transaction header takes part in that transaction, if its
+ * route does. The filter buffers the response, and prepares the request's work before the first byte is sent. A request
+ * without the header runs as {@link Concordat#local local} work. Install the filter after authentication, and {@link
  * #beforeSecurity} before it.
  */
 public final class ConcordatFilter implements Filter {
@@ -36,12 +36,11 @@ public final class ConcordatFilter implements Filter {
     private final Service service;
     private final Function<HttpServletRequest, Route> routes;
 
-    /** Uses {@link Route#DEFAULT} for every request. */
-    public ConcordatFilter(Service service) {
-        this(service, request -> Route.DEFAULT);
-    }
-
-    /** Creates a filter that asks a function for the options of each request. */
+    /**
+     * Creates a filter that asks a function for the options of each request.
+     *
+     * @param routes returns null for a route that takes no part. With {@code request -> Route.ACCEPT}, all routes do
+     */
     public ConcordatFilter(Service service, Function<HttpServletRequest, Route> routes) {
         this.service = Objects.requireNonNull(service, "service");
         this.routes = Objects.requireNonNull(routes, "routes");
@@ -50,12 +49,16 @@ public final class ConcordatFilter implements Filter {
     /**
      * Returns a filter to install before security, CORS and CSRF filters. It answers only the signed OPTIONS request that
      * ends a held transaction, which they might reject. It runs no handler, and passes every other request on.
+     *
+     * @param routes those of the constructor
      */
-    public static Filter beforeSecurity(Service service) {
+    public static Filter beforeSecurity(Service service, Function<HttpServletRequest, Route> routes) {
         return (req, res, chain) -> {
-            if (req.getDispatcherType() == DispatcherType.REQUEST && req instanceof HttpServletRequest request) {
+            if (req.getDispatcherType() == DispatcherType.REQUEST
+                    && req instanceof HttpServletRequest request
+                    && hasTransaction(request)) {
                 try {
-                    service.endHold(request.getMethod(), headers(request));
+                    service.endHold(routes.apply(request), sentMethod(request), headers(request));
                 } catch (Service.Answered answered) {
                     answer(request, (HttpServletResponse) res, answered.reply());
                     return;
@@ -63,6 +66,18 @@ public final class ConcordatFilter implements Filter {
             }
             chain.doFilter(req, res);
         };
+    }
+
+    private static boolean hasTransaction(HttpServletRequest request) {
+        return request.getHeader(OutgoingCall.TRANSACTION) != null;
+    }
+
+    /** Returns the method that the caller has signed. A filter such as Spring's HiddenHttpMethodFilter may show another. */
+    private static String sentMethod(HttpServletRequest request) {
+        return request instanceof HttpServletRequestWrapper wrapper
+                        && wrapper.getRequest() instanceof HttpServletRequest wrapped
+                ? sentMethod(wrapped)
+                : request.getMethod();
     }
 
     private static Transport.Headers headers(HttpServletRequest request) {
@@ -89,6 +104,13 @@ public final class ConcordatFilter implements Filter {
         }
     }
 
+    /** Reports the pattern that a web framework has matched; see {@link IncomingRequest#matched}. */
+    public static void matched(ServletRequest request, String routePattern) {
+        if (request.getAttribute(RESPONSE) instanceof BufferedResponse buffered) {
+            buffered.incoming.matched(routePattern);
+        }
+    }
+
     /**
      * Reports that a web framework is about to write a complete response. Its flush then does not end the request, so
      * the framework can still use the database while it cleans up. Without a transaction it does nothing.
@@ -108,10 +130,17 @@ public final class ConcordatFilter implements Filter {
             return;
         }
 
+        // The first filter has hidden the header, so this one would run the handler outside the transaction.
+        if (request.getAttribute(RESPONSE) != null) {
+            throw failRun("ConcordatFilter is installed twice. Remove one");
+        }
+
         try {
-            IncomingRequest incoming = service.join(routes.apply(request), request.getMethod(), headers(request));
+            IncomingRequest incoming =
+                    service.join(routes.apply(request), sentMethod(request), request.getRequestURI(), headers(request));
             if (incoming == null) {
-                Concordat.local(() -> chain.doFilter(request, response));
+                HttpServletRequest ordinary = hasTransaction(request) ? new WithoutHeader(request) : request;
+                Concordat.local(() -> chain.doFilter(ordinary, response));
             } else {
                 serve(request, new BufferedResponse(response, incoming), chain);
             }
@@ -127,6 +156,8 @@ public final class ConcordatFilter implements Filter {
     private static void serve(HttpServletRequest request, BufferedResponse buffered, FilterChain chain)
             throws Exception {
         request.setAttribute(RESPONSE, buffered);
+        buffered.incoming.matched(request.getHttpServletMapping().getPattern());
+
         try {
             buffered.incoming.run(() -> chain.doFilter(new JoinedRequest(request), buffered));
         } catch (Throwable e) {
@@ -143,27 +174,48 @@ public final class ConcordatFilter implements Filter {
         service.stop();
     }
 
-    /** The request as a handler in a transaction sees it. */
-    private static final class JoinedRequest extends HttpServletRequestWrapper {
-        JoinedRequest(HttpServletRequest request) {
+    private static IllegalStateException failRun(String message) {
+        Concordat.setRollbackOnly(message);
+        return new IllegalStateException(message);
+    }
+
+    /** If a handler passed the header on, as a proxy does, the next service would prepare work that nobody commits. */
+    private static class WithoutHeader extends HttpServletRequestWrapper {
+        WithoutHeader(HttpServletRequest request) {
             super(request);
         }
 
-        /** A handler may forward all headers with a client that reads no receipts. Nobody would commit that work. */
+        @Override
+        public String getHeader(String name) {
+            return OutgoingCall.TRANSACTION.equalsIgnoreCase(name) ? null : super.getHeader(name);
+        }
+
+        @Override
+        public Enumeration<String> getHeaders(String name) {
+            return OutgoingCall.TRANSACTION.equalsIgnoreCase(name)
+                    ? Collections.emptyEnumeration()
+                    : super.getHeaders(name);
+        }
+
         @Override
         public Enumeration<String> getHeaderNames() {
             List<String> names = Collections.list(super.getHeaderNames());
             names.removeIf(OutgoingCall.TRANSACTION::equalsIgnoreCase);
             return Collections.enumeration(names);
         }
+    }
+
+    /** The request as a handler in a transaction sees it. */
+    private static final class JoinedRequest extends WithoutHeader {
+        JoinedRequest(HttpServletRequest request) {
+            super(request);
+        }
 
         /** An asynchronous response would leave the filter before its work is done. */
         @Override
         public AsyncContext startAsync() {
-            String message = "an asynchronous or streaming response cannot take part in a transaction. Return the"
-                    + " result from the handler itself, or call this route outside the transaction";
-            Concordat.setRollbackOnly(message);
-            throw new IllegalStateException(message);
+            throw failRun("an asynchronous or streaming response cannot take part in a transaction. Return the"
+                    + " result from the handler itself, or call this route outside the transaction");
         }
 
         @Override

@@ -58,6 +58,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     private ConcordatExchangeFilter(RedirectPolicy policy) {
         this.policy = policy;
+        OutgoingCall.registerClient();
     }
 
     /**

@@ -22,6 +22,7 @@ import java.util.concurrent.TimeUnit;
 public final class ConcordatFeignCapability implements Capability {
     @Override
     public Client enrich(Client client) {
+        OutgoingCall.registerClient();
         return (request, options) -> {
             try (OutgoingCall call = OutgoingCall.begin()) {
                 if (call == null) {

@@ -33,6 +33,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      * interceptor, because it may send a request again. As with every interceptor, the client then buffers its bodies.
      */
     public static ConcordatInterceptor forFactoryWithoutRedirects() {
+        OutgoingCall.registerClient();
         return new ConcordatInterceptor();
     }
 
@@ -42,6 +43,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      */
     @SuppressWarnings({"deprecation", "removal"})
     static void addTo(Object client) {
+        OutgoingCall.registerClient();
         if (client instanceof RestClient.Builder builder) {
             builder.requestInitializer(ConcordatInterceptor::beginFirstCall);
         } else {
@@ -57,7 +59,10 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
         OutgoingCall call = takesPart(request) ? null : OutgoingCall.begin();
         if (call != null) {
             request.getAttributes().put(FIRST_CALL, new FirstCall(call, new AtomicBoolean()));
-            request.getHeaders().set(OutgoingCall.TRANSACTION, call.fallbackHeader());
+            request.getHeaders()
+                    .set(
+                            OutgoingCall.TRANSACTION,
+                            call.fallbackHeader(request.getMethod().name()));
         }
     }
 

@@ -27,7 +27,7 @@ import org.springframework.util.Assert;
  * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
  *     so may run at the end of the local transaction.
  * @param service Options of this service and all its routes.
- * @param routes Options of some routes. The first entry that matches a request applies.
+ * @param routes Routes that take part in transactions. The first entry that matches a request applies.
  * @param dataSources Options of each data source, by the name of its bean.
  */
 @ConfigurationProperties("concordat")
@@ -47,9 +47,8 @@ public record ConcordatProperties(
     /**
      * The options of this service and all its routes.
      *
-     * @param incoming Whether to accept, require or refuse the transactions of callers.
+     * @param incoming Set it to accept or require to let all routes take part. By default, only those of concordat.routes do.
      * @param isolation Isolation level in this service's databases.
-     * @param allowNoWork Whether a POST, PUT, PATCH or DELETE may succeed without a database or a call.
      * @param maxTimeout Limit of the timeout that a caller asks for, at most 60 s.
      * @param name Name under which it holds transactions open between calls. By default, spring.application.name.
      * @param maxHolds Limit of the connections of each pool that are held between calls; 0 turns holding off. By default,
@@ -58,17 +57,17 @@ public record ConcordatProperties(
      * @param drainTimeout How long a graceful stop waits for held transactions, before it stops the web server.
      */
     public record Service(
-            @DefaultValue("accept") Route.Incoming incoming,
+            Route.Incoming incoming,
             @DefaultValue("default") Isolation isolation,
-            boolean allowNoWork,
             @DefaultValue("60s") Duration maxTimeout,
             String name,
             Integer maxHolds,
             Integer threads,
             @DefaultValue("10s") Duration drainTimeout) {
 
+        /** Returns the options of the routes that are not named, or null if those take no part. */
         Route toRoute() {
-            return new Route(incoming, isolation, allowNoWork, maxTimeout);
+            return incoming == null ? null : new Route(incoming, isolation, maxTimeout);
         }
     }
 
@@ -77,24 +76,27 @@ public record ConcordatProperties(
      *
      * @param paths Path patterns, without the context path.
      * @param methods HTTP methods. By default, all.
+     * @param incoming Whether to accept, require or ignore the transactions of callers.
      */
     public record RouteOverride(
             @DefaultValue List<String> paths,
             @DefaultValue List<String> methods,
             Route.Incoming incoming,
             Isolation isolation,
-            Boolean allowNoWork,
             Duration maxTimeout) {
 
         public RouteOverride {
             Assert.notEmpty(paths, "each entry of concordat.routes needs paths");
         }
 
-        Route applyTo(Route defaults) {
+        Route toRoute(String path, Service defaults) {
+            Assert.state(
+                    incoming != null || defaults.incoming() != null,
+                    () -> "the entry of concordat.routes for " + path
+                            + " would take no part; give it incoming=accept, or remove it");
             return new Route(
                     Objects.requireNonNullElse(incoming, defaults.incoming()),
                     Objects.requireNonNullElse(isolation, defaults.isolation()),
-                    Objects.requireNonNullElse(allowNoWork, defaults.allowNoWork()),
                     Objects.requireNonNullElse(maxTimeout, defaults.maxTimeout()));
         }
     }

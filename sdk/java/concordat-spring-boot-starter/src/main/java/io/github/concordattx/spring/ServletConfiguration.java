@@ -9,8 +9,10 @@ import jakarta.servlet.DispatcherType;
 import jakarta.servlet.Filter;
 import jakarta.servlet.ServletException;
 import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
 import java.io.IOException;
 import java.util.List;
+import java.util.function.Function;
 import java.util.stream.Stream;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
@@ -26,6 +28,9 @@ import org.springframework.core.env.Environment;
 import org.springframework.http.server.PathContainer;
 import org.springframework.util.StringUtils;
 import org.springframework.web.servlet.HandlerExceptionResolver;
+import org.springframework.web.servlet.HandlerInterceptor;
+import org.springframework.web.servlet.HandlerMapping;
+import org.springframework.web.servlet.handler.MappedInterceptor;
 import org.springframework.web.util.pattern.PathPattern;
 import org.springframework.web.util.pattern.PathPatternParser;
 
@@ -69,38 +74,38 @@ final class ServletConfiguration {
     }
 
     @Bean
-    FilterRegistrationBean<Filter> concordatEndOfHoldFilter(Service service) {
-        return new First(ConcordatFilter.beforeSecurity(service));
+    FilterRegistrationBean<Filter> concordatEndOfHoldFilter(Service service, ConcordatProperties properties) {
+        return new First(ConcordatFilter.beforeSecurity(service, routes(properties)));
     }
 
     @Bean
     @ConditionalOnMissingFilterBean
     FilterRegistrationBean<ConcordatFilter> concordatFilter(Service service, ConcordatProperties properties) {
-        Route defaults = properties.service().toRoute();
-        List<Rule> rules = properties.routes().stream()
-                .map(override -> Rule.of(override, defaults))
-                .toList();
-        ConcordatFilter filter = new ConcordatFilter(
-                service,
-                request -> rules.stream()
-                        .filter(rule -> rule.matches(request))
-                        .findFirst()
-                        .map(Rule::route)
-                        .orElse(defaults));
+        ConcordatFilter filter = new ConcordatFilter(service, routes(properties));
 
         FilterRegistrationBean<ConcordatFilter> registration = new FilterRegistrationBean<>(filter);
         registration.setOrder(0); // after Spring Session and Spring Security
         return registration;
     }
 
-    private record Rule(List<PathPattern> paths, List<String> methods, Route route) {
-        static Rule of(ConcordatProperties.RouteOverride override, Route defaults) {
+    private static Function<HttpServletRequest, Route> routes(ConcordatProperties properties) {
+        Route others = properties.service().toRoute();
+        List<Rule> rules = properties.routes().stream()
+                .flatMap(entry -> entry.paths().stream().map(path -> Rule.of(path, entry, properties.service())))
+                .toList();
+
+        return request -> rules.stream()
+                .filter(rule -> rule.matches(request))
+                .findFirst()
+                .map(Rule::route)
+                .orElse(others);
+    }
+
+    private record Rule(PathPattern pattern, List<String> methods, Route route) {
+        static Rule of(String path, ConcordatProperties.RouteOverride entry, ConcordatProperties.Service defaults) {
             PathPatternParser parser = PathPatternParser.defaultInstance;
-            List<PathPattern> paths = override.paths().stream()
-                    .map(parser::initFullPathPattern)
-                    .map(parser::parse)
-                    .toList();
-            return new Rule(paths, override.methods(), override.applyTo(defaults));
+            PathPattern pattern = parser.parse(parser.initFullPathPattern(path));
+            return new Rule(pattern, entry.methods(), entry.toRoute(path, defaults));
         }
 
         /** Covers the variations that may reach the same handler: HEAD for GET, and additional slashes. */
@@ -117,7 +122,7 @@ final class ServletConfiguration {
             return methodMatches
                     && Stream.of(path, StringUtils.trimTrailingCharacter(path, '/'))
                             .map(PathContainer::parsePath)
-                            .anyMatch(variation -> paths.stream().anyMatch(pattern -> pattern.matches(variation)));
+                            .anyMatch(pattern::matches);
         }
     }
 
@@ -191,6 +196,21 @@ final class ServletConfiguration {
         @Bean(defaultCandidate = false)
         MvcObserver concordatMvcObserver() {
             return new MvcObserver();
+        }
+
+        /** Spring adds a bean of this type to every handler mapping. */
+        @Bean(defaultCandidate = false)
+        MappedInterceptor concordatPatternInterceptor() {
+            return new MappedInterceptor(null, new HandlerInterceptor() {
+                @Override
+                public boolean preHandle(HttpServletRequest request, HttpServletResponse response, Object handler) {
+                    if (request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE)
+                            instanceof String pattern) {
+                        ConcordatFilter.matched(request, pattern);
+                    }
+                    return true;
+                }
+            });
         }
     }
 }

@@ -195,6 +195,35 @@ class ConcordatAutoConfigurationTest {
     }
 
     @Test
+    void noRouteTakesPartUntilOneLineLetsAll() {
+        runner.run(context -> assertThat(callInTransaction(context.getBean(ConcordatProperties.class)))
+                .startsWith("refused"));
+        runner.withPropertyValues("concordat.service.incoming=accept")
+                .run(context -> assertThat(callInTransaction(context.getBean(ConcordatProperties.class)))
+                        .startsWith("none"));
+    }
+
+    @Test
+    void aRouteWithoutIncomingIsRejected() {
+        runner.withPropertyValues("concordat.routes[0].paths=/seats")
+                .run(context -> assertThatThrownBy(() -> callInTransaction(context.getBean(ConcordatProperties.class)))
+                        .hasMessageContaining("incoming=accept"));
+    }
+
+    /** Returns the receipts header. */
+    private static String callInTransaction(ConcordatProperties properties) throws Exception {
+        MockHttpServletRequest request = new MockHttpServletRequest("GET", "/seats");
+        request.addHeader(OutgoingCall.TRANSACTION, Callers.header());
+        MockHttpServletResponse response = new MockHttpServletResponse();
+
+        new ServletConfiguration()
+                .concordatFilter(Callers.SERVICE, properties)
+                .getFilter()
+                .doFilter(request, response, (req, res) -> {});
+        return response.getHeader(OutgoingCall.RECEIPTS);
+    }
+
+    @Test
     void theTokenIsNotPrinted() {
         runner.withPropertyValues("concordat.token=secret")
                 .run(context -> assertThat(

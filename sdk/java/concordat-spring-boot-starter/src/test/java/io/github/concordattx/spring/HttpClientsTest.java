@@ -101,8 +101,17 @@ class HttpClientsTest {
     private void serve(HttpExchange exchange) throws IOException {
         try (exchange) {
             exchange.getRequestBody().readAllBytes();
-            IncomingRequest request =
-                    join(exchange.getRequestHeaders().getOrDefault(OutgoingCall.TRANSACTION, List.of()));
+            List<String> header = exchange.getRequestHeaders().getOrDefault(OutgoingCall.TRANSACTION, List.of());
+            IncomingRequest request;
+            try {
+                request = Callers.SERVICE.join(Route.ACCEPT, exchange.getRequestMethod(), "/", name -> header);
+            } catch (Service.Answered refusal) { // a client has followed the redirect with the header of its POST
+                exchange.getResponseHeaders()
+                        .set(OutgoingCall.RECEIPTS, refusal.reply().receipts());
+                exchange.sendResponseHeaders(refusal.reply().status(), -1);
+                return;
+            }
+
             int status = 200;
             if (exchange.getRequestMethod().equals("POST")) {
                 posts.add(new Post(request != null, exchange.getRequestHeaders().containsKey("Transfer-Encoding")));
@@ -126,8 +135,10 @@ class HttpClientsTest {
                 .set(
                         OutgoingCall.RECEIPTS,
                         writes
-                                ? Callers.receiptFor(header)
-                                : join(List.of(header)).finish(200).receipts());
+                                ? Callers.receiptFor(exchange.getRequestMethod(), header)
+                                : join(exchange.getRequestMethod(), List.of(header))
+                                        .finish(200)
+                                        .receipts());
         exchange.sendResponseHeaders(200, 20);
         exchange.getResponseBody().write(new byte[10]);
         exchange.getResponseBody().flush();
@@ -223,9 +234,9 @@ class HttpClientsTest {
         assertThat(failureOf(body::blockLast)).contains("broke off");
     }
 
-    private static IncomingRequest join(List<String> headers) {
+    private static IncomingRequest join(String method, List<String> headers) {
         try {
-            return Callers.SERVICE.join(Route.DEFAULT, "GET", name -> headers);
+            return Callers.SERVICE.join(Route.ACCEPT, method, "/", name -> headers);
         } catch (Service.Answered e) {
             throw new IllegalStateException(e);
         }
@@ -233,7 +244,7 @@ class HttpClientsTest {
 
     /** Returns why the run cannot commit, or null. */
     private static <E extends Exception> String failureOf(Action<E> handler) throws E {
-        IncomingRequest request = join(List.of(Callers.header()));
+        IncomingRequest request = join("GET", List.of(Callers.header()));
         request.run(handler);
         return request.finish(200).text();
     }
@@ -280,7 +291,8 @@ class HttpClientsTest {
     @Test
     void theApplicationsRequestFactoryFailsTheRunUntilItsRedirectsAreOff() {
         builder.requestFactory(new JdkClientHttpRequestFactory(FOLLOWS));
-        assertThat(failureOf(this::post)).contains("forFactoryWithoutRedirects");
+        assertThat(failureOf(() -> assertThatThrownBy(this::post).hasMessageContaining("403")))
+                .contains("forFactoryWithoutRedirects");
 
         builder.requestFactory(new JdkClientHttpRequestFactory())
                 .requestInterceptor(ConcordatInterceptor.forFactoryWithoutRedirects());
@@ -295,13 +307,16 @@ class HttpClientsTest {
                 () -> web.build().post().uri(url).retrieve().toBodilessEntity().block();
 
         web.clientConnector(new JdkClientHttpConnector(FOLLOWS));
+        assertThat(failureOf(() -> assertThatThrownBy(post::run))).contains("redirect");
+
+        web.clientConnector(new JdkClientHttpConnector());
         assertThat(failureOf(() -> assertThatThrownBy(post::run).isInstanceOf(IllegalStateException.class)))
                 .contains("forConnectorWithoutRedirects");
 
         web.clientConnector(new JdkClientHttpConnector())
                 .filter(ConcordatExchangeFilter.forConnectorWithoutRedirects());
         assertThat(failureOf(post::run)).isNull();
-        assertThat(posts).extracting(Post::inRun).containsExactly(true, true);
+        assertThat(posts).extracting(Post::inRun).containsExactly(true, true, true);
     }
 
     @Test
@@ -311,11 +326,22 @@ class HttpClientsTest {
         request.addHeader("Tenant", "ann");
 
         List<String> names = new CopyOnWriteArrayList<>();
-        new ConcordatFilter(Callers.SERVICE)
+        new ConcordatFilter(Callers.SERVICE, any -> Route.ACCEPT)
                 .doFilter(
                         request,
                         new MockHttpServletResponse(),
                         (req, res) -> names.addAll(Collections.list(((HttpServletRequest) req).getHeaderNames())));
         assertThat(names).containsExactly("Tenant");
+    }
+
+    @Test
+    void aSecondFilterDoesNotRunTheHandlerOutsideTheTransaction() throws Exception {
+        MockHttpServletRequest request = new MockHttpServletRequest("GET", "/");
+        request.addHeader(OutgoingCall.TRANSACTION, Callers.header());
+        MockHttpServletResponse response = new MockHttpServletResponse();
+
+        ConcordatFilter filter = new ConcordatFilter(Callers.SERVICE, any -> Route.ACCEPT);
+        filter.doFilter(request, response, (req, res) -> filter.doFilter(req, res, (a, b) -> {}));
+        assertThat(response.getContentAsString()).contains("installed twice");
     }
 }

@@ -1,0 +1,106 @@
+// Finds the options of a request. That happens before the application's router runs, because the options must also apply
+// to the statements of its middleware.
+
+import type { RouteOptions, ServiceOptions } from "./options.js";
+import { checkIsolation } from "./sql/control.js";
+
+/** A route of the configuration. */
+export class Route {
+  readonly incoming: RouteOptions["incoming"];
+  readonly isolation: RouteOptions["isolation"];
+  /** The methods for which a request without work was logged, by what the framework's router has matched. */
+  readonly #warned = new WeakMap<object, Set<string>>();
+
+  constructor({ incoming, isolation }: RouteOptions) {
+    if (incoming !== undefined && !["accept", "require", "ignore"].includes(incoming)) {
+      throw new TypeError(`incoming must be "accept", "require" or "ignore"; got "${incoming}"`);
+    }
+    checkIsolation(isolation);
+
+    this.incoming = incoming;
+    this.isolation = isolation;
+  }
+
+  shouldWork(method: string): boolean {
+    return this.incoming === "require" || ["POST", "PUT", "PATCH", "DELETE"].includes(method);
+  }
+
+  /** Warns once for each method and matched route. */
+  warnOfNoWork(method: string, path: string, id: string, matched: object = this): void {
+    const methods = this.#warned.get(matched) ?? new Set();
+    if (methods.has(method)) return;
+    this.#warned.set(matched, methods.add(method));
+
+    process.emitWarning(
+      `${method} ${path} has succeeded in transaction ${id} without a wrapped pool or a call. If it has written, that has committed ` +
+        "outside the transaction: wrap the pool, and keep the context with AsyncResource.bind. This is logged once for each route",
+      "ConcordatWarning",
+    );
+  }
+}
+
+export class Routes {
+  readonly #default: Route;
+  readonly #named: { method?: string; parts: string[]; route: Route }[] = [];
+
+  /** @throws {TypeError} for an invalid pattern or option */
+  constructor(service: ServiceOptions) {
+    this.#default = new Route(service);
+
+    for (const [pattern, options] of Object.entries(service.routes ?? {})) {
+      const [, method, path] = /^(?:([A-Z]+) )?(\/.*)$/.exec(pattern) ?? [];
+      const hasPlaceholder = /\/[:{]/.test(pattern); // it would never match
+      if (!path || hasPlaceholder) {
+        throw new TypeError(`the route "${pattern}" is not a pattern such as "/orders/*" or "POST /bookings"`);
+      }
+
+      const { incoming = service.incoming, isolation = service.isolation } = options;
+      if (!incoming) {
+        throw new TypeError(`the route "${pattern}" would take no part; give it incoming: "accept", or remove it`);
+      }
+      this.#named.push({ method, parts: normalize(path).split("*"), route: new Route({ incoming, isolation }) });
+    }
+  }
+
+  find(method: string, path: string): Route {
+    if (this.#named.length === 0) return this.#default;
+
+    // Some routers resolve dots and others do not, so "/orders/../login" may lead to a route that takes no part.
+    const normal = normalize(path);
+    if (/[/\\]\.\.?([/\\]|$)/.test(normal)) return this.#default;
+
+    const methods = [undefined, method, method === "HEAD" ? "GET" : method]; // routers give HEAD to a GET handler
+    const found = this.#named.find(
+      ({ method, parts }) => methods.includes(method) && (matches(parts, normal) || matches(parts, `${normal}/`)),
+    );
+    return found?.route ?? this.#default;
+  }
+}
+
+/** Routers tolerate other spellings of a path, which must not evade a route's options. */
+function normalize(path: string): string {
+  return `/${decode(path).toLowerCase().split("/").filter(Boolean).join("/")}`;
+}
+
+function decode(path: string): string {
+  try {
+    return decodeURI(path);
+  } catch {
+    return path; // the router rejects it
+  }
+}
+
+/** parts is the text around a pattern's wildcards. A regular expression could be made to backtrack by a long path. */
+function matches([first = "", ...rest]: string[], path: string): boolean {
+  const last = rest.pop();
+  if (last === undefined) return path === first;
+  if (!path.startsWith(first)) return false;
+
+  let end = first.length;
+  for (const part of rest) {
+    const start = path.indexOf(part, end);
+    if (start < 0) return false;
+    end = start + part.length;
+  }
+  return path.slice(end).endsWith(last);
+}
