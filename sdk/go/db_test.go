@@ -53,7 +53,7 @@ func TestRoundTrips(t *testing.T) {
 		{"a+, SELECT, a: UPDATE, a-", "BEGIN; +tx | SELECT | !tx; +tx | UPDATE | -tx", nil},
 		{"a+, b+, a: UPDATE, a!, b-", "BEGIN; +tx | UPDATE", nil},
 		{"a+, a: SELECT, UPDATE, a-", "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE", nil},
-		{"a+, a: SELECT, UPDATE, a: DELETE, a!", "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE | !tx; +tx | DELETE | ROLLBACK", ErrRollbackOnly},
+		{"a+, a: SELECT, UPDATE, a: DELETE, a!", "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE | !tx; +tx | DELETE | SHOW transaction_isolation | ROLLBACK", ErrRollbackOnly},
 		{"a+, a: UPDATE, DELETE, a!", "BEGIN; +tx | UPDATE | ROLLBACK", ErrRollbackOnly},
 		{"a+, a: UPDATE, SELECT, a!", "BEGIN; +tx | UPDATE | +read; read-only | SELECT | -read; !read", nil},
 		{"a+, a: UPDATE, SELECT, a-", "BEGIN; +tx | UPDATE | +read; read-only | SELECT | -read; !read | -tx | ROLLBACK", ErrRollbackOnly},
@@ -79,7 +79,8 @@ func TestRoundTrips(t *testing.T) {
 		is(t, err, c.err)
 		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
 		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
-			"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only").Replace(got)
+			"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
+			"; SELECT pg_catalog.pg_advisory_unlock_all()", "").Replace(got)
 		got = regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1")
 		equal(t, c.script, got, c.want)
 	}

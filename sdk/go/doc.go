@@ -109,11 +109,12 @@
 // A savepoint cannot imitate everything. These fail the run with [ErrRollbackOnly], and the error says what to do:
 //
 //   - a write with db.ExecContext or a second transaction, while the goroutine's first transaction has uncommitted writes;
-//   - a transaction that reads and then writes, if another has written in between, which could lose an update;
+//   - a transaction that reads and then writes, if another has written in between and the isolation level forbids a lost update;
 //   - a Rollback of writes that another transaction may have read;
 //   - a Rollback after the transaction has called a service that wrote, because that work would still commit;
 //   - a stricter isolation level after the first statement (see [Route] and [WithIsolation]);
-//   - a session lock, or NOTIFY.
+//   - in MariaDB and MySQL, a transaction after an earlier read, unless you declare an isolation level there;
+//   - GET_LOCK, a pg_advisory_lock that the request does not release, or NOTIFY.
 //
 // # Tenants
 //

@@ -31,6 +31,9 @@ func (e Engine) IsPostgres() bool { return e == Postgres || e == Pgbouncer }
 
 const maxConnections = "1000" // for several applications with three pools each
 
+// readCommitted is the level that the guide for MariaDB and MySQL begins with. Cases for their own default set it on a session.
+const readCommitted = "--transaction-isolation=READ-COMMITTED"
+
 // Server is a database server.
 type Server struct {
 	Process interface {
@@ -56,9 +59,9 @@ func StartServer(t testing.TB, engine Engine) *Server {
 	case Postgres:
 		s.Process, err = dbserver.StartPostgres(map[string]string{"max_connections": maxConnections, "max_prepared_transactions": maxConnections})
 	case MariaDB:
-		s.Process, err = dbserver.StartMariaDB(t.Context())
+		s.Process, err = dbserver.StartMariaDB(t.Context(), readCommitted)
 	case MySQL:
-		s.Process, err = dbserver.StartMySQL(t.Context())
+		s.Process, err = dbserver.StartMySQL(t.Context(), readCommitted)
 	default:
 		err = fmt.Errorf("%s is no server", engine)
 	}

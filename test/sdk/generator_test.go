@@ -220,6 +220,7 @@ func (g *generator) refusable() []part {
 		{feature: stricterIsolation, steps: []Step{g.read(), Try(serializable(g.pool, g.write()))}},
 	}
 	if g.Engine.IsPostgres() {
+		parts[0].feature = "" // there, a session lock works
 		duplicates := Exec(g.pool, fmt.Sprintf("INSERT INTO deferred VALUES (%[1]d), (%[1]d)", g.firstID))
 		parts = append(parts,
 			part{feature: notification, steps: []Step{Try(Exec(g.pool, "NOTIFY orders"))}},
@@ -234,8 +235,7 @@ func (g *generator) refusable() []part {
 func (g *generator) concurrent() part {
 	row := g.firstID + simpleRow
 	debit := func() Step {
-		locking := oneOf(g, " FOR UPDATE", " FOR UPDATE", "")
-		return Try(Begin(g.pool, g.balance(row, locking), pause, Add(g.pool, row, -g.amount())))
+		return Try(Begin(g.pool, g.balance(row, " FOR UPDATE"), pause, Add(g.pool, row, -g.amount())))
 	}
 	reader := func() Step { return g.ended(g.localSetting(), g.balance(row, ""), pause, g.settings()) }
 	writer := func() Step { return g.mayFail(append([]Step{g.write(), pause}, g.body(1)...)...) }
@@ -294,8 +294,17 @@ func (g *generator) readerInWriter() part {
 }
 
 func (g *generator) writerInWriter() part {
-	p := g.interleaved([]Step{oneOf(g, g.read, g.write)()}, g.ended(g.some(g.write)...), []Step{g.write()}, oneOf(g, "commit", "rollback"))
-	p.feature = overlappingWriters
+	first, readsFirst := g.write(), g.oneIn(2)
+	if readsFirst {
+		first = g.read()
+	}
+	p := g.interleaved([]Step{first}, g.ended(g.some(g.write)...), []Step{g.write()}, oneOf(g, "commit", "rollback"))
+
+	if readsFirst { // READ COMMITTED allows a stale read, so the result is that of two connections
+		p.references = [][]Step{p.steps}
+	} else {
+		p.feature = overlappingWriters
+	}
 	return p
 }
 

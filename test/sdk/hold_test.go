@@ -271,12 +271,6 @@ var turnCases = []Case{
 		x.Is(101)
 		c.Holding(Try(get)).OK("other").Ran(1)
 	}},
-	{Name: "H2/a first call that starts its branch again and then fails leaves nothing", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
-		x := c.Row("a")
-		failing := Call(c.App.URL+"/repeatable-read", x.Read(), Begin("a", x.Exec(10)), Fail(500))
-		c.Holding(Try(failing), c.Call(x.Add(1))).OK("other").Ran(1)
-		x.Is(101)
-	}},
 	{Name: "H2/a failed call passes on the tickets of calls that only read", Once: true, Run: func(c *C) {
 		x, token := c.Rows()
 		read := Call(c.App.URL+"/repeatable-read", x.Read())

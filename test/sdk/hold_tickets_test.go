@@ -79,18 +79,6 @@ var ticketCases = []Case{
 		c.Holding(c.Call(x.Read()), Try(c.Call(released, Fail(422))), c.Call(x.Add(1))).OK()
 		x.Is(103)
 	}},
-	{Name: "H3/under snapshot isolation, a first call keeps the snapshot of its first read", Layer: DatabaseRule, On: []Engine{MariaDB}, Alone: true, Run: func(c *C) {
-		x, token, run := c.Row("a"), c.Row("a"), c.NewHoldingRun()
-		snapshotIsolation := Unique("snapshot_isolation") // in a function, so that the library keeps the session
-		c.A.Define(c, "CREATE FUNCTION "+snapshotIsolation+"(wanted int) RETURNS int NO SQL BEGIN SET SESSION innodb_snapshot_isolation = wanted; RETURN 1; END")
-		set := func(value string) Step { return Query("a", "SELECT "+snapshotIsolation+"("+value+")") }
-
-		change := c.Then(func() { c.A.Do(c, x.Update(1)) })
-		run.Post("/repeatable-read", set("1"), x.Read(), change, Begin("a", token.Exec(1)), set("@@GLOBAL.innodb_snapshot_isolation")).OK()
-		run.Post("/repeatable-read", x.Read()).OK("100")
-		run.End("drop").OK()
-		x.Is(101)
-	}},
 	{Name: "H3/a call that a proxy repeats counts once", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")
 		newer := c.Listen(func(request *Message) *Message { c.Forward(request); return c.Forward(request) })

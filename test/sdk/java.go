@@ -91,6 +91,9 @@ var javaCases = []Case{
 		c.Script(Op("connection", Transaction(x.Exec(1)), Local(x.Exec(2))).With("db", "strict")).OK()
 		x.Is(103)
 	}},
+	{Name: "JDBC/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
+		keepsOuterLock(c, func(steps ...Step) Result { return c.Script(Op("connection", steps...).With("db", "b")) })
+	}},
 	{Name: "JDBC/a local transaction from before the run is refused", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Begin("a", Transaction(Try(x.Add(1))))).Fails("rollback-only", "inside the transaction function")

@@ -112,11 +112,27 @@ var overlapCases = []Case{
 		c.Transaction(Begin("a", x.Read(), rolledBack("a", x.Read(), separate(Begin("a", x.Read())), x.Add(1)), x.Add(2))).OK()
 		x.Is(102)
 	}},
-	{Name: "L1/overlap: a possible lost update fails the run", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
-		x := c.Row("a")
+	{Name: "L1/overlap: a possible lost update fails the run", Layer: DatabaseRule, Run: func(c *C) {
+		x, level := c.Row("a"), protectedLevel(c)
 		for _, writes := range [][2]Step{{x.Add(1), x.Add(2)}, {credit(x, 1), credit(x, 2)}} {
-			c.Request(Try(Begin("a", x.Read(), separate(Begin("a", writes[0])), writes[1]))).Fails("rollback-only", "overlap")
+			stale := Try(Begin("a", x.Read(), separate(Begin("a", writes[0])), writes[1]))
+			c.Script(Transaction(stale).With("isolation", level)).Fails("rollback-only", "overlap")
+			c.Transaction(Call(c.App.URL+"/"+level, stale)).Fails("rollback-only", "overlap")
 		}
+	}},
+	{Name: "L1/overlap: a stale read is no error at a level that allows lost updates", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
+		x, log := c.Row("a"), c.Row("a")
+		stale := Begin("a", x.Read(), separate(Begin("a", log.Add(1))), x.Add(1))
+		c.Request(stale).OK()
+		c.Transaction(Call(c.App.URL+c.Dialect("/read-committed", "/repeatable-read"), stale)).OK()
+		x.Is(102)
+		log.Is(102)
+	}},
+	{Name: "L1/overlap: snapshot isolation forbids a lost update", Layer: DatabaseRule, On: []Engine{MariaDB}, Run: func(c *C) {
+		// The setting does not outlive the case, because a failed run closes a connection whose session it has changed.
+		x, on := c.Row("a"), Exec("a", "SET SESSION innodb_snapshot_isolation = ON")
+		stale := Begin("a", x.Read(), separate(Begin("a", x.Add(1))), x.Add(2))
+		c.Transaction(Call(c.App.URL+"/repeatable-read", on, stale)).Fails("rollback-only", "overlap", "update")
 	}},
 	{Name: "L1/overlap: a dirty read fails a run that would otherwise succeed", Layer: ProtocolRule, Run: func(c *C) {
 		x := c.Row("a")

@@ -19,7 +19,7 @@ func init() {
 	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
 	sqlalchemy := Skip{"Django/*": "another ORM", "L2/a handled exception*callback": "FastAPI rolls back the session of its dependency, which drops the callback"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
-	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless}
+	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
 	skip := func(parts ...Skip) Skip {
 		all := Skip{}
 		for _, part := range parts {
@@ -235,9 +235,7 @@ var pythonCases = []Case{
 		c.Check(r.Results[0] == r.Results[1] && r.Results[1] != r.Results[2], "the sessions: %q", r.Results)
 	}},
 	{Name: "Django/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
-		x, lock := c.Row("b"), Unique("")
-		c.Script(Exec("b", "SELECT pg_advisory_lock("+lock+")"), Transaction(x.Add(1)), Query("b", "SELECT pg_advisory_unlock("+lock+")::text")).OK("true")
-		x.Is(101)
+		keepsOuterLock(c, c.Script)
 	}},
 	{Name: "Django/a transaction inside an atomic block is refused at once", Run: func(c *C) {
 		x := c.Row("a")

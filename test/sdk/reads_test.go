@@ -153,12 +153,12 @@ var protectedReadCases = []Case{
 		case MariaDB:
 			setSession(c, "SET SESSION innodb_snapshot_isolation = ON", "SET SESSION innodb_snapshot_isolation = DEFAULT")
 		default:
-			setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+			setSession(c, "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
 		}
 
 		x, route := c.Row("a"), "/run"
 		if c.Engine == MariaDB {
-			route = "/repeatable-read" // some frameworks have a weaker default
+			route = "/repeatable-read"
 		}
 		c.Transaction(Call(c.App.URL+route, Query("strict", x.Select())), c.Call(x.Add(1))).Fails("second-call", "option hold")
 	}},

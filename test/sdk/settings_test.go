@@ -3,8 +3,6 @@ package sdk
 import (
 	"context"
 	"fmt"
-
-	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // setSession changes the one session of the strict pool until the case ends.
@@ -20,7 +18,7 @@ func setSession(c *C, set, reset string) {
 var settingCases = []Case{
 	{Name: "L6/the session's isolation level applies", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
 		setSession(c, c.Dialect("SET default_transaction_isolation = serializable", "SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE"),
-			c.Dialect("RESET default_transaction_isolation", "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"))
+			c.Dialect("RESET default_transaction_isolation", "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED"))
 		c.Request(isSerializable(c, "strict", c.Row("strict"))...).OK()
 	}},
 	{Name: "L6/a shorter lock timeout of the session applies", Layer: DatabaseRule, On: withSessions, Run: func(c *C) {
@@ -42,6 +40,41 @@ var settingCases = []Case{
 			c.Script(state).OK(before)
 		}
 		x.Is(102)
+	}},
+	{Name: "L6/the session's read-only default applies to the local transactions that follow", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
+		mode := func(access string) Step {
+			return Exec("strict", c.Dialect("SET SESSION CHARACTERISTICS AS TRANSACTION ", "SET SESSION TRANSACTION ")+access)
+		}
+		setSession(c, mode("READ WRITE")["sql"].(string), mode("READ WRITE")["sql"].(string))
+		x := c.Row("strict")
+		read := Query("strict", x.Select())
+
+		setting := Exec("strict", c.Dialect("SET default_transaction_read_only = on", "SET SESSION TRANSACTION READ ONLY"))
+		for _, readOnly := range []Step{mode("READ ONLY"), setting} {
+			for _, write := range []Step{x.Exec(1), Begin("strict", x.Exec(1)), credit(x, 1)} {
+				c.Request(readOnly, read, write).Fails(Any, "only")
+			}
+		}
+		x.Is(100)
+
+		if c.Language == "java" && c.Engine == MySQL {
+			return // MySQL's JDBC driver sends nothing but queries on a read-only session, not even the reset
+		}
+
+		// It affects neither the transaction that sets it, nor the prepare, nor the work after its reset.
+		c.Request(Begin("strict", x.Exec(1), mode("READ ONLY"), x.Exec(2)), read, mode("READ WRITE"), x.Exec(4)).OK()
+		c.Request(x.Exec(8), mode("READ ONLY"), read).OK("115")
+		x.Is(115)
+
+		// A session that is read-only before the branch begins.
+		c.Script(Local(mode("READ ONLY"))).OK()
+		c.Request(read).OK("115")
+		c.Request(x.Exec(1)).Fails(Any, "only")
+	}},
+	{Name: "H3/leaks: a read-only default does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		y, readOnly := c.Row("b"), Exec("b", "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY")
+		c.Holding(c.Call(readOnly, Try(y.Exec(1))), c.Call(y.Add(2))).OK("other")
+		y.Is(102)
 	}},
 	{Name: "L6/a session without autocommit commits and rolls back", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		x := c.Row("strict")
@@ -167,40 +200,5 @@ var tenantCases = []Case{
 		if r := c.Transaction(onConnection("a", schema, onConnection("a", schema), schema).With("schema", "tenant")); serialized(r) {
 			r.Yields("tenant", "public", "tenant")
 		}
-	}},
-}
-
-// sessionLockIsFreed waits until no session of database b has the lock with this number.
-func sessionLockIsFreed(c *C, lock string) {
-	c.Helper()
-	holders := fmt.Sprintf(c.Dialect("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = 0 AND objid = %s", "SELECT 1 - IS_FREE_LOCK('%s')"), lock)
-	eventually.Within(c, *Free, "the session lock is free", func() bool { return c.B.Column(c, holders)[0] == "0" })
-}
-
-var sessionLockCases = []Case{
-	{Name: "L6/a session lock is refused, also in a function", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
-		for _, take := range []string{c.Dialect("SELECT concat(pg_advisory_lock(%s))", "SELECT GET_LOCK('%s', 0)"), "SELECT take_lock(%s)"} {
-			lock := Unique("")
-			c.Request(Try(Query("b", fmt.Sprintf(take, lock)), c.Row("b").Add(1))).Fails("rollback-only", "session", "lock")
-			sessionLockIsFreed(c, lock)
-		}
-	}},
-	{Name: "L6/a session lock that no text shows does not stay in the pool", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
-		lock, view := Unique(""), Unique("locking")
-		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT take_lock(%s) AS taken", view, lock))
-		take := Query("b", "SELECT taken FROM "+view)
-
-		c.Request(take, c.Then(func() {}), Fail(500)).Fails(Any) // Then shows that the lock was taken
-		sessionLockIsFreed(c, lock)
-
-		x := c.Row("b")
-		allOrNothing(c.Request(take, x.Add(1)), x)
-		sessionLockIsFreed(c, lock)
-	}},
-	{Name: "L6/a transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		lock, run := Unique(""), c.NewRun()
-		run.Call(Begin("a", Query("a", "SELECT concat(pg_advisory_xact_lock("+lock+"))"))).OK()
-		c.Check(c.A.Column(c, "SELECT pg_try_advisory_xact_lock("+lock+")")[0] == "false", "the lock has ended before the global commit")
-		run.Commit(1)
 	}},
 }

@@ -100,7 +100,11 @@ func (p *Pool) BeginTx(ctx context.Context, options pgx.TxOptions) (pgx.Tx, erro
 	case options.BeginQuery != "" || options.CommitQuery != "":
 		return nil, errors.New("concordat: a transaction in a run is a savepoint, so it cannot have a BeginQuery or CommitQuery")
 	}
-	return p.db.begin(ctx, r, sqltext.Mode{Isolation: strings.ToUpper(string(options.IsoLevel)), ReadOnly: options.AccessMode == pgx.ReadOnly})
+	return p.db.begin(ctx, r, sqltext.Mode{
+		Isolation: strings.ToUpper(string(options.IsoLevel)),
+		ReadOnly:  options.AccessMode == pgx.ReadOnly,
+		ReadWrite: options.AccessMode == pgx.ReadWrite,
+	})
 }
 
 // A Conn is one connection of a [Pool], for statements that need the same session. It is not safe for concurrent use.

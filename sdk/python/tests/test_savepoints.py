@@ -37,7 +37,9 @@ class Driver:
         if sql.startswith("PREPARE"):
             self.prepared = {n for (n,) in self.connection.execute("SELECT n FROM t")}
             return
-        if "concordat." in sql:  # no function has a trait, and no read writes
+        if sql.startswith("SHOW"):
+            sql = "SELECT 'read committed'"
+        if "concordat." in sql or "pg_catalog." in sql:  # no function has a trait, and no read writes
             sql = "SELECT 'p=id:Run45678:owner:1:q'" if "name_branch" in sql else "SELECT ''"
         cursor = self.connection.execute("" if sql.startswith("SET LOCAL") else sql)
         self.description, self.fetchall = cursor.description, cursor.fetchall

@@ -254,8 +254,8 @@ export class Request {
   failSessionLock(): ConcordatError {
     return this.fail(
       "rollback-only",
-      "a session lock would be released before the global commit, and so protect nothing; " +
-        "use a row lock (SELECT … FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)",
+      "this session lock would be released before the global commit, and so protect nothing; use a row lock (SELECT … FOR UPDATE). " +
+        "In PostgreSQL, you can also send the lock and the unlock as statements of their own",
     );
   }
 

@@ -66,6 +66,7 @@ type Branch struct {
 	queried   bool           // a statement of any other kind was sent
 	savepoint savepointState
 	session   sessionState
+	locks     advisoryLocks
 
 	calls           []heldCall // empty unless it is held
 	initialSettings string     // functionSettings before it began
@@ -87,6 +88,7 @@ type callState struct {
 	open    []*Tx      // the local transactions that the application has begun and not ended
 	current *Tx        // the local transaction that has the savepoint, or nil
 	last    *Statement // until it is completed
+	locker  *Handle    // the last that has taken a session lock, or nil
 
 	unseen []*Statement // that have failed; the application must receive their errors before the request ends
 }

@@ -41,6 +41,32 @@ func (b *Branch) learnIsolation() (err error) {
 	return err
 }
 
+// declaredIsolation returns the level of the route or the transaction function, or "".
+func (r *Request) declaredIsolation() string {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return r.isolation
+}
+
+// Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters.
+const showSnapshotIsolation = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */"
+
+// preventsLostUpdates reports whether the branch's level promises that.
+func (b *Branch) preventsLostUpdates() (bool, error) {
+	if err := b.learnIsolation(); err != nil {
+		return false, err
+	}
+
+	switch {
+	case b.isolation == "READ UNCOMMITTED", b.isolation == "READ COMMITTED":
+		return false, nil
+	case b.isolation == "REPEATABLE READ" && !b.postgres:
+		value, err := first(b.conn.Query(b.r.ctx, showSnapshotIsolation))
+		return value == "ON", b.loseAfter(err)
+	}
+	return true, nil
+}
+
 // RaiseIsolation makes level, unless it is empty, the minimum for all branches of the request.
 func (r *Request) RaiseIsolation(level string) error {
 	if level == "" {
@@ -95,8 +121,8 @@ func (b *Branch) requireDefaultIsolation() error {
 func (b *Branch) defaultIsolation() (string, error) {
 	var show string
 	switch {
-	case !b.postgres:
-		show = "SHOW SESSION VARIABLES WHERE Variable_name IN ('transaction_isolation', 'tx_isolation')"
+	case !b.postgres: // SHOW VARIABLES would change MySQL's write counters
+		show = "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */"
 	case b.isolation == "": // as it was at the begin, whatever the application has set since
 		show = "SHOW transaction_isolation"
 	default:

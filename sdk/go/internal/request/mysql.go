@@ -14,7 +14,7 @@ type mysqlProtocol struct {
 	mariaDB     bool
 	database    string
 	xid         string // once the branch has a name
-	hasSnapshot bool   // a plain read has run
+	firstReader *Tx    // whose statement may have fixed the snapshot, or nil
 }
 
 // showCounters returns the session's write counters. Only they tell whether a stored function has written.
@@ -47,11 +47,7 @@ func (p *mysqlProtocol) begin(ctx context.Context) error {
 		return err
 	}
 	p.xid = "'" + b.receipt.Run + "','" + b.receipt.Qualifier + "'"
-	return p.start(ctx)
-}
 
-func (p *mysqlProtocol) start(ctx context.Context) error {
-	b := p.b
 	var statements []string
 	if b.isolation != "" {
 		statements = append(statements, "SET TRANSACTION ISOLATION LEVEL "+b.isolation)

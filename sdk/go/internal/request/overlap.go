@@ -195,7 +195,8 @@ func (tx *Tx) otherReaders() (readers []*Tx) {
 }
 
 // checkLostUpdate is called when the current transaction commits. To the database all local transactions are one, so at
-// no isolation level would it notice that one overwrites what another has changed since its read.
+// no isolation level would it notice that one overwrites what another has changed since its read. So the library keeps
+// the promise of the levels that prevent that.
 func (tx *Tx) checkLostUpdate() error {
 	readers := tx.otherReaders()
 	if !tx.stale && len(readers) == 0 {
@@ -206,7 +207,13 @@ func (tx *Tx) checkLostUpdate() error {
 	}
 
 	if tx.stale {
-		return tx.Request.Fail(overlap("one has read, another has written since, and now the first commits a write, which could be a lost update"))
+		switch prevents, err := tx.Branch.preventsLostUpdates(); {
+		case err != nil:
+			return err
+		case prevents:
+			return tx.Request.Fail(overlap("one has read, another has written since, and now the first commits a write, " +
+				"which could be a lost update that the isolation level forbids"))
+		}
 	}
 	for _, reader := range readers {
 		reader.stale = true

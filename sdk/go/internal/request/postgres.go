@@ -112,21 +112,16 @@ func (p postgresProtocol) endRead(ctx context.Context) error {
 	return p.keep(ctx, "CALL concordat.end_read_only_branch()", "COMMIT")
 }
 
-// keep is end for statements that keep the branch's work. They must not run in the savepoint of the last local
-// transaction, which may have made itself read-only. That ends only with its savepoint.
+// keep runs the statements that end the transaction and keep its work. They must not run in the savepoint of the last
+// local transaction, which may have made itself read-only. That ends only with its savepoint.
 func (p postgresProtocol) keep(ctx context.Context, statements ...string) error {
-	return p.end(ctx, append(p.b.releaseTxSavepoint(), statements...)...)
+	return p.b.exec(ctx, slices.Concat(p.b.releaseTxSavepoint(), p.b.locks.transfer(), statements)...)
 }
 
-func (p postgresProtocol) rollback(ctx context.Context) error { return p.end(ctx, "ROLLBACK") }
-
-// end runs the statements that end the transaction. A trigger may have taken a session lock, which must not stay in the
-// pool. It is released in the same round trip, because a pooler may give the next one to another session.
-func (p postgresProtocol) end(ctx context.Context, statements ...string) error {
-	if len(p.b.functions.locking) > 0 {
-		statements = append(statements, "SELECT pg_catalog.pg_advisory_unlock_all()")
-	}
-	return p.b.exec(ctx, statements...)
+// rollback also releases the session's locks, which must not stay in the pool. It does so in the same round trip, because
+// a pooler may give the next one to another session.
+func (p postgresProtocol) rollback(ctx context.Context) error {
+	return p.b.exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
 }
 
 func (p postgresProtocol) settle(ctx context.Context, commit bool) error {

@@ -34,6 +34,8 @@ type sessionState struct {
 	changedBy     *Handle // last, in this request; may be nil
 	unknownSetter *Tx     // has changed a setting for itself that cannot be restored, because its name is unknown
 	unrestorable  bool    // a change would outlast the end of a held call
+
+	readOnlyMayDiffer bool // its read-only default may have changed since the branch began
 }
 
 func (s *sessionState) changed() bool { return s.changes > 0 }
@@ -112,6 +114,8 @@ func (tx *Tx) resumeSettings(readOnly bool) []string {
 	}
 	if readOnly {
 		statements = append(statements, "SET LOCAL transaction_read_only = on")
+	} else if tx.followsReadOnlyDefault() {
+		statements = append(statements, applyReadOnlyDefault)
 	}
 	return statements
 }

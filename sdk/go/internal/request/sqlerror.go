@@ -16,6 +16,7 @@ const (
 	stateBranchEnded = "YC003"
 	stateSessionLock = "YC004"
 
+	stateNotSupported         = "0A000"
 	stateReadOnly             = "25006"
 	stateInFailedTransaction  = "25P02"
 	stateIdleTimeout          = "25P03"
@@ -70,8 +71,14 @@ func hasState(err error, want string) bool {
 	return state == want
 }
 
-const sessionLockAdvice = "a session lock would be released before the global commit; " +
-	"use a row lock (SELECT … FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)"
+// sessionLockAdvice explains the refusal of a text with the trait SessionLock.
+func (b *Branch) sessionLockAdvice() string {
+	if b.postgres {
+		return "this text takes and releases a session lock, which would end before the global commit; " +
+			"send the lock and the unlock as statements of their own, or use pg_advisory_xact_lock"
+	}
+	return "a session lock would be released before the global commit; use a row lock (SELECT … FOR UPDATE)"
+}
 
 // failureOf returns the failure of the run that a database's error means, or nil for an ordinary error.
 func (r *Request) failureOf(err error) *Failure {
@@ -104,7 +111,7 @@ func (r *Request) failureOf(err error) *Failure {
 	case state == stateBranchEnded:
 		return RollbackOnly("the application has ended the branch's transaction itself; use the pool's BeginTx", err)
 	case state == stateSessionLock:
-		return RollbackOnly(sessionLockAdvice, err)
+		return RollbackOnly("the database refuses a session lock", err)
 	}
 	return nil
 }
@@ -130,6 +137,9 @@ func (b *Branch) explain(err error, step string) error {
 		return b.fail(lostConnection(err))
 	case step == "prepare" && state == stateOutOfMemory:
 		return b.fail(&Failure{Kind: ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
+	case step == "prepare" && state == stateNotSupported:
+		return b.fail(RollbackOnly("PostgreSQL cannot prepare a notification, a temporary table or a session lock that is still held; "+
+			"release session locks before the request ends, and move the others out of the transaction", err))
 	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
 		return b.fail(RollbackOnly("the branch was lost before it was prepared", err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),

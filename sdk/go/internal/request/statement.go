@@ -141,6 +141,9 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 		s.traits.UnknownSetting = b.postgres && !s.tx.implicit // SET LOCAL needs a transaction
 	}
 
+	if err := s.tx.inheritReadOnly(); err != nil {
+		return err
+	}
 	if err := s.checkText(batch); err != nil {
 		return err
 	}
@@ -170,6 +173,9 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 	if err := s.enter(writer); err != nil {
 		return err
 	}
+	if err := s.keepLocks(from.Handle); err != nil {
+		return err
+	}
 	return s.record()
 }
 
@@ -182,7 +188,7 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 	case s.traits.Notify:
 		return b.r.Fail(RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; send it in a callback of concordat.AfterCommit", nil))
 	case s.traits.SessionLock, s.callsAny(b.functions.locking):
-		return b.r.Fail(RollbackOnly(sessionLockAdvice, nil))
+		return b.r.Fail(RollbackOnly(b.sessionLockAdvice(), nil))
 	case s.traits.DML && s.tx.readOnly && !b.postgres: // only PostgreSQL has read-only savepoints
 		return errors.New("concordat: cannot write in a read-only transaction")
 	}
@@ -227,6 +233,7 @@ func (s *Statement) record() error {
 		tx.settings.changes++
 	}
 
+	b.session.readOnlyMayDiffer = b.session.readOnlyMayDiffer || mayChangeReadOnlyDefault(traits, b.postgres)
 	b.queried = b.queried || traits.NonDML
 	tx.read = tx.read || traits.Read
 	if traits.Write {
@@ -238,7 +245,7 @@ func (s *Statement) record() error {
 		tx.wrote, b.mayHaveWritten = true, true
 		return nil
 	}
-	if alone := tx.implicit && len(b.open) == 0; alone { // no rule will ask whether it has written
+	if alone := tx.implicit && !tx.readOnly && len(b.open) == 0; alone { // no rule will ask whether it has written
 		tx = nil
 	}
 	return b.loseAfter(b.protocol.beforeRead(b.r.ctx, tx))

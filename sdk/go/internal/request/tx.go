@@ -33,6 +33,7 @@ type Tx struct {
 
 	implicit  bool // it is one statement outside the application's transactions
 	readOnly  bool
+	readWrite bool          // it has asked for that, whatever the session's default
 	isolation string        // that it has asked for, or empty
 	goroutine string        // that has begun it
 	ended     chan struct{} // is closed when the application has ended it
@@ -45,9 +46,8 @@ type Tx struct {
 	aborted  bool     // a statement has failed, and PostgreSQL accepts only a rollback
 	settings localSettings
 
-	oldSnapshot bool // it needed a snapshot of its own, and has that of an earlier transaction
-	lockingRead bool // it has run SELECT … FOR UPDATE or the like
-	changedRows bool // in a held branch of PostgreSQL, another statement has looked like a write
+	lockingRead bool // in a held branch of PostgreSQL, it has run SELECT … FOR UPDATE or the like
+	changedRows bool // there, another statement has looked like a write
 
 	stale       bool // another transaction has committed a write since this one has read
 	overdue     bool // another one has waited for it for the whole lock timeout
@@ -88,7 +88,7 @@ func (r *Request) Begin(ctx context.Context, from Source, mode sqltext.Mode) (tx
 			return err
 		}
 
-		tx = &Tx{Request: r, Branch: b, readOnly: mode.ReadOnly, isolation: mode.Isolation, goroutine: goroutineID(), ended: make(chan struct{})}
+		tx = &Tx{Request: r, Branch: b, readOnly: mode.ReadOnly, readWrite: mode.ReadWrite, isolation: mode.Isolation, goroutine: goroutineID(), ended: make(chan struct{})}
 		tx.start = tx.mark("")
 		b.open = append(b.open, tx)
 		return nil
@@ -162,7 +162,7 @@ func (tx *Tx) checkReadOnly() error {
 	if wrote, err := b.protocol.hasWritten(b.r.ctx, tx); err != nil || !wrote {
 		return b.loseAfter(err)
 	}
-	return b.r.Fail(RollbackOnly("a stored routine has written in a read-only transaction; remove the write or ReadOnly", nil))
+	return b.r.Fail(RollbackOnly("a stored routine has written in a read-only transaction; remove the write, or make the transaction and its session read-write", nil))
 }
 
 func (tx *Tx) rollback() error {

@@ -4,6 +4,7 @@ package sqltext
 type Mode struct {
 	Isolation string // such as "READ COMMITTED", or empty for the default
 	ReadOnly  bool
+	ReadWrite bool // it overrides a session's read-only default
 }
 
 // Control is a text that does nothing but begin or end a transaction.
@@ -50,7 +51,9 @@ func transactionMode(ts tokens) (mode Mode, rest tokens) {
 			mode.Isolation = "SERIALIZABLE"
 		case ts.cut("read", "only"):
 			mode.ReadOnly = true
-		case ts.cut("read", "write"), ts.cut(","):
+		case ts.cut("read", "write"):
+			mode.ReadWrite = true
+		case ts.cut(","):
 		default:
 			return mode, ts
 		}

@@ -31,7 +31,10 @@ func (a *analysis) set(ts tokens) {
 	case ts.cut("xml", "option"):
 		name = "xmloption"
 	case ts.cut("characteristics"): // the defaults of later transactions
-		name = ""
+		for _, mode := range []string{"isolation", "read_only", "deferrable"} {
+			a.setting("default_transaction_"+mode, local)
+		}
+		return
 	}
 	a.setting(name, local)
 }

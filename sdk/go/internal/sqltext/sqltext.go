@@ -19,7 +19,7 @@ type SQL struct {
 type Traits struct {
 	Control     bool // begins or ends a transaction, or removes the guards of a branch
 	Notify      bool // uses PostgreSQL's notifications
-	SessionLock bool // takes a lock that outlives the transaction
+	SessionLock bool // takes a session lock that cannot be kept until the global commit
 	Read        bool // is a query
 	Write       bool // may write or lock
 	DML         bool // starts with INSERT, UPDATE, DELETE or REPLACE
@@ -27,6 +27,8 @@ type Traits struct {
 	ContainsDML bool // has INSERT, UPDATE, DELETE or MERGE anywhere, as in a WITH clause
 	Session     bool // changes the state of the session
 	OwnWait     bool // limits its own wait for locks
+
+	AdvisoryLock, AdvisoryUnlock bool // takes or releases a session lock of PostgreSQL
 
 	// The PostgreSQL settings that are changed for the transaction and for the session. The names are safe in a literal.
 	LocalSettings, SessionSettings []string
@@ -69,6 +71,9 @@ func Analyze(postgres bool, batch ...SQL) Traits {
 	for _, name := range a.LocalSettings {
 		a.UnknownSetting = a.UnknownSetting || slices.Contains(a.SessionSettings, name)
 	}
+
+	// It also keeps locks only between texts.
+	a.SessionLock = a.SessionLock || a.AdvisoryLock && a.AdvisoryUnlock
 	return a.Traits
 }
 
@@ -204,7 +209,9 @@ func (a *analysis) call(function string, rest tokens) {
 	case "pg_notify":
 		a.Notify = true
 	case "pg_advisory_lock", "pg_advisory_lock_shared", "pg_try_advisory_lock", "pg_try_advisory_lock_shared":
-		a.SessionLock = true
+		a.AdvisoryLock = true
+	case "pg_advisory_unlock", "pg_advisory_unlock_shared", "pg_advisory_unlock_all":
+		a.AdvisoryUnlock = true
 	case "pg_advisory_xact_lock", "pg_advisory_xact_lock_shared", "pg_try_advisory_xact_lock", "pg_try_advisory_xact_lock_shared":
 		a.Write = true
 	case "set_config":

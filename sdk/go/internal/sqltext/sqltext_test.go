@@ -19,7 +19,7 @@ func (t Traits) words() (words []string) {
 		return []string{"session-lock"}
 	}
 
-	for word, has := range map[string]bool{"write": t.Write, "session": t.Session, "own-wait": t.OwnWait} {
+	for word, has := range map[string]bool{"write": t.Write, "session": t.Session, "own-wait": t.OwnWait, "advisory-lock": t.AdvisoryLock, "advisory-unlock": t.AdvisoryUnlock} {
 		if has {
 			words = append(words, word)
 		}
@@ -88,7 +88,7 @@ func TestParseControl(t *testing.T) {
 		"/* x */ begin;": {Begin: true},
 		"END WORK":       {Commit: true},
 		"ROLLBACK":       {},
-		"START TRANSACTION READ ONLY, ISOLATION LEVEL REPEATABLE READ": {Begin: true, Mode: Mode{"REPEATABLE READ", true}},
+		"START TRANSACTION READ ONLY, ISOLATION LEVEL REPEATABLE READ": {Begin: true, Mode: Mode{Isolation: "REPEATABLE READ", ReadOnly: true}},
 	} {
 		if got, ok := ParseControl(text); !ok || got != want {
 			t.Errorf("%q: got %+v, %t", text, got, ok)

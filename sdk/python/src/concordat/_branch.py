@@ -18,7 +18,7 @@ from ._headers import PARTICIPANT
 from ._isolation import Isolation, parse_level, strictest
 from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, lost_hold, milliseconds
 from ._savepoints import LocalTransaction, Scheduler
-from ._statements import Statement
+from ._statements import UNKNOWN, Statement
 
 if TYPE_CHECKING:
     from ._database import Database
@@ -38,10 +38,8 @@ _NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 _SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
 
-SESSION_LOCK = (
-    "a session lock would be released before the global commit, and so would protect nothing: use a row lock "
-    "(SELECT ... FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)"
-)
+# Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters.
+_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */"
 
 
 class Branch(ABC):
@@ -75,6 +73,7 @@ class Branch(ABC):
         self._failure: Failure | None = None  # that this database has caused
         self.is_writer = False  # a statement of any call has looked like a write
         self.changed_session = False
+        self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
         # For a branch that stays open over several calls.
         self.held = False  # it has outlived the call that began it
@@ -343,6 +342,7 @@ class Branch(ABC):
         self.is_writer |= self._looked_like_write
         self._made_query |= not statement.is_dml
         self.changed_session |= "session" in statement.traits
+        self.read_only_may_differ |= "session" in statement.traits and self._may_change_read_only(statement)
         if "session" in statement.traits and statement.mentions_isolation:
             # The session's level may change now, but that of the branch cannot.
             self._isolation = self._isolation or self._session_level()
@@ -402,6 +402,18 @@ class Branch(ABC):
     def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
         """Apply this database's own rules before a statement. Return it with all the traits that are known."""
         return statement
+
+    def keep_locks(self, statement: Statement) -> None:
+        """Precede a statement, so that the application's session locks last until the global commit."""
+        return None
+
+    def prevents_lost_updates(self) -> bool:
+        """Return whether the isolation level of the branch promises that."""
+        with self.fragile():
+            level = self._isolation or self._session_level()
+            if level == "REPEATABLE READ" and self.database.dialect == "mysql":
+                return any("ON" in row for row in self.query(_SNAPSHOT_ISOLATION))
+        return level not in ("READ UNCOMMITTED", "READ COMMITTED")
 
     def write_counters(self) -> object:
         """Return what ``has_written`` needs to know about the start of a local transaction."""
@@ -505,6 +517,10 @@ class Branch(ABC):
 
     def _question(self, routine: str, argument: str) -> str:
         return f"SELECT concordat.{routine}({argument})"
+
+    def _may_change_read_only(self, statement: Statement) -> bool:
+        names = {*statement.session, *statement.local}
+        return self.database.dialect == "mysql" or bool(names & {"default_transaction_read_only", UNKNOWN})
 
     def _second_call(self, participant: str, cause: Exception) -> Error:
         advice = self.request.second_call_advice

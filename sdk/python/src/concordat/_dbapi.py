@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from ._branch import SESSION_LOCK, Branch
+from ._branch import Branch
 from ._errors import Error
 from ._isolation import Isolation, parse_level
 from ._request import Scope, context
@@ -30,7 +30,10 @@ _REFUSALS: dict[Trait, str] = {
         "the text was not sent: begin and end local transactions through the ORM, and reset settings by name"
     ),
     "notify": "PostgreSQL cannot prepare NOTIFY or LISTEN: send it in concordat.after_commit",
-    "session-lock": SESSION_LOCK,
+    "session-lock": (
+        "this session lock would be released before the global commit, and so would protect nothing: use a row lock "
+        "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as statements of their own"
+    ),
 }
 
 
@@ -166,7 +169,7 @@ class Connection:
         if access and transaction.last_statement:
             return False
         if access:
-            transaction.read_only = access == "only"
+            transaction.read_only, transaction.read_write = access == "only", access == "write"
         return True
 
     def _savepoint(self, verb: str, name: str) -> bool:

@@ -6,12 +6,14 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 
 from ._branch import Branch
-from ._isolation import Isolation, strictest
+from ._errors import Error
+from ._isolation import Isolation
 from ._request import Request
 from ._savepoints import LocalTransaction
 from ._statements import Statement
 
 _COUNTERS = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
+_READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */"
 
 
 class MySQLBranch(Branch):
@@ -20,32 +22,44 @@ class MySQLBranch(Branch):
     _first_counters: object = None  # before the request's first statement
     _counters: object = None  # the latest, until the application's next statement
     _succeeded = False
-    _has_snapshot = False
+    _first_reader: LocalTransaction | None = None  # whose statement may have fixed the snapshot
+    _known_level: Isolation | None = None  # of the branch, even if that is the session's
 
     def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
-        """Code that locks a row and then reads relies on a snapshot from after that lock.
+        if self.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
+            # The session's default applies when a transaction begins, and so not to a savepoint.
+            with self.fragile():
+                transaction.read_only |= bool(self.query(_READ_ONLY_DEFAULT)[0][0])
+        if transaction.read_only and statement.is_dml:
+            raise Error("cannot write in a read-only transaction", self.request.id)
 
-        But at REPEATABLE READ, the default, the branch's first plain read has fixed the snapshot of all the rest.
-        """
-        writes = "write" in statement.traits
-        begins = transaction.scope and not transaction.last_statement
-        if begins and self._has_snapshot and (writes or transaction.isolation == "READ COMMITTED"):
-            if self._may_restart():
-                self._restart(strictest(transaction.isolation, self.request.isolation))
-            else:
-                transaction.old_snapshot = True
-
-        is_plain_read = not writes and not statement.outline.startswith(("set ", "use "))
-        may_miss_commits = is_plain_read and transaction.locked_rows and transaction.old_snapshot
-        if may_miss_commits and (self._isolation or self._session_level()) == "REPEATABLE READ":
-            raise self.request.forbid(
-                "this read follows a lock, but would use a snapshot from before it, which an earlier local transaction "
-                'of the request has taken: give the route or transaction the option isolation="READ COMMITTED"'
-            )
-
-        transaction.locked_rows |= writes and statement.outline.lstrip("( ").startswith(("select ", "with "))
-        self._has_snapshot |= is_plain_read
+        if "write" in statement.traits or not statement.outline.startswith(("set ", "use ")):
+            self._check_snapshot(transaction, statement)
         return statement
+
+    def _check_snapshot(self, transaction: LocalTransaction, statement: Statement) -> None:
+        """At REPEATABLE READ, the default, the first plain read fixes the snapshot of the whole branch.
+
+        But a transaction that locks a row and then reads relies on a snapshot from after that lock. Nothing shows
+        whether it does, so the application must declare a level.
+        """
+        if not self._first_reader:
+            if not statement.is_dml and not statement.is_locking_read:
+                self._first_reader = transaction
+            return
+
+        inherits_snapshot = transaction.scope and transaction is not self._first_reader
+        if not inherits_snapshot or self.request.isolation == "REPEATABLE READ":
+            return
+
+        self._known_level = self._known_level or self._isolation or self._session_level()
+        if self._known_level == "REPEATABLE READ":
+            owner = "the whole service" if self.held else "the route or transaction"
+            raise self.request.forbid(
+                "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what "
+                f'was committed since: give {owner} the option isolation="READ COMMITTED", or "REPEATABLE READ" to '
+                "share that snapshot"
+            )
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -88,33 +102,6 @@ class MySQLBranch(Branch):
         receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self._start(isolation)
-
-    def _restart(self, isolation: Isolation | None) -> None:
-        self._deferred.clear()
-        with self.fragile():
-            self.query(f"XA END {self._xid}")
-            self.query(f"XA ROLLBACK {self._xid}")
-        self._start(isolation)
-        self._isolation, self._has_snapshot = isolation, False
-
-        self._steps.clear()
-        self._set_call_savepoint()
-
-    def _may_restart(self) -> bool:
-        if self.held or not self.scheduler.idle or not self._only_read():
-            return False
-        return not (self.request.hold and self._protects_reads())
-
-    def _protects_reads(self) -> bool:
-        """Return whether the read locks or the snapshot prevent a lost update. A hold promises to keep those."""
-        level = self._isolation or self._session_level()
-        if level != "REPEATABLE READ":
-            return level == "SERIALIZABLE"
-
-        rows = self.query("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'")  # only MariaDB has it
-        self._counters = None  # MySQL's counters include the temporary table of that statement
-        self._first_counters = self.write_counters()
-        return any(value == "ON" for _, value in rows)
 
     def _only_read(self) -> bool:
         return not (self._earlier_call_wrote or self._looked_like_write or self._call_has_written())

@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ._branch import SESSION_LOCK, Branch
+from ._branch import Branch
 from ._driver import error_code
 from ._errors import ConflictError
 from ._isolation import Isolation, parse_level
@@ -48,6 +48,10 @@ class PostgresBranch(Branch):
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
     _lost_locks = False  # an earlier call has returned rows that the caller believes to be locked
 
+    _kept_locks = ""  # the last result of the routine keep_locks
+    _locks_changed = False  # a statement may have taken or released one since then
+    _exempt_locks: str | None = None  # those that a borrowed connection had before, once they are known
+
     def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
         # The statement would commit by itself.
         if self.lease.left_postgres_transaction:
@@ -62,8 +66,6 @@ class PostgresBranch(Branch):
             raise self.request.forbid(_WRITE_WITHOUT_LOCK)
 
         traits = self.database.function_traits
-        if locking := statement.functions & traits.locking:
-            raise self.request.forbid(f"the function {min(locking)} is refused, because {SESSION_LOCK}")
 
         # A branch that has only notified or taken an advisory lock looks like one that only read. Ending it as such
         # would send the notification, or release the lock, before the global commit.
@@ -78,6 +80,18 @@ class PostgresBranch(Branch):
         with super().executing(statement):
             yield
         self._changed_rows |= statement.is_dml
+
+    def keep_locks(self, statement: Statement) -> None:
+        """Ask the database before and after each statement that takes or releases a session lock."""
+        changes = not statement.traits.isdisjoint({"advisory-lock", "advisory-unlock"})
+        if not changes and not self._locks_changed:
+            return
+
+        try:
+            self._kept_locks = self.query(f"SELECT concordat.keep_locks('{self._kept_locks}')")[0][0]
+        except Exception as error:
+            raise self.request.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
+        self._locks_changed = changes
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)
@@ -126,8 +140,6 @@ class PostgresBranch(Branch):
             return False
 
         # Other settings need nothing: every statement was in the branch, so a rollback has restored them.
-        if self.database.function_traits.locking and not self.lease.borrowed:
-            self.query("SELECT pg_catalog.pg_advisory_unlock_all()")  # a trigger may have taken one
         if not self._had_autocommit:
             self.lease.connection.autocommit = False
         return True
@@ -146,6 +158,8 @@ class PostgresBranch(Branch):
 
         self._open = True
         self._batch(begin, f"CALL concordat.begin_branch({self._begin_arguments()})")
+        if self.lease.borrowed:
+            self._exempt_locks = self.query("SELECT concordat.exempt_locks()")[0][0]
 
         if self.request.hold and (names := self.database.function_traits.session_settings):
             self._hidden_session_settings = names
@@ -160,6 +174,10 @@ class PostgresBranch(Branch):
                 ending = f"CALL concordat.mark_branch('{receipt}', {watched})", f"PREPARE TRANSACTION '{self.name}'"
             else:  # ROLLBACK would undo the application's changes to the session's settings
                 ending = "CALL concordat.end_read_only_branch()", "COMMIT"
+
+            if kept := self._kept_locks:
+                self.defer(f"CALL concordat.transfer_locks('{kept}')")
+                self._kept_locks = ""
 
             deferred, self._deferred = self._deferred, []
             self._batch(*deferred, *ending)
@@ -178,6 +196,12 @@ class PostgresBranch(Branch):
                 "Procrastinate do so: move that statement to concordat.after_commit",
                 error,
             )
+        elif error_code(error) == "0A000":
+            self.request.forbid(
+                "PostgreSQL cannot prepare a temporary table, or a session lock that is still held: release session "
+                f"locks before the request ends ({error})",
+                error,
+            )
 
     def _receipt(self, watched: str) -> str | None:
         """Return None if the branch only read."""
@@ -193,7 +217,17 @@ class PostgresBranch(Branch):
         return receipt
 
     def _roll_back(self) -> None:
-        self.query("ROLLBACK")
+        """Also release the session locks of the request, while a pooler cannot yet switch to another session."""
+        release = ["SELECT pg_catalog.pg_advisory_unlock_all()"]
+        if self._exempt_locks:
+            release = [f"CALL concordat.release_locks('{self._exempt_locks}')"]
+        elif self.lease.borrowed and self._exempt_locks is None:  # the begin has failed
+            release = []
+
+        if self._kept_locks and not self.lease.takes_batches:
+            self._batch("ROLLBACK AND CHAIN", *release, "ROLLBACK")
+        else:
+            self._batch("ROLLBACK", *release)
 
     def _end_prepared(self, verb: str) -> None:
         self.query(f"{verb} PREPARED '{self.name}'")

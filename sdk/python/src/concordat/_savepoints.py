@@ -29,6 +29,11 @@ if TYPE_CHECKING:
 
 _RECHECK = 0.1  # how often those who wait for a writer look for a failure of the run, in seconds
 _READ_ONLY = "SET LOCAL transaction_read_only = on"
+# A session's read-only default applies when a transaction begins, and so not to a savepoint.
+_READ_ONLY_BY_DEFAULT = (
+    "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)"
+    " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool"
+)
 _RESTORE_SETTINGS = "SELECT concordat.restore_settings()"
 
 
@@ -38,6 +43,7 @@ class Checkout:
 
     changed_session: bool = False
     disturbed: bool = False  # another has changed the session
+    took_session_lock: bool = False
 
 
 @dataclass
@@ -56,6 +62,7 @@ class LocalTransaction:
     scope: Scope | None  # None for a single statement that commits by itself
     isolation: Isolation | None = None
     read_only: bool = False
+    read_write: bool = False  # it has asked for that, whatever the session's default
     savepoints: list[Savepoint] = field(default_factory=list)
 
     wrote: bool = False  # if not, only the database knows
@@ -68,9 +75,8 @@ class LocalTransaction:
     stale: bool = False  # another has written since its first read
     read_beside: bool = False  # another has seen its uncommitted writes
 
-    old_snapshot: bool = False  # in MariaDB and MySQL, it is left with that of an earlier transaction
-    locked_rows: bool = False  # with a SELECT
-    changed_rows: bool = False  # in PostgreSQL, another kind of statement has looked like a write
+    locked_rows: bool = False  # in PostgreSQL, with a SELECT
+    changed_rows: bool = False  # there, another kind of statement has looked like a write
 
     worker: object = None  # the thread or task of its last statement
     overdue: bool = False  # another has waited for it for the whole lock timeout
@@ -129,6 +135,9 @@ class Scheduler:
                 problem = "has failed and is not yet rolled back" if writer.aborted else "has written and is still open"
                 raise self._overlap(f"one {problem}, and cannot end while the other waits")
 
+            if "advisory-lock" in statement.traits:
+                self._note_session_lock(transaction.checkout)
+
             self._count(transaction, statement)
             try:
                 with self._beside(writer, transaction, statement) if writer else self._inside(transaction, statement):
@@ -136,11 +145,6 @@ class Scheduler:
             finally:
                 if not transaction.scope:
                     self._end(transaction, commit=True)
-
-    @property
-    def idle(self) -> bool:
-        """Whether no open transaction has sent a statement."""
-        return not self._open
 
     def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
         with self._branch.lock:
@@ -265,6 +269,12 @@ class Scheduler:
         if not transaction.first_read and not only_sets:
             transaction.first_read = transaction.last_statement
 
+    def _note_session_lock(self, checkout: Checkout) -> None:
+        """A session gets a lock that it has already, so one connection would not wait for the other."""
+        if any(other.took_session_lock for other in self.checkouts - {checkout}):
+            raise self._overlap("both take session locks, which would not exclude each other")
+        checkout.took_session_lock = True
+
     def _overlap(self, problem: str) -> Error:
         return self._request.forbid(_describe_overlap(problem))
 
@@ -278,6 +288,7 @@ class Scheduler:
 
         session = None
         if not transaction.aborted:
+            self._branch.keep_locks(statement)
             self._before_change(transaction, statement)
             session = self._session_values(statement)
 
@@ -304,6 +315,8 @@ class Scheduler:
             self._branch.defer("SAVEPOINT concordat_0")
         if transaction.read_only and self._postgres:
             self._branch.defer(_READ_ONLY)
+        elif self._postgres and self._branch.read_only_may_differ and not transaction.read_write:
+            self._branch.defer(_READ_ONLY_BY_DEFAULT)
         self._resume_settings(transaction)
         self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
 
@@ -328,10 +341,13 @@ class Scheduler:
                 transaction.ended.set_result(None)
 
     def _commit(self, transaction: LocalTransaction) -> None:
-        if transaction.stale and self._has_written(transaction):
-            raise self._overlap("one has read, the other has written since, and the first could now lose that update")
+        if transaction.stale and self._has_written(transaction) and self._branch.prevents_lost_updates():
+            raise self._overlap(
+                "one has read, the other has written since, and the first could now lose that update, which the "
+                "isolation level forbids"
+            )
         if transaction.read_only and not self._postgres and self._has_written(transaction):
-            raise self._request.forbid("a read-only transaction has written: do not declare it read-only")
+            raise self._request.forbid("a read-only transaction has written: make it and its session read-write")
 
         readers = [other for other in self._open if 0 < other.first_read < transaction.last_statement]
         if not all(reader.stale for reader in readers) and self._has_written(transaction):
@@ -384,6 +400,7 @@ class Scheduler:
             if writer.saved_settings:
                 branch.defer(_RESTORE_SETTINGS)
             self._resume_settings(reader)
+            branch.keep_locks(statement)
             self._before_change(reader, statement)
 
         try:

@@ -13,7 +13,7 @@ from typing import Any, Final, Literal
 
 from ._tokens import Token, split, tokenize
 
-Trait = Literal["control", "notify", "session-lock", "write", "session", "own-wait"]
+Trait = Literal["control", "notify", "session-lock", "advisory-lock", "advisory-unlock", "write", "session", "own-wait"]
 
 UNKNOWN: Final = "?"  # a setting whose name or scope the text does not show
 
@@ -26,6 +26,7 @@ _WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?shar
 _OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
 
 _SESSION_LOCK = re.compile(r"pg_(try_)?advisory_lock(_shared)?")
+_SESSION_UNLOCK = re.compile(r"pg_advisory_(unlock|unlock_shared|unlock_all)")
 _TRANSACTION_LOCK = re.compile(r"pg_(try_)?advisory_xact_lock(_shared)?")
 
 # The forms of SET that do not spell the name of their setting.
@@ -35,8 +36,8 @@ _SETTING_PHRASES = {
     "time zone": "timezone",
     "xml option": "xmloption",
     "session authorization": "session_authorization",
-    "characteristics as": UNKNOWN,
 }
+_CHARACTERISTICS = ("default_transaction_isolation", "default_transaction_read_only", "default_transaction_deferrable")
 _LONGEST_CACHED_TEXT = 10_000
 
 
@@ -96,6 +97,9 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
             _read_postgres(result, [_bind(token, sql, parameters) for token in tokens], outline)
         else:
             _read_mysql(result, tokens, outline)
+
+    if {"advisory-lock", "advisory-unlock"} <= result.traits:  # the library keeps a lock only between texts
+        result.traits.add("session-lock")
     return result
 
 
@@ -159,6 +163,11 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
     has_scope = words[0] in ("local", "session") and words[1] not in ("authorization", ".")
     scope = words.pop(0) if has_scope else "session"
 
+    if words[:2] == ["characteristics", "as"]:
+        for name in _CHARACTERISTICS:
+            _note_setting(result, name, scope == "local")
+        return True
+
     length = 1
     while words[length : length + 1] == ["."]:
         length += 2
@@ -175,7 +184,9 @@ def _read_calls(result: Statement, tokens: list[Token]) -> None:
         if name == "pg_notify":
             result.traits.add("notify")
         elif _SESSION_LOCK.fullmatch(name):
-            result.traits.add("session-lock")
+            result.traits.add("advisory-lock")
+        elif _SESSION_UNLOCK.fullmatch(name):
+            result.traits.add("advisory-unlock")
         elif _TRANSACTION_LOCK.fullmatch(name):
             result.traits.add("write")
         elif name == "set_config":

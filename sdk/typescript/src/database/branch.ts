@@ -34,8 +34,10 @@ export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
   /** Adds the traits of the stored functions that a statement calls, or refuses it. */
   inspect?(statement: Statement): void;
-  /** Is called when a statement's turn has come. `alone` means that no other open transaction has run one. */
-  beforeStatement?(statement: Statement, transaction: LocalTransaction, alone: boolean): Promise<void>;
+  /** Is called when a statement's turn has come. */
+  beforeStatement?(statement: Statement, transaction: LocalTransaction): Promise<void>;
+  /** Directly precedes a statement, so that the application's session locks last until the global commit. */
+  keepLocks?(statement: Statement): Promise<void>;
   /** Prepares the branch and returns true. If it only read and is not watched, it ends it and returns false. */
   prepare(watched: boolean): Promise<boolean>;
   rollBack(): Promise<void>;
@@ -75,6 +77,9 @@ export interface PostgresSavepoints {
 /** How long one of the library's own steps may take before its connection counts as dead, in ms. */
 const STEP_TIMEOUT = 5000;
 
+/** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
+const SHOW_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
+
 /** The one database transaction of a request or a hold in one pool. Methods that send SQL need the request's turn. */
 export class Branch {
   readonly protocol: Protocol;
@@ -89,6 +94,8 @@ export class Branch {
   modifiedRows = false;
   /** A statement of any of its requests has looked like a write. */
   sawWriteStatement = false;
+  /** The session's read-only default may have changed since the branch began. */
+  readOnlyMayDiffer = false;
   /** Why the branch cannot go on. */
   lost?: Error;
   /** It stays open between calls. */
@@ -363,6 +370,13 @@ export class Branch {
 
     request.unavailable ||= state === "YC002";
     if (state === "YC001") return request.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
+    if (state === "YC004") return request.fail("rollback-only", messageOf(cause), { cause });
+    if (step === "prepare" && state === "0A000") {
+      const message =
+        "PostgreSQL cannot prepare a notification, a temporary table or a session lock that is still held; " +
+        "release session locks before the request ends, and move the others out of the transaction";
+      return request.fail("rollback-only", `${message}: ${messageOf(cause)}`, { cause });
+    }
     if (step === "prepare" && ["YC003", "25P02", ""].includes(state)) {
       return request.fail("rollback-only", "the branch was lost before it was prepared", { cause });
     }
@@ -398,7 +412,7 @@ export class Branch {
     if (this.state === "new") {
       this.state = "running";
       this.#independent = request.independent;
-      return this.protocol.begin(this.chooseIsolation(level)).catch((error: Error) => {
+      return this.protocol.begin(this.#chooseIsolation(level)).catch((error: Error) => {
         request.unavailable ||= !request.failure && !request.signal.aborted;
         this.lost ??= error; // outside a transaction, later statements would commit by themselves
         throw error;
@@ -425,7 +439,7 @@ export class Branch {
   }
 
   /** Returns the level with which the branch starts: the stricter of the route's and its first local transaction's. */
-  chooseIsolation(wanted?: IsolationLevel): IsolationLevel | undefined {
+  #chooseIsolation(wanted?: IsolationLevel): IsolationLevel | undefined {
     const route = this.request.isolation;
     this.#isolation = !wanted || (route && isStricter(route, wanted)) ? route : wanted;
     this.#isolationIsLocal = wanted !== undefined && !route;
@@ -436,6 +450,15 @@ export class Branch {
   async isolation(): Promise<IsolationLevel> {
     this.#isolation ??= await this.#defaultIsolation();
     return this.#isolation;
+  }
+
+  /** Reports whether that level promises to prevent lost updates. */
+  async preventsLostUpdates(): Promise<boolean> {
+    const level = await this.isolation();
+    if (level === "repeatable read" && this.source.dialect === "mysql") {
+      return (await this.step(SHOW_SNAPSHOT_ISOLATION)) === "ON";
+    }
+    return isStricter(level, "read committed");
   }
 
   async #defaultIsolation(): Promise<IsolationLevel> {
@@ -459,10 +482,13 @@ export class Branch {
   async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
     const { traits, localSettings, sessionSettings } = statement;
     if (this.#lostLocksAt !== undefined && traits.has("write") && !statement.isLockingRead) throw this.#failLostLocks();
+    await this.protocol.keepLocks?.(statement);
     await this.step();
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.#irreversibleChange ||= this.source.dialect === "postgres" ? hasUnknownSetting : traits.has("session");
+    const namesReadOnly = hasUnknownSetting || sessionSettings.includes("default_transaction_read_only");
+    this.readOnlyMayDiffer ||= traits.has("session") && (this.source.dialect === "mysql" || namesReadOnly);
     this.#mayHaveRead ||= !statement.onlyModifiesRows;
     this.sawWriteStatement ||= traits.has("write");
     this.seemsWritten ||= traits.has("write");

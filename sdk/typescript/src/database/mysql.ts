@@ -8,9 +8,6 @@ import type { LocalTransaction } from "./local-transaction.js";
 /** The name of each pool's database. */
 const databases = new WeakMap<Source, string>();
 
-/** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
-const SHOW_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
-
 /** A branch as an XA transaction of MariaDB or MySQL. */
 export class MysqlProtocol implements Protocol {
   #looksLikeWriter = false;
@@ -18,10 +15,8 @@ export class MysqlProtocol implements Protocol {
   #counters?: string;
   /** The same for each call of a held branch. */
   readonly #callCounters = new WeakMap<Request, string>();
-  /** A plain read may have fixed the snapshot. */
-  #hasRead = false;
-  /** The transactions that needed a new snapshot and got none, and whether each has made a locking read since. */
-  readonly #withOldSnapshot = new WeakMap<LocalTransaction, { locked: boolean }>();
+  /** The transaction whose statement may have fixed the snapshot. */
+  #firstReader?: LocalTransaction;
 
   constructor(private readonly branch: Branch) {}
 
@@ -39,37 +34,28 @@ export class MysqlProtocol implements Protocol {
     const { branch } = this;
     if (!databases.get(branch.source)) databases.set(branch.source, await branch.step("SELECT DATABASE()"));
     branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments})`)));
-    await this.#start(isolation);
-  }
 
-  async #start(isolation?: IsolationLevel): Promise<void> {
-    if (isolation) await this.branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
-    await this.branch.step(`XA START ${this.#xid}`);
-    if (this.branch.held) {
+    if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
+    await branch.step(`XA START ${this.#xid}`);
+    if (branch.held) {
       // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
-      await this.branch.step(this.#call("hold_branch()"));
-      this.branch.setCallSavepoint();
+      await branch.step(this.#call("hold_branch()"));
+      branch.setCallSavepoint();
     }
-    this.#hasRead = false;
   }
 
-  async beforeStatement(statement: Statement, transaction: LocalTransaction, alone: boolean): Promise<void> {
+  async beforeStatement(statement: Statement, transaction: LocalTransaction): Promise<void> {
+    const { branch } = this;
     const writes = statement.traits.has("write");
-    const begins = !transaction.singleStatement && transaction.firstStatement === transaction.lastStatement;
-    const needsNewSnapshot = begins && this.#hasRead && (writes || transaction.mode.isolation === "read committed");
-    if (needsNewSnapshot) await this.#renewSnapshot(transaction, alone);
 
-    const old = statement.isQuery && this.#withOldSnapshot.get(transaction);
-    if (old && writes) old.locked = true;
-    if (old && !writes && old.locked) {
-      throw this.branch.request.fail(
-        "rollback-only",
-        "a read after a lock would use the snapshot of an earlier local transaction, and miss what was committed before the lock; " +
-          `give ${this.branch.held ? "the whole service" : "the route or the transaction function"} the option isolation: "read committed"`,
-      );
+    // The session's read-only default applies when a transaction begins, and so not to a savepoint.
+    if (branch.readOnlyMayDiffer && transaction.firstStatement === transaction.lastStatement) {
+      const query = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */";
+      transaction.mode.readOnly ??= (await branch.step(query)) === "1";
     }
 
-    this.#hasRead ||= !writes;
+    if (writes || statement.isQuery) await this.#checkSnapshot(statement, transaction);
+
     this.#looksLikeWriter ||= writes;
     if (!writes) await this.#saveCounters();
   }
@@ -93,26 +79,26 @@ export class MysqlProtocol implements Protocol {
   }
 
   /**
-   * At REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But code that locks a row and then
-   * reads relies on a snapshot from after that lock. So the branch starts again, if that loses nothing.
+   * At REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But a transaction that locks a row and
+   * then reads relies on a snapshot from after that lock. Nothing shows whether it does, so the application must declare a level.
    */
-  async #renewSnapshot(transaction: LocalTransaction, alone: boolean): Promise<void> {
+  async #checkSnapshot(statement: Statement, transaction: LocalTransaction): Promise<void> {
     const { branch } = this;
+    if (!this.#firstReader) {
+      if (!statement.onlyModifiesRows && !statement.isLockingRead) this.#firstReader = transaction;
+      return;
+    }
+
+    const inheritsSnapshot = !transaction.singleStatement && transaction !== this.#firstReader;
+    if (!inheritsSnapshot || branch.request.isolation === "repeatable read") return;
     if ((await branch.isolation()) !== "repeatable read") return;
 
-    if (alone && (await this.#onlyRead()) && !(await this.#mustKeepSnapshot())) {
-      await branch.step(`XA END ${this.#xid}`, `XA ROLLBACK ${this.#xid}`);
-      await this.#start(branch.chooseIsolation(transaction.mode.isolation));
-    } else {
-      this.#withOldSnapshot.set(transaction, { locked: false });
-    }
-  }
-
-  /** The caller of a hold relies on the snapshot of earlier calls, and on one that protects against lost updates. */
-  async #mustKeepSnapshot(): Promise<boolean> {
-    const { branch } = this;
-    if (!branch.held) return false;
-    return branch.depth > 1 || (await branch.step(SHOW_SNAPSHOT_ISOLATION)) === "ON";
+    const owner = branch.held ? "the whole service" : "the route or the transaction function";
+    throw branch.request.fail(
+      "rollback-only",
+      "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; " +
+        `give ${owner} the option isolation: "read committed", or "repeatable read" to share that snapshot`,
+    );
   }
 
   async #onlyRead(): Promise<boolean> {

@@ -20,7 +20,6 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   readonly savepoints = this;
   hiddenSettings: string[] = [];
 
-  #lockingFunctions: string[] = [];
   #mustPrepareFunctions: string[] = [];
   #unknownScopeFunctions: string[] = [];
   #mustPrepare = false;
@@ -29,6 +28,10 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   #savedSettings = false;
   /** The values of the hidden session settings before a held branch, if there are any. */
   #sessionBefore?: string;
+  /** The last result of the routine keep_locks. */
+  #keptLocks = "";
+  /** A statement may have taken or released a session lock since then. */
+  #locksChanged = false;
 
   constructor(private readonly branch: Branch) {}
 
@@ -70,14 +73,11 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
       known.words.filter((word) => word.startsWith(prefix)).map((word) => word.slice(prefix.length));
     this.hiddenSettings = names("local-setting:");
     this.#hiddenSessionSettings = names("session-setting:");
-    this.#lockingFunctions = names("session-lock:");
     this.#mustPrepareFunctions = names("must-prepare:");
     this.#unknownScopeFunctions = names("unknown-scope:");
   }
 
   inspect({ functions, traits, localSettings }: Statement): void {
-    if (this.#lockingFunctions.some((name) => functions.has(name))) throw this.branch.request.failSessionLock();
-
     if (this.#mustPrepareFunctions.some((name) => functions.has(name))) {
       this.#mustPrepare = true;
       traits.add("write"); // a read beside a writer is rolled back, which would drop the lock or notification
@@ -89,6 +89,15 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     }
   }
 
+  /** Asks the database before and after each statement that takes or releases a session lock. */
+  async keepLocks({ traits }: Statement): Promise<void> {
+    const changes = traits.has("advisory-lock") || traits.has("advisory-unlock");
+    if (!changes && !this.#locksChanged) return;
+
+    this.#keptLocks = await this.branch.step(`SELECT concordat.keep_locks('${this.#keptLocks}')`);
+    this.#locksChanged = changes;
+  }
+
   async prepare(hasCallbacks: boolean): Promise<boolean> {
     const { branch } = this;
     // The COMMIT of a branch that only read would free an advisory lock, or deliver a notification, before the decision.
@@ -96,6 +105,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
 
     try {
       const receipt = this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched})`));
+      if (this.#keptLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
+
       if (!receipt) {
         // ROLLBACK would undo the application's changes to the session, such as the reset of a tenant's schema.
         await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
@@ -129,13 +140,11 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   async rollBack(): Promise<void> {
-    await this.branch.sql("ROLLBACK");
+    // Session locks must not stay in the pool. A pooler may give another round trip to another session.
+    await this.branch.sql("ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()");
   }
 
   async cleanUp(): Promise<void> {
-    // A trigger may have taken a session lock, which no statement's text has shown.
-    if (this.#lockingFunctions.length > 0) await this.branch.sql("SELECT pg_catalog.pg_advisory_unlock_all()");
-
     // end_call hides a tenant only until the branch ends. It would then reach the pool's next user.
     if (this.#sessionBefore && this.#sessionBefore !== (await this.branch.sql(this.#selectHiddenSettings))) {
       throw new Error("a stored function has changed the session of a held branch");

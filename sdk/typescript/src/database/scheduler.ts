@@ -10,7 +10,7 @@
 
 import { Mutex } from "../mutex.js";
 import type { Request } from "../request.js";
-import { codes } from "../sql/codes.js";
+import { codes, databaseError } from "../sql/codes.js";
 import { isStricter } from "../sql/control.js";
 import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
 import type { Branch } from "./branch.js";
@@ -20,6 +20,11 @@ import type { LocalTransaction, Scope } from "./local-transaction.js";
 const LOOP_TURN = 1;
 /** How often a waiting statement looks for the end of a call and for a failure of the run, in ms. */
 const POLL_INTERVAL = 20;
+
+/** A session's read-only default applies when a transaction begins, and so not to a savepoint. */
+const APPLY_READ_ONLY_DEFAULT =
+  "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)" +
+  " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool";
 
 export function overlapMessage(problem: string): string {
   return (
@@ -147,7 +152,8 @@ export class Scheduler {
     job.admit();
     this.#start(transaction);
     try {
-      await branch.protocol.beforeStatement?.(job.statement, transaction, this.#started.size === 1);
+      await branch.protocol.beforeStatement?.(job.statement, transaction);
+      if (!this.#postgres) checkReadOnly(job);
       return { result: await (other ? this.#runBeside(other, job) : this.#runAsCurrent(job)) };
     } finally {
       this.request.progress++;
@@ -237,6 +243,9 @@ export class Scheduler {
     for (const scope of innermost.path.slice(this.#savepoints.length)) {
       this.branch.defer(`SAVEPOINT concordat_${this.#savepoints.length}`);
       this.#savepoints.push(scope);
+
+      const followsDefault = !scope.parent && scope.transaction.mode.readOnly === undefined;
+      if (this.#postgres && followsDefault && this.branch.readOnlyMayDiffer) this.branch.defer(APPLY_READ_ONLY_DEFAULT);
       this.#resumeSettings(scope.transaction);
     }
   }
@@ -377,11 +386,12 @@ export class Scheduler {
     if (!matters || !(await this.hasWritten(transaction))) return;
 
     if (mustNotWrite) {
-      throw this.request.fail("rollback-only", "a read-only local transaction has written; remove READ ONLY");
+      const message = "a read-only local transaction has written; make it and its session read-write";
+      throw this.request.fail("rollback-only", message);
     }
-    if (transaction.stale) {
+    if (transaction.stale && (await this.branch.preventsLostUpdates())) {
       throw this.#failOverlap(
-        "one has read, another has written since, and now the first writes, which could lose an update",
+        "one has read, another has written since, and now the first writes, which could lose an update that the isolation level protects",
       );
     }
     for (const reader of earlierReaders) reader.stale = true;
@@ -413,6 +423,14 @@ export class Scheduler {
       this.#releaseSavepoints(index);
       if (!scope.parent) this.#vacate();
     }
+  }
+}
+
+/** MariaDB and MySQL have no read-only savepoints. */
+function checkReadOnly({ scope, statement }: Job): void {
+  if (scope.transaction.mode.readOnly && statement.modifiesRows) {
+    const fields = { code: "ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION", errno: 1792, sqlState: "25006" };
+    throw databaseError("Cannot execute statement in a READ ONLY transaction", fields);
   }
 }
 

@@ -7,7 +7,7 @@ import type { Control, Mode } from "../sql/control.js";
 import { Statement } from "../sql/statement.js";
 import type { Branch } from "./branch.js";
 import { LocalTransaction, Scope } from "./local-transaction.js";
-import type { Job } from "./scheduler.js";
+import { type Job, overlapMessage } from "./scheduler.js";
 
 /** A statement as a driver passes it on. */
 export interface Query<T> {
@@ -27,6 +27,7 @@ export class Session {
   changedState = false;
   /** Another connection has done that while this one was held, so this one would work with foreign state. */
   hasForeignState: boolean;
+  tookSessionLock = false;
 
   /** In MariaDB and MySQL, SET TRANSACTION applies to the next transaction. */
   #nextMode: Mode = {};
@@ -95,7 +96,7 @@ export class Session {
   ): Promise<T> {
     const { branch } = this;
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
-    this.#checkAllowed(statement, scope);
+    this.#checkAllowed(statement);
 
     // Knex asks this before its first transaction, which must still be able to choose the isolation level.
     if (statement.text === "select version();" && branch.state === "new") {
@@ -115,26 +116,20 @@ export class Session {
       return result;
     };
     try {
-      return await branch.scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit() });
+      return await branch.scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
     } catch (error) {
       if (this.#postgres && codes(error).state) scope.failed = true;
       throw error;
     }
   }
 
-  #checkAllowed({ text, traits, modifiesRows }: Statement, scope: Scope): void {
+  #checkAllowed({ text, traits }: Statement): void {
     const request = this.#request;
     if (traits.has("control")) throw this.#failControl(text);
     if (traits.has("session-lock")) throw request.failSessionLock();
     if (traits.has("notify")) {
       const message = "PostgreSQL cannot prepare NOTIFY or LISTEN; send it from a callback of afterCommit()";
       throw request.fail("rollback-only", message);
-    }
-
-    // MariaDB and MySQL have no read-only savepoints.
-    if (!this.#postgres && scope.transaction.mode.readOnly && modifiesRows) {
-      const fields = { code: "ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION", errno: 1792, sqlState: "25006" };
-      throw databaseError("Cannot execute statement in a READ ONLY transaction", fields);
     }
   }
 
@@ -146,7 +141,7 @@ export class Session {
     );
   }
 
-  #admit(): void {
+  #admit({ traits }: Statement): void {
     if (this.hasForeignState) {
       throw this.#request.fail(
         "rollback-only",
@@ -154,7 +149,17 @@ export class Session {
           "use them one after the other, and reset the state before you release each, or use only one",
       );
     }
+    if (traits.has("advisory-lock")) this.#noteSessionLock();
     this.#noteOverlap();
+  }
+
+  /** A session gets a lock that it has already, so one connection would not wait for the other. */
+  #noteSessionLock(): void {
+    if ([...this.branch.sessions].some((other) => other !== this && other.tookSessionLock)) {
+      const message = overlapMessage("both take session locks, which would not exclude each other");
+      throw this.#request.fail("rollback-only", message);
+    }
+    this.tookSessionLock = true;
   }
 
   #noteOverlap(): void {

@@ -2,7 +2,8 @@ import { type Control, type IsolationLevel, isolationIn, parseControl } from "./
 import { argumentsAt, type Dialect, keyword, outline, splitCommands, type Token, tokenize } from "./tokens.js";
 
 /** sdk/README.md explains the traits, and sdk/testdata/statements.json defines them for all libraries. */
-export type Trait = "control" | "notify" | "session-lock" | "write" | "session" | "own-wait";
+export type Trait =
+  "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
 
 /** Stands for a setting whose name or scope the text does not show. */
 export const UNKNOWN_SETTING = "?";
@@ -21,6 +22,7 @@ const SETTING_ALIASES = {
   "time zone": "timezone",
   "session authorization": "session_authorization",
 };
+const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
 
 /**
  * What the text of a statement shows. It can make the library more careful, but it never proves that a statement is
@@ -71,6 +73,9 @@ export class Statement {
       else this.#readMysql(words);
     }
 
+    // The library keeps a lock only between texts.
+    if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
+
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
@@ -110,13 +115,15 @@ export class Statement {
     if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
 
     const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
-    this.#addSetting(settingName(tokens.slice(scope ? 2 : 1)), scope === "local");
+    const name = settingName(tokens.slice(scope ? 2 : 1));
+    for (const each of name === "characteristics" ? CHARACTERISTICS : [name]) this.#addSetting(each, scope === "local");
   }
 
   #readCall(name: string, tokens: Token[], open: number): void {
     this.functions.add(name);
     if (name === "pg_notify") this.traits.add("notify");
-    if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("session-lock");
+    if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("advisory-lock");
+    if (/^pg_advisory_unlock(_shared|_all)?$/.test(name)) this.traits.add("advisory-unlock");
     if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
     if (name !== "set_config") return;
 

@@ -22,7 +22,7 @@
 -- its own, and so run code as the caller. Therefore a routine fixes its search path. The few that must see or change the
 -- caller's path are in LANGUAGE sql and qualify every name. TestRoutinesIgnoreTheSearchPath checks both rules.
 --
--- All settings and locks end with the transaction, so the routines work through a pooler in transaction mode.
+-- All their settings and locks end with the branch, so the routines work through a pooler in transaction mode.
 -- 'concordat database setup' installs the routines. Later versions keep their signatures.
 
 -- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
@@ -82,6 +82,7 @@ BEGIN
 	PERFORM
 		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
 		set_config('concordat.branch', concat(run, ' ', timeout, ' ', participant), true),
+		set_config('concordat.run_lock', run_lock::text, true), -- for advisory_locks
 		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
 		pg_try_advisory_xact_lock_shared(timeout_lock, timeout),
 		-- These free the locks of a stuck application even while no agent runs.
@@ -186,8 +187,161 @@ BEGIN
 END
 $$;
 
+-- The application's advisory locks. It releases a session lock when it believes that its work has committed. In a branch
+-- that is too early: the next holder would not see the work. So the library takes each such lock a second time, and
+-- turns that into a transaction lock just before the prepare. PostgreSQL counts how often a session has taken a lock.
+--
+-- A lock is named MODE:KEY or MODE:KEY1:KEY2, and lists are separated by spaces. pg_locks does not tell the session's locks
+-- from the transaction's, so these routines treat both alike.
+
+-- Returns the advisory locks of this session, without those of begin_branch and those in concordat.exempt_locks.
+CREATE OR REPLACE FUNCTION concordat.advisory_locks()
+RETURNS text[] SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	run_lock CONSTANT text := current_setting('concordat.run_lock', true);
+	timeout_lock CONSTANT integer := 1668247156;
+	exempt CONSTANT text[] := string_to_array(coalesce(current_setting('concordat.exempt_locks', true), ''), ' ');
+BEGIN
+	RETURN ARRAY(
+		SELECT mode || ':' || key
+		FROM pg_locks, LATERAL (
+			SELECT CASE objsubid WHEN 1 THEN (classid::bigint << 32 | objid::bigint)::text ELSE concat(classid::integer, ':', objid::integer) END
+		) AS k (key)
+		WHERE locktype = 'advisory' AND pid = pg_backend_pid()
+			AND key IS DISTINCT FROM run_lock AND (classid::integer, objsubid) <> (timeout_lock, 2)
+			AND mode || ':' || key <> ALL (exempt)
+	);
+END
+$$;
+
+-- Calls the variant of pg_advisory_lock, pg_advisory_xact_lock or pg_advisory_unlock that fits a lock's name. The session
+-- has that lock already, so this never waits.
+CREATE OR REPLACE PROCEDURE concordat.change_lock(action text, name text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	shared CONSTANT boolean := split_part(name, ':', 1) = 'ShareLock';
+	key1 CONSTANT bigint := split_part(name, ':', 2);
+	key2 CONSTANT integer := nullif(split_part(name, ':', 3), '');
+BEGIN
+	CASE action
+	WHEN 'lock' THEN
+		PERFORM CASE WHEN key2 IS NULL
+			THEN CASE WHEN shared THEN pg_advisory_lock_shared(key1) ELSE pg_advisory_lock(key1) END
+			ELSE CASE WHEN shared THEN pg_advisory_lock_shared(key1::integer, key2) ELSE pg_advisory_lock(key1::integer, key2) END
+		END;
+	WHEN 'xact_lock' THEN
+		PERFORM CASE WHEN key2 IS NULL
+			THEN CASE WHEN shared THEN pg_advisory_xact_lock_shared(key1) ELSE pg_advisory_xact_lock(key1) END
+			ELSE CASE WHEN shared THEN pg_advisory_xact_lock_shared(key1::integer, key2) ELSE pg_advisory_xact_lock(key1::integer, key2) END
+		END;
+	WHEN 'unlock' THEN
+		PERFORM CASE WHEN key2 IS NULL
+			THEN CASE WHEN shared THEN pg_advisory_unlock_shared(key1) ELSE pg_advisory_unlock(key1) END
+			ELSE CASE WHEN shared THEN pg_advisory_unlock_shared(key1::integer, key2) ELSE pg_advisory_unlock(key1::integer, key2) END
+		END;
+	END CASE;
+END
+$$;
+
+-- Makes the session's advisory locks outlast the application's release. It returns the list of all that are kept, which
+-- is the argument of the next call. The library remembers that list, because a rollback would undo a setting.
+CREATE OR REPLACE FUNCTION concordat.keep_locks(kept text)
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	earlier CONSTANT text[] := string_to_array(kept, ' ');
+	held CONSTANT text[] := concordat.advisory_locks();
+	name text;
+BEGIN
+	IF NOT held @> earlier THEN
+		RAISE 'concordat: a session lock has ended before the global commit, because a rollback followed pg_advisory_unlock_all or one unlock too many. Release each lock by its key, once for each time that you took it'
+			USING ERRCODE = 'YC004';
+	END IF;
+
+	IF held <> '{}' AND current_setting('transaction_isolation') IN ('repeatable read', 'serializable') THEN
+		RAISE 'concordat: a session lock protects nothing at the isolation level %, because the snapshot of this request is older than the lock. Use READ COMMITTED, or a row lock (SELECT ... FOR UPDATE)',
+			upper(current_setting('transaction_isolation')) USING ERRCODE = 'YC004';
+	END IF;
+
+	-- The session lock survives a rollback to a savepoint, and the transaction lock survives pg_advisory_unlock_all.
+	FOREACH name IN ARRAY held LOOP
+		IF name <> ALL (earlier) THEN
+			CALL concordat.change_lock('lock', name);
+		END IF;
+		CALL concordat.change_lock('xact_lock', name);
+	END LOOP;
+	RETURN array_to_string(held, ' ');
+END
+$$;
+
+-- Leaves the kept locks to the transaction, when no rollback to a savepoint can follow. If the application has not released
+-- one, the session has it too, and PREPARE TRANSACTION refuses that.
+CREATE OR REPLACE PROCEDURE concordat.transfer_locks(kept text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	held CONSTANT text := concordat.keep_locks(kept);
+	name text;
+BEGIN
+	FOREACH name IN ARRAY string_to_array(held, ' ') LOOP
+		CALL concordat.change_lock('unlock', name);
+	END LOOP;
+	PERFORM set_config('concordat.exempt_locks', concat_ws(' ', nullif(current_setting('concordat.exempt_locks', true), ''), held), true);
+END
+$$;
+
+-- Keeps a branch from being prepared while its session has a lock that no library has kept, such as one of a trigger.
+CREATE OR REPLACE PROCEDURE concordat.refuse_session_locks()
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	held CONSTANT text[] := concordat.advisory_locks();
+	name text;
+BEGIN
+	IF held = '{}' THEN
+		RETURN;
+	END IF;
+
+	-- Exempt locks must stay, so leave it to PREPARE TRANSACTION, as transfer_locks does.
+	IF current_setting('concordat.exempt_locks', true) <> '' THEN
+		FOREACH name IN ARRAY held LOOP
+			CALL concordat.change_lock('xact_lock', name);
+		END LOOP;
+		RETURN;
+	END IF;
+
+	-- Otherwise release them here. Behind a pooler, the library cannot reach this session after a failed prepare.
+	PERFORM pg_advisory_unlock_all();
+	IF NOT concordat.advisory_locks() @> held THEN
+		RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock'
+			USING ERRCODE = 'YC004';
+	END IF;
+END
+$$;
+
+-- A caller may lend the branch a connection on which it holds locks around the whole distributed transaction. Called
+-- after begin_branch, this hides them from the routines above, and returns them for release_locks.
+CREATE OR REPLACE FUNCTION concordat.exempt_locks()
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN set_config('concordat.exempt_locks', array_to_string(concordat.advisory_locks(), ' '), true);
+END
+$$;
+
+-- After the rollback of a branch on such a connection, releases all other locks of the session.
+CREATE OR REPLACE PROCEDURE concordat.release_locks(exempt text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	name text;
+BEGIN
+	LOOP -- a lock may have been taken several times
+		SELECT held INTO name FROM unnest(concordat.advisory_locks()) held WHERE held <> ALL (string_to_array(exempt, ' '));
+		EXIT WHEN NOT FOUND;
+		CALL concordat.change_lock('unlock', name);
+	END LOOP;
+END
+$$;
+
 -- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
--- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome.
+-- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome,
+-- or has an advisory lock, which must last until the global commit.
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -199,7 +353,9 @@ DECLARE
 	elapsed integer;
 BEGIN
 	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
-		RETURN NULL;
+		IF concordat.advisory_locks() = '{}' THEN
+			RETURN NULL;
+		END IF;
 	END IF;
 	chosen := concordat.check_branch();
 
@@ -237,6 +393,8 @@ BEGIN
 		RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again',
 			concordat.name_branch(true) USING ERRCODE = 'serialization_failure';
 	END IF;
+
+	CALL concordat.refuse_session_locks();
 
 	-- Other databases will commit because this one has prepared. So the prepare must survive a crash and, if
 	-- replication is synchronous, a failover.

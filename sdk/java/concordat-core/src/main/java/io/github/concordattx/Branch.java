@@ -211,6 +211,7 @@ final class Branch {
             settings.open(session, handle.hasSettings);
             if (lent != null) {
                 lender = session;
+                database.borrowed = true;
             }
             return session;
         });
@@ -332,28 +333,29 @@ final class Branch {
     }
 
     /**
-     * In InnoDB at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But code that locks a row
-     * and then reads relies on a snapshot from after the lock. Returns false if the old one has to stay.
+     * In InnoDB at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But a transaction that
+     * locks a row and then reads relies on a snapshot from after the lock. Nothing shows whether it does, so the
+     * application must declare a level.
      */
-    boolean renewSnapshot(Isolation ofLocalTransaction, boolean othersNeedIt) {
-        if (!(database instanceof Mysql mysql) || actualIsolation() != Isolation.REPEATABLE_READ) {
-            return true;
-        }
-        // The caller may act on what an earlier call has read, so that snapshot must stay.
-        if (othersNeedIt || continued || own(mysql::hasWritten)) {
-            return false;
-        }
-        // It may also act on this call's reads, and with snapshot isolation their snapshot prevents a lost update.
-        if (calls != null && own(mysql::hasSnapshotIsolation)) {
-            return false;
+    void checkSharedSnapshot() {
+        boolean isDeclared = request.isolation == Isolation.REPEATABLE_READ;
+        if (!(database instanceof Mysql) || isDeclared || actualIsolation() != Isolation.REPEATABLE_READ) {
+            return;
         }
 
-        isolation = request.isolation.orStricter(ofLocalTransaction);
-        ownRun(() -> mysql.restart(isolation));
-        if (calls != null) {
-            ownRun(() -> calls.setSavepoint(mysql));
+        String owner = continued ? "the whole service" : "the route or the transaction";
+        throw request.refuse("at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and"
+                + " miss what was committed since. Set the option isolation of " + owner + " to READ COMMITTED, or to"
+                + " REPEATABLE READ to share that snapshot (in a Spring service, concordat.service.isolation)");
+    }
+
+    /** Returns whether the isolation level of the branch promises that. */
+    boolean preventsLostUpdates() {
+        Isolation level = actualIsolation();
+        if (level == Isolation.REPEATABLE_READ && database.isMysql()) {
+            return own(() -> database.run(Mysql.SNAPSHOT_ISOLATION)).contains("ON");
         }
-        return true;
+        return level.level > Isolation.READ_COMMITTED.level;
     }
 
     private Isolation actualIsolation() {
@@ -538,14 +540,7 @@ final class Branch {
             outcomeQuery = database.outcomeQuery();
         }
         finished = true;
-        freeSessionLocks();
-    }
-
-    /** A borrowed connection keeps its locks, because the application may have taken them around the run. */
-    private void freeSessionLocks() throws SQLException {
-        if (lender == null) {
-            database.freeSessionLocks();
-        }
+        database.freeSessionLocks();
     }
 
     /** Rolls back and returns the connection, unless the branch is prepared. Any thread may call it. */
@@ -621,7 +616,7 @@ final class Branch {
         try {
             if (begun && !finished) {
                 database.rollback();
-                freeSessionLocks();
+                database.freeSessionLocks();
             }
             inspectEndedBranch();
             if (connection.getAutoCommit() != initialAutoCommit) {

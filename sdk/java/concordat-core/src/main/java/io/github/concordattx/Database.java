@@ -29,6 +29,10 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
     int callDepth;
     /** Set once the name is known, which may be before the prepare. */
     Receipt receipt;
+    /** The application had the connection before the run, and may hold session locks around it. Those must stay. */
+    boolean borrowed;
+    /** The session's read-only default may have changed. It applies when a transaction begins, and so not to a savepoint. */
+    boolean readOnlyMayDiffer;
 
     Database(Connection connection, ConcordatDataSource source, Request request) {
         this.connection = connection;
@@ -137,6 +141,14 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
         return false;
     }
 
+    /** If the database can forbid writes, does so in case the session's default is read-only. */
+    void applyReadOnlyDefault() {}
+
+    /** If it cannot, returns whether the library must check that. */
+    boolean isReadOnlyByDefault() throws SQLException {
+        return false;
+    }
+
     /** Lets the SET LOCAL of the current local transaction end with its commit. */
     void endLocalSettings() {}
 
@@ -201,7 +213,8 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
         } else if (routineIsMissing) {
             message = NOT_SET_UP + ": " + message;
         } else if (state.equals("0A000")) {
-            message += ". Move NOTIFY, LISTEN and temporary tables to Concordat.afterCommit or Concordat.local";
+            message += ". Move NOTIFY, LISTEN and temporary tables to Concordat.afterCommit or Concordat.local."
+                    + " Release a session lock that is still held before the request ends";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));
     }

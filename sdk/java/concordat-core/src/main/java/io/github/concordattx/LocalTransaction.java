@@ -43,12 +43,12 @@ final class LocalTransaction {
     boolean hasRead;
     /** Another transaction has written since it read. */
     boolean stale;
+    /** In PostgreSQL, its read beside a writer has failed. */
+    boolean failedBeside;
     /** Another transaction may have read its uncommitted writes. */
     boolean wasReadBeside;
 
     boolean hasUnknownSetting;
-    /** It needed a new snapshot, but has that of an earlier transaction. */
-    boolean hasOldSnapshot;
 
     private final Branch branch;
     private final String start;
@@ -79,6 +79,11 @@ final class LocalTransaction {
     /** Sets its savepoints, before its first statement or after it was suspended. */
     void resume(SqlText next, boolean othersHaveRead) throws SQLException {
         Database database = branch.database;
+        boolean followsDefault = !readOnly && database.readOnlyMayDiffer;
+        if (followsDefault && !hasRead) {
+            readOnly = database.isReadOnlyByDefault();
+        }
+
         boolean mayBeAsked = kind != Kind.STATEMENT || othersHaveRead;
         writeProbe = readOnly || (mayBeAsked && !next.has(SqlText.Trait.WRITE)) ? database.watchWrites() : null;
 
@@ -86,6 +91,9 @@ final class LocalTransaction {
             database.setSavepoint(start);
         }
         writesAreForbidden = readOnly && database.forbidWrites();
+        if (followsDefault) {
+            database.applyReadOnlyDefault();
+        }
         resumeSettings();
         for (Mark mark : marks) {
             database.setSavepoint(mark.name);
@@ -132,14 +140,7 @@ final class LocalTransaction {
     }
 
     void beforeStatement(SqlText text) {
-        if (text.queries && text.has(SqlText.Trait.WRITE)) {
-            hasLockingRead = true;
-        } else if (text.queries && hasLockingRead && hasOldSnapshot) {
-            throw branch.request.refuse(
-                    "this read follows a lock, but would use the snapshot of an earlier local transaction, and miss"
-                            + " what the lock's last holder has committed. Set the isolation level of the route or transaction to READ COMMITTED");
-        }
-
+        hasLockingRead |= text.queries && text.has(SqlText.Trait.WRITE);
         written |= text.has(SqlText.Trait.WRITE);
         changedRows |= text.mayChangeRows();
         changedSession |= text.has(SqlText.Trait.SESSION) && branch.database.isPostgres();

@@ -10,6 +10,10 @@ final class Mysql extends Database {
     private static final String WRITE_COUNTERS =
             "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')";
 
+    /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
+    static final String SNAPSHOT_ISOLATION =
+            "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
+
     /** What qualifies the name of a routine. */
     private String routines = "";
 
@@ -47,27 +51,7 @@ final class Mysql extends Database {
         routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
 
         setReceipt(run(call("begin_branch", beginArguments())).get(0));
-        start(isolation);
-    }
 
-    /** Drops the snapshot of a branch that has only read. */
-    void restart(Isolation isolation) throws SQLException {
-        run("XA END " + xid());
-        run("XA ROLLBACK " + xid());
-        start(isolation);
-    }
-
-    /** MySQL and older versions of MariaDB do not have this variable. Ask only if the branch has not written. */
-    boolean hasSnapshotIsolation() throws SQLException {
-        List<String> variable = run("SHOW VARIABLES LIKE 'innodb_snapshot_isolation'");
-
-        // MySQL's counters include the temporary table of that statement, which is no write of the application.
-        counters = null;
-        initialCounters = counters();
-        return variable.contains("ON");
-    }
-
-    private void start(Isolation isolation) throws SQLException {
         if (isolation != Isolation.DEFAULT) {
             run("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
         }
@@ -116,7 +100,9 @@ final class Mysql extends Database {
 
     @Override
     void freeSessionLocks() throws SQLException {
-        run(call("refuse_session_locks", ""));
+        if (!borrowed) {
+            run(call("refuse_session_locks", ""));
+        }
     }
 
     @Override
@@ -171,6 +157,12 @@ final class Mysql extends Database {
     Work<Boolean, SQLException> watchWrites() throws SQLException {
         List<String> before = counters();
         return () -> !counters().equals(before);
+    }
+
+    @Override
+    boolean isReadOnlyByDefault() throws SQLException {
+        return run("SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ + 0")
+                .contains("1");
     }
 
     private List<String> counters() throws SQLException {

@@ -16,7 +16,6 @@ import java.util.stream.Collectors;
 final class Postgres extends Database {
     /** What the stored functions of a database do that the text of a calling statement does not show. */
     record FunctionTraits(
-            Set<String> locking,
             Set<String> mustPrepare,
             Set<String> unknownScope,
             Set<String> localSettings,
@@ -26,7 +25,6 @@ final class Postgres extends Database {
 
         static FunctionTraits parse(String words) {
             return new FunctionTraits(
-                    names(words, "session-lock:"),
                     names(words, "must-prepare:"),
                     names(words, "unknown-scope:"),
                     names(words, "local-setting:"),
@@ -56,6 +54,12 @@ final class Postgres extends Database {
     private boolean callSavedSettings;
     /** In a hold, the first values of the settings that functions may change for the session; otherwise null. */
     private String initialSessionSettings;
+    /** The last result of the routine keep_locks. */
+    private String keptLocks = "";
+    /** A statement may have taken or released a session lock since then. */
+    private boolean locksChanged;
+    /** The locks that a borrowed connection had before the branch, or null until they are known. */
+    private String exemptLocks;
 
     Postgres(Connection connection, ConcordatDataSource source, Request request) {
         super(connection, source, request);
@@ -78,6 +82,7 @@ final class Postgres extends Database {
             pending.add("SET TRANSACTION ISOLATION LEVEL " + isolation.sql());
         }
         pending.add("CALL concordat.begin_branch(" + beginArguments() + ")");
+        exemptLocks = borrowed ? query("SELECT concordat.exempt_locks()") : "";
 
         functions = source.functionTraits;
         if (functions == null || Timers.now() - functions.time >= FunctionTraits.LIFE) {
@@ -100,6 +105,10 @@ final class Postgres extends Database {
         boolean mustPrepare = watched || notifiedOrLocked;
         try {
             boolean named = name(mustPrepare);
+            if (!keptLocks.isEmpty()) {
+                pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
+            }
+
             if (named) {
                 pending.add("CALL concordat.mark_branch('" + receipt + "', " + mustPrepare + ")");
                 pending.add("PREPARE TRANSACTION '" + receipt.branch() + "'");
@@ -135,20 +144,20 @@ final class Postgres extends Database {
 
     @Override
     void rollback() throws SQLException {
-        connection.rollback();
+        // Session locks must not stay in the pool. A pooler may give another round trip to another session.
+        if (exemptLocks == null) { // The begin has failed, so all locks are from before.
+            connection.rollback();
+        } else if (exemptLocks.isEmpty()) {
+            run(connection, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()");
+        } else {
+            run(connection, "ROLLBACK", "CALL concordat.release_locks('" + exemptLocks + "')");
+        }
         connection.setAutoCommit(true);
     }
 
     @Override
     void settle(boolean commit) throws SQLException {
         run((commit ? "COMMIT" : "ROLLBACK") + " PREPARED '" + receipt.branch() + "'");
-    }
-
-    @Override
-    void freeSessionLocks() throws SQLException {
-        if (functions != null && !functions.locking.isEmpty()) {
-            run("SELECT pg_catalog.pg_advisory_unlock_all()");
-        }
     }
 
     @Override
@@ -204,9 +213,6 @@ final class Postgres extends Database {
 
     @Override
     void addFunctionTraits(SqlText text) {
-        if (!Collections.disjoint(functions.locking, text.functions)) {
-            text.traits.add(SqlText.Trait.SESSION_LOCK);
-        }
         if (!Collections.disjoint(functions.unknownScope, text.functions)) {
             text.traits.add(SqlText.Trait.SESSION);
             text.localSettings.add(SqlText.UNKNOWN);
@@ -228,7 +234,17 @@ final class Postgres extends Database {
             callSavedSettings = true;
         }
         saveIsDue = !text.sessionSettings.isEmpty(); // The new value is the one to return to.
+        keepLocks(text);
         flush();
+    }
+
+    /** Asks the database before and after each statement that takes or releases a session lock. */
+    private void keepLocks(SqlText text) throws SQLException {
+        boolean changes = text.has(SqlText.Trait.ADVISORY_LOCK) || text.has(SqlText.Trait.ADVISORY_UNLOCK);
+        if (changes || locksChanged) {
+            keptLocks = query("SELECT concordat.keep_locks('" + keptLocks + "')");
+        }
+        locksChanged = changes;
     }
 
     private static String join(Set<String> settings) {
@@ -275,6 +291,12 @@ final class Postgres extends Database {
     boolean forbidWrites() {
         pending.add("SET LOCAL transaction_read_only = on");
         return true;
+    }
+
+    @Override
+    void applyReadOnlyDefault() {
+        pending.add("SELECT pg_catalog.set_config('transaction_read_only', 'on', true)"
+                + " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool");
     }
 
     @Override

@@ -150,8 +150,12 @@ final class Session {
         branch.begin(handle.isolation, handle.autoCommit());
         branch.database.addFunctionTraits(text);
         if (text.has(Trait.SESSION_LOCK)) {
-            throw request.refuse("a session lock would be released before the global commit, and so protect nothing."
-                    + " Use a row lock (SELECT ... FOR UPDATE) or a transaction lock (pg_advisory_xact_lock)");
+            throw request.refuse("this session lock would be released before the global commit, and so protect nothing."
+                    + " Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock"
+                    + " as statements of their own");
+        }
+        if (text.has(Trait.ADVISORY_LOCK)) {
+            turns.takesSessionLock(this);
         }
     }
 
@@ -229,6 +233,7 @@ final class Session {
                 switchBack();
             }
             branch.settings.close(this);
+            turns.closed(this);
         });
     }
 

@@ -28,7 +28,12 @@ final class SqlText {
         /** Begins or ends a transaction, or removes the guards of the branch. */
         CONTROL,
         NOTIFY,
+        /** Takes a session lock that cannot be kept until the global commit. */
         SESSION_LOCK,
+        /** Takes a session lock of PostgreSQL. */
+        ADVISORY_LOCK,
+        /** Releases one. */
+        ADVISORY_UNLOCK,
         /** May write or lock. */
         WRITE,
         /** Changes the state of the session. */
@@ -42,6 +47,7 @@ final class SqlText {
 
     private static final Pattern SETTING = Pattern.compile("[a-z0-9_.$]+");
     private static final Pattern SESSION_LOCK = Pattern.compile("pg_(try_)?advisory_lock(_shared)?");
+    private static final Pattern SESSION_UNLOCK = Pattern.compile("pg_advisory_(unlock|unlock_shared|unlock_all)");
     private static final Pattern TRANSACTION_LOCK = Pattern.compile("pg_(try_)?advisory_xact_lock(_shared)?");
 
     final Set<Trait> traits = EnumSet.noneOf(Trait.class);
@@ -85,6 +91,9 @@ final class SqlText {
         if (!Collections.disjoint(text.localSettings, text.sessionSettings)) {
             text.localSettings.add(UNKNOWN);
         }
+
+        // The library keeps a lock only between texts.
+        text.addIf(Trait.SESSION_LOCK, text.has(Trait.ADVISORY_LOCK) && text.has(Trait.ADVISORY_UNLOCK));
         return text;
     }
 
@@ -117,6 +126,12 @@ final class SqlText {
     /** Returns whether every statement starts with INSERT, UPDATE, DELETE or REPLACE. */
     boolean onlyChangesRows() {
         return changesRows && !hasOtherCommand;
+    }
+
+    boolean mayChangeReadOnlyDefault() {
+        return sessionSettings.contains("default_transaction_read_only")
+                || sessionSettings.contains(UNKNOWN)
+                || (has(Trait.SESSION) && localSettings.contains(UNKNOWN));
     }
 
     boolean onlyChangesSettings() {
@@ -233,7 +248,8 @@ final class SqlText {
             examineSetConfig(constantArguments(firstArgument));
         } else if (function.startsWith("pg_")) {
             addIf(Trait.NOTIFY, function.equals("pg_notify"));
-            addIf(Trait.SESSION_LOCK, SESSION_LOCK.matcher(function).matches());
+            addIf(Trait.ADVISORY_LOCK, SESSION_LOCK.matcher(function).matches());
+            addIf(Trait.ADVISORY_UNLOCK, SESSION_UNLOCK.matcher(function).matches());
             addIf(Trait.WRITE, TRANSACTION_LOCK.matcher(function).matches());
         }
     }
@@ -280,6 +296,10 @@ final class SqlText {
             controlIf(is(start, "all"));
         } else if (mysql) {
             addSetting(UNKNOWN, false);
+        } else if (is(start, "session") && is(start + 1, "characteristics")) {
+            for (String mode : List.of("isolation", "read_only", "deferrable")) {
+                addSetting("default_transaction_" + mode, false);
+            }
         } else {
             boolean hasScope = is(start, "local", "session") && !is(start + 1, "authorization", ".");
             addSetting(settingName(hasScope ? start + 1 : start), hasScope && is(start, "local"));

@@ -22,10 +22,12 @@ final class Turns {
     private final Condition turnEnded;
     private final Set<LocalTransaction> open = new HashSet<>();
     private LocalTransaction current;
-    /** A plain read may have fixed the snapshot of the branch. */
-    private boolean hasSnapshot;
     /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
     private LocalTransaction overdueWriter;
+    /** The transaction whose statement may have fixed the snapshot of the branch, or null. */
+    private LocalTransaction firstReader;
+    /** The open session that has taken a session lock, or null. */
+    private Session locker;
     /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
     private LocalTransaction unknownSetter;
 
@@ -39,7 +41,7 @@ final class Turns {
 
     /** The calls of a hold share a snapshot, as the local transactions of one request do. */
     void continueAfter(Turns earlierCall) {
-        hasSnapshot = earlierCall.hasSnapshot;
+        firstReader = earlierCall.firstReader;
     }
 
     /** Forgets the open transactions of a call that is rolled back as a whole. */
@@ -78,13 +80,13 @@ final class Turns {
             Work<T, SQLException> method)
             throws SQLException {
         transaction.thread = Thread.currentThread();
-        boolean hasTurn = awaitTurn(transaction, text, session.handle.isolation);
+        boolean hasTurn = awaitTurn(transaction, text);
         if (unknownSetter != null && !unknownSetter.equals(transaction)) {
             throw branch.request.refuse(
                     "another local transaction has called set_config with a computed name or scope, so its"
                             + " setting would leak into this one. Use a literal or a parameter for both");
         }
-        hasSnapshot |= text.queries && !text.has(SqlText.Trait.WRITE);
+        checkSnapshot(transaction, text);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints.isEmpty();
 
         // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
@@ -111,13 +113,43 @@ final class Turns {
         }
     }
 
+    /** A plain read or a procedure may fix the snapshot. A later transaction would expect one of its own. */
+    private void checkSnapshot(LocalTransaction transaction, SqlText text) {
+        boolean writes = text.has(SqlText.Trait.WRITE);
+        if (!writes && !text.queries) {
+            return;
+        }
+
+        if (firstReader == null) {
+            boolean onlyLocks = text.onlyChangesRows() || (text.queries && writes);
+            firstReader = onlyLocks ? null : transaction;
+        } else if (transaction.kind != LocalTransaction.Kind.STATEMENT && !transaction.equals(firstReader)) {
+            branch.checkSharedSnapshot();
+        }
+    }
+
+    /** A database session gets a lock that it has already, so one connection would not wait for the other. */
+    void takesSessionLock(Session session) {
+        if (locker != null && !locker.equals(session)) {
+            throw overlap("both take session locks, which would not exclude each other");
+        }
+        locker = session;
+    }
+
+    void closed(Session session) {
+        if (session.equals(locker)) {
+            locker = null;
+        }
+    }
+
     private void beforeStatement(Session session, SqlText text) {
         branch.settings.beforeStatement(session, text);
         branch.ownRun(() -> branch.database.beforeStatement(text));
+        branch.database.readOnlyMayDiffer |= text.mayChangeReadOnlyDefault();
     }
 
     /** Makes a transaction the current one. Returns false if its statement must run beside a writer instead. */
-    private boolean awaitTurn(LocalTransaction transaction, SqlText next, Isolation level) throws SQLException {
+    private boolean awaitTurn(LocalTransaction transaction, SqlText next) throws SQLException {
         while (current != null && !current.equals(transaction)) {
             if (!current.hasSomethingToUndo()) {
                 branch.ownRun(current::suspend);
@@ -132,12 +164,6 @@ final class Turns {
         }
 
         if (current == null) {
-            boolean begins = transaction.kind != LocalTransaction.Kind.STATEMENT && !transaction.hasRead;
-            if (begins && hasSnapshot && (next.has(SqlText.Trait.WRITE) || level == Isolation.READ_COMMITTED)) {
-                hasSnapshot =
-                        !branch.renewSnapshot(level, !otherReaders(transaction).isEmpty());
-                transaction.hasOldSnapshot = hasSnapshot;
-            }
             branch.ownRun(
                     () -> transaction.resume(next, !otherReaders(transaction).isEmpty()));
             current = transaction;
@@ -199,7 +225,7 @@ final class Turns {
             if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
                 throw overlap(twoWriters);
             }
-            reader.stale |= database.isPostgres(); // On its own connection, it could not commit a write now.
+            reader.failedBeside |= database.isPostgres(); // On its own connection, it could not commit a write now.
             endReadBeside();
             throw e;
         }
@@ -240,11 +266,15 @@ final class Turns {
     void commit(LocalTransaction transaction) {
         if (isCurrent(transaction)) {
             if (transaction.violatesReadOnly()) {
-                throw branch.request.refuse("a read-only local transaction has written; do not declare it read-only");
+                throw branch.request.refuse(
+                        "a read-only local transaction has written; make it and its session read-write");
             }
-            if (transaction.stale && transaction.hasWritten()) {
-                throw overlap(
-                        "one has read, another has written since, and now the first commits a write, which could be a lost update");
+            if (transaction.failedBeside && transaction.hasWritten()) {
+                throw overlap("one commits a write, although its statement has failed while another had written");
+            }
+            if (transaction.stale && transaction.hasWritten() && branch.preventsLostUpdates()) {
+                throw overlap("one has read, another has written since, and now the first commits a write, which could"
+                        + " be a lost update that the isolation level forbids");
             }
             markReadersStale(transaction);
             branch.ownRun(transaction::commit);

@@ -45,7 +45,7 @@ class BranchTest {
     @BeforeEach
     void knowsTheStoredFunctions() {
         source.functionTraits =
-                new Postgres.FunctionTraits(Set.of(), Set.of(), Set.of(), Set.of(), Set.of(), Timers.now() + 600_000);
+                new Postgres.FunctionTraits(Set.of(), Set.of(), Set.of(), Set.of(), Timers.now() + 600_000);
     }
 
     @AfterEach

@@ -28,6 +28,7 @@ final class FakePostgres {
             case "getMetaData" -> fake(DatabaseMetaData.class, (m, a) -> "PostgreSQL");
             case "isWrapperFor", "isClosed" -> false;
             case "isValid" -> true;
+            case "getTransactionIsolation" -> Connection.TRANSACTION_REPEATABLE_READ;
             case "unwrap" -> self.get();
             case "getAutoCommit" -> autoCommit.get();
             case "setAutoCommit" -> autoCommit.getAndSet((Boolean) args[0]);
@@ -44,6 +45,7 @@ final class FakePostgres {
             case "execute" -> {
                 String sql = (String) args[0];
                 trips.add(sql.replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
+                        .replace("; SELECT pg_catalog.pg_advisory_unlock_all()", "")
                         .replace("concordat_", "s"));
                 yield sql.contains("SELECT concordat.");
             }

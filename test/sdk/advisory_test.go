@@ -1,0 +1,145 @@
+package sdk
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/test/support/eventually"
+)
+
+// sessionLockIsFreed waits until no session of database b has the lock with this number.
+func sessionLockIsFreed(c *C, lock string) {
+	c.Helper()
+	holders := fmt.Sprintf(c.Dialect("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = 0 AND objid = %s", "SELECT 1 - IS_FREE_LOCK('%s')"), lock)
+	eventually.Within(c, *Free, "the session lock is free", func() bool { return c.B.Column(c, holders)[0] == "0" })
+}
+
+// advisoryLockIsTaken reports whether another transaction would have to wait for the lock.
+func advisoryLockIsTaken(c *C, key string) bool {
+	return c.B.Column(c, "SELECT pg_try_advisory_xact_lock("+key+")")[0] == "false"
+}
+
+// lastsUntilCommit runs steps in a service. Afterwards the lock must be taken, and free after the global commit.
+func lastsUntilCommit(c *C, key string, steps ...Step) {
+	c.Helper()
+	run := c.NewRun()
+	run.Call(steps...).OK()
+	c.Check(advisoryLockIsTaken(c, key), "the lock has ended before the global commit:\n%s", outline(steps, "    "))
+
+	run.Commit(1)
+	c.Eventually("the lock is free after the commit", func() bool { return !advisoryLockIsTaken(c, key) })
+}
+
+var sessionLockCases = []Case{
+	{Name: "L6/a session lock of MariaDB or MySQL is refused, also in a function", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
+		for _, take := range []string{"SELECT GET_LOCK('%s', 0)", "SELECT take_lock(%s)"} {
+			lock := Unique("")
+			c.Request(Try(Query("b", fmt.Sprintf(take, lock)), c.Row("b").Add(1))).Fails("rollback-only", "session", "lock")
+			sessionLockIsFreed(c, lock)
+		}
+	}},
+	{Name: "L6/a session lock that no text shows fails the run, and does not stay in the pool", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
+		lock, view := Unique(""), Unique("locking")
+		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT take_lock(%s) AS taken", view, lock))
+		take := Query("b", "SELECT taken FROM "+view)
+
+		c.Request(take, c.Then(func() {}), Fail(500)).Fails(Any) // Then shows that the lock was taken
+		sessionLockIsFreed(c, lock)
+
+		for _, work := range []Step{c.Row("b").Add(1), c.Row("b").Read()} {
+			c.Request(take, work).Fails("rollback-only", "session lock")
+			sessionLockIsFreed(c, lock)
+		}
+	}},
+	{Name: "L6/a transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key, view := Unique(""), Unique("locking")
+		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT pg_advisory_xact_lock(%s)::text AS taken", view, key))
+
+		lastsUntilCommit(c, key, Begin("b", advisory("xact_lock", key)))
+		lastsUntilCommit(c, key, Begin("b", Query("b", "SELECT taken FROM "+view)))
+	}},
+	{Name: "L6/a session lock that the request releases lasts until the global commit", On: onPostgres, Run: func(c *C) {
+		for _, key := range []string{Unique(""), Unique("-900000000000"), Unique("-7, -")} {
+			for _, mode := range []string{"", "_shared"} {
+				y := c.Row("b")
+				lastsUntilCommit(c, key, advisory("lock"+mode, key), Begin("b", y.Add(1)), advisory("unlock"+mode, key))
+				y.Is(101)
+			}
+		}
+
+		key := Unique("")
+		lock, unlock := advisory("lock", key), advisory("unlock", key)
+		lastsUntilCommit(c, key, lock, unlock)
+		lastsUntilCommit(c, key, lock, lock, unlock, unlock, lock, unlock)
+		lastsUntilCommit(c, key, lock, advisory("unlock_all", ""))
+		lastsUntilCommit(c, key, Query("b", "SELECT pg_try_advisory_lock("+key+")::text"), unlock)
+	}},
+	{Name: "L6/a session lock outlasts rollbacks to savepoints", On: onPostgres, Run: func(c *C) {
+		key, y := Unique(""), c.Row("b")
+		lock, unlock := advisory("lock", key), advisory("unlock", key)
+
+		for _, steps := range [][]Step{
+			{lock, rolledBack("b", y.Add(10)), y.Add(1), unlock},
+			{rolledBack("b", lock), y.Add(1), unlock},
+			{lock, y.Add(1), rolledBack("b", unlock)},
+			{Begin("b", rolledBack("b", lock, y.Add(10), unlock), y.Add(1))},
+			{Try(Begin("b", lock, y.Insert(7))), y.Add(1), unlock},
+			{Try(Begin("b", lock, unlock, y.Insert(7))), y.Add(1)},
+			{rolledBack("b", lock, separate(Begin("b", y.Add(1))), unlock)}, // a connection only for the lock
+		} {
+			lastsUntilCommit(c, key, steps...)
+		}
+		y.Is(107)
+	}},
+	{Name: "L6/a session lock lets concurrent transactions hand out distinct numbers", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		const transactions = 4
+		key, table := Unique(""), Unique("addresses")
+		c.B.Define(c, "CREATE TABLE "+table+" (n bigint)")
+		allocate := Exec("b", fmt.Sprintf("INSERT INTO %[1]s SELECT coalesce(max(n), 0) + 1 FROM %[1]s", table))
+
+		// The pause between the unlock and the commit is where another transaction would read too early.
+		Concurrently(transactions, func(int) { c.Request(advisory("lock", key), Begin("b", allocate), advisory("unlock", key), pause).OK() })
+		numbers := c.B.Column(c, "SELECT n FROM "+table+" ORDER BY n")
+		c.Check(strings.Join(numbers, " ") == "1 2 3 4", "the numbers are %q", numbers)
+	}},
+	{Name: "L6/a session lock that cannot last until the global commit fails the run, and is released", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		key, y := Unique(""), c.Row("b")
+		lock, unlock := advisory("lock", key), advisory("unlock", key)
+
+		for _, refused := range []struct {
+			says  string
+			steps []Step
+		}{
+			{"still held", []Step{lock}},
+			{"still held", []Step{lock, y.Add(1)}},
+			{"still held", []Step{lock, lock, y.Add(1), unlock}},
+			{"ended before", []Step{rolledBack("b", lock, advisory("unlock_all", "")), lock, y.Add(1), unlock}},
+			{"ended before", []Step{rolledBack("b", lock, unlock, unlock)}},
+			{"of their own", []Step{Exec("b", fmt.Sprintf("DO $$ BEGIN PERFORM pg_advisory_lock(%[1]s); PERFORM pg_advisory_unlock(%[1]s); END $$", key))}},
+			{"snapshot", []Step{serializable("b", lock, y.Add(1), unlock)}},
+			{"overlap", []Step{Begin("b", lock, separate(Begin("b", lock, unlock)), unlock)}},
+		} {
+			c.Request(Try(refused.steps...)).Fails("rollback-only", refused.says)
+			sessionLockIsFreed(c, key)
+		}
+	}},
+	{Name: "L6/a failed request releases its session locks", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		key, y := Unique(""), c.Row("b")
+		locked := []Step{advisory("lock", key), y.Add(1)}
+
+		for _, rest := range [][]Step{{Fail(500)}, {advisory("unlock", key), Fail(500)}, {Try(c.Replies(500, "failed rollback-only")), advisory("unlock", key)}} {
+			c.Request(slices.Concat(locked, rest)...).Fails(Any)
+			sessionLockIsFreed(c, key)
+		}
+	}},
+	{Name: "H3/a session lock of one call lasts until the hold commits", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key, y := Unique(""), c.Row("b")
+		lock, unlock := advisory("lock", key), advisory("unlock", key)
+		stillTaken := c.Then(func() { c.Check(advisoryLockIsTaken(c, key), "the lock has ended with its call") })
+
+		c.Holding(c.Call(lock, y.Add(1), unlock), Try(c.Call(lock, y.Add(10), unlock, Fail(422))), stillTaken, c.Call(y.Add(2))).OK()
+		y.Is(103)
+		sessionLockIsFreed(c, key)
+	}},
+}
