@@ -346,7 +346,11 @@ public final class Service {
             return this;
         }
 
-        /** @throws IllegalStateException if {@link #maxHolds} is above 0, but the service has no name or a single thread */
+        /**
+         * Returns the service.
+         *
+         * @throws IllegalStateException if {@link #maxHolds} is above 0, but the service has no name or a single thread
+         */
         public Service build() {
             return new Service(this);
         }
