@@ -75,7 +75,7 @@ var javaHoldCases = []Case{
 		c.Holding(c.Call(x.Add(1), leave), Try(c.Call(x.Add(2), leave, Fail(500))), c.Call(x.Add(4))).OK()
 		x.Is(105)
 	}},
-	{Name: "JDBC/holds: a first call that starts its branch again has still only read", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
+	{Name: "JDBC/holds: a call whose isolation level the library has asked for has still only read", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x, run := c.Row("a"), c.NewHoldingRun()
 		r := run.Call(x.Read(), Begin("a", x.Read()).With("isolation", "read-committed")).OK("100", "100")
 		c.Check(r.HasParameter("read-only"), "want a read-only ticket, got %v", r.Message)
