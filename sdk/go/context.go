@@ -53,17 +53,38 @@ func Independent(ctx context.Context) error {
 // [context.WithoutCancel] too for work that outlives the request.
 func Local(ctx context.Context) context.Context { return request.Local(ctx) }
 
-// AfterCommit calls f once the run has committed, and not at all otherwise. Outside a run it calls f immediately.
-// Callbacks run in order and at most once; they are lost if the process ends, so see [WaitForCallbacks]. ctx has ended
-// when they run. A callback is dropped if a database transaction that is open now, and not read-only, is rolled back.
+// AfterCommit calls f once the run has committed, unless a database transaction that is open now, and not read-only, is
+// rolled back. ctx has ended by then.
+//
+// Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or the
+// process ends; see [WaitForCallbacks]. Work that must not be lost belongs in a job queue in the database: see
+// docs/guides/job-queues.md.
 //
 // In a caller, they run before [Client.Transaction] returns. In a service they run in a goroutine of their own, and the
 // request must use a wrapped pool, because the service learns the outcome from its database.
+//
+// Outside a run it calls f immediately, because a context does not tell which database transaction its code belongs
+// to. So in code that also serves ordinary requests, call it after that transaction's Commit.
 func AfterCommit(ctx context.Context, f func()) error {
 	if r := request.From(ctx); r != nil {
 		return r.AfterCommit(f)
 	}
 	f()
+	return nil
+}
+
+// AfterRollback calls f once the run or this request is known to be rolled back, so that f can undo what the database
+// cannot, such as an entry in a cache. If a database transaction that is open now is rolled back, f also runs after the
+// run's commit. In all else it is like [AfterCommit].
+//
+// Call it before the work that f undoes, because it returns an error if the run has failed already. Each run that is
+// retried has its own callbacks, and those of a service may run while the retry is in progress.
+//
+// Outside a run it does nothing, even if a database transaction is rolled back later.
+func AfterRollback(ctx context.Context, f func()) error {
+	if r := request.From(ctx); r != nil {
+		return r.AfterRollback(f)
+	}
 	return nil
 }
 

@@ -85,7 +85,8 @@
 //
 // Two transactions can deadlock across two databases, and neither database sees that. So the function waits only about a
 // second for a lock, and is then rolled back and retried. One execution of the function is called a run. A retry would
-// repeat side effects, so send mail and messages in [AfterCommit], or turn retries off with [WithMaxRetries].
+// repeat side effects, so leave them to [AfterCommit] and [AfterRollback], or turn retries off with [WithMaxRetries].
+// Callbacks are best effort. For a message that must not be lost, see docs/guides/job-queues.md.
 //
 // A call that answers with a status of 400 or more is rolled back alone, and the transaction may go on without it. So
 // check the status, and return an error if the transaction needs that work.
@@ -144,7 +145,7 @@
 //
 // # Graceful shutdown
 //
-// A service keeps holds and after-commit callbacks in memory. Stop it in this order:
+// A service keeps holds and callbacks in memory. Stop it in this order:
 //
 //	service.Drain(ctx)              // lets the transactions finish that will call again
 //	server.Shutdown(ctx)

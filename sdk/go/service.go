@@ -182,8 +182,8 @@ func (s *Service) match(method, escapedPath string) *routeEntry {
 // If ctx ends first, Drain rolls that work back, and returns the error of ctx. The callers then get [ErrConflict], and retry.
 func (s *Service) Drain(ctx context.Context) error { return s.holder.Drain(ctx) }
 
-// WaitForCallbacks waits until the [AfterCommit] callbacks of all requests that this process has served have run or were
-// dropped. For a graceful stop, call it after [http.Server.Shutdown] and before closing the pools.
+// WaitForCallbacks waits until the callbacks of [AfterCommit] and [AfterRollback] of all requests that this process has served
+// have run or were dropped. For a graceful stop, call it after [http.Server.Shutdown] and before closing the pools.
 //
 // That takes as long as the callers need to decide, and at most a minute beyond their timeouts. If ctx ends first, it
 // returns that error.

@@ -64,7 +64,10 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 	r := request.Start(ctx, request.Config{Run: run, Isolation: t.isolation, Test: true})
 	defer r.Close()
 
-	rollback := func() { _ = r.Settle(false) }
+	rollback := func() {
+		_ = r.Settle(false)
+		runCallbacks(r, false)
+	}
 	if retry, err := t.work(ctx, r, f, rollback); err != nil {
 		return result, retry, err
 	}
@@ -82,6 +85,6 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 			t.test.OnBranch(Branch{Participant: p.Participant, Payload: p.Payload})
 		}
 	}
-	runCallbacks(r)
+	runCallbacks(r, true)
 	return Result{ID: t.id, Committed: true}, false, nil
 }

@@ -326,6 +326,7 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 		failure := classify(ctx, r) // before the rollback takes time
 		t.abandon(ctx, st, r)
 		t.noteFailure(st, r, failure)
+		runCallbacks(r, false)
 	})
 	if err != nil {
 		return Result{ID: t.id}, retry, err
@@ -334,19 +335,20 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	result, retry, err := t.commit(ctx, st, r)
 	if err != nil {
 		t.noteCommitFailure(ctx, st, err)
+		if !errors.Is(err, ErrUnknownOutcome) {
+			runCallbacks(r, false)
+		}
 		return result, retry, err
 	}
 
 	t.committed, t.unlogged = true, nil
-	runCallbacks(r)
+	runCallbacks(r, true)
 	return result, false, nil
 }
 
-func runCallbacks(r *request.Request) {
+func runCallbacks(r *request.Request, committed bool) {
 	r.Close() // they may need its connections
-	for _, callback := range r.Callbacks() {
-		callback()
-	}
+	r.TakeCallbacks().Run(committed)
 }
 
 // checkID returns nil if the chosen id is free.

@@ -314,7 +314,7 @@ var endCases = []Case{
 	{Name: "cluster/an unknown outcome has its id, and leaves the branches to the agents", Layer: DatabaseRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: func(int, *Message) *Message { return nodeError(500, "", "FAIL") }, release: func(int, *Message) *Message { return Reply(200) }})
-		r := p.transaction(x.Add(1), c.Call(y.Add(1)), AfterCommit(c.Never("the callback runs"))).Fails("unknown-outcome")
+		r := p.transaction(x.Add(1), c.Call(y.Add(1)), AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("a rollback is reported"))).Fails("unknown-outcome")
 		c.ToNode(p.sent(submit)[0]) // it was only delayed
 		c.Script(Op("get").With("id", r.Error.ID)).OK("COMMIT")
 		x.Becomes(101)
@@ -343,7 +343,7 @@ var endCases = []Case{
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message {
 			return c.ToNode(request).With("heuristic", "HEURISTIC_MAYBE_MIXED")
 		}})
-		p.transaction(x.Add(1), AfterCommit(c.Never("the callback runs"))).Fails("unknown-outcome", "HEURISTIC_MAYBE_MIXED").Ran(1)
+		p.transaction(x.Add(1), AfterCommit(c.Never("the callback runs")), AfterRollback(c.Never("a rollback is reported"))).Fails("unknown-outcome", "HEURISTIC_MAYBE_MIXED").Ran(1)
 		x.Is(101)
 	}},
 	{Name: "cluster/a rejection does not undo a copy of the Submit that has committed", Layer: ProtocolRule, Run: func(c *C) {

@@ -36,6 +36,7 @@ func buildGo(dir string, flags ...string) ([]string, error) {
 //	query   with "end": "close" closes the rows after the first, as QueryRow does; with "nothing" it leaves them open
 //	values  writes many kinds of arguments to the table in "sql", and yields what it reads back
 var goCases = []Case{
+	jobQueueCase("River", "pgx+http"),
 	{Name: "Go/an error while rows are closed forbids the commit", On: []Engine{MariaDB, MySQL}, BothRoles: true, Run: func(c *C) {
 		x, procedure := c.Row("a"), Unique("transfer")
 		c.A.Define(c, fmt.Sprintf("CREATE PROCEDURE %s() BEGIN %s; SELECT 1; SIGNAL SQLSTATE '45000'; END", procedure, x.Update(-10)))

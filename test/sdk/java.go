@@ -80,6 +80,7 @@ func maven(dir string, args ...string) error {
 func springEvent(phase string, steps ...Step) Step { return Op("event", steps...).With("phase", phase) }
 
 var javaCases = []Case{
+	jobQueueCase("db-scheduler", "jdbctemplate+restclient"),
 	{Name: "JDBC/a connection from before the run takes part, and works after it", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Op("connection", x.Add(1), Try(Transaction(x.Add(2), Fail(500))), Transaction(x.Add(4), c.Then(func() { x.Is(101) })), x.Add(8)).With("db", "a")).OK("other")

@@ -17,6 +17,7 @@ func init() {
 	blocking := Skip{"L9/cancellation*": uncancellable, "cluster/cancellation*": uncancellable, "asyncio/*": uncancellable}
 	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
 	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
+	inDependency := Skip{"L7/a callback outside a run runs at once": "an async dependency keeps a local transaction open, which the callback follows"}
 	sqlalchemy := Skip{"Django/*": "another ORM", "L2/a handled exception*callback": "FastAPI rolls back the session of its dependency, which drops the callback"}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
 	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
@@ -31,11 +32,11 @@ func init() {
 		Build: buildPython,
 		// apps/python/with_sqlalchemy.py names the drivers.
 		Variants: []Variant{
-			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: skip(sqlalchemy, asgi)},
+			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: skip(sqlalchemy, asgi, inDependency)},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
 			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MariaDB, MySQL}, Skip: skip(sqlalchemy, wsgi, blocking)},
 			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking)},
-			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi)},
+			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency)},
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},
@@ -72,6 +73,7 @@ func chooseSchema(schema string) Step { return Op("tenant").With("schema", schem
 var chosenSchema = Query("tenants", "SELECT concat(current_schema())")
 
 var pythonCases = []Case{
+	jobQueueCase("Procrastinate", "django+wsgi+requests"),
 	{Name: "Python/each use has the tenant that the application has chosen", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.Request(chooseSchema("tenant"), chosenSchema, chooseSchema("public"), chosenSchema).OK("tenant", "public")
 	}},
@@ -96,7 +98,7 @@ var pythonCases = []Case{
 			CREATE TRIGGER added AFTER INSERT ON %[1]s EXECUTE FUNCTION %[1]s_added()`, jobs))
 		enqueue := Exec("a", "INSERT INTO "+jobs+" VALUES (1)")
 
-		c.Transaction(enqueue).Fails("rollback-only", "after_commit")
+		c.Transaction(enqueue).Fails("rollback-only", "job-queues.md")
 		c.Transaction(AfterCommit(enqueue)).OK()
 		c.Check(len(c.A.Column(c, "SELECT n FROM "+jobs)) == 1, "the advice does not work")
 	}},

@@ -59,6 +59,7 @@ func Try(steps ...Step) Step              { return Op("try", steps...) }
 func Local(steps ...Step) Step            { return Op("local", steps...) }
 func Parallel(steps ...Step) Step         { return Op("parallel", steps...) }
 func AfterCommit(steps ...Step) Step      { return Op("after_commit", steps...) }
+func AfterRollback(steps ...Step) Step    { return Op("after_rollback", steps...) }
 func Fail(status int) Step                { return Op("fail").With("status", status) }
 func Sleep(d time.Duration) Step          { return Op("sleep").With("n", d) }
 

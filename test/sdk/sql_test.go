@@ -73,7 +73,7 @@ var sqlCases = []Case{
 		c.Serve(Query("a", "SELECT '"+words+"' /* ; ROLLBACK */")).OK(words).Answers(200, "none")
 	}},
 	{Name: "SQL/a notification in a function is not lost silently", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		c.Request(Query("b", "SELECT announce()")).Fails(Any, "NOTIFY")
+		c.Request(Query("b", "SELECT announce()")).Fails("rollback-only", "NOTIFY", "job-queues.md")
 	}},
 	{Name: "SQL/the application cannot end an XA transaction", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, statement := range []string{"COMMIT", "ROLLBACK", "START TRANSACTION", "CREATE TABLE " + Unique("t") + " (n int)"} {
@@ -91,7 +91,7 @@ var sqlCases = []Case{
 	}},
 	{Name: "SQL/a notification is not lost silently in a request that only read", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, step := range []Step{Exec("a", "NOTIFY orders"), Exec("a", "listen orders"), Query("a", "SELECT pg_notify('orders', '7')::text")} {
-			c.Request(Try(step)).Fails("rollback-only")
+			c.Request(Try(step)).Fails("rollback-only", "job-queues.md")
 		}
 	}},
 	{Name: "SQL/settings and locks of the transaction do not hinder the commit", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {

@@ -40,7 +40,7 @@ func buildTypeScript(dir string) ([]string, error) {
 	if err := Command(dir, "npm", "install", "--offline", "--no-audit", filepath.Join(library, "concordat.tgz")); err != nil {
 		return nil, err
 	}
-	for _, name := range []string{"@opentelemetry", "@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "sequelize", "typeorm"} {
+	for _, name := range []string{"@opentelemetry", "@prisma", "@types", "axios", "drizzle-orm", "express", "fastify", "knex", "mysql2", "pg", "pg-boss", "sequelize", "typeorm"} {
 		if err := os.Symlink(filepath.Join(modules, name), filepath.Join(dir, "node_modules", name)); err != nil {
 			return nil, err
 		}
@@ -60,14 +60,23 @@ func buildTypeScript(dir string) ([]string, error) {
 //	special    with callbacks, streams the rows of "sql". With Prisma, reads "row" outside the run, and in the same tick
 //	           reads it inside, or runs "sql" and adds 1 in the array form of $transaction
 //
-// TEST_MODE turns on the library's test mode with a forced retry, and TYPEORM_SUBSCRIBER that ORM's hook for after_commit.
+// TEST_MODE turns on the library's test mode with a forced retry, and TYPEORM_SUBSCRIBER that ORM's hooks for after_commit and after_rollback.
 var typeScriptCases = []Case{
+	jobQueueCase("pg-boss", "drizzle+express"),
 	{Name: "TypeScript/a pool that is not wrapped cannot write in a run", BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		update := Step{"op": "unwrapped", "db": "a", "sql": x.Update(1)}
 		c.Request(Try(update)).Fails("rollback-only", "not wrapped")
 		c.Request(Local(update)).OK()
 		x.Is(101)
+	}},
+	{Name: "TypeScript/a job queue with a pool of its own cannot add a job through a function", Layer: ProtocolRule, On: []Engine{Postgres}, Run: func(c *C) {
+		x, function := c.Row("a"), Unique("add_job")
+		c.A.Define(c, "CREATE FUNCTION "+function+"() RETURNS void LANGUAGE sql AS '"+x.Update(1)+"'")
+		unwrapped := func(sql string) Step { return Step{"op": "unwrapped", "db": "a", "sql": sql} }
+
+		c.Transaction(unwrapped("SELECT * FROM public."+function+"()")).Fails("rollback-only", "not wrapped", "job-queues.md")
+		c.Transaction(unwrapped("SELECT count(*), pg_catalog.max(a.id) FROM public.accounts a")).OK()
 	}},
 	{Name: "TypeScript/a stream of mysql2 reads in the branch", Only: "callbacks+*", On: []Engine{MariaDB, MySQL}, Run: func(c *C) {
 		x := c.Row("a")
@@ -118,6 +127,14 @@ var typeScriptCases = []Case{
 		c.PostTo(app, "/run", nil, Transaction(hooked(c.Never("a hook after a rollback")), Fail(500))).Fails("other", "failed on purpose")
 
 		for i, inService := range []bool{false, true} {
+			told := c.Event("the subscriber is told of the rollback")
+			undone := Begin("a", x.Add(1), AfterRollback(c.Then(told.Set)).With("framework", true))
+			if inService {
+				undone = app.Call(undone)
+			}
+			c.PostTo(app, "/run", nil, Transaction(undone, Fail(500))).Fails("other", "failed on purpose")
+			told.Wait()
+
 			var ran atomic.Bool
 			work := hooked(c.Then(func() {
 				x.Is(int64(101 + i))

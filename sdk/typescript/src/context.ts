@@ -1,3 +1,5 @@
+import { AsyncResource } from "node:async_hooks";
+import { type Ending, OrdinaryTransaction } from "./callbacks.js";
 import { ConcordatError } from "./errors.js";
 import { globals } from "./globals.js";
 import type { Request } from "./request.js";
@@ -72,7 +74,7 @@ export function setRollbackOnly(): void {
 }
 
 /**
- * Waits until the `afterCommit` callbacks of all answered requests have run or are dropped: usually for milliseconds,
+ * Waits until the callbacks of all answered requests have run or are dropped: usually for milliseconds,
  * and at most until a minute after their runs' timeouts. Closing a wrapped pool does this too.
  */
 export async function waitForCallbacks(): Promise<void> {
@@ -80,21 +82,46 @@ export async function waitForCallbacks(): Promise<void> {
 }
 
 /**
- * Calls back once the run has committed, and not at all otherwise. Callbacks run outside the run, in order and at most
- * once; they are lost if the process dies, and their errors become process warnings. In a caller they run before
- * `transaction` returns. A service must use a wrapped pool, because it learns the outcome from its database.
+ * Calls back once the run has committed, unless a local transaction or savepoint around this call rolls back. If the
+ * callback may as well belong to a concurrent task, such a rollback fails the run instead.
  *
- * The rollback of a local transaction or savepoint drops the callbacks inside it. If one may as well belong to a
- * concurrent task, the run fails instead.
+ * Callbacks are best effort. They run outside the run, in order and at most once, and not at all if the outcome stays
+ * unknown or the process dies; their errors become process warnings. Work that must not be lost belongs in a job queue
+ * in the database: see docs/guides/job-queues.md. In a caller they run before `transaction` returns. A service must use
+ * a wrapped pool, because it learns the outcome from its database.
  *
- * Outside a run it calls back immediately, and returns the callback's promise.
+ * Outside a run, it follows the transaction of a wrapped TypeORM, Knex or Prisma in whose function it is called.
+ * Anywhere else it calls back immediately, and returns the callback's promise. That includes the transactions of Drizzle
+ * and of the drivers, so call it after those.
  */
 export function afterCommit(callback: () => unknown): Promise<unknown> {
+  return Promise.resolve(addCallback(callback, "commit") ? undefined : callback());
+}
+
+/**
+ * Calls back once the run or this request is known to be rolled back, to undo what the database cannot, such as an entry
+ * in a cache. If a local transaction around this call rolls back, it also calls back after the run's commit. In all
+ * else it is like `afterCommit`. Where that would call back immediately, this does nothing.
+ *
+ * Call it before the work that it undoes, because it throws if the run has failed already. Each run that is retried has
+ * its own callbacks, and those of a service may run while the retry is in progress.
+ */
+export function afterRollback(callback: () => unknown): void {
+  addCallback(callback, "rollback");
+}
+
+/** Returns false if there is no transaction to wait for. */
+function addCallback(callback: () => unknown, after: Ending): boolean {
   const request = current();
-  if (!request) return Promise.resolve(callback());
-  request.check();
-  request.addCallback(callback);
-  return Promise.resolve();
+  if (request) {
+    request.check();
+    request.addCallback(callback, after);
+    return true;
+  }
+
+  const transaction = OrdinaryTransaction.current();
+  transaction?.callbacks.push({ run: AsyncResource.bind(callback), after });
+  return transaction !== undefined;
 }
 
 /**

@@ -35,6 +35,8 @@ export type ConflictKind = keyof typeof CONFLICTS;
 export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
 
 /** The specification requires these words wherever a library offers independent calls. */
+export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
+
 export const RISK_OF_INDEPENDENCE = "can lose updates";
 const INDEPENDENT = `call independent() in both. Independent calls do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}`;
 

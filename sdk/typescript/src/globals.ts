@@ -2,6 +2,7 @@
 // had its own state, the work of one would escape the transactions of another. So the state belongs to the process.
 
 import { AsyncLocalStorage } from "node:async_hooks";
+import type { OrdinaryTransaction } from "./callbacks.js";
 import type { Context } from "./context.js";
 import type { Holder } from "./holds/holder.js";
 import type { TestCluster } from "./test-cluster.js";
@@ -12,11 +13,12 @@ export const VERSION = "0.1.0";
 interface Globals {
   version: string;
   storage: AsyncLocalStorage<Context>;
+  ordinaryTransactions: AsyncLocalStorage<OrdinaryTransaction>;
   /** The pools, clients and drivers that are wrapped already. */
   wrapped: WeakSet<object>;
   /** The connections of wrapped pools, each with the number of statements that it was given. */
   connections: WeakMap<object, { statements: number }>;
-  /** One promise for each request of a service whose afterCommit callbacks have neither run nor been dropped. */
+  /** One promise for each request of a service whose callbacks have neither run nor been dropped. */
   pendingCallbacks: Set<Promise<void>>;
   /** One for each service that has a name. */
   holders: Set<Holder>;
@@ -31,6 +33,7 @@ const holder = globalThis as { [KEY]?: Globals };
 holder[KEY] ??= {
   version: VERSION,
   storage: new AsyncLocalStorage(),
+  ordinaryTransactions: new AsyncLocalStorage(),
   wrapped: new WeakSet(),
   connections: new WeakMap(),
   pendingCallbacks: new Set(),

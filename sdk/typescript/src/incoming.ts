@@ -1,3 +1,4 @@
+import { trackCallbacks } from "./callbacks.js";
 import { enter } from "./context.js";
 import { ConcordatError, messageOf } from "./errors.js";
 import { globals } from "./globals.js";
@@ -176,12 +177,12 @@ export class JoinedRequest implements IncomingRequest {
     await this.request.prepare();
     await this.#close(false);
 
-    this.request.watchForCommit();
+    this.request.watchForOutcome();
     return this.#headers({ ticket });
   }
 
   async #keep(hold: Hold, { readOnly, failed }: { readOnly: boolean; failed: boolean }): Promise<Reply["headers"]> {
-    const ticket = hold.keep(this.request);
+    const ticket = hold.keep(this.request, failed ? [] : this.request.callbacks);
     await this.#close(failed);
 
     if (this.request.failure) throw this.request.failure;
@@ -220,6 +221,7 @@ export class JoinedRequest implements IncomingRequest {
 
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
+    if (failed && this.request.callbacks.length > 0) trackCallbacks(this.request.runCallbacks("rollback"));
     this.span.end({ "concordat.id": this.request.id }, failed);
   }
 

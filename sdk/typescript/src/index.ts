@@ -2,6 +2,7 @@ export { Client, type ClientOptions } from "./client.js";
 export {
   addBranch,
   afterCommit,
+  afterRollback,
   currentId,
   independent,
   isActive,

@@ -1,5 +1,6 @@
 import type { Knex } from "knex";
-import { outside } from "./context.js";
+import { OrdinaryTransaction, trackCallbacks } from "./callbacks.js";
+import { current, outside } from "./context.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { globals, markWrapped } from "./globals.js";
@@ -57,7 +58,38 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   client.releaseConnection = async (connection: Connection) => {
     if (!joined.release(connection)) await outside(() => release(connection));
   };
+  followTransactions(client);
   drainBefore(client, "destroy", joined.drain);
   markWrapped(client);
   return knex;
+}
+
+/** Outside a run, makes the callbacks inside the function of `knex.transaction()` wait for its end. */
+function followTransactions(client: Knex.Client, { areSavepoints = false } = {}): void {
+  const begin = client.transaction;
+
+  client.transaction = function (work: (trx: Knex.Transaction) => unknown, config, outer) {
+    if (current()) return begin.call(this, work, config, outer);
+
+    const transaction = new OrdinaryTransaction(areSavepoints);
+    const followed = (trx: Knex.Transaction) => {
+      followTransactions(trx.client, { areSavepoints: true });
+
+      // The transaction's promise does not tell: it also resolves after trx.rollback().
+      let isRolledBack = false;
+      const rollBack = trx.rollback;
+      trx.rollback = (error) => {
+        isRolledBack ||= !trx.isCompleted();
+        return rollBack(error);
+      };
+
+      const end = (ending?: "commit") => trackCallbacks(transaction.end(isRolledBack ? "rollback" : ending));
+      trx.executionPromise.then(
+        () => end("commit"),
+        () => end(),
+      );
+      return transaction.run(() => work(trx));
+    };
+    return begin.call(this, followed, config, outer);
+  };
 }

@@ -3,6 +3,7 @@
 // parts of Prisma 7 to give each request its own batches.
 
 import type { Pool } from "pg";
+import { followTransaction } from "./callbacks.js";
 import { context } from "./context.js";
 import type { PoolOptions } from "./drivers/pool.js";
 import { markWrapped } from "./globals.js";
@@ -41,6 +42,12 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
     throw new TypeError("wrap() needs Prisma's pool; create the adapter with new PrismaPg(new pg.Pool(config))");
   wrapPool(pool, options);
   if (!markWrapped(handler)) return prisma;
+
+  // Outside a run, the callbacks inside $transaction() wait for its end. The client of a transaction has no $connect.
+  const begin = prisma.$transaction as (...args: unknown[]) => Promise<unknown>;
+  prisma.$transaction = function (this: { $connect?: unknown }, ...args: unknown[]) {
+    return followTransaction(begin.bind(this), args, !this.$connect);
+  };
 
   const createLoader = (): DataLoader => Reflect.construct(original.constructor, [original.options]);
   const localLoader = createLoader();

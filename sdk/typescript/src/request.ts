@@ -1,6 +1,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { setMaxListeners } from "node:events";
 import { setImmediate as nextLoopTurn } from "node:timers/promises";
+import { type Callback, type Ending, runCallbacks, trackCallbacks } from "./callbacks.js";
 import type { CallResponse } from "./calls/outgoing.js";
 import type { RemoteHold } from "./calls/remote-hold.js";
 import { local, outside, type Payload } from "./context.js";
@@ -22,7 +23,6 @@ import {
   RISK_OF_INDEPENDENCE,
   SECOND_CALL_ADVICE,
 } from "./errors.js";
-import { globals } from "./globals.js";
 import type { RunParameters } from "./headers.js";
 import type { Hold } from "./holds/hold.js";
 import { DONE, MAX_TICKETS, type Tickets } from "./holds/tickets.js";
@@ -42,8 +42,7 @@ export interface RequestOptions extends RunParameters {
   isolation?: IsolationLevel;
 }
 
-interface Callback {
-  run(): unknown;
+export interface ScopedCallback extends Callback {
   /** The local transactions and savepoints that were open when it was registered. */
   scopes: Scope[];
   /** The transactions that it is known to be inside. The others may belong to concurrent tasks. */
@@ -77,7 +76,7 @@ export class Request {
   readonly payloads: Payload[] = [];
   /** The participants in which it or its calls have made protected reads that have ended. */
   readonly protectedReads = new Set<string>();
-  callbacks: Callback[] = [];
+  callbacks: ScopedCallback[] = [];
   readonly ownership = new Ownership();
 
   /** The hold of which it is a call. That owns its branches. */
@@ -203,7 +202,7 @@ export class Request {
 
   #tooLate(): ConcordatError {
     this.#wasUsedTooLate = true;
-    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns, or use afterCommit() or local()`;
+    const message = `the request of transaction ${this.id} has ended; await its work before the response starts or the function returns, or use local() for work that may commit alone. Work for after the commit belongs in a job queue: see docs/guides/job-queues.md`;
     return new ConcordatError("no-transaction", message, { id: this.id, cause: this.signal.reason });
   }
 
@@ -375,7 +374,6 @@ export class Request {
   async rollBackCall(): Promise<void> {
     this.checkAlive();
     this.#stopWork();
-    this.callbacks = [];
     await this.#each((branch) => branch.rollBackCall());
 
     // The latest ticket of a service stands for all its earlier steps, so reads cannot be passed on without the writes.
@@ -445,7 +443,8 @@ export class Request {
   }
 
   #dropUndoneCallbacks(): void {
-    this.callbacks = this.callbacks.filter(({ scopes, inside }) => {
+    this.callbacks = this.callbacks.filter((callback) => {
+      const { scopes, inside } = callback;
       const undone = scopes.filter((scope) => scope.undone).map((scope) => scope.transaction);
       if (undone.length === 0) return true;
 
@@ -453,11 +452,12 @@ export class Request {
       const certainlyUndone = undone.some((transaction) => inside.includes(transaction) && !transaction.overlapped);
       if (!certainlyUndone) {
         this.forbidSuccess(
-          "a local transaction was rolled back, and a callback of afterCommit() may belong to it or to work that overlapped it; " +
-            "call afterCommit() after the local commit, when no local transaction is open",
+          "a local transaction was rolled back, and a callback of afterCommit() or afterRollback() may belong to it or to work that overlapped it; " +
+            "add the callback after the local commit, when no local transaction is open",
         );
       }
-      return false;
+      callback.undone = true;
+      return callback.after === "rollback";
     });
   }
 
@@ -478,7 +478,7 @@ export class Request {
     if (this.role !== "service") return undefined;
 
     if (this.callbacks.length > 0 && (this.hold ?? this).branches.size === 0) {
-      return "afterCommit() needs a statement on a wrapped pool, because a service learns the outcome from its database";
+      return "afterCommit() and afterRollback() need a statement on a wrapped pool, because a service learns the outcome from its database";
     }
     return undefined;
   }
@@ -536,29 +536,27 @@ export class Request {
   }
 
   /** The callback will run as local work, with the application's own context of this moment, such as its tenant. */
-  addCallback(callback: () => unknown, scopes = this.openScopes): void {
-    this.callbacks.push({ run: AsyncResource.bind(() => local(callback)), scopes, inside: this.ownership.known });
+  addCallback(callback: () => unknown, after: Ending, scopes = this.openScopes): void {
+    const run = AsyncResource.bind(() => local(callback));
+    this.callbacks.push({ run, after, scopes, inside: this.ownership.known });
   }
 
-  async runCallbacks(): Promise<void> {
-    for (const callback of this.callbacks) {
-      try {
-        await callback.run();
-      } catch (error) {
-        process.emitWarning(`a callback of transaction ${this.id} failed: ${messageOf(error)}`, "ConcordatWarning");
-      }
-    }
+  /** Removes the callbacks, so that each runs at most once, and runs those that fit the ending. */
+  runCallbacks(ending: Ending): Promise<void> {
+    return runCallbacks(this.callbacks.splice(0), ending, `transaction ${this.id}`);
   }
 
-  /** Runs the callbacks of a service in the background, if and when its watched branch commits. */
-  watchForCommit(): void {
+  /** Runs the callbacks of a service in the background, when its watched branch is settled. */
+  watchForOutcome(): void {
     const watched = this.#watched;
     if (!watched) return;
 
-    const pending: Promise<void> = outside(async () => {
-      if (await watched.commits()) await this.runCallbacks();
-      globals.pendingCallbacks.delete(pending);
-    });
-    globals.pendingCallbacks.add(pending);
+    const [callbacks, owner] = [this.callbacks.splice(0), `transaction ${this.id}`];
+    const watch = async () => {
+      const ending = await watched.awaitOutcome();
+      if (ending) await runCallbacks(callbacks, ending, owner);
+      else process.emitWarning(`the outcome of ${owner} is unknown, so its callbacks are dropped`, "ConcordatWarning");
+    };
+    trackCallbacks(outside(watch));
   }
 }

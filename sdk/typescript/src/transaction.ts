@@ -261,13 +261,26 @@ export class Transaction<T> {
       await request.drainBriefly();
       await decision.rollBack(request);
       this.#failure = { failure, participant: request.failure?.participant ?? request.failedParticipant };
+      await request.runCallbacks("rollback");
       throw reported;
     });
 
     // Phase two: the cluster decides.
-    const result = await this.#commit(decision, request);
-    await request.runCallbacks();
+    const result = await this.#commit(decision, request).catch(async (error: unknown) => {
+      if (this.#meansRollback(error)) await request.runCallbacks("rollback");
+      throw error;
+    });
+    await request.runCallbacks("commit");
     return { ...result, value };
+  }
+
+  /** Reports whether an error of phase two proves that the run cannot commit. In test mode, a part may have. */
+  #meansRollback(error: unknown): boolean {
+    if (this.client.coordinator.role === "test") return false;
+    if (error instanceof ConcordatError) return error.kind !== "unknown-outcome";
+
+    const wasCancelledBeforeSubmit = this.options.signal?.aborted === true && error === this.options.signal.reason;
+    return error instanceof Retry || wasCancelledBeforeSubmit;
   }
 
   async #commit(decision: Decision, request: Request): Promise<Result> {

@@ -1,6 +1,7 @@
-import type { DataSource, QueryRunner } from "typeorm";
+import type { DataSource, EntityManager, QueryRunner } from "typeorm";
 import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
 import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
+import { followTransaction } from "./callbacks.js";
 import { current, waitForCallbacks } from "./context.js";
 import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
@@ -12,8 +13,9 @@ import { checkVersion } from "./versions.js";
  * Makes a DataSource of the type `postgres`, `mysql` or `mariadb` take part in transactions, and returns it. It may be
  * initialized before or afterwards. If it is strict, initialize it in `local`.
  *
- * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. Its event has the query runner
- * that has committed, which then has another connection. The query cache is neither read nor filled.
+ * Inside a run, `afterTransactionCommit` of a subscriber waits for the global commit. If the run rolls back instead, the
+ * subscriber gets `afterTransactionRollback`. Both events have the query runner that has committed, which then has
+ * another connection. The query cache is neither read nor filled.
  *
  * @throws {TypeError} for another type, for replication, or for an unsupported version of TypeORM or its driver
  */
@@ -44,9 +46,21 @@ export function wrap(dataSource: DataSource, options: PoolOptions = {}): DataSou
     return runner;
   };
 
+  const createEntityManager = dataSource.createEntityManager.bind(dataSource);
+  dataSource.createEntityManager = (runner) => followTransactions(createEntityManager(runner));
+  followTransactions(dataSource.manager);
+
   bypassCache(dataSource);
   drainBefore(dataSource, "destroy", waitForCallbacks);
   return dataSource;
+}
+
+/** Outside a run, makes the callbacks inside `manager.transaction()` wait for its end. */
+function followTransactions(manager: EntityManager): EntityManager {
+  const begin = manager.transaction.bind(manager) as (...args: unknown[]) => Promise<never>;
+  manager.transaction = (...args: unknown[]) =>
+    followTransaction(begin, args, Boolean(manager.queryRunner?.isTransactionActive));
+  return manager;
 }
 
 /** A run must read its own writes, and other requests must not see those before the commit. */
@@ -59,34 +73,46 @@ function bypassCache({ queryResultCache: cache }: DataSource): void {
   cache.storeInCache = async (...args) => (current() ? undefined : store(...args));
 }
 
+type EndEvent = "AfterTransactionCommit" | "AfterTransactionRollback";
+
 function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void {
   const { broadcaster } = runner;
   const broadcastNow = broadcaster.broadcastAfterTransactionCommitEvent.bind(broadcaster);
 
   broadcaster.broadcastAfterTransactionCommitEvent = (result) => {
     const request = current();
-    const hasListener = dataSource.subscribers.some((subscriber) => subscriber.afterTransactionCommit);
-    if (!request || !hasListener) return broadcastNow(result);
+    if (!request) return broadcastNow(result);
 
     // TypeORM also announces the release of a savepoint, which the transaction around it may still roll back.
-    const scopes = runner.isTransactionActive ? request.openScopes : [];
-    const { data } = runner;
+    const { data, isTransactionActive: isSavepoint } = runner;
+    const later = (event: EndEvent) => () => broadcastLater(dataSource, runner, data, event);
 
-    request.addCallback(() => broadcastLater(dataSource, runner, data), scopes);
+    if (dataSource.subscribers.some((subscriber) => subscriber.afterTransactionCommit)) {
+      request.addCallback(later("AfterTransactionCommit"), "commit", isSavepoint ? request.openScopes : []);
+    }
+    // A rollback is announced once, for the whole transaction.
+    if (!isSavepoint && dataSource.subscribers.some((subscriber) => subscriber.afterTransactionRollback)) {
+      request.addCallback(later("AfterTransactionRollback"), "rollback", []);
+    }
   };
 }
 
 /**
- * Subscribers recognize a transaction by its query runner, and may query through it. By the global commit it has lost
+ * Subscribers recognize a transaction by its query runner, and may query through it. By the end of the run it has lost
  * the branch's connection, and is usually released. So it borrows the connection of a new runner for the event.
  */
-async function broadcastLater(dataSource: DataSource, runner: QueryRunner, data: QueryRunner["data"]): Promise<void> {
+async function broadcastLater(
+  dataSource: DataSource,
+  runner: QueryRunner,
+  data: QueryRunner["data"],
+  event: EndEvent,
+): Promise<void> {
   const lender = dataSource.createQueryRunner();
   const before = { connect: runner.connect, data: runner.data, isReleased: runner.isReleased };
   Object.assign(runner, { connect: () => lender.connect(), data, isReleased: false });
 
   try {
-    await runner.broadcaster.broadcast("AfterTransactionCommit");
+    await runner.broadcaster.broadcast(event);
   } finally {
     Object.assign(runner, before, { isReleased: before.isReleased || runner.isReleased });
     await lender.release();

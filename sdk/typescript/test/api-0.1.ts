@@ -172,6 +172,7 @@ concordat satisfies Shared & {
   ConcordatError: new (kind: Kind, message: string) => Error;
   addBranch: (payload: concordat.Payload) => void;
   afterCommit: (callback: () => unknown) => Promise<unknown>;
+  afterRollback: (callback: () => unknown) => void;
   fetch: typeof fetch;
   finishHolds: (timeout?: number) => Promise<void>;
   tolerateRefusedWork: () => void;

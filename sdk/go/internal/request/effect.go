@@ -14,8 +14,9 @@ type effect struct {
 	result      callResult // of a call
 	undelivered error      // why the application has not got the response of that call, or nil
 
-	callback  func()
-	goroutine string // that has added the callback
+	callback   func()
+	onRollback bool   // the callback comes from AfterRollback
+	goroutine  string // that has added the callback
 }
 
 func (e *effect) wouldCommitAlone() bool { return e.hasBranches && e.rolledBack }
@@ -47,7 +48,7 @@ func (tx *Tx) rollBackEffects(from int) {
 	for _, e := range r.effects[from:] {
 		// Another goroutine's callback may or may not belong to tx. Neither dropping nor running it is surely right.
 		if e.callback != nil && !e.rolledBack && e.goroutine != tx.goroutine {
-			r.veto = cmp.Or(r.veto, overlap("one was rolled back after another goroutine had called AfterCommit"))
+			r.veto = cmp.Or(r.veto, overlap("one was rolled back after another goroutine had called AfterCommit or AfterRollback"))
 		}
 		e.rolledBack = true
 	}
@@ -63,25 +64,4 @@ func (r *Request) AddPayload(p Payload) error {
 		r.addEffect(&effect{hasBranches: true})
 		return nil
 	})
-}
-
-// AfterCommit adds a callback.
-func (r *Request) AfterCommit(f func()) error {
-	return r.change(func() error {
-		r.addEffect(&effect{callback: f, goroutine: goroutineID()})
-		return nil
-	})
-}
-
-// Callbacks returns the callbacks that no local rollback has dropped.
-func (r *Request) Callbacks() (callbacks []func()) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	for _, e := range r.effects {
-		if e.callback != nil && !e.rolledBack {
-			callbacks = append(callbacks, e.callback)
-		}
-	}
-	return callbacks
 }

@@ -42,7 +42,7 @@ type hold struct {
 // A step is one execution of a call. That of a failed call has no writes.
 type step struct {
 	id          string
-	callbacks   []func()
+	callbacks   Callbacks
 	remoteHolds []*remoteHold // that it has begun
 }
 
@@ -160,11 +160,14 @@ func (h *hold) rewind(n int) bool {
 	h.branches = slices.DeleteFunc(h.branches, func(b *Branch) bool { return b.state == done })
 
 	var begun []*remoteHold
+	var callbacks Callbacks
 	for _, undone := range h.steps[n:] {
 		begun = append(begun, undone.remoteHolds...)
+		callbacks = append(callbacks, undone.callbacks...)
 	}
 	h.steps = h.steps[:n]
 	dropAll(begun, time.Duration(h.dropPatience.Load()))
+	callbacks.rolledBack(h.run)
 	return true
 }
 
@@ -234,6 +237,7 @@ func (r *Request) keepFailedCall() error {
 		}
 	}
 
+	r.TakeCallbacks().rolledBack(r.ID)
 	r.mu.Lock()
 	r.effects, r.sum.Receipts = nil, nil
 	r.mu.Unlock()
@@ -249,7 +253,7 @@ func (r *Request) addStep(readOnly bool) error {
 		}
 	}
 
-	s := step{callbacks: r.Callbacks(), remoteHolds: r.takeRemoteHolds()}
+	s := step{callbacks: r.TakeCallbacks(), remoteHolds: r.takeRemoteHolds()}
 	r.kept.readOnly, r.kept.tickets = readOnly, r.newTickets
 
 	if hasWork := len(h.steps)+len(h.branches)+len(s.remoteHolds) > 0; hasWork {
@@ -271,7 +275,7 @@ func (r *Request) addStep(readOnly bool) error {
 
 // onlyRead reports whether the request has done nothing that a commit would make visible.
 func (r *Request) onlyRead() (bool, error) {
-	wrote := len(r.Callbacks()) > 0
+	wrote := r.hasCallbacks()
 	for _, b := range r.branches { // all of them, because each needs the answer for its prepare
 		if err := b.assessCall(); err != nil {
 			return false, r.Fail(b.lost)
@@ -304,8 +308,8 @@ func (r *Request) takeOverHold() {
 	r.newTickets = header.Tickets{{Name: h.holder.name, State: header.Done}}
 	for _, s := range steps {
 		r.remoteHolds = append(r.remoteHolds, s.remoteHolds...)
-		for _, f := range s.callbacks {
-			r.addEffect(&effect{callback: f})
+		for i := range s.callbacks {
+			r.addEffect(&s.callbacks[i])
 		}
 	}
 }

@@ -263,7 +263,7 @@ func (r *Request) prepare() error {
 	}
 
 	// A service learns the outcome for its callbacks from one of its branches, which must therefore leave a marker.
-	if r.inService() && len(r.Callbacks()) > 0 {
+	if r.inService() && r.hasCallbacks() {
 		r.branchToWatch().watched = true
 	}
 	if err := r.each(max(r.Remaining(), stepTimeout), (*Branch).prepare); err != nil {
@@ -291,7 +291,7 @@ func (r *Request) check() error {
 		b.endWork()
 		lost = cmp.Or(lost, b.lost)
 	}
-	hasCallbacks := len(r.Callbacks()) > 0
+	hasCallbacks := r.hasCallbacks()
 	hasBranch := len(r.branches) > 0 || r.hold != nil && len(r.hold.branches) > 0
 
 	r.mu.Lock()
@@ -314,7 +314,7 @@ func (r *Request) check() error {
 		r.failure = RollbackOnly("a call has returned an error after its service had succeeded, so its writes would commit; "+
 			"return that error instead of going on or repeating the call", r.effects[unnoticed].undelivered)
 	case r.inService() && hasCallbacks && !hasBranch:
-		r.failure = RollbackOnly("AfterCommit needs a statement on a wrapped pool, because a service learns the outcome from its database", nil)
+		r.failure = RollbackOnly("AfterCommit and AfterRollback need a statement on a wrapped pool, because a service learns the outcome from its database", nil)
 	case r.inService() && len(r.sum.Receipts)+len(r.branches) > MaxReceipts:
 		r.failure = tooManyBranches()
 	default:
@@ -356,6 +356,11 @@ func (r *Request) Close() {
 	r.rollback()
 	for _, b := range r.branches {
 		b.release()
+	}
+
+	// A service that has succeeded has passed its callbacks on. Any other has returned no receipt, so nothing can commit.
+	if r.inService() {
+		r.TakeCallbacks().rolledBack(r.ID)
 	}
 }
 

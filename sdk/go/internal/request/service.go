@@ -97,7 +97,7 @@ func (r *Request) prepareAndWatch() error {
 	if err := r.prepare(); err != nil {
 		return err
 	}
-	if callbacks := r.Callbacks(); len(callbacks) > 0 {
+	if callbacks := r.TakeCallbacks(); len(callbacks) > 0 {
 		r.branchToWatch().watch(callbacks)
 	}
 	return nil
@@ -125,7 +125,7 @@ func (r *Request) endFailed(status int) {
 
 // failedBeforeWriting is like onlyRead for a failed request, whose run may go on even if a connection is lost.
 func (r *Request) failedBeforeWriting() bool {
-	if r.Failure() != nil || r.ctx.Err() != nil || len(r.Callbacks()) > 0 || r.callsHaveWritten() {
+	if r.Failure() != nil || r.ctx.Err() != nil || r.hasCallbacks() || r.callsHaveWritten() {
 		return false
 	}
 

@@ -137,8 +137,10 @@ func (b *Branch) explain(err error, step string) error {
 		return b.fail(lostConnection(err))
 	case step == "prepare" && state == stateOutOfMemory:
 		return b.fail(&Failure{Kind: ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
+	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
+		return b.fail(RollbackOnly("a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; "+adviceNotify, err))
 	case step == "prepare" && state == stateNotSupported:
-		return b.fail(RollbackOnly("PostgreSQL cannot prepare a notification, a temporary table or a session lock that is still held; "+
+		return b.fail(RollbackOnly("PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; "+
 			"release session locks before the request ends, and move the others out of the transaction", err))
 	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
 		return b.fail(RollbackOnly("the branch was lost before it was prepared", err))
@@ -148,6 +150,8 @@ func (b *Branch) explain(err error, step string) error {
 	}
 	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
 }
+
+const adviceNotify = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues"
 
 // sessionHasEnded reports whether an error is the driver's, or the last words of a database that closes the connection.
 func sessionHasEnded(state string, number int) bool {

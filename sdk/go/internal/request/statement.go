@@ -186,7 +186,7 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 	case s.traits.Control:
 		return b.r.Fail(RollbackOnly(fmt.Sprintf("%.60q would begin, end or reset a transaction inside the branch, and was not sent; use the pool's BeginTx", batch[0].Text), nil))
 	case s.traits.Notify:
-		return b.r.Fail(RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; send it in a callback of concordat.AfterCommit", nil))
+		return b.r.Fail(RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; "+adviceNotify, nil))
 	case s.traits.SessionLock, s.callsAny(b.functions.locking):
 		return b.r.Fail(RollbackOnly(b.sessionLockAdvice(), nil))
 	case s.traits.DML && s.tx.readOnly && !b.postgres: // only PostgreSQL has read-only savepoints

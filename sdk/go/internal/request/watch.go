@@ -34,31 +34,48 @@ func (r *Request) branchToWatch() *Branch {
 	return r.branches[0]
 }
 
-// watch runs the callbacks of a service in the background, once its prepared branch has committed.
-func (b *Branch) watch(callbacks []func()) {
+// inBackground runs callbacks of a service in a goroutine for which WaitForCallbacks waits.
+func inBackground(id string, run func()) {
 	finished := make(chan struct{})
 	watches.Store(finished, nil)
 
 	go func() {
 		defer func() {
 			if p := recover(); p != nil { // as net/http does for the handler
-				log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", b.r.ID, p, debug.Stack())
+				log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
 			}
 			watches.Delete(finished)
 			close(finished)
 		}()
-
-		if b.awaitCommit() {
-			for _, f := range callbacks {
-				f()
-			}
-		}
+		run()
 	}()
 }
 
-// awaitCommit polls the database, which remembers a commit until a minute after the timeout.
-func (b *Branch) awaitCommit() bool {
-	ctx, cancel := context.WithTimeout(context.Background(), b.r.Remaining()+time.Minute)
+// rolledBack runs the callbacks of work that a service has rolled back itself.
+func (c Callbacks) rolledBack(id string) {
+	if len(c) > 0 {
+		inBackground(id, func() { c.Run(false) })
+	}
+}
+
+// watch runs the callbacks of a service in the background, once its prepared branch is settled.
+func (b *Branch) watch(callbacks Callbacks) {
+	inBackground(b.r.ID, func() {
+		if committed, known := b.awaitOutcome(); known {
+			callbacks.Run(committed)
+		} else {
+			log.Printf("concordat: dropped the callbacks of transaction %s, because its database has not told the outcome in time", b.r.ID)
+		}
+	})
+}
+
+// markerLife is for how long after the request's timeout the database keeps the marker of a watched branch.
+const markerLife = time.Minute
+
+// awaitOutcome polls the database for as long as that remembers a commit.
+func (b *Branch) awaitOutcome() (committed, known bool) {
+	forgotten := time.Now().Add(b.r.Remaining() + markerLife)
+	ctx, cancel := context.WithDeadline(context.Background(), forgotten)
 	defer cancel()
 
 	for pause := 10 * time.Millisecond; Sleep(ctx, pause); pause = min(pause*3/2, time.Second) {
@@ -71,12 +88,10 @@ func (b *Branch) awaitCommit() bool {
 
 		switch outcome {
 		case "committed":
-			return true
-		case "absent":
-			return false
+			return true, true
+		case "absent": // a late answer may also be about a commit whose marker is gone
+			return false, time.Now().Before(forgotten)
 		}
 	}
-
-	log.Printf("concordat: dropped the callbacks of transaction %s, because its database has not told the outcome in time", b.r.ID)
-	return false
+	return false, false
 }

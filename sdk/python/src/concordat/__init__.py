@@ -19,7 +19,16 @@ from ._errors import (
     SecondCallError,
     UnknownOutcomeError,
 )
-from ._request import add_payload, after_commit, current_id, in_transaction, independent, local, set_rollback_only
+from ._request import (
+    add_payload,
+    after_commit,
+    after_rollback,
+    current_id,
+    in_transaction,
+    independent,
+    local,
+    set_rollback_only,
+)
 from ._transaction import Outcome, Result
 
 __all__ = [
@@ -39,6 +48,7 @@ __all__ = [
     "UnknownOutcomeError",
     "add_payload",
     "after_commit",
+    "after_rollback",
     "current_id",
     "default_client",
     "in_transaction",

@@ -20,8 +20,9 @@ _send_task = _Celery.send_task
 def _send_outside_runs(*args: Any, **options: Any) -> Any:
     if request := current():
         raise request.forbid(
-            "a Celery task would start before the global commit, and also after a rollback: send it in "
-            "concordat.after_commit or with Django's delay_on_commit, or in concordat.local() if it may start now"
+            "a Celery task would start before the global commit, and also after a rollback: use a job queue in the "
+            "database, as docs/guides/job-queues.md shows. If the task may be lost, send it in concordat.after_commit "
+            "or with Django's delay_on_commit; if it may start now, in concordat.local()"
         )
     return _send_task(*args, **options)
 

@@ -29,7 +29,10 @@ _REFUSALS: dict[Trait, str] = {
         "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would end or unguard the transaction's branch, so "
         "the text was not sent: begin and end local transactions through the ORM, and reset settings by name"
     ),
-    "notify": "PostgreSQL cannot prepare NOTIFY or LISTEN: send it in concordat.after_commit",
+    "notify": (
+        "PostgreSQL cannot prepare NOTIFY or LISTEN: let the receiver poll a table instead, as "
+        "docs/guides/job-queues.md shows for job queues"
+    ),
     "session-lock": (
         "this session lock would be released before the global commit, and so would protect nothing: use a row lock "
         "(SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock as statements of their own"

@@ -11,13 +11,15 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
+from ._callbacks import PendingCallback
 from ._headers import random_name
-from ._request import BoundCallback, Request, lost_hold
+from ._request import Request, lost_hold
 from ._runtime import WaitQueue
 
 if TYPE_CHECKING:
     from ._branch import Branch
     from ._database import Database
+    from ._holder import Holder
     from ._tickets import RemoteHold
 
 _MAX_STEPS = 256
@@ -30,17 +32,18 @@ class _Step:
     """One execution of a call, with what must be forgotten if its response has not arrived."""
 
     name: str
-    callbacks: list[BoundCallback]
+    callbacks: list[PendingCallback]
     begun_holds: list[RemoteHold]
 
 
 class Hold:
-    def __init__(self, first: Request, max_holds: int | None, on_end: Callable[[Hold], None]) -> None:
+    def __init__(self, first: Request, max_holds: int | None, holder: Holder, on_end: Callable[[Hold], None]) -> None:
         self.first = first
         self.max_holds = max_holds
         self.issued: set[str] = set()  # the names of all steps, also the forgotten ones
         self.storage: dict[object, Any] = {}  # for the modules of the ORMs
 
+        self._holder = holder
         self._on_end = on_end
         self._mutex = threading.Lock()  # never held while waiting
         self._steps: list[_Step] = []
@@ -104,7 +107,7 @@ class Hold:
     def has_branches(self) -> bool:
         return bool(self._branches)
 
-    def add_step(self, request: Request, callbacks: list[BoundCallback], begun_holds: list[RemoteHold]) -> str | None:
+    def add_step(self, request: Request, callbacks: list[PendingCallback], begun_holds: list[RemoteHold]) -> str | None:
         """Keep the work of a request. Return the name of its step, or None if there is nothing to hold."""
         self._take_back(request)
         if not (self._steps or self._branches or begun_holds or self._ended):
@@ -152,6 +155,7 @@ class Hold:
 
         for branch in branches:
             await branch.run(branch.close, False)
+        self._holder.report_rollback(self.first, [callback for step in forgotten for callback in step.callbacks])
         await self.first.drop_holds([hold for step in forgotten for hold in step.begun_holds])
 
     async def leave(self, request: Request) -> None:
@@ -171,12 +175,14 @@ class Hold:
             if was_idle:
                 request.branches = {database: branch.hand_over(request) for database, branch in self._branches.items()}
                 request.begun_holds = [hold for step in self._steps for hold in step.begun_holds]
+                request.adopt_callbacks([callback for step in self._steps for callback in step.callbacks])
                 self._branches, self._steps = {}, []
 
         if not was_idle:  # the branches are gone, or with a call that is cut off, so their reads stay unknown
             request.fail(lost_hold(_ENDED))
         await self.end()
         await request.close(commit=False)
+        self._holder.report_rollback(request, request.take_callbacks())
 
     async def end(self) -> None:
         """Roll back whatever is not prepared. This does not wait for a handler, which may be stuck."""

@@ -8,11 +8,12 @@ import os
 import threading
 from concurrent.futures import Future
 
+from ._callbacks import PendingCallback, run_callbacks
 from ._headers import TransactionHeader, random_name
 from ._hold import Hold
 from ._relay import Relay
 from ._request import Request
-from ._runtime import Threads, drive
+from ._runtime import Runtime, Step, Threads, drive
 
 
 class ThreadBudget:
@@ -63,6 +64,7 @@ class Holder:
         self.relay = Relay((service_name, ordinal), self.name)
         self.open_callbacks: set[Future[None]] = set()
         self._holds: set[Hold] = set()
+        self._exiting = False
         atexit.register(self._exit, os.getpid())
 
     def begin(self, request: Request, budget_key: object, max_holds: int | None) -> None:
@@ -70,12 +72,37 @@ class Holder:
             self._holds.discard(hold)
             self.budget.release(budget_key)
 
-        request.hold = Hold(request, max_holds, remove)
+        request.hold = Hold(request, max_holds, self, remove)
         self._holds.add(request.hold)
 
     def find(self, header: TransactionHeader, step: str) -> Hold | None:
         of_run = (hold for hold in list(self._holds) if (hold.first.id, hold.first.run) == (header.id, header.run))
         return next((hold for hold in of_run if step in hold.issued), None)
+
+    def spawn_callbacks(self, runtime: Runtime, step: Step[None]) -> Future[None]:
+        """Run a step that ends with callbacks in the background. A graceful stop waits for it."""
+        done: Future[None] = Future()
+        done.set_running_or_notify_cancel()  # those who wait cannot cancel it
+        self.open_callbacks.add(done)
+        done.add_done_callback(self.open_callbacks.discard)
+
+        async def run() -> None:
+            try:
+                await step
+            finally:
+                done.set_result(None)
+
+        if self._exiting:  # the interpreter waits for no further thread
+            drive(run())
+        else:
+            runtime.spawn(run())
+        return done
+
+    def report_rollback(self, request: Request, callbacks: list[PendingCallback]) -> Future[None] | None:
+        """Run the callbacks of work that the service has rolled back itself, if any is for that case."""
+        if not any(callback.on_rollback for callback in callbacks):
+            return None
+        return self.spawn_callbacks(request.runtime, run_callbacks(callbacks, committed=False, id=request.id))
 
     async def stop(self) -> None:
         self.relay.close()
@@ -87,6 +114,7 @@ class Holder:
         if process != os.getpid():  # a child must not touch its parent's connections
             return
 
+        self._exiting = True
         self.relay.close()
         for hold in list(self._holds):
             if isinstance(hold.first.runtime, Threads):  # an event loop is closed by now

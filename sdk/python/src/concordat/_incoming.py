@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import math
 import sys
+import time
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
@@ -20,6 +22,7 @@ from ._tracing import Span
 
 Headers = Iterable[tuple[str, str]]
 
+_MARKER_LIFE = 60  # for how many seconds after the timeout a database remembers the commit of a watched branch
 _MAX_BUFFERED = 1 << 20
 
 
@@ -48,7 +51,7 @@ class IncomingRequest:
     """Set it before ``end`` to what the framework's router has matched, so that a warning is logged once for each."""
 
     callbacks_done: Future[None] | None = None
-    """Set by ``end`` if after_commit callbacks wait for the outcome. ``Service.astop`` waits for this."""
+    """Set by ``end`` if callbacks wait for the outcome. ``Service.astop`` waits for this."""
 
     def __init__(
         self,
@@ -150,22 +153,25 @@ class IncomingRequest:
         """Prepare, hold or roll back, and return what the caller must know."""
         request, holder = self._request, self._holder
         own_ticket: Tickets = {}
-        tickets, read_only = request.changed_tickets, False
+        tickets, read_only, prepared = request.changed_tickets, False, False
 
         if request.hold and not request.header.end:
             step, tickets, read_only = await request.suspend(request.hold, succeeded)
             await request.close()  # connections that have sent no statement
             if step:
                 own_ticket[holder.service_name] = f"{holder.name}.{step}"
-        elif await request.vote(succeeded):
+        elif prepared := await request.vote(succeeded):
             await request.close()  # the agents settle the prepared branches
             if request.hold:
                 own_ticket[holder.service_name] = DONE
-            if watched:
-                self._start_watching(watched)
 
         for clean_up in request.after_response:
             clean_up()
+
+        if prepared and watched:
+            self.callbacks_done = holder.spawn_callbacks(request.runtime, self._watch(watched))
+        elif not prepared:  # a step has taken the callbacks of a request that is held
+            self.callbacks_done = holder.report_rollback(request, request.take_callbacks())
 
         reads, unavailable = sorted(request.protected_reads), request.unavailable
         if failure := request.failure:
@@ -199,7 +205,7 @@ class IncomingRequest:
             return None
         if not used:
             request.forbid(
-                "a service learns the outcome from its database: use one, or move the after_commit callback or the "
+                "a service learns the outcome from its database: use one, or move the callback or the "
                 "background task to the caller"
             )
             return None
@@ -209,35 +215,24 @@ class IncomingRequest:
         watched.watched = True
         return watched
 
-    def _start_watching(self, branch: Branch) -> None:
-        done = self.callbacks_done = Future()
-        done.set_running_or_notify_cancel()  # those who wait cannot cancel it
-        self._holder.open_callbacks.add(done)
-        done.add_done_callback(self._holder.open_callbacks.discard)
-
-        async def watch() -> None:
-            try:
-                if await self._has_committed(branch):
-                    await self._request.run_callbacks()
-            finally:
-                done.set_result(None)
-
-        self._request.runtime.spawn(watch())
-
-    async def _has_committed(self, branch: Branch) -> bool:
+    async def _watch(self, branch: Branch) -> None:
+        """Poll a prepared branch until it is settled, and then run the callbacks."""
         request = self._request
-        backoff = Backoff(request.runtime, request.expires + 60, longest=1)
+        marker_ends = min(request.expires, request.hold.first.expires if request.hold else math.inf) + _MARKER_LIFE
+        backoff = Backoff(request.runtime, marker_ends, longest=1)
         while await backoff.pause():
             try:
                 outcome = await branch.run(branch.outcome)
             except Exception:
                 logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
                 continue
-            if outcome != "prepared":
-                return outcome == "committed"
+
+            # A late "absent" may also be about a commit whose marker is gone.
+            if outcome == "committed" or (outcome == "absent" and time.monotonic() < marker_ends):
+                await request.run_callbacks(committed=outcome == "committed")
+                return
 
         logger.warning("transaction %s: the outcome is still unknown, so its callbacks are dropped", request.id)
-        return False
 
 
 def current_incoming() -> IncomingRequest | None:

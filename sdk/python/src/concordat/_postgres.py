@@ -192,8 +192,8 @@ class PostgresBranch(Branch):
             self._fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
         elif error_code(error) == "0A000" and "NOTIFY" in str(error):
             self.request.forbid(
-                "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare. Job queues such as "
-                "Procrastinate do so: move that statement to concordat.after_commit",
+                "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare: let the receiver poll a "
+                "table instead, as docs/guides/job-queues.md shows for job queues such as Procrastinate",
                 error,
             )
         elif error_code(error) == "0A000":

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import importlib
 import inspect
 import logging
@@ -13,9 +12,10 @@ import time
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from contextvars import ContextVar, copy_context
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final, Literal
 
+from ._callbacks import PendingCallback, call_now, follow_local_transaction, run_callbacks
 from ._errors import (
     ConflictError,
     Error,
@@ -27,15 +27,13 @@ from ._errors import (
 )
 from ._headers import DONE, MAX_RECEIPTS, MAX_TICKETS, ReceiptsHeader, Tickets, TransactionHeader
 from ._isolation import Isolation
-from ._runtime import Asyncio, Callback, Runtime, WaitQueue, wait_for
+from ._runtime import Callback, Runtime, WaitQueue
 
 if TYPE_CHECKING:
     from ._branch import Branch
     from ._database import Database
     from ._hold import Hold
     from ._tickets import RemoteHold
-
-BoundCallback = Callable[[], Awaitable[None]]
 
 LOCAL: Final = "local"
 LOCK_TIMEOUT: Final = "lock-timeout"
@@ -211,7 +209,7 @@ class Request:
 
         self.open_scopes: set[Scope] = set()
         self._scopes_with_branches: set[Scope] = set()
-        self._callbacks: list[tuple[BoundCallback, set[Scope]]] = []
+        self._callbacks: list[tuple[PendingCallback, set[Scope]]] = []
 
         # For the modules of the ORMs.
         self.storage: dict[object, Any] = {}
@@ -251,8 +249,9 @@ class Request:
         """Raise an error unless the request may do more work."""
         if self.ended:
             raise NoTransactionError(
-                "the request has ended, or has begun to stream its response: do this work earlier, in an after_commit "
-                "callback, or with a new session in concordat.local()",
+                "the request has ended, or has begun to stream its response: do this work earlier, or with a new "
+                "session in concordat.local() if it may commit alone. Work for after the commit belongs in a job "
+                "queue: see docs/guides/job-queues.md",
                 self.id,
             )
         self.check_failure()
@@ -305,23 +304,32 @@ class Request:
                 scope.has_branches = True
                 self._scopes_with_branches.add(scope)
 
-    def add_callback(self, callback: Callback, scopes: Iterable[Scope] = ()) -> None:
-        """Call back after the commit, unless one of the scopes rolls back."""
+    def add_callback(self, callback: Callback, scopes: Iterable[Scope] = (), on_rollback: bool = False) -> None:
+        """Call back after the commit, unless one of the scopes rolls back; with on_rollback, in the opposite case."""
         self.check()
         for decorate in () if inspect.iscoroutinefunction(callback) else callback_decorators:
             callback = decorate(callback)
 
         with Bound(LOCAL):
             variables = copy_context()  # the application may keep its tenant there
-        self._callbacks.append(
-            (lambda: self.runtime.call_back(callback, variables), self.open_scopes.intersection(scopes))
-        )
+        pending = PendingCallback(lambda: self.runtime.call_back(callback, variables), on_rollback)
+        self._callbacks.append((pending, self.open_scopes.intersection(scopes)))
 
-    def adopt_callbacks(self, callbacks: list[BoundCallback]) -> None:
+    def adopt_callbacks(self, callbacks: list[PendingCallback]) -> None:
         self._callbacks += [(callback, set()) for callback in callbacks]
 
-    def callbacks(self) -> list[BoundCallback]:
-        return [callback for callback, scopes in self._callbacks if not any(scope.rolled_back for scope in scopes)]
+    def callbacks(self) -> list[PendingCallback]:
+        """Return those that may still run."""
+        marked = [
+            replace(callback, undone=True) if any(scope.rolled_back for scope in scopes) else callback
+            for callback, scopes in self._callbacks
+        ]
+        return [callback for callback in marked if callback.on_rollback or not callback.undone]
+
+    def take_callbacks(self) -> list[PendingCallback]:
+        """Remove the callbacks, so that each runs at most once."""
+        callbacks, self._callbacks = self.callbacks(), []
+        return callbacks
 
     def own_receipts(self) -> list[str]:
         return [branch.receipt for branch in list(self.branches.values()) if branch.receipt]
@@ -372,7 +380,7 @@ class Request:
             if succeeded or not (self.wrote_elsewhere or self.calls_in_progress):
                 tickets, holds, self.begun_holds = self.changed_tickets, self.begun_holds, []
 
-        callbacks = self.callbacks() if succeeded else []
+        callbacks = self.take_callbacks() if succeeded else []
         read_only = not succeeded or not (any(wrote) or self.wrote_elsewhere or callbacks)
         step = hold.add_step(self, callbacks, holds)
 
@@ -474,12 +482,8 @@ class Request:
         """
         return all([await branch.run(branch.close, commit) for branch in self.branches.values()])
 
-    async def run_callbacks(self) -> None:
-        for callback in self.callbacks():
-            try:
-                await callback()
-            except Exception:
-                logger.exception("transaction %s has committed, but a callback has failed", self.id)
+    async def run_callbacks(self, committed: bool) -> None:
+        await run_callbacks(self.take_callbacks(), committed, self.id)
 
 
 def require_request(what: str) -> Request:
@@ -551,20 +555,32 @@ def add_payload(participant: str, payload: object) -> None:
 
 
 def after_commit(callback: Callable[[], object]) -> Awaitable[object] | None:
-    """Call back after the global commit, at most once; outside a run, immediately.
+    """Call back after the global commit, unless a local transaction around this call rolls back.
 
-    The callback may be async. It is dropped if a local transaction around this call rolls back, and its exceptions
-    after a commit are logged. A service learns the outcome from its database, so its request must use one.
-    Outside a run, an async callback starts as a task, which is returned.
+    Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or the
+    process ends; their exceptions are logged. Work that must not be lost belongs in a job queue in the database: see
+    docs/guides/job-queues.md. A service learns the outcome from its database, so its request must use one.
+
+    Outside a run, it follows Django's ``atomic`` or SQLAlchemy's ``session.begin()`` around this call. Anywhere else it
+    calls back immediately. The callback may be async; then it starts as a task, which is returned.
     """
     if request := current():
         request.add_callback(callback, _entered_scopes.get())
-    elif inspect.isawaitable(value := callback()):
-        try:
-            runtime = Asyncio()
-        except RuntimeError:  # this thread has no event loop
-            runtime = None
-        if runtime:
-            return runtime.spawn(wait_for(value))
-        asyncio.run(wait_for(value))
+    elif not follow_local_transaction(callback, on_rollback=False):
+        return call_now(callback)
     return None
+
+
+def after_rollback(callback: Callable[[], object]) -> None:
+    """Call back once the run or this request is known to be rolled back, to undo what the database cannot.
+
+    If a local transaction around this call rolls back, it also calls back after the run's commit. In all else it is
+    like ``after_commit``. Where that would call back immediately, this does nothing.
+
+    Call it before the work that it undoes, because it raises an error if the run has failed already. Each run that is
+    retried has its own callbacks, and those of a service may run while the retry is in progress.
+    """
+    if request := current():
+        request.add_callback(callback, _entered_scopes.get(), on_rollback=True)
+    else:
+        follow_local_transaction(callback, on_rollback=True)

@@ -184,7 +184,7 @@ class Service:
         return await self._begin(Asyncio(), method.upper(), path, arrival)
 
     async def astop(self) -> None:
-        """Roll back the holds, and wait for the after_commit callbacks. A blocking service does so at its exit.
+        """Roll back the holds, and wait for the callbacks. A blocking service does so at its exit.
 
         Call it when the server takes no more requests, and before the application closes its pools.
         """

@@ -391,7 +391,7 @@ class Transaction:
 
     async def _end(self, run: _Run, succeeded: bool) -> Result[None] | None:
         """Return None if the run is rolled back without a Submit."""
-        result = None
+        result, rolled_back = None, False
         try:
             prepared = await run.vote(succeeded)
             if not prepared or run.cancelled:
@@ -399,18 +399,24 @@ class Transaction:
                 may_have_left_branches = run.called or run.own_receipts()
                 if may_have_left_branches:
                     await self._release(run)
+                rolled_back = True
                 return None
 
             self._is_logged = True
             result = await self._commit(run)
+        except (Error, _RetryError) as error:
+            rolled_back = not isinstance(error, UnknownOutcomeError)
+            raise
         finally:
             await run.close()
             for reset in run.after_run:
                 await reset(result is not None)
+            if rolled_back:
+                await run.run_callbacks(committed=False)
 
         if run.called and not run.all_receipts():
             await self._release(run)  # a failed call, also one of a service, may have left a branch
-        await run.run_callbacks()
+        await run.run_callbacks(committed=True)
         return result
 
     async def _commit(self, run: _Run) -> Result[None]:

@@ -1,6 +1,7 @@
 import type { EventEmitter } from "node:events";
 import { setTimeout as delay } from "node:timers/promises";
-import { messageOf } from "../errors.js";
+import type { Ending } from "../callbacks.js";
+import { messageOf, NOTIFY_ADVICE } from "../errors.js";
 import type { HoldSlots } from "../holds/slots.js";
 import { isParticipant, MAX_TIMEOUT, millis, qualifierOf } from "../names.js";
 import type { Request } from "../request.js";
@@ -371,9 +372,13 @@ export class Branch {
     request.unavailable ||= state === "YC002";
     if (state === "YC001") return request.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
     if (state === "YC004") return request.fail("rollback-only", messageOf(cause), { cause });
+    if (step === "prepare" && state === "0A000" && messageOf(cause).includes("NOTIFY")) {
+      const message = `a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;
+      return request.fail("rollback-only", message, { cause });
+    }
     if (step === "prepare" && state === "0A000") {
       const message =
-        "PostgreSQL cannot prepare a notification, a temporary table or a session lock that is still held; " +
+        "PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; " +
         "release session locks before the request ends, and move the others out of the transaction";
       return request.fail("rollback-only", `${message}: ${messageOf(cause)}`, { cause });
     }
@@ -615,18 +620,22 @@ export class Branch {
     }
   }
 
-  /** Waits until the prepared branch of a service is decided, and reports whether it has committed. It needs no turn. */
-  async commits(): Promise<boolean> {
+  /** Waits until the prepared branch of a service is settled, and returns how, if that is certain. It needs no turn. */
+  async awaitOutcome(): Promise<Ending | undefined> {
     // The database keeps the outcome for a minute after the run's timeout.
-    for (let pause = 10; this.request.remaining > -60_000; pause = Math.min(pause * 1.5, 1000)) {
+    const markerIsKept = () => this.request.remaining > -60_000;
+
+    for (let pause = 10; markerIsKept(); pause = Math.min(pause * 1.5, 1000)) {
       await delay(pause);
       const outcome = await this.#acquire(STEP_TIMEOUT)
         .then(() => this.limit(0, async () => this.protocol.outcome?.()))
         .catch(() => "unknown");
       this.#release();
 
-      if (outcome === "committed" || outcome === "absent") return outcome === "committed";
+      if (outcome === "committed") return "commit";
+      // A late answer may also be about a commit whose marker is gone.
+      if (outcome === "absent" && markerIsKept()) return "rollback";
     }
-    return false;
+    return undefined;
   }
 }

@@ -1,5 +1,6 @@
 import { current, isLocal } from "../context.js";
 import type { Values } from "../drivers/values.js";
+import { NOTIFY_ADVICE } from "../errors.js";
 import { Mutex } from "../mutex.js";
 import type { Request } from "../request.js";
 import { codes, databaseError } from "../sql/codes.js";
@@ -128,8 +129,7 @@ export class Session {
     if (traits.has("control")) throw this.#failControl(text);
     if (traits.has("session-lock")) throw request.failSessionLock();
     if (traits.has("notify")) {
-      const message = "PostgreSQL cannot prepare NOTIFY or LISTEN; send it from a callback of afterCommit()";
-      throw request.fail("rollback-only", message);
+      throw request.fail("rollback-only", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`);
     }
   }
 

@@ -5,7 +5,7 @@
 import { bind, current, outside } from "../context.js";
 import { globals } from "../globals.js";
 import { Statement } from "../sql/statement.js";
-import type { Dialect } from "../sql/tokens.js";
+import { type Dialect, tokenize } from "../sql/tokens.js";
 import type { Callback } from "./pool.js";
 
 /** Makes a method call back in the context in which it was called. */
@@ -38,14 +38,23 @@ export function refuseEscapes(
     // The handler of a cancelled request goes on, although its caller has been told that it left nothing.
     const inRun = request && (!request.ended || request.signal.aborted);
     // A pool that is not wrapped may serve reads, as from a replica. A wrapped one is meant to take part in everything.
-    const escapes = inRun && (pooled || new Statement(textOf(args[0]), dialect).traits.has("write"));
+    const escapes = inRun && (pooled || mayWrite(textOf(args[0]), dialect));
     if (!escapes) return original.apply(this, args);
 
     const message =
       "a statement would commit alone, because its pool is not wrapped or its connection was taken outside the run; " +
-      "wrap the pool or the ORM (for Sequelize and others, see joinPool of concordat/adapter) and take the connection inside the run, or use local()";
+      "wrap the pool or the ORM (for Sequelize and others, see joinPool of concordat/adapter) and take the connection inside the run, or use local(). " +
+      "For the client of a job queue, see docs/guides/job-queues.md";
     return refuse(request.fail("rollback-only", message), args);
   });
+}
+
+/** A job queue may add its jobs with `SELECT its_schema.add_job(…)`. Only a stored function needs such a schema. */
+function mayWrite(text: string, dialect: Dialect): boolean {
+  const callsStoredFunction = tokenize(text, dialect).some(
+    (token, i, tokens) => token.text === "(" && tokens[i - 2]?.text === "." && tokens[i - 3]?.text !== "pg_catalog",
+  );
+  return callsStoredFunction || new Statement(text, dialect).traits.has("write");
 }
 
 export function textOf(query: unknown): string {

@@ -1,17 +1,19 @@
+import { runCallbacks, trackCallbacks } from "../callbacks.js";
 import { outside } from "../context.js";
 import type { Branch, Source } from "../database/branch.js";
 import { Mutex } from "../mutex.js";
 import { randomName } from "../names.js";
-import type { Request } from "../request.js";
+import type { Request, ScopedCallback } from "../request.js";
 import { within } from "../time.js";
 import type { Holder } from "./holder.js";
 
 const MAX_STEPS = 256;
 
-/** One execution of a call. Its request knows the branches that it has used, its callbacks and the holds that it began. */
+/** One execution of a call. Its request knows the branches that it has used and the holds that it began. */
 interface Step {
   request: Request;
   ticket: string;
+  callbacks: ScopedCallback[];
 }
 
 /**
@@ -74,7 +76,9 @@ export class Hold {
 
     // In the request's turn, so that its timeout cannot end the hold in the middle of this.
     await request.inTurn(async () => {
-      for (const step of this.#steps.splice(index + 1).reverse()) await this.#forget(step.request);
+      const forgotten = this.#steps.splice(index + 1);
+      for (const step of [...forgotten].reverse()) await this.#forget(step.request);
+      this.#runRollbackCallbacks(forgotten);
     });
     if (this.#isBroken) throw request.failConflict("lost-hold");
     request.signal.throwIfAborted();
@@ -110,8 +114,11 @@ export class Hold {
     };
   }
 
-  /** Makes the work of the current request a step, and returns its ticket. There is none if there is nothing to hold. */
-  keep(request: Request): string | undefined {
+  /**
+   * Makes the work of the current request a step, and returns its ticket. There is none if there is nothing to hold.
+   * The step takes the callbacks out of their array.
+   */
+  keep(request: Request, callbacks: ScopedCallback[]): string | undefined {
     const isEmpty = this.#steps.length + this.branches.size + request.remoteHolds.length === 0;
     if (isEmpty) return undefined;
     if (this.#steps.length === MAX_STEPS) {
@@ -119,7 +126,7 @@ export class Hold {
     }
 
     const ticket = `${this.holder.id}.${randomName(16)}`;
-    this.#steps.push({ request, ticket });
+    this.#steps.push({ request, ticket, callbacks: callbacks.splice(0) });
     this.issued.add(ticket);
     return ticket;
   }
@@ -143,7 +150,7 @@ export class Hold {
       request.branches.set(source, branch);
     }
     for (const step of this.#steps.splice(0)) {
-      request.callbacks.push(...step.request.callbacks);
+      request.callbacks.push(...step.callbacks);
       request.remoteHolds.push(...step.request.remoteHolds);
     }
 
@@ -196,10 +203,17 @@ export class Hold {
 
   async #rollBack({ needsReads = false } = {}): Promise<void> {
     const closed = [...this.branches.values()].map((branch) => outside(() => branch.limit(0, () => branch.close())));
-    const dropped = this.#steps.splice(0).map((step) => step.request.dropRemoteHolds({ needsReads }));
+    const steps = this.#steps.splice(0);
+    const dropped = steps.map((step) => step.request.dropRemoteHolds({ needsReads }));
     this.branches.clear();
 
     await Promise.all([...closed, ...dropped]);
+    this.#runRollbackCallbacks(steps);
     this.#finish();
+  }
+
+  #runRollbackCallbacks(undone: Step[]): void {
+    const callbacks = undone.flatMap((step) => step.callbacks);
+    if (callbacks.length > 0) trackCallbacks(runCallbacks(callbacks, "rollback", `run ${this.run}`));
   }
 }

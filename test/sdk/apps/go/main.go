@@ -62,6 +62,11 @@ func main() {
 		}
 		pools[name] = p
 	}
+	if role := os.Getenv("QUEUE"); role != "" {
+		if err := openQueue(configs["a"], role == "worker"); err != nil {
+			log.Fatal(err)
+		}
+	}
 	// The default client reads the environment now, so that the others get no credentials from it.
 	if _, err := client(nil); err != nil {
 		log.Fatal(err)

@@ -10,6 +10,7 @@ import (
 	"io"
 	"maps"
 	"net/http"
+	"strconv"
 	"sync"
 	"time"
 
@@ -221,11 +222,29 @@ func (sc scope) control(ctx context.Context, s step) error {
 		return sc.run(ctx, s.Steps)
 	case "cancel":
 		sc.cancel()
+	default:
+		return sc.library(ctx, s)
+	}
+	return nil
+}
+
+// library runs the steps that use the library without a client.
+func (sc scope) library(ctx context.Context, s step) error {
+	switch s.Op {
 	case "payload":
 		return concordat.AddBranch(ctx, concordat.Branch{Participant: s.Participant, Payload: s.Payload})
 	case "after_commit":
 		sc.open = nil
 		return concordat.AfterCommit(ctx, func() { _ = sc.run(context.Background(), s.Steps) })
+	case "after_rollback":
+		sc.open = nil
+		return concordat.AfterRollback(ctx, func() { _ = sc.run(context.Background(), s.Steps) })
+	case "order":
+		order, err := strconv.ParseInt(s.ID, 10, 64)
+		if err != nil {
+			return err
+		}
+		return orderStep(ctx, order)
 	case "local":
 		sc.open = nil
 		return sc.run(concordat.Local(ctx), s.Steps)
@@ -238,7 +257,6 @@ func (sc scope) control(ctx context.Context, s step) error {
 	default:
 		return sc.cluster(ctx, s)
 	}
-	return nil
 }
 
 func (sc scope) ask(ctx context.Context, s step) error {

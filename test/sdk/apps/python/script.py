@@ -373,6 +373,15 @@ class Scope:
         else:
             await done(concordat.after_commit(function(callback)))
 
+    async def do_after_rollback(self, step):
+        async def callback():
+            await self.wait([self.start(step.get("steps"))])
+
+        if step.get("framework") and hasattr(database, "on_rollback"):
+            await database.on_rollback(self, function(callback))
+        else:
+            concordat.after_rollback(function(callback))
+
     async def do_local(self, step):
         with concordat.local():
             await self.wait([self.start(step.get("steps"))])

@@ -70,16 +70,22 @@ class Database:
             databases["tenants"] = databases["a"] | {"OPTIONS": {}, "ENGINE": "tenants"}
         databases["hooked"] = databases["a"] | {"OPTIONS": {} if "a" in self.pooled else MYSQL_OPTIONS}
 
+        queue = os.environ.get("QUEUE")
+        if queue:
+            databases["default"] = databases["a"] | {"OPTIONS": {}}
+
         settings.configure(
             ALLOWED_HOSTS=["*"],
             ROOT_URLCONF=__name__,
-            INSTALLED_APPS=["concordat.django"],
+            INSTALLED_APPS=["concordat.django", *(["procrastinate.contrib.django", "orders"] if queue else [])],
             MIDDLEWARE=["concordat.django.Middleware", f"{__name__}.Guard"],
             CONCORDAT_SERVICE=script.SERVICE,
             DATABASES={"default": {}} | databases,
             LOGGING={"version": 1, "loggers": {"django.request": {"level": "CRITICAL"}}},  # scripts fail on purpose
         )
         django.setup()
+        if queue == "worker":
+            importlib.import_module("orders.tasks").start_worker()
         if os.environ.get("HOOKS"):
             connection_created.connect(set_tenant)
 
@@ -195,6 +201,9 @@ class Database:
 
     async def on_commit(self, scope, callback):
         await orm(scope, transaction.on_commit, callback, list(scope.begun)[-1])
+
+    async def order(self, scope, step):
+        await orm(scope, importlib.import_module("orders.tasks").place_order, int(step["id"]))
 
     async def outer(self, scope, step):
         around, wrapper = scope.outer[step["db"]]

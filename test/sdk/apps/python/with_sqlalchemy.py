@@ -205,6 +205,14 @@ class Database:
         else:
             event.listen(session, "after_commit", lambda _: callback())
 
+    async def on_rollback(self, scope, callback):
+        session = list(scope.begun.values())[-1]
+        await done(session.connection())
+        if self.asynchronous:
+            event.listen(session.sync_session, "after_rollback", lambda _: util.await_only(callback()))
+        else:
+            event.listen(session, "after_rollback", lambda _: callback())
+
     async def outer(self, scope, step):
         await scope.outer[step["db"]].run(step["steps"])
 

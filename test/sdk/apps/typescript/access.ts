@@ -8,6 +8,7 @@ import newKnex from "knex"; // every variant needs it, and loading it later woul
 import mysql from "mysql2";
 import type { PoolConnection, Pool as PromisePool } from "mysql2/promise";
 import pg from "pg";
+import type { TransactionCommitEvent } from "typeorm";
 
 export interface Config {
   kind: "postgres" | "mariadb" | "mysql";
@@ -40,8 +41,9 @@ export interface Db {
   query(sql: string): PromiseLike<unknown[]>;
   /** Commits unless work throws. */
   begin(mode: Mode, work: (tx: Db) => Promise<void>): PromiseLike<unknown>;
-  /** The ORM's own hook, in a transaction. */
+  /** The ORM's own hooks, in a transaction. */
   afterCommit?(callback: () => Promise<void>): void;
+  afterRollback?(callback: () => Promise<void>): void;
 }
 
 export interface Access {
@@ -285,18 +287,24 @@ const typeorm: Open = async (config, options) => {
   // A subscriber gives every transaction a callback, and so a receipt. Only the cases that ask for it get one.
   // It knows a transaction by its query runner, as the event bus of Vendure does, and uses that runner's data.
   const begun = new WeakSet<object>();
+  const callHook =
+    (name: string) =>
+    async ({ manager, queryRunner }: TransactionCommitEvent) => {
+      if (!begun.has(queryRunner) || manager !== queryRunner.manager) return;
+      await manager.query("SELECT 1");
+      await queryRunner.data[name]?.();
+    };
   if (process.env.TYPEORM_SUBSCRIBER) {
     dataSource.subscribers.push({
       afterTransactionStart: ({ queryRunner }) => void begun.add(queryRunner),
-      async afterTransactionCommit({ manager, queryRunner }) {
-        if (!begun.has(queryRunner) || manager !== queryRunner.manager) return;
-        await manager.query("SELECT 1");
-        await queryRunner.data.callback?.();
-      },
+      afterTransactionCommit: callHook("onCommit"),
+      afterTransactionRollback: callHook("onRollback"),
     });
   }
-  const hook = (data?: object) =>
-    data && dataSource.subscribers.length > 0 ? (callback: unknown) => Object.assign(data, { callback }) : undefined;
+  const hook = (name: string, data?: object) =>
+    data && dataSource.subscribers.length > 0
+      ? (callback: unknown) => Object.assign(data, { [name]: callback })
+      : undefined;
 
   const on = (db: typeof dataSource.manager): Db => ({
     add: (id, n) => db.increment(Account, { id }, "balance", n),
@@ -312,7 +320,8 @@ const typeorm: Open = async (config, options) => {
       }
     },
     query: (sql) => db.query(sql).then(column),
-    afterCommit: hook(db.queryRunner?.data),
+    afterCommit: hook("onCommit", db.queryRunner?.data),
+    afterRollback: hook("onRollback", db.queryRunner?.data),
     begin(mode, work) {
       const run = async (tx: typeof db) => work(await declared(on(tx), mode));
       return mode.level ? db.transaction(mode.level.toUpperCase() as "SERIALIZABLE", run) : db.transaction(run);

@@ -53,6 +53,10 @@ for (const [name, config] of Object.entries(configs)) {
     participant: config.participant || undefined,
   });
 }
+if (process.env.QUEUE) {
+  const { startWorker } = await import("./orders.js");
+  if (process.env.QUEUE === "worker") await startWorker();
+}
 const inUse = () => ({ in_use: Object.values(pools).reduce((sum, pool) => sum + pool.inUse(), 0) });
 
 async function startExpress() {

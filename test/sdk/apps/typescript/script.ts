@@ -222,6 +222,12 @@ async function control(step: Step, scope: Scope): Promise<unknown> {
       const hook = step.framework && Object.values(scope.open).at(-1)?.afterCommit;
       return (hook || concordat.afterCommit)(() => run(steps, { ...scope, open: {}, signal: undefined }));
     }
+    case "after_rollback": {
+      const hook = step.framework && Object.values(scope.open).at(-1)?.afterRollback;
+      return (hook || concordat.afterRollback)(() => run(steps, { ...scope, open: {}, signal: undefined }));
+    }
+    case "order":
+      return (await import("./orders.js")).placeOrder(Number(step.id));
     case "set_rollback_only":
       return concordat.setRollbackOnly();
     case "active":

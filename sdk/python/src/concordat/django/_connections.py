@@ -19,7 +19,7 @@ from __future__ import annotations
 import functools
 import inspect
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack, nullcontext, suppress
 from typing import Any
 
@@ -29,11 +29,13 @@ from django.db import close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from .. import _versions
+from .._callbacks import followers
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection
 from .._driver import Lease, PoolTimeoutError
 from .._request import LOCAL, Bound, Request, callback_decorators, context, current, has_wrapped
 from .._runtime import Callback, thread_cleanups
+from ._rollback import RollbackHooks
 from ._session import FirstSession, SessionChanges
 
 _DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql"}
@@ -48,6 +50,22 @@ def install() -> None:
 
     callback_decorators.append(_with_wrappers_of_this_thread)
     thread_cleanups.append(close_old_connections)
+    followers.append(_follow_atomic)
+
+
+def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
+    """Outside a run, give a callback to the atomic block around this code: of several, to the latest transaction."""
+    wrappers: Sequence[Any] = connections.all(initialized_only=True) if settings.configured else []
+    in_atomic = [wrapper for wrapper in wrappers if isinstance(wrapper, _Mixin) and wrapper.in_atomic_block]
+    if not in_atomic:
+        return False
+
+    wrapper = max(in_atomic, key=lambda each: each._rollback_hooks.position)
+    if on_rollback:
+        wrapper._rollback_hooks.add(callback, wrapper.savepoint_ids)
+    else:
+        wrapper.on_commit(callback)
+    return True
 
 
 def _extend(wrapper: Any) -> Any:
@@ -118,6 +136,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         self._last_request: Request | None = None  # that has used the session last
         self._session_changes = SessionChanges()
         self._pool_wait: float | None = None
+        self._rollback_hooks = RollbackHooks()
         self.execute_wrappers.insert(0, _guard)
 
     def ensure_connection(self) -> None:
@@ -191,7 +210,19 @@ class _Mixin(_Backend):  # type: ignore[misc]
         if current():  # without the option that makes SQLite send BEGIN
             super().set_autocommit(autocommit)
         else:
+            ended, self._rollback_hooks = self._rollback_hooks, RollbackHooks()
             super().set_autocommit(autocommit, *args, **options)
+            ended.run()
+
+    def rollback(self) -> None:
+        super().rollback()
+        if not current():
+            self._rollback_hooks.note_rollback()
+
+    def savepoint_rollback(self, sid: str) -> None:
+        super().savepoint_rollback(sid)
+        if not current():
+            self._rollback_hooks.note_rollback(sid)
 
     def _set_autocommit(self, autocommit: bool) -> None:
         if not current():

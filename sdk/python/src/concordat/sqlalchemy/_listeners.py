@@ -1,4 +1,4 @@
-"""Delays the listeners of a session's event after_commit until the global commit (L7).
+"""Calls a session's listeners of after_commit, or else those of its rollback, when the run has an outcome (L7).
 
 Such a listener usually sends what the transaction has collected in ``session.info``, and then clears that. By the
 time of the global commit, the session has expired its objects, and may serve another request. So this module keeps
@@ -39,11 +39,54 @@ def _collected(session: Session) -> dict[str, Any]:
     return {name: _snapshot(value) for name, value in attributes.items() if name not in _BUILT_IN}
 
 
-class CommitListeners:
-    """Those of one session in one request."""
+def _stand_in(session: Session, collected: dict[str, Any]) -> Session:
+    """Return what listeners get instead of a session that may serve another request on its thread by then."""
+    # The class's own __init__ may need arguments, and what it has set is among the collected data.
+    stand_in = object.__new__(type(session))
+    Session.__init__(stand_in, session.bind)
+    vars(stand_in).update(collected)
+    return stand_in
+
+
+class RollbackListeners:
+    """Those of one session in one request. They learn once that the run has undone the session's local commits."""
 
     def __init__(self, request: Request, session: Session, own: Callable[[Session], None]) -> None:
         self._request = request
+        self._session = session
+        self._own = own
+        self._collected: dict[str, Any] | None = None  # at the latest commit
+
+    def note_commit(self, on_loop: bool) -> None:
+        request, session = self._request, self._session
+        dispatch: Any = session.dispatch
+        listeners = [listener for listener in dispatch.after_rollback if listener is not self._own]
+        soft_listeners = list(dispatch.after_soft_rollback)
+        if not (listeners or soft_listeners) or request.ended or request.failure:
+            return
+
+        transaction = session.get_transaction()
+
+        def call() -> None:
+            argument = _stand_in(session, self._collected or {})
+            for listener in listeners:
+                listener(argument)
+            for listener in soft_listeners:
+                listener(argument, transaction)
+
+        if self._collected is None:
+            request.add_callback(functools.partial(util.greenlet_spawn, call) if on_loop else call, on_rollback=True)
+        self._collected = _collected(session)
+
+
+class CommitListeners:
+    """Those of one session in one request."""
+
+    def __init__(
+        self, request: Request, session: Session, own: Callable[[Session], None], on_rollback: RollbackListeners
+    ) -> None:
+        self._request = request
+        self._on_rollback = on_rollback
         self._session = self._argument = session
         self._own = own
         self._initial = _collected(session)
@@ -56,6 +99,8 @@ class CommitListeners:
         # A session may have several connections, and a connection may outlive its session.
         if self._suspended is not None or not self._session.in_transaction():
             return
+
+        self._on_rollback.note_commit(on_loop)
 
         def delay(session: Session) -> None:
             self.restore()
@@ -106,11 +151,7 @@ class CommitListeners:
         if not self._at_commits or self._at_commits[-1] == self._initial:
             return
 
-        # The listeners cannot get the session itself, which may serve another request on its thread by then. Theirs has
-        # the same class. That class's own __init__ may need arguments, and what it has set is among the collected data.
-        self._argument = object.__new__(type(self._session))
-        Session.__init__(self._argument, self._session.bind)
-        vars(self._argument).update(self._at_commits[-1])
+        self._argument = _stand_in(self._session, self._at_commits[-1])
         for name in _collected(self._session):
             del vars(self._session)[name]
         vars(self._session).update(self._initial)

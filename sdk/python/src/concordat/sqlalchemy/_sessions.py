@@ -11,8 +11,9 @@ from sqlalchemy.orm import InstanceState, Session, SessionTransaction, SessionTr
 from .._dbapi import Cursor
 from .._driver import query
 from .._request import LEFT_OPEN, Request, Scope, current, logger
+from . import _ordinary
 from ._engines import PooledConnection, wrapped_database
-from ._listeners import CommitListeners
+from ._listeners import CommitListeners, RollbackListeners
 
 _OLDER = "commit or close the session before the transaction function, or open one inside the transaction"
 
@@ -106,17 +107,21 @@ def _note_begin(session: Session, transaction: SessionTransaction) -> None:
     if (request := current()) and transaction.origin is not SessionTransactionOrigin.SUBTRANSACTION:
         _sessions(request).scopes[transaction] = Scope(request)
         if not transaction.parent and session not in _sessions(request).begun:
-            _sessions(request).begun[session] = CommitListeners(request, session, _note_commit)
+            _sessions(request).begun[session] = CommitListeners(
+                request, session, _note_commit, RollbackListeners(request, session, _note_rollback)
+            )
 
 
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
+    _ordinary.note_commit(session)
     if (request := current()) and (scope := _sessions(request).scopes.pop(_innermost(session), None)):
         scope.close()
 
 
 @event.listens_for(Session, "after_rollback")
 def _note_rollback(session: Session) -> None:
+    _ordinary.note_rollback(session)
     if (request := current()) and (scope := _sessions(request).scopes.get(_innermost(session))):
         scope.rolled_back = True
 

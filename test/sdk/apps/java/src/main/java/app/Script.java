@@ -255,6 +255,13 @@ final class Script {
                     Concordat.afterCommit(() -> unchecked(steps));
                 }
             }
+            case "after_rollback" -> {
+                if (s.path("framework").asBoolean(false)) {
+                    variant.access().step(s, steps);
+                } else {
+                    Concordat.afterRollback(() -> unchecked(steps));
+                }
+            }
             case "local" -> Concordat.local(steps);
             case "independent" -> Concordat.independentCalls();
             case "submit" -> {

@@ -30,6 +30,7 @@ import org.springframework.cache.annotation.EnableCaching;
 import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
 import org.springframework.cloud.openfeign.EnableFeignClients;
 import org.springframework.context.ApplicationContext;
+import org.springframework.context.ConfigurableApplicationContext;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.Profile;
@@ -67,7 +68,7 @@ import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 @EnableAsync
 @EnableCaching
 @EnableFeignClients(clients = Clients.Scripts.class)
-@Import({Spring.Routes.class, Spring.Annotated.class, Telemetry.class, Tenants.class})
+@Import({Spring.Routes.class, Spring.Annotated.class, Orders.class, Telemetry.class, Tenants.class})
 class Spring {
     static final boolean JPA = Main.VARIANT.contains("jpa+");
     /** Open-in-view keeps a connection for the whole request, so a script that takes another needs room in the pool. */
@@ -92,7 +93,10 @@ class Spring {
             register(context, "b");
             register(context, "strict");
         });
-        application.run();
+        ConfigurableApplicationContext started = application.run();
+        if (Main.variable("QUEUE").filter("worker"::equals).isPresent()) {
+            started.getBean(Orders.class).startWorker();
+        }
     }
 
     /** Registers the beans that an application declares for each further database. */

@@ -104,6 +104,9 @@ class Templates implements Access {
                         Script.unchecked(steps);
                     }
                 });
+            case "after_rollback" -> context.publishEvent(new Spring.Event(TransactionPhase.AFTER_ROLLBACK, steps));
+            case "order" ->
+                context.getBean(Orders.class).placeOrder(step.get("id").asLong());
             case "event" ->
                 context.publishEvent(new Spring.Event(
                         TransactionPhase.valueOf(step.get("phase").asText()), steps));

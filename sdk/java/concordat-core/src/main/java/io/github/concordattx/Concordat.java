@@ -105,30 +105,63 @@ public final class Concordat {
     }
 
     /**
-     * Runs a callback after the global commit, at most once; outside a run, immediately. A caller runs it before its
-     * transaction returns. A service runs it on another thread, and must have used a database in the request. An
-     * exception of the callback is logged. If a local transaction around this call rolls back, the callback is dropped.
+     * Runs a callback after the global commit, unless a local transaction around this call rolls back. A caller runs it
+     * before its transaction returns. A service runs it on another thread, and must have used a database in the request.
+     *
+     * <p>Callbacks are best effort. They run in order and at most once, and not at all if the outcome stays unknown or
+     * the process ends; their exceptions are logged. Work that must not be lost belongs in a job queue in the database:
+     * see docs/guides/job-queues.md.
+     *
+     * <p>Outside a run, it follows Spring's transaction on this thread. Without one it runs the callback immediately,
+     * also inside a transaction of plain JDBC, so call it after that commit.
      */
     public static void afterCommit(Runnable callback) {
-        addCallback(true, outcome -> {
-            if (outcome == Outcome.COMMIT) {
-                callback.run();
-            }
-        });
+        if (!addCallback(Effects.Trigger.COMMIT, only(Outcome.COMMIT, callback))) {
+            callback.run();
+        }
     }
 
-    /** Like {@link #afterCommit}, for every outcome of the current run. A local rollback does not drop it. */
+    /**
+     * Runs a callback once the run or this request is known to be rolled back, to undo what the database cannot, such as
+     * an entry in a cache. If a local transaction around this call rolls back, it also runs after the run's commit. In
+     * all else it is like {@link #afterCommit}. Where that would run a callback immediately, this does nothing.
+     *
+     * <p>Call it before the work that it undoes, because it throws if the run has failed already. Each run that is
+     * retried has its own callbacks, and those of a service may run while the retry is in progress.
+     */
+    public static void afterRollback(Runnable callback) {
+        addCallback(Effects.Trigger.ROLLBACK, only(Outcome.ABORT, callback));
+    }
+
+    /**
+     * Tells a callback the outcome of the current run, whatever its local transactions do. If this process gives up
+     * learning it, that is {@link Outcome#UNDECIDED}. Outside a run, it is {@link Outcome#COMMIT} immediately.
+     */
     public static void afterCompletion(Consumer<Outcome> callback) {
-        addCallback(false, callback);
-    }
-
-    private static void addCallback(boolean droppedByLocalRollback, Consumer<Outcome> callback) {
         Request request = Context.currentRequest();
         if (request == null) {
             callback.accept(Outcome.COMMIT);
         } else {
-            request.addCallback(callback, droppedByLocalRollback);
+            request.addCallback(callback, Effects.Trigger.COMPLETION);
         }
+    }
+
+    private static Consumer<Outcome> only(Outcome expected, Runnable callback) {
+        return outcome -> {
+            if (outcome == expected) {
+                callback.run();
+            }
+        };
+    }
+
+    /** Returns false if there is no transaction to wait for. */
+    private static boolean addCallback(Effects.Trigger trigger, Consumer<Outcome> callback) {
+        Request request = Context.currentRequest();
+        if (request == null) {
+            return FrameworkHooks.followLocalTransaction(callback);
+        }
+        request.addCallback(callback, trigger);
+        return true;
     }
 
     /**

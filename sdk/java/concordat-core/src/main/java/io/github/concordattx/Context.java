@@ -40,8 +40,9 @@ record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
         if (!context.joined) {
             throw new ConcordatException.NoTransaction(
                     context.request.id,
-                    "this task runs on another thread, where its work would commit alone. Start it from"
-                            + " Concordat.afterCommit, or wrap its work in Concordat.local if that is intended."
+                    "this task runs on another thread, where its work would commit alone. Make it a job, as"
+                            + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
+                            + " if it may commit alone, wrap its work in Concordat.local."
                             + " To take part, submit Concordat.propagate(task) and wait for it");
         }
         return context.request;

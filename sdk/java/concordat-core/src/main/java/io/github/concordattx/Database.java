@@ -12,6 +12,9 @@ import java.util.regex.Pattern;
 
 /** The SQL of one branch, on one connection. */
 abstract sealed class Database permits Postgres, Mysql, TestDatabase {
+    static final String ADVICE_FOR_NOTIFY =
+            "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
+
     /** The version of the database's routines that this library needs. */
     private static final int SCHEMA_VERSION = 1;
 
@@ -212,8 +215,10 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
                     "it could not see the work of the first. " + request.tickets.holding.adviceForSecondCall());
         } else if (routineIsMissing) {
             message = NOT_SET_UP + ": " + message;
+        } else if (state.equals("0A000") && message.contains("NOTIFY")) {
+            message += ". A trigger or function has sent it; " + ADVICE_FOR_NOTIFY;
         } else if (state.equals("0A000")) {
-            message += ". Move NOTIFY, LISTEN and temporary tables to Concordat.afterCommit or Concordat.local."
+            message += ". Use an ordinary table or cursor, or do that work in Concordat.local."
                     + " Release a session lock that is still held before the request ends";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));

@@ -23,10 +23,26 @@ final class Effects {
         private volatile boolean rolledBack;
     }
 
-    /** The origin is null if no local rollback can drop the callback. */
-    private record Callback(Consumer<Outcome> code, Effect origin) {
+    /** What a callback waits for. Only COMPLETION ignores the local transactions around it. */
+    enum Trigger {
+        COMMIT,
+        ROLLBACK,
+        COMPLETION
+    }
+
+    /** The origin is null for COMPLETION. */
+    private record Callback(Consumer<Outcome> code, Trigger trigger, Effect origin) {
+        boolean isUndone() {
+            return origin != null && origin.rolledBack;
+        }
+
         boolean isWanted() {
-            return origin == null || !origin.rolledBack;
+            return trigger != Trigger.COMMIT || !isUndone();
+        }
+
+        /** What a local transaction has rolled back stays so after a commit. */
+        Consumer<Outcome> withLocalOutcome() {
+            return isUndone() ? outcome -> code.accept(outcome == Outcome.COMMIT ? Outcome.ABORT : outcome) : code;
         }
     }
 
@@ -69,8 +85,8 @@ final class Effects {
         begin().commitsSomething = true;
     }
 
-    synchronized void addCallback(Consumer<Outcome> code, boolean droppedByLocalRollback) {
-        callbacks.add(new Callback(code, droppedByLocalRollback ? begin() : null));
+    synchronized void addCallback(Consumer<Outcome> code, Trigger trigger) {
+        callbacks.add(new Callback(code, trigger, trigger == Trigger.COMPLETION ? null : begin()));
     }
 
     synchronized int position() {
@@ -110,13 +126,13 @@ final class Effects {
     synchronized List<Consumer<Outcome>> takeCallbacks() {
         List<Consumer<Outcome>> wanted = callbacks.stream()
                 .filter(Callback::isWanted)
-                .map(Callback::code)
+                .map(Callback::withLocalOutcome)
                 .toList();
         callbacks.clear();
         return wanted;
     }
 
     void takeCallbacksOf(Effects earlier) {
-        earlier.takeCallbacks().forEach(code -> addCallback(code, false));
+        earlier.takeCallbacks().forEach(code -> addCallback(code, Trigger.COMPLETION));
     }
 }

@@ -2,6 +2,7 @@ package io.github.concordattx;
 
 import java.util.Optional;
 import java.util.ServiceLoader;
+import java.util.function.Consumer;
 
 /**
  * Lets a framework fit the state that it binds to a thread, such as a persistence context, into a caller's runs. The
@@ -19,4 +20,12 @@ public interface FrameworkHook {
 
     /** Calls the function of one run, inside that run. An exception rolls the run back. */
     <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E;
+
+    /**
+     * Outside a run, lets a callback wait for the framework's transaction on this thread, and returns false if there is
+     * none. The callback gets {@link Outcome#ABORT} also if only a savepoint around this call was rolled back.
+     */
+    default boolean followLocalTransaction(Consumer<Outcome> callback) {
+        return false;
+    }
 }

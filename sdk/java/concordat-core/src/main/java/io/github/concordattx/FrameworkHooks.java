@@ -3,6 +3,7 @@ package io.github.concordattx;
 import java.util.List;
 import java.util.Optional;
 import java.util.ServiceLoader;
+import java.util.function.Consumer;
 
 /** Calls every {@link FrameworkHook} on the class path. */
 final class FrameworkHooks {
@@ -19,6 +20,10 @@ final class FrameworkHooks {
 
     static Optional<String> obstacleToRetry() {
         return ALL.stream().flatMap(hook -> hook.obstacleToRetry().stream()).findFirst();
+    }
+
+    static boolean followLocalTransaction(Consumer<Outcome> callback) {
+        return ALL.stream().anyMatch(hook -> hook.followLocalTransaction(callback));
     }
 
     /** Calls a transaction function in its request, with the hooks around it. */

@@ -235,7 +235,7 @@ final class Hold {
                 .flatMap(step -> step.request.tickets.takeOpenHolds().stream())
                 .toList();
         RemoteHold.dropAll(forgotten.get(0).request, begun);
-        forgotten.forEach(step -> step.request.complete(Outcome.ABORT));
+        OutcomeWatcher.reportRollback(forgotten.stream().map(Step::request).toList());
     }
 
     private synchronized void scheduleCheck() {

@@ -181,7 +181,7 @@ public final class IncomingRequest {
             request.dropHoldsAndLearnReads();
             request.throwFailure();
         }
-        request.complete(Outcome.ABORT);
+        OutcomeWatcher.reportRollback(List.of(request));
 
         Ticket own = keepStep();
         return response(List.of(), callsHaveWritten ? Stream.ofNullable(own).toList() : withChangedTickets(own), true);
@@ -210,7 +210,7 @@ public final class IncomingRequest {
                 .orElseThrow(
                         () -> request.refuse(
                                 "a service learns the outcome from its database, and this request used none. Move the"
-                                        + " afterCommit callback or the cache update to the caller, or run it at once with Concordat.local"));
+                                        + " callback or the cache update to the caller, or run it at once with Concordat.local"));
     }
 
     /** The response may begin early, because the handler flushes it. */
@@ -224,7 +224,7 @@ public final class IncomingRequest {
             request.hold.drop();
         }
         request.dropHolds();
-        request.complete(Outcome.ABORT);
+        OutcomeWatcher.reportRollback(List.of(request));
         return response(List.of(), List.of(), false);
     }
 

@@ -21,8 +21,9 @@ public final class LocalScope {
     }
 
     /**
-     * Reports a rollback. The {@link Concordat#afterCommit} callbacks of the scope are dropped. If one of its calls has
-     * written, or it has added a payload, the request can no longer succeed, because that work would still commit.
+     * Reports a rollback. The {@link Concordat#afterCommit} callbacks of the scope are dropped, and those of
+     * {@link Concordat#afterRollback} will run. If one of its calls has written, or it has added a payload, the request
+     * can no longer succeed, because that work would still commit.
      */
     public void rolledBack() {
         effects.rollBack(start, thread);

@@ -1,32 +1,54 @@
 package io.github.concordattx;
 
 import java.lang.System.Logger.Level;
+import java.util.List;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
+import java.util.function.Consumer;
 
-/** Nobody tells a service the outcome. So it polls a prepared branch until that is settled, and then runs its callbacks. */
+/**
+ * Runs the callbacks of a service on another thread. Nobody tells a service the outcome, so it polls a prepared branch
+ * until that is settled.
+ */
 final class OutcomeWatcher {
-    /** How long the database remembers the commit of a watched branch, in milliseconds. */
+    /** For how long after its timeout the database remembers the commit of a watched branch, in milliseconds. */
     private static final long MARKER_LIFE = 60_000;
 
     private static final Set<OutcomeWatcher> OPEN = ConcurrentHashMap.newKeySet();
 
     private final Request request;
-    private final Branch branch;
-    private final long deadline;
+    private final List<Consumer<Outcome>> callbacks;
     private final CountDownLatch done = new CountDownLatch(1);
 
-    private OutcomeWatcher(Request request, Branch branch) {
+    private OutcomeWatcher(Request request, List<Consumer<Outcome>> callbacks) {
         this.request = request;
-        this.branch = branch;
-        deadline = Timers.now() + request.timeLeft() + MARKER_LIFE;
+        this.callbacks = callbacks;
     }
 
     static void watch(Request request, Branch branch) {
-        OutcomeWatcher watcher = new OutcomeWatcher(request, branch);
+        OutcomeWatcher watcher = new OutcomeWatcher(request, request.effects.takeCallbacks());
         OPEN.add(watcher);
-        watcher.pollAfter(10);
+
+        // A held branch has the timeout of the call that began it.
+        long timeLeft =
+                request.hold == null ? request.timeLeft() : Math.min(request.timeLeft(), request.hold.timeLeft());
+        watcher.poll(branch, Timers.now() + timeLeft + MARKER_LIFE, 10);
+    }
+
+    /** Runs the callbacks of calls that the service has rolled back itself. They may wait for locks of the run's next call. */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    static void reportRollback(List<Request> calls) {
+        List<Consumer<Outcome>> callbacks = calls.stream()
+                .flatMap(call -> call.effects.takeCallbacks().stream())
+                .toList();
+        if (callbacks.isEmpty()) {
+            return;
+        }
+
+        OutcomeWatcher watcher = new OutcomeWatcher(calls.get(0), callbacks);
+        OPEN.add(watcher);
+        Timers.after(0, () -> watcher.complete(Outcome.ABORT));
     }
 
     static void awaitAll() {
@@ -40,28 +62,25 @@ final class OutcomeWatcher {
     }
 
     @SuppressWarnings("FutureReturnValueIgnored")
-    private void pollAfter(long pause) {
+    private void poll(Branch branch, long markerEnds, long pause) {
         Timers.after(pause, () -> {
             String outcome = branch.outcome();
             if (outcome.equals("committed")) {
                 complete(Outcome.COMMIT);
-            } else if (Timers.now() >= deadline) { // By now, "absent" could also be a commit that is forgotten.
-                Request.LOG.log(
-                        Level.WARNING,
-                        "transaction {0}: no outcome, so its afterCommit callbacks are dropped",
-                        request.id);
+            } else if (Timers.now() >= markerEnds) { // By now, "absent" could also be a commit that is forgotten.
+                Request.LOG.log(Level.WARNING, "transaction {0}: no outcome, so its callbacks are dropped", request.id);
                 complete(Outcome.UNDECIDED);
             } else if (outcome.equals("absent")) {
                 complete(Outcome.ABORT);
             } else {
-                pollAfter(Math.min(2 * pause, 1000));
+                poll(branch, markerEnds, Math.min(2 * pause, 1000));
             }
         });
     }
 
     private void complete(Outcome outcome) {
         try {
-            request.complete(outcome);
+            request.runCallbacks(callbacks, outcome);
         } finally {
             OPEN.remove(this);
             done.countDown();

@@ -159,8 +159,8 @@ final class Request {
         if (ended) {
             throw new ConcordatException.NoTransaction(
                     id,
-                    "the request has ended or its response has begun. Finish the work before that, or move it to"
-                            + " Concordat.afterCommit");
+                    "the request has ended or its response has begun. Finish the work before that. Work for after the"
+                            + " commit belongs in a job queue: see docs/guides/job-queues.md");
         }
     }
 
@@ -231,9 +231,9 @@ final class Request {
         effects.addPayload(participant, json);
     }
 
-    synchronized void addCallback(Consumer<Outcome> callback, boolean droppedByLocalRollback) {
+    synchronized void addCallback(Consumer<Outcome> callback, Effects.Trigger trigger) {
         checkOpen();
-        effects.addCallback(callback, droppedByLocalRollback);
+        effects.addCallback(callback, trigger);
     }
 
     synchronized void declareIndependent() {
@@ -405,7 +405,11 @@ final class Request {
 
     /** Runs the callbacks, as local work. */
     void complete(Outcome outcome) {
-        for (Consumer<Outcome> callback : effects.takeCallbacks()) {
+        runCallbacks(effects.takeCallbacks(), outcome);
+    }
+
+    void runCallbacks(List<Consumer<Outcome>> callbacks, Outcome outcome) {
+        for (Consumer<Outcome> callback : callbacks) {
             try {
                 Context.run(Context.LOCAL, () -> callback.accept(outcome));
             } catch (Exception e) { // Kotlin throws checked exceptions from anywhere.

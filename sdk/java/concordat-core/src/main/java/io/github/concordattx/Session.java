@@ -139,7 +139,7 @@ final class Session {
         }
         if (text.has(Trait.NOTIFY)) {
             throw request.refuse(
-                    "PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; move it to Concordat.afterCommit");
+                    "PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + Database.ADVICE_FOR_NOTIFY);
         }
         if (text.setsIsolation) {
             throw request.refuse(

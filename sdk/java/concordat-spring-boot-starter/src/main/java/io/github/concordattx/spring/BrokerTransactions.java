@@ -74,7 +74,8 @@ final class BrokerTransactions implements TransactionSynchronization {
         if (hadNewSession || hasNewSession()) {
             String message =
                     "a JMS, AMQP or Kafka transaction would deliver its messages at the local commit, even if the"
-                            + " run rolls back. Send them from Concordat.afterCommit; with Kafka, use executeInTransaction there";
+                            + " run rolls back. Send them from a job, as docs/guides/job-queues.md shows. If they may be"
+                            + " lost, send them from Concordat.afterCommit; with Kafka, use executeInTransaction there";
             Concordat.setRollbackOnly(message);
             throw new IllegalStateException(message); // After a TransactionException, Spring would not roll back.
         }

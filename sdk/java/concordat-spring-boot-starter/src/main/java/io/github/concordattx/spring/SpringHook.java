@@ -2,9 +2,11 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.FrameworkHook;
+import io.github.concordattx.Outcome;
 import io.github.concordattx.Work;
 import java.util.Optional;
 import java.util.ServiceLoader;
+import java.util.function.Consumer;
 import org.springframework.transaction.support.TransactionSynchronizationManager;
 import org.springframework.util.ClassUtils;
 
@@ -53,6 +55,11 @@ public final class SpringHook implements FrameworkHook {
         T result = function.call();
         flush();
         return result;
+    }
+
+    @Override
+    public boolean followLocalTransaction(Consumer<Outcome> callback) {
+        return inLocalTransaction() && OrdinaryCallback.register(callback);
     }
 
     private static void flush() {

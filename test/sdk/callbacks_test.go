@@ -1,0 +1,159 @@
+package sdk
+
+import (
+	"slices"
+	"strings"
+	"time"
+)
+
+// then returns steps with further ones at their end.
+func then(steps []Step, further ...Step) []Step { return slices.Concat(steps, further) }
+
+// followsLocalTransactions reports whether callbacks outside a run can see the variant's local transactions.
+func followsLocalTransactions(variant string) bool {
+	frameworks := []string{"django+", "sqlalchemy", "jpa+", "jdbctemplate+", "typeorm+", "knex+", "prisma+"}
+	return slices.ContainsFunc(frameworks, func(name string) bool { return strings.Contains(variant, name) })
+}
+
+var callbackCases = []Case{
+	{Name: "L7/rollback callbacks run once and in order after a failure, and not after a commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		work := slices.Concat(j.both("first"), []Step{x.Add(1)}, j.both("second"))
+
+		c.Request(then(work, Fail(500))...).Fails(Any)
+		c.Check(c.InService || len(j.read()) == 2, "the caller has returned before its callbacks")
+		j.becomes("first rolled back", "second rolled back")
+
+		c.Request(work...).OK()
+		j.becomes("first committed", "second committed")
+		x.Is(101)
+	}},
+	{Name: "L7/a rollback callback runs after a panic", Layer: ProtocolRule, BothRoles: true, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		work := then(j.both("it"), x.Add(1), Op("panic"))
+		if c.InService {
+			work = []Step{c.Call(work...)}
+		}
+		_, _ = c.App.Post(c.Context(), "/run", nil, Transaction(work...)) // some servers close the connection
+		j.becomes("it rolled back")
+	}},
+	{Name: "L7/a rollback callback's statements commit by themselves", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+		x, done := c.Row("a"), c.Event("the callback has run")
+		c.Request(x.Add(1), AfterRollback(Try(x.Add(2)), c.Then(done.Set)), Fail(500)).Fails(Any)
+		done.Wait()
+		x.Is(102)
+	}},
+	{Name: "L7/a service's rollback callback waits for the decision, even if it only read", Layer: DatabaseRule, Run: func(c *C) {
+		run, j := c.NewRun(), &journal{c: c}
+		run.Call(c.Row("a").Read(), AfterRollback(j.note("rolled back"))).OK()
+		j.becomes()
+		run.Release()
+		j.becomes("rolled back")
+	}},
+	{Name: "L7/each run that is retried has its rollback callbacks", Layer: ProtocolRule, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		c.Transaction(then(j.both("run"), x.Add(1), j.note("work"), c.InRun(1, c.Replies(409, "failed conflict")))...).OK()
+		j.becomes("work", "run rolled back", "work", "run committed")
+		x.Is(101)
+	}},
+	{Name: "L7/an abort and a rejected Submit run the rollback callbacks", Layer: ProtocolRule, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		work := then(j.both("it"), x.Add(1))
+
+		rejecting := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }})
+		rejecting.transaction(work...).Fails("cluster")
+		j.becomes("it rolled back")
+
+		c.Transaction(then(work, Payload(kv, `{"ops": [{"op": "no such operation"}]}`))...).Fails("aborted")
+		j.becomes("it rolled back")
+	}},
+	{Name: "L7/what a local transaction has rolled back stays so after the commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		c.Request(
+			rolledBack("a", then([]Step{x.Add(10)}, j.both("first")...)...),
+			Begin("a", then([]Step{x.Add(1)}, j.both("second")...)...),
+		).OK()
+		j.becomes("first rolled back", "second committed")
+		x.Is(101)
+	}},
+	{Name: "L7/the framework's own hook learns that the run has undone a local commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		work := Begin("a", x.Add(1), AfterRollback(j.note("rolled back")).With("framework", true))
+		if c.InService {
+			work = c.Call(work)
+		}
+
+		c.Transaction(work, Fail(500)).Fails("other")
+		j.becomes("rolled back")
+		c.Transaction(work).OK()
+		j.becomes()
+		x.Is(101)
+	}},
+	{Name: "L7/a hold runs the rollback callbacks of a failed call, of a lost one, and of all when it is dropped", Layer: ProtocolRule, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		work := func(name string) []Step { return then(j.both(name), x.Add(1)) }
+		after := func(entries ...string) Step { return c.Then(func() { j.becomes(entries...) }) }
+
+		c.Holding(
+			c.Call(work("kept")...),
+			Try(c.Call(then(work("failed"), Fail(404))...)), after("failed rolled back"),
+			Try(lostResponse(c, c.App, work("lost")...)),
+			c.Call(x.Read()), after("lost rolled back"),
+		).OK()
+		j.becomes("kept committed")
+		x.Is(101)
+
+		c.Holding(c.Call(work("first")...), c.Call(work("second")...), Fail(500)).Fails("other")
+		j.becomes("first rolled back", "second rolled back")
+	}},
+	{Name: "L7/outside a run, callbacks follow a local transaction that the library can see", Layer: AdapterRule, Run: func(c *C) {
+		x, j := c.Row("a"), &journal{c: c}
+		c.Script(j.both("alone")...).OK()
+		j.becomes("alone committed")
+
+		work := slices.Concat([]Step{x.Add(1)}, j.both("it"), []Step{j.note("work")})
+		c.Script(rolledBack("a", work...)).OK()
+		if !followsLocalTransactions(c.Variant) {
+			j.becomes("it committed", "work") // as the documents warn
+			return
+		}
+		j.becomes("work", "it rolled back")
+
+		c.Script(Begin("a", work...)).OK()
+		j.becomes("work", "it committed")
+		x.Is(101)
+		if strings.Contains(c.Variant, "jpa+") { // its savepoints are those of JDBC, which Spring does not see
+			return
+		}
+
+		c.Script(rolledBack("a", x.Add(1), Begin("a", work...), j.note("released"))).OK()
+		j.becomes("work", "released", "it rolled back")
+
+		c.Script(Begin("a", x.Add(1), rolledBack("a", work...))).OK()
+		j.becomes("work", "it rolled back")
+		x.Is(102)
+	}},
+	{Name: "L7/no callback runs if a service asks only after the marker of a commit is gone", Once: true, Thorough: true, Run: func(c *C) {
+		x, j, service := c.Row("a"), &journal{c: c}, c.StartApp(c.Pools)
+		c.PostTo(service, "/run", nil, Transaction(x.Read())).OK() // loads its code
+
+		run := c.NewRun().With(*Short, *Short)
+		run.App = service
+		run.Call(then(j.both("it"), x.Add(1))...).OK()
+		c.Must(service.Pause())
+		run.Commit(1)
+		x.Is(101)
+
+		restart := c.suspendTimeout()
+		time.Sleep(time.Minute) // paces: the database keeps the marker for that long after the timeout
+		restart()
+		markers := c.Dialect("concordat.marker", "concordat_"+c.A.Name+".concordat_marker")
+		c.Eventually("the marker is gone", func() bool {
+			return len(c.A.Column(c, "SELECT branch FROM "+markers+" WHERE branch LIKE '%"+run.ID+":%'")) == 0
+		})
+
+		service.Resume()
+		_ = service.Stop(Timeout) // it waits for its callbacks
+		j.becomes()
+	}},
+}
