@@ -56,9 +56,11 @@ final class Plain extends HttpServlet {
 
     static void start() throws Exception {
         System.setProperty("slf4j.provider", "org.slf4j.helpers.NOP_FallbackServiceProvider");
+        // The cases provoke thousands of errors. But one of them reads the warnings of the class Service.
+        String silent = ".*catalina.*|io.github.concordattx";
         Logger.getLogger("")
                 .getHandlers()[0]
-                .setFilter(record -> !record.getLoggerName().matches(".*(catalina|concordat).*"));
+                .setFilter(record -> !record.getLoggerName().matches(silent));
         Plain plain = new Plain();
         Tomcat tomcat = new Tomcat();
         tomcat.setBaseDir(".");
