@@ -55,6 +55,21 @@ var javaHoldCases = []Case{
 			holdThroughRedirect(c, via)
 		}
 	}},
+	{Name: "Spring/holds: beans find their holder through Spring Cloud's load balancer", Only: "*jpa*", Layer: AdapterRule, Thorough: true, Run: func(c *C) {
+		instances := JSON(map[string]string{
+			"spring.cloud.discovery.client.simple.instances.orders[0].uri": c.App.URL,
+			"spring.cloud.discovery.client.simple.instances.orders[1].uri": replica(c).URL,
+		})
+		caller := c.StartApp(c.Pools, "SERVICE_NAME=caller", "BALANCED=true", "SPRING_APPLICATION_JSON="+string(instances))
+
+		for via, path := range map[string]string{"newTemplate": "/run", "builtTemplate": "/run", "authorized": "/guarded", "webclient": "/run"} {
+			x := c.Row("a")
+			add := Call("http://orders"+path, x.Add(1)).With("via", via)
+			c.PostTo(caller, "/run", nil, Transaction(add, Fail(500))).Fails("other", "failed on purpose")
+			c.PostTo(caller, "/run", nil, Holding(add, add, add)).OK().Ran(1)
+			x.Is(103)
+		}
+	}},
 	{Name: "JDBC/holds: the HTTP client repeats its body, and follows a redirect with the new ticket", Run: func(c *C) {
 		holdThroughRedirect(c, "")
 	}},

@@ -29,6 +29,18 @@ var reasonCases = []Case{
 			c.Request(Call(behindErrorPages(c, "/run"), step)).Fails("missing-receipt", "/no-library")
 		}
 	}},
+	{Name: "headers/a service does not redirect a client that could follow unseen", Layer: AdapterRule, Run: func(c *C) {
+		call := func(status int) Result {
+			run := c.NewRun()
+			header := run.headerWith(http.MethodPost, ";no-redirect")
+			return run.receive(header, c.Post("/run", header, c.Row("a").Add(1), Fail(status)))
+		}
+
+		for _, status := range []int{http.StatusSeeOther, http.StatusTemporaryRedirect} {
+			call(status).Answers(500, "failed rollback-only").Says("redirect")
+		}
+		call(http.StatusNotFound).Answers(404, "none")
+	}},
 	{Name: "headers/the reason of a conflict reaches the caller through other services", Layer: ProtocolRule, Run: func(c *C) {
 		exhausted := c.Replies(409, lockTimedOut+";reason=max holds: 100%25 in use%2C so wait%3B then retry %253B")
 		c.Script(Transaction(Try(Call(behindErrorPages(c, "/run"), exhausted))).With("max_retries", 0)).

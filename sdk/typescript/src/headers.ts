@@ -26,6 +26,8 @@ export interface RunParameters {
   /** Present in a holding run, even if there is no ticket yet. */
   tickets?: Tickets;
   end?: End;
+  /** The sender's client could follow a redirect unseen. This library never sends it. */
+  noRedirect?: boolean;
 }
 
 /** The two ways to end a hold. */
@@ -154,7 +156,8 @@ function parseRequest(value: string): RunParameters | undefined {
   const tickets = list === undefined ? undefined : parseTickets(list);
   const end = single("end", /^(prepare|drop)$/) as End | undefined;
   const validHold = (tickets || named("hold").length === 0) && (end || named("end").length === 0);
-  return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end } : undefined;
+  const noRedirect = named("no-redirect").length > 0;
+  return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end, noRedirect } : undefined;
 }
 
 /** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */

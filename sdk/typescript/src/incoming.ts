@@ -144,6 +144,12 @@ export class JoinedRequest implements IncomingRequest {
     const { request } = this;
     await request.drain();
     this.#checkDidWork(status);
+    if (request.noRedirect && [301, 302, 303, 307, 308].includes(status)) {
+      request.forbidSuccess(
+        "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. " +
+          "Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows",
+      );
+    }
     await request.endWork();
 
     if (this.#handlerFailed && !(await request.isReadOnly())) {

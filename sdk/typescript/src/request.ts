@@ -66,6 +66,7 @@ export class Request {
   readonly holdMode: HoldMode;
   readonly lockTimeout: number;
   readonly expires: number;
+  readonly noRedirect: boolean;
   readonly signingKey?: string;
   isolation?: IsolationLevel;
   independent = false;
@@ -127,6 +128,7 @@ export class Request {
     this.#givenTickets = options.tickets;
     this.lockTimeout = options.lockTimeout;
     this.expires = options.expires;
+    this.noRedirect = options.noRedirect ?? false;
     this.signingKey = options.signingKey;
     this.isolation = options.isolation;
 

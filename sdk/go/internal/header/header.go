@@ -81,6 +81,8 @@ type Run struct {
 	LockTimeout time.Duration
 	Expires     time.Time // by the caller's clock
 
+	NoRedirect bool // the sender's client could follow a redirect unseen; this library never sends it
+
 	Hold    bool // the service is asked to hold its branches
 	Tickets Tickets
 	End     string // Prepare, Drop or empty
@@ -178,6 +180,8 @@ func parse(text string) (run Run, ok bool) {
 	run.Timeout = time.Duration(number("timeout", MaxTimeout.Milliseconds())) * time.Millisecond
 	run.LockTimeout = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
 	run.Expires = time.UnixMilli(number("expires", 1<<53))
+
+	run.NoRedirect = parameters["no-redirect"] != nil
 
 	tickets, ticketsOK := parameters.tickets()
 	run.Hold, run.Tickets, run.End = parameters["hold"] != nil, tickets, strings.Join(parameters["end"], ",")

@@ -60,6 +60,11 @@ func (r *Request) Respond(status int) (string, error) {
 
 	r.awaitStatements()
 
+	if isRedirect := moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
+		r.forbidSuccess(RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
+			"Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows", nil))
+	}
+
 	keep := r.prepareAndWatch
 	if r.holding {
 		keep = r.keepCall

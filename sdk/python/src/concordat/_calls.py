@@ -20,7 +20,7 @@ from ._tickets import RemoteHold
 R = TypeVar("R")
 
 REDIRECTS_WITHOUT_EFFECT = (301, 307, 308)
-_REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
+REDIRECTS = (302, 303, *REDIRECTS_WITHOUT_EFFECT)
 
 _current: ContextVar[OutgoingCall | None] = ContextVar("concordat_call", default=None)
 
@@ -178,7 +178,7 @@ class OutgoingCall:
         if failure:
             request.fail(failure)
 
-        self._redirected_by = delivery.url if answer.status in _REDIRECTS else None
+        self._redirected_by = delivery.url if answer.status in REDIRECTS else None
         if not self.redirected:
             self._finish(succeeded=answer.status < 400)
 

@@ -121,6 +121,7 @@ class TransactionHeader:
     expires_ms: int  # since 1970, by the caller's clock
     tickets: Tickets | None = None  # None unless the run holds
     end: str = ""  # "prepare" or "drop" in the request that ends a hold
+    no_redirect: bool = False  # the sender's client could follow a redirect unseen; this library never sends it
 
     def sign(self, key: str, method: str) -> tuple[str, Signature]:
         """Return the header's value for a new call. It is valid only with this HTTP method."""
@@ -256,4 +257,6 @@ def _parse(signed: str) -> TransactionHeader:
         raise ValueError(f"the header {TRANSACTION_HEADER} has malformed tickets: pass them on unchanged")
     if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):
         raise ValueError(f"the header {TRANSACTION_HEADER} is malformed: send end=prepare or end=drop, with tickets")
-    return TransactionHeader(names[1], names[2], *timeouts, int(values["expires"]), tickets, values.get("end", ""))
+    return TransactionHeader(
+        names[1], names[2], *timeouts, int(values["expires"]), tickets, values.get("end", ""), "no-redirect" in values
+    )

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 
 from ._branch import Branch
-from ._calls import REDIRECTS_WITHOUT_EFFECT
+from ._calls import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
 from ._errors import ConflictError, RollbackOnlyError, SecondCallError
 from ._headers import DONE, RECEIPTS_HEADER, ReceiptsHeader, Signature, Tickets
 from ._holder import Holder
@@ -197,6 +197,13 @@ class IncomingRequest:
                     "this service has wrapped no database and no HTTP client, so the handler's work may have committed "
                     "already: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or concordat.requests.wrap"
                 )
+
+        if request.header.no_redirect and status in REDIRECTS:
+            request.forbid(
+                "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing "
+                "its receipts: call the final URL, or turn off redirects in that client and add the adapter that its "
+                "library's README shows"
+            )
 
         if not request.callbacks():
             return None

@@ -21,7 +21,7 @@
       </activation>
       <properties>
         <spring-boot.version>4.2.1</spring-boot.version>
-        <openfeign.version>5.0.0</openfeign.version>
+        <spring-cloud.version>5.0.0</spring-cloud.version>
       </properties>
       <dependencies>
         <dependency>
@@ -38,7 +38,7 @@
       <id>boot3</id>
       <properties>
         <spring-boot.version>3.5.7</spring-boot.version>
-        <openfeign.version>4.3.0</openfeign.version>
+        <spring-cloud.version>4.3.0</spring-cloud.version>
       </properties>
     </profile>
   </profiles>
@@ -80,7 +80,12 @@
     <dependency>
       <groupId>org.springframework.cloud</groupId>
       <artifactId>spring-cloud-starter-openfeign</artifactId>
-      <version>${openfeign.version}</version>
+      <version>${spring-cloud.version}</version>
+    </dependency>
+    <dependency>
+      <groupId>org.springframework.cloud</groupId>
+      <artifactId>spring-cloud-loadbalancer</artifactId>
+      <version>${spring-cloud.version}</version>
     </dependency>
     <dependency>
       <groupId>org.springframework.boot</groupId>

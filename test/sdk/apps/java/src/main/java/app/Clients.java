@@ -14,6 +14,8 @@ import org.springframework.cloud.openfeign.FeignClient;
 import org.springframework.cloud.openfeign.FeignClientFactory;
 import org.springframework.context.ApplicationContext;
 import org.springframework.http.HttpMethod;
+import org.springframework.http.HttpRequest;
+import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.util.ReflectionUtils;
 import org.springframework.util.StreamUtils;
@@ -44,16 +46,26 @@ final class Clients {
     /** The default is the last word of the variant. */
     Variant.Http get(String via) {
         return built.computeIfAbsent(via.isEmpty() ? Main.VARIANT.replaceAll(".*[+]", "") : via, name -> switch (name) {
-            case "restclient" -> restClient();
-            case "resttemplate" -> restTemplate();
+            case "restclient" -> restClient(context.getBean(RestClient.Builder.class));
+            case "resttemplate" -> restTemplate(buildTemplate(context));
+            case "newTemplate", "builtTemplate" -> restTemplate(context.getBean(name, RestTemplate.class));
+            case "authorized" ->
+                restClient(context.getBean(RestClient.Builder.class).clone().requestInterceptor(Clients::authorize));
             case "feign" -> feign();
             case "webclient" -> webClient();
             default -> throw new IllegalArgumentException(name);
         });
     }
 
-    private Variant.Http restClient() {
-        RestClient http = context.getBean(RestClient.Builder.class).build();
+    /** It follows the interceptor of a load balancer, and must still reach every try of a call. */
+    private static ClientHttpResponse authorize(HttpRequest request, byte[] body, ClientHttpRequestExecution execution)
+            throws IOException {
+        request.getHeaders().setBearerAuth("secret");
+        return execution.execute(request, body);
+    }
+
+    private static Variant.Http restClient(RestClient.Builder builder) {
+        RestClient http = builder.build();
         return (url, headers, body) -> http.post()
                 .uri(url)
                 .headers(all -> headers.forEach(all::set))
@@ -63,10 +75,14 @@ final class Clients {
     }
 
     @SuppressWarnings("removal")
-    private Variant.Http restTemplate() {
+    static RestTemplate buildTemplate(ApplicationContext context) {
         Object builder = context.getBean("restTemplateBuilder"); // Its package differs between Spring Boot 3 and 4.
-        RestTemplate http = (RestTemplate)
+        return (RestTemplate)
                 ReflectionUtils.invokeMethod(ReflectionUtils.findMethod(builder.getClass(), "build"), builder);
+    }
+
+    @SuppressWarnings("removal")
+    private static Variant.Http restTemplate(RestTemplate http) {
         http.setErrorHandler(new NoOpResponseErrorHandler());
         return (url, headers, body) -> http.execute(
                 url,

@@ -68,7 +68,14 @@ import org.springframework.web.servlet.config.annotation.WebMvcConfigurer;
 @EnableAsync
 @EnableCaching
 @EnableFeignClients(clients = Clients.Scripts.class)
-@Import({Spring.Routes.class, Spring.Annotated.class, Orders.class, Telemetry.class, Tenants.class})
+@Import({
+    Spring.Routes.class,
+    Spring.Annotated.class,
+    Orders.class,
+    Telemetry.class,
+    Tenants.class,
+    BalancedClients.class
+})
 class Spring {
     static final boolean JPA = Main.VARIANT.contains("jpa+");
     /** Open-in-view keeps a connection for the whole request, so a script that takes another needs room in the pool. */

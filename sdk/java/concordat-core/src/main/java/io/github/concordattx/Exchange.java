@@ -86,6 +86,10 @@ final class Exchange<R> {
         while (true) {
             SignedHeader header =
                     request.sign(target.method(), request.tickets.areUsed() ? List.copyOf(tickets) : null, end);
+            if (transport.mayFollowRedirects()) {
+                header = header.withNoRedirect(target.method());
+            }
+
             Transport.Response<R> response = transport.send(message(header));
             int status = response.status();
             Answer<R> answer =

@@ -9,9 +9,6 @@ import java.util.function.Consumer;
  * library finds hooks with {@link ServiceLoader}, so that no client can be built without them.
  */
 public interface FrameworkHook {
-    /** Returns why work of this application would escape from a transaction, and what to do. Every run then fails. */
-    Optional<String> obstacleToRun();
-
     /**
      * Returns why a transaction that begins on this thread now cannot be retried safely, and what to do about it. The
      * transaction then has one run.

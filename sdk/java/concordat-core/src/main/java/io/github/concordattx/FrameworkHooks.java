@@ -14,10 +14,6 @@ final class FrameworkHooks {
 
     private FrameworkHooks() {}
 
-    static Optional<String> obstacleToRun() {
-        return ALL.stream().flatMap(hook -> hook.obstacleToRun().stream()).findFirst();
-    }
-
     static Optional<String> obstacleToRetry() {
         return ALL.stream().flatMap(hook -> hook.obstacleToRetry().stream()).findFirst();
     }
@@ -28,11 +24,6 @@ final class FrameworkHooks {
 
     /** Calls a transaction function in its request, with the hooks around it. */
     static <T, E extends Throwable> T call(Request request, Work<T, E> function) throws E {
-        Optional<String> obstacle = obstacleToRun();
-        if (obstacle.isPresent()) {
-            throw request.refuse(obstacle.get());
-        }
-
         Work<T, E> outer = function;
         for (FrameworkHook hook : ALL) {
             Work<T, E> inner = outer;

@@ -129,6 +129,13 @@ public final class IncomingRequest {
                             + ". Let the exception handler answer with 400 or more",
                     handlerError);
         }
+        if (Target.isRedirect(status) && header.forbidsRedirect()) {
+            request.failUnlessFailed(
+                    "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing"
+                            + " its receipts. Call the final URL, or turn off redirects in that client and"
+                            + " add the adapter that its library's README shows",
+                    null);
+        }
         if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
             onNoWork.accept(pattern);
         }

@@ -78,6 +78,11 @@ public final class OutgoingCall implements AutoCloseable {
         return request.sign(method, null, null).value();
     }
 
+    /** Returns whether the call asks its service to hold. It may then need several requests to find one replica. */
+    public boolean isHolding() {
+        return request.tickets.areUsed();
+    }
+
     /**
      * Sends the call, and returns the response for the application. Call it once, on any thread that may block.
      *
@@ -199,7 +204,8 @@ public final class OutgoingCall implements AutoCloseable {
         String message =
                 answer.source() + " without valid receipts, so its work may have committed alone. Add Concordat"
                         + " to that service, let a cache in front of it pass requests with the header " + TRANSACTION
-                        + ", or wrap the call in Concordat.local if it should take no part";
+                        + ", or wrap the call in Concordat.local if it should take no part"
+                        + " (in Spring, concordat.excluded-clients excludes a whole client)";
         return request.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
     }
 

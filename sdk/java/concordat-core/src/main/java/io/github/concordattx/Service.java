@@ -92,11 +92,6 @@ public final class Service {
         }
 
         Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
-        Optional<String> obstacle = FrameworkHooks.obstacleToRun();
-        if (obstacle.isPresent()) {
-            throw fail(arrival.header, Failure.rollbackOnly(obstacle.get(), null));
-        }
-
         Holding holding = holding(arrival.header);
         if (holding == Holding.ON) {
             return ownTicket(arrival.header) == null ? beginHold(arrival) : resumeHold(arrival);

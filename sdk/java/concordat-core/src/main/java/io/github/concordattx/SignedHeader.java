@@ -31,6 +31,7 @@ record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, 
             "call",
             "hold",
             "end",
+            "no-redirect",
             "read",
             "participant",
             "read-only",
@@ -129,6 +130,16 @@ record SignedHeader(Terms terms, List<Ticket> tickets, End end, String content, 
         if (!condition) {
             throw new IllegalArgumentException(otherwise);
         }
+    }
+
+    /** Returns the header for a client that could follow a redirect unseen. */
+    SignedHeader withNoRedirect(String method) {
+        String longer = content + ";no-redirect";
+        return new SignedHeader(terms, tickets, end, longer, key.sign(requestMessage(method, longer)), key);
+    }
+
+    boolean forbidsRedirect() {
+        return parameters(content).containsKey("no-redirect");
     }
 
     String value() {

@@ -20,7 +20,11 @@ record Target(URI uri, String method, Map<String, List<String>> headers, boolean
             Pattern.compile("(?i)if-.*|range|.*idempotency.*|x-(http-)?method(-override)?");
 
     static boolean isRedirect(int status, Transport.Headers headers) {
-        return REDIRECTS.contains(status) && !headers.values("Location").isEmpty();
+        return isRedirect(status) && !headers.values("Location").isEmpty();
+    }
+
+    static boolean isRedirect(int status) {
+        return REDIRECTS.contains(status);
     }
 
     /** These redirects ask to repeat the request elsewhere, while 302 and 303 usually follow the work. */

@@ -27,6 +27,14 @@ public interface Transport<R> {
         return false;
     }
 
+    /**
+     * Returns true if the adapter cannot keep its client from following a redirect. The library then tells the service,
+     * which fails the run instead of answering with one.
+     */
+    default boolean mayFollowRedirects() {
+        return false;
+    }
+
     /** The headers of a request or response. */
     @FunctionalInterface
     interface Headers {

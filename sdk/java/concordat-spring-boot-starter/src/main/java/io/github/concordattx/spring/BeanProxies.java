@@ -1,6 +1,7 @@
 package io.github.concordattx.spring;
 
 import java.lang.reflect.Modifier;
+import java.util.function.UnaryOperator;
 import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.util.ReflectionUtils;
@@ -29,6 +30,27 @@ final class BeanProxies {
             shareFinalFields(bean, proxy);
         }
         return proxy;
+    }
+
+    /** Intercepts every method of an interface. If one returns the target, its caller gets the proxy instead. */
+    static <T> T interceptAll(T target, Class<T> type, MethodInterceptor advice) {
+        ProxyFactory factory = new ProxyFactory(type, Intercepted.class);
+        factory.setTarget(target);
+        factory.addAdvice(advice);
+        return type.cast(factory.getProxy());
+    }
+
+    /** Adapts what a builder and its clones build. Until then, the application may still change them. */
+    static <T> T afterBuild(T builder, Class<T> type, UnaryOperator<Object> adapt) {
+        if (builder instanceof Intercepted) {
+            return builder;
+        }
+
+        return interceptAll(builder, type, call -> switch (call.getMethod().getName()) {
+            case "build" -> adapt.apply(call.proceed());
+            case "clone" -> afterBuild(type.cast(call.proceed()), type, adapt);
+            default -> call.proceed();
+        });
     }
 
     /** A proxy cannot intercept a final method or the access to a field, such as a router's map of tenants. */

@@ -61,7 +61,7 @@ final class CacheManagerPostProcessor implements BeanPostProcessor {
     }
 
     @SuppressWarnings("ReferenceEquality")
-    private static boolean isSame(Object a, Object b) {
+    static boolean isSame(Object a, Object b) {
         return a == b;
     }
 

@@ -5,7 +5,6 @@ import io.github.concordattx.Tracing;
 import java.nio.file.Path;
 import org.springframework.aop.Advisor;
 import org.springframework.beans.factory.BeanFactory;
-import org.springframework.beans.factory.DisposableBean;
 import org.springframework.beans.factory.ObjectProvider;
 import org.springframework.beans.factory.config.BeanDefinition;
 import org.springframework.beans.factory.config.BeanPostProcessor;
@@ -46,11 +45,6 @@ public final class ConcordatAutoConfiguration {
         return SpringHook.isPresent("io.micrometer.tracing.Tracer")
                 ? MicrometerTracing.find(beans).orElseGet(Tracing::detect)
                 : Tracing.detect();
-    }
-
-    @Bean
-    DisposableBean concordatFinalBeansCleanup(ConfigurableListableBeanFactory beans) {
-        return () -> FinalBeans.forget(beans);
     }
 
     private static Path path(String text) {

@@ -27,8 +27,8 @@ import reactor.util.context.Context;
 
 /**
  * Lets the calls of a {@code WebClient} take part in the run of the thread that subscribes, usually with {@code
- * block()}. Spring Boot's builder has it already. Add it to a client that you create without that, or whose connector
- * you replace. Statements inside reactive operators run on other threads, and take no part.
+ * block()}. Spring Boot's builder and every bean have it already. Add it to any other client, if you replace the
+ * connector of that builder, or if a service answers the client with redirects. Statements inside reactive operators run on other threads, and take no part.
  */
 public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
     private static final String UNKNOWN_CONNECTOR =
@@ -56,7 +56,7 @@ public final class ConcordatExchangeFilter implements ExchangeFilterFunction {
 
     private final RedirectPolicy policy;
 
-    private ConcordatExchangeFilter(RedirectPolicy policy) {
+    ConcordatExchangeFilter(RedirectPolicy policy) {
         this.policy = policy;
         OutgoingCall.registerClient();
     }

@@ -9,6 +9,7 @@ import org.springframework.http.HttpRequest;
 import org.springframework.http.client.ClientHttpRequest;
 import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestFactory;
+import org.springframework.http.client.ClientHttpRequestInitializer;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
 import org.springframework.http.client.ClientHttpResponse;
 import org.springframework.http.client.InterceptingClientHttpRequestFactory;
@@ -16,16 +17,27 @@ import org.springframework.web.client.RestClient;
 import org.springframework.web.client.RestTemplate;
 
 /**
- * Lets the calls of a {@code RestClient} or {@code RestTemplate} take part in the run of their thread. A client from
- * Spring Boot's builders needs it only if you replace its request factory.
+ * Lets the calls of a {@code RestClient} or {@code RestTemplate} take part in the run of their thread. You need it only for
+ * a client that is neither a bean nor from Spring Boot's builders, if you replace the request factory of such a builder,
+ * or if a service answers the client with redirects.
  */
 public final class ConcordatInterceptor implements ClientHttpRequestInterceptor {
     private static final String FIRST_CALL = FirstCall.class.getName();
 
+    private static final String BALANCER = ConcordatInterceptor.class.getName() + ".balancer";
+
+    /** The initializer of the clients that take part. */
+    static final ClientHttpRequestInitializer BEGIN_CALL = ConcordatInterceptor::beginFirstCall;
+
     /** The call that began with the creation of a request. A retry of the request finds it taken. */
     private record FirstCall(OutgoingCall call, AtomicBoolean taken) {}
 
-    private ConcordatInterceptor() {}
+    private final boolean mayFollowRedirects;
+
+    ConcordatInterceptor(boolean mayFollowRedirects) {
+        this.mayFollowRedirects = mayFollowRedirects;
+        OutgoingCall.registerClient();
+    }
 
     /**
      * Returns the interceptor for a client with a request factory of your own. Turn off redirects in that factory first:
@@ -33,8 +45,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
      * interceptor, because it may send a request again. As with every interceptor, the client then buffers its bodies.
      */
     public static ConcordatInterceptor forFactoryWithoutRedirects() {
-        OutgoingCall.registerClient();
-        return new ConcordatInterceptor();
+        return new ConcordatInterceptor(false);
     }
 
     /**
@@ -45,9 +56,9 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     static void addTo(Object client) {
         OutgoingCall.registerClient();
         if (client instanceof RestClient.Builder builder) {
-            builder.requestInitializer(ConcordatInterceptor::beginFirstCall);
+            builder.requestInitializer(BEGIN_CALL);
         } else {
-            ((RestTemplate) client).getClientHttpRequestInitializers().add(ConcordatInterceptor::beginFirstCall);
+            ((RestTemplate) client).getClientHttpRequestInitializers().add(BEGIN_CALL);
         }
     }
 
@@ -77,6 +88,24 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 : OutgoingCall.begin();
     }
 
+    /**
+     * Runs the interceptor of Spring Cloud's load balancer. A holding call is sent again until it reaches its holder, so
+     * the balancer must choose for each try. It is therefore left to {@link #intercept}, at the end of the chain.
+     */
+    static ClientHttpResponse balance(
+            ClientHttpRequestInterceptor balancer, HttpRequest request, byte[] body, ClientHttpRequestExecution rest)
+            throws IOException {
+        boolean willHold = request.getAttributes().get(FIRST_CALL) instanceof FirstCall first
+                && first.call.isHolding()
+                && !request.getAttributes().containsKey(RestTransport.ATTRIBUTE);
+        if (!willHold) {
+            return balancer.intercept(request, body, rest);
+        }
+
+        request.getAttributes().put(BALANCER, balancer);
+        return rest.execute(request, body);
+    }
+
     @Override
     public ClientHttpResponse intercept(HttpRequest request, byte[] body, ClientHttpRequestExecution execution)
             throws IOException {
@@ -90,11 +119,16 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
                 SpringHeaders.removeCopiedTransaction(request.getHeaders());
                 return execution.execute(request, body);
             }
+
+            ClientHttpRequestExecution sendOnce =
+                    request.getAttributes().get(BALANCER) instanceof ClientHttpRequestInterceptor balancer
+                            ? (signed, bytes) -> balancer.intercept(signed, bytes, execution)
+                            : execution;
             ClientHttpResponse response = call.send(
                     request.getURI(),
                     request.getMethod().name(),
                     SpringHeaders.toMap(request.getHeaders()),
-                    new RestTransport(request, body, execution));
+                    new RestTransport(request, body, sendOnce, mayFollowRedirects));
             return new WatchedResponse(response, call, request.getMethod());
         }
     }
@@ -104,7 +138,7 @@ public final class ConcordatInterceptor implements ClientHttpRequestInterceptor 
     static Object switchInRun(Transports<?> built) {
         Transports<ClientHttpRequestFactory> factories = (Transports<ClientHttpRequestFactory>) built;
         ClientHttpRequestInterceptor join = (request, body, execution) -> takesPart(request)
-                ? new ConcordatInterceptor()
+                ? new ConcordatInterceptor(false)
                         .intercept(request, body, (signed, bytes) -> execute(factories, signed, bytes))
                 : execution.execute(request, body);
         ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factories.configured, List.of(join));

@@ -24,6 +24,9 @@ import org.springframework.util.ConcurrentReferenceHashMap;
 /** Wraps the pools among and behind the data source beans. Routers and decorators stay in front of the wrappers. */
 final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
     static final boolean SPRING_JDBC = SpringHook.isPresent("org.springframework.jdbc.datasource.DelegatingDataSource");
+    private static final boolean DYNAMIC_DATASOURCE =
+            SpringHook.isPresent("com.baomidou.dynamic.datasource.DynamicRoutingDataSource");
+    private static final boolean MYBATIS = SpringHook.isPresent("org.apache.ibatis.session.SqlSessionFactory");
 
     private final ConcordatProperties properties;
     private final ConfigurableListableBeanFactory beans;
@@ -70,6 +73,10 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
                     names.contains(name),
                     () -> "concordat.data-sources." + name + " names no DataSource bean; there are " + names);
         }
+
+        if (MYBATIS) {
+            MyBatisCaches.refuse(beans, source -> !disabled.contains(source));
+        }
     }
 
     private DataSource wrap(DataSource source, ConcordatProperties.Pool options) {
@@ -79,6 +86,9 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
             return source;
         }
         DataSource delegate = SPRING_JDBC ? Delegates.wrapTargets(source, target -> wrap(target, options)) : null;
+        if (delegate == null && DYNAMIC_DATASOURCE) {
+            delegate = DynamicDataSources.wrapTargets(source, target -> wrap(target, options));
+        }
         if (delegate != null) {
             return delegate;
         }

@@ -22,6 +22,7 @@ import org.springframework.context.annotation.Configuration;
 import org.springframework.context.annotation.Import;
 import org.springframework.context.annotation.ImportBeanDefinitionRegistrar;
 import org.springframework.core.convert.support.DefaultConversionService;
+import org.springframework.core.env.Environment;
 import org.springframework.core.type.AnnotationMetadata;
 import org.springframework.util.Assert;
 import org.springframework.util.ClassUtils;
@@ -35,7 +36,8 @@ import org.springframework.util.ReflectionUtils;
 @Import(HttpClientConfiguration.Customizers.class)
 final class HttpClientConfiguration {
     private static final String BOOT = "org.springframework.boot.";
-    private static final boolean WEB_CLIENT =
+    static final boolean REST_CLIENT = SpringHook.isPresent("org.springframework.web.client.RestClient");
+    static final boolean WEB_CLIENT =
             SpringHook.isPresent("org.springframework.web.reactive.function.client.WebClient");
 
     static final class Customizers implements ImportBeanDefinitionRegistrar {
@@ -47,7 +49,7 @@ final class HttpClientConfiguration {
                     version.startsWith("3.5.") || version.startsWith("4."),
                     "Concordat needs Spring Boot 3.5 or 4, not " + version);
 
-            if (SpringHook.isPresent("org.springframework.web.client.RestClient")) {
+            if (REST_CLIENT) {
                 for (String place : List.of("web.client.", "restclient.")) {
                     register(registry, place + "RestClientCustomizer", ConcordatInterceptor::addTo);
                     register(registry, place + "RestTemplateCustomizer", ConcordatInterceptor::addTo);
@@ -80,9 +82,19 @@ final class HttpClientConfiguration {
     }
 
     private static Class<?> bootType(String name) {
-        return SpringHook.isPresent(BOOT + name)
-                ? ClassUtils.resolveClassName(BOOT + name, HttpClientConfiguration.class.getClassLoader())
+        return typeOrNull(BOOT + name);
+    }
+
+    static Class<?> typeOrNull(String name) {
+        return SpringHook.isPresent(name)
+                ? ClassUtils.resolveClassName(name, HttpClientConfiguration.class.getClassLoader())
                 : null;
+    }
+
+    @Bean
+    static HttpClientPostProcessor concordatHttpClientPostProcessor(
+            Environment environment, ConfigurableListableBeanFactory beans) {
+        return new HttpClientPostProcessor(ConcordatProperties.bind(environment).excludedClients(), beans);
     }
 
     /** Adapts each transport. One that follows redirects gets a twin that does not, for runs; see {@link Transports}. */

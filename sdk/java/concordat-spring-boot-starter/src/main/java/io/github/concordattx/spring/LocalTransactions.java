@@ -81,10 +81,6 @@ final class LocalTransactions implements TransactionExecutionListener {
         if (open != null && !transaction.isNested()) {
             open.brokers.refuseIfAny();
         }
-
-        if (SpringHook.JPA && Concordat.isActive() && !transaction.isReadOnly()) {
-            PersistenceContexts.refuseSecondLevelCache();
-        }
     }
 
     @Override

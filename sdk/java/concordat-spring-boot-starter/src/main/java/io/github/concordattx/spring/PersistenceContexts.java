@@ -40,17 +40,4 @@ final class PersistenceContexts {
     static void flush() {
         bound().filter(EntityManager::isJoinedToTransaction).forEach(EntityManager::flush);
     }
-
-    /** Hibernate updates its shared cache at the local commit, so other requests would see work that may roll back. */
-    static void refuseSecondLevelCache() {
-        boolean cached = HIBERNATE
-                && bound().anyMatch(manager -> manager.getDelegate() instanceof Session session
-                        && session.isJoinedToTransaction()
-                        && session.getSessionFactory().getStatistics().getSecondLevelCacheRegionNames().length > 0);
-        if (cached) {
-            Concordat.setRollbackOnly(
-                    "Hibernate's second-level cache would publish this transaction's writes before they commit."
-                            + " Set hibernate.cache.use_second_level_cache and use_query_cache to false, and use Spring's cache");
-        }
-    }
 }

@@ -26,8 +26,10 @@ final class RestTransport implements Transport<ClientHttpResponse> {
     private final HttpRequest original;
     private final byte[] body;
     private final ClientHttpRequestExecution execution;
+    private final boolean mayFollowRedirects;
 
-    RestTransport(HttpRequest original, byte[] body, ClientHttpRequestExecution execution) {
+    RestTransport(HttpRequest original, byte[] body, ClientHttpRequestExecution execution, boolean mayFollowRedirects) {
+        this.mayFollowRedirects = mayFollowRedirects;
         this.original = original;
         this.body = body;
         this.execution = execution;
@@ -36,6 +38,11 @@ final class RestTransport implements Transport<ClientHttpResponse> {
     @Override
     public boolean wantsRedirects() {
         return wantsRedirects;
+    }
+
+    @Override
+    public boolean mayFollowRedirects() {
+        return mayFollowRedirects;
     }
 
     @Override

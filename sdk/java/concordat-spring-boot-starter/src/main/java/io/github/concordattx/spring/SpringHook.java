@@ -20,11 +20,6 @@ public final class SpringHook implements FrameworkHook {
         return ClassUtils.isPresent(className, SpringHook.class.getClassLoader());
     }
 
-    @Override
-    public Optional<String> obstacleToRun() {
-        return FinalBeans.obstacle();
-    }
-
     /** A failed run detaches all entities. A retry would change a detached one, and commit without that change. */
     @Override
     public Optional<String> obstacleToRetry() {

@@ -27,7 +27,10 @@ final class WebClientTransport implements Transport<ClientResponse> {
 
     /** What the application expects its connector to do with a redirect. */
     enum RedirectPolicy {
+        /** Spring Boot's connector would have said, so the application has replaced it. */
         UNKNOWN,
+        /** The connector is the application's, and the service is told not to redirect. */
+        MAY_FOLLOW,
         FOLLOW,
         DONT_FOLLOW
     }
@@ -55,6 +58,11 @@ final class WebClientTransport implements Transport<ClientResponse> {
     @Override
     public boolean wantsRedirects() {
         return policy.get() == RedirectPolicy.FOLLOW;
+    }
+
+    @Override
+    public boolean mayFollowRedirects() {
+        return policy.get() == RedirectPolicy.MAY_FOLLOW;
     }
 
     /** Returns the connector for the request that is being sent. */

@@ -69,17 +69,18 @@ class ConcordatAutoConfigurationTest {
     }
 
     @Test
-    void aBeanOfAFinalClassKeepsItsClassAndIsRefusedOnlyInATransaction() {
+    void aBeanOfAFinalClassStopsTheStartUnlessItIsDeclaredWithItsInterface() {
         Transaction transaction = new TestMode().client().transaction();
         for (Class<?> type : List.of(FinalPool.class, FinalCaches.class, FinalDecorator.class)) {
-            runner.withBean("mine", type).run(context -> {
-                assertThat(context.getBean("mine")).isInstanceOf(type);
-                assertThatThrownBy(() -> transaction.run(() -> {}))
-                        .hasMessageContainingAll("the bean mine", "@Bean method");
-            });
+            runner.withBean("mine", type)
+                    .run(context ->
+                            assertThat(context).getFailure().hasMessageContainingAll("the bean mine", "@Bean method"));
         }
 
         runner.withUserConfiguration(ByClass.class)
+                .run(context -> assertThat(context).hasFailed());
+        runner.withUserConfiguration(ByClass.class)
+                .withPropertyValues("concordat.data-sources.pool.enabled=false")
                 .run(context -> assertThat(context).hasSingleBean(FinalPool.class));
         runner.withUserConfiguration(ByInterface.class)
                 .run(context -> transaction.run(() ->

@@ -42,6 +42,7 @@ class OptionalDependenciesTest {
             strings = {
                 "spring-webflux", // Reactor stays, as with Spring Cloud LoadBalancer
                 "spring-webflux|reactor|spring-webmvc|jakarta.servlet|feign|micrometer-tracing",
+                "mybatis|dynamic-datasource",
                 "spring-orm|hibernate|jakarta.persistence|spring-jms|jakarta.jms|opentelemetry",
                 "spring-jdbc|spring-orm|HikariCP|hibernate-|spring-boot-restclient|spring-boot-http",
                 "spring-(web|jdbc|orm|tx|jms|rabbit|kafka)|spring-boot-(restclient|http)|reactor|feign|hibernate|HikariCP"

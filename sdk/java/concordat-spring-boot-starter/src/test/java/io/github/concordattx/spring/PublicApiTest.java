@@ -20,7 +20,7 @@ import org.springframework.core.type.classreading.SimpleMetadataReaderFactory;
 /** Applications that were written for a release must still compile. api.txt lists what both artifacts have promised. */
 class PublicApiTest {
     /** Only Spring and ServiceLoader use these. Users know the properties by their names, not as a class. */
-    private static final Pattern INTERNAL = Pattern.compile(".*\\.(SpringHook|ConcordatProperties.*)");
+    private static final Pattern INTERNAL = Pattern.compile(".*\\.(SpringHook|HibernateCaches|ConcordatProperties.*)");
 
     @Test
     void nothingThatWasReleasedHasDisappeared() throws Exception {

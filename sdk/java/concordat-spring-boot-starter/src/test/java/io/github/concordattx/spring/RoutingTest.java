@@ -3,6 +3,9 @@ package io.github.concordattx.spring;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import com.baomidou.dynamic.datasource.DynamicRoutingDataSource;
+import com.baomidou.dynamic.datasource.ds.ItemDataSource;
+import com.baomidou.dynamic.datasource.toolkit.DynamicDataSourceContextHolder;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatDataSource;
 import io.github.concordattx.TestMode;
@@ -93,6 +96,30 @@ class RoutingTest {
             router.afterPropertiesSet();
             assertRoutesAndTakesPart(router);
         });
+    }
+
+    @Test
+    void thePoolsOfDynamicDatasourceTakePartAlsoIfTheyAreAddedLater() {
+        DataSource fromProperties = new ItemDataSource("a", a, a, false, false, null);
+        runner.withBean(
+                        DynamicRoutingDataSource.class,
+                        () -> new DynamicRoutingDataSource(List.of(() -> Map.of("a", fromProperties))))
+                .run(context -> {
+                    DynamicRoutingDataSource router = context.getBean(DynamicRoutingDataSource.class);
+                    router.addDataSource("b_1", b); // the group b
+
+                    assertRoutesAndTakesPart(new DelegatingDataSource(router) {
+                        @Override
+                        public Connection getConnection() throws SQLException {
+                            DynamicDataSourceContextHolder.push(tenant);
+                            try {
+                                return super.getConnection();
+                            } finally {
+                                DynamicDataSourceContextHolder.poll();
+                            }
+                        }
+                    });
+                });
     }
 
     @Test

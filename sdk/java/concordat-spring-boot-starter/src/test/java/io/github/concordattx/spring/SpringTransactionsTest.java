@@ -12,11 +12,9 @@ import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.persistence.Id;
 import jakarta.persistence.PersistenceContext;
-import jakarta.persistence.SharedCacheMode;
 import java.io.IOException;
 import java.util.ArrayList;
 import java.util.List;
-import java.util.Map;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -302,19 +300,5 @@ class SpringTransactionsTest {
 
         shop.run(() -> annotated.save("next"));
         assertThat(H2.rows(source)).containsExactly("next");
-    }
-
-    @Test
-    void hibernatesSecondLevelCacheIsRefused() {
-        LocalContainerEntityManagerFactoryBean factory = new Beans().entities(source);
-        factory.setSharedCacheMode(SharedCacheMode.ALL);
-        factory.setJpaPropertyMap(Map.of("hibernate.javax.cache.missing_cache_strategy", "create"));
-        factory.afterPropertiesSet();
-        try (EntityManagerFactory entities = factory.getObject()) {
-            JpaTransactionManager cached = new JpaTransactionManager(entities);
-            cached.addListener(new LocalTransactions(List.of(), task -> task));
-            assertThatThrownBy(() -> shop.run(() -> new TransactionTemplate(cached).executeWithoutResult(status -> {})))
-                    .hasMessageContaining("use_second_level_cache");
-        }
     }
 }

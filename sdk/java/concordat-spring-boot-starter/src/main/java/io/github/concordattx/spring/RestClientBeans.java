@@ -1,0 +1,173 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.Concordat;
+import java.lang.reflect.Modifier;
+import java.net.URI;
+import java.util.ArrayList;
+import java.util.List;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.http.HttpMethod;
+import org.springframework.http.HttpRequest;
+import org.springframework.http.client.ClientHttpRequestExecution;
+import org.springframework.http.client.ClientHttpRequestFactory;
+import org.springframework.http.client.ClientHttpRequestInitializer;
+import org.springframework.http.client.ClientHttpRequestInterceptor;
+import org.springframework.http.client.InterceptingClientHttpRequestFactory;
+import org.springframework.util.ClassUtils;
+import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
+
+/**
+ * Adapts the beans of {@code RestTemplate}, {@code RestClient} and its builder. A client with an interceptor buffers
+ * every body, so they get {@link ConcordatInterceptor} only for the calls of a run.
+ */
+@SuppressWarnings({"deprecation", "removal"})
+final class RestClientBeans implements HttpClientPostProcessor.Adapter {
+    // These initializers only mark a client. Unlike a bean's name, a mark passes on to the clients that are built from
+    // it.
+    private static final ClientHttpRequestInitializer EXCLUDED = request -> {};
+    private static final ClientHttpRequestInitializer OWN_FACTORY = request -> {};
+
+    private static final Class<?> BALANCER = HttpClientConfiguration.typeOrNull(
+            "org.springframework.cloud.client.loadbalancer.BlockingLoadBalancerInterceptor");
+
+    @Override
+    public Object adapt(Object bean) {
+        // The getters of a mock return null.
+        if (bean instanceof RestTemplate template && template.getRequestFactory() != null) {
+            adapt(template);
+        } else if (bean instanceof RestClient client && client.mutate() != null) {
+            return adapt(client);
+        } else if (bean instanceof RestClient.Builder builder && builder.clone() != null) {
+            return initializers(builder).contains(ConcordatInterceptor.BEGIN_CALL) ? builder : adapt(builder);
+        } else if (BALANCER != null && BALANCER.isInstance(bean)) {
+            return BeanProxies.intercept(bean, "intercept", call -> {
+                Object[] args = call.getArguments();
+                return ConcordatInterceptor.balance(
+                        (ClientHttpRequestInterceptor) bean,
+                        (HttpRequest) args[0],
+                        (byte[]) args[1],
+                        (ClientHttpRequestExecution) args[2]);
+            });
+        }
+        return bean;
+    }
+
+    @Override
+    public Object exclude(Object bean) {
+        if (bean instanceof RestTemplate template) {
+            markExcluded(template.getClientHttpRequestInitializers());
+            template.getInterceptors().removeIf(ConcordatInterceptor.class::isInstance);
+            return template;
+        }
+        if (bean instanceof RestClient client) {
+            return exclude(client.mutate()).build();
+        }
+        return bean instanceof RestClient.Builder builder ? exclude(builder) : null;
+    }
+
+    private static RestClient.Builder exclude(RestClient.Builder builder) {
+        if (hasInterceptor(builder)) { // Even an empty list would make the client buffer its bodies.
+            builder.requestInterceptors(interceptors -> interceptors.removeIf(ConcordatInterceptor.class::isInstance));
+        }
+        return builder.requestInitializers(RestClientBeans::markExcluded);
+    }
+
+    private static void markExcluded(List<ClientHttpRequestInitializer> initializers) {
+        initializers.removeIf(ConcordatInterceptor.BEGIN_CALL::equals);
+        initializers.add(EXCLUDED);
+    }
+
+    /** The factory of Spring Boot's builders has the interceptor already. */
+    private static boolean needsInterceptor(List<ClientHttpRequestInitializer> initializers) {
+        boolean isFromBoot =
+                initializers.contains(ConcordatInterceptor.BEGIN_CALL) && !initializers.contains(OWN_FACTORY);
+        return !isFromBoot && !initializers.contains(EXCLUDED);
+    }
+
+    private static void markOwnFactory(List<ClientHttpRequestInitializer> initializers) {
+        if (!initializers.contains(OWN_FACTORY)) {
+            initializers.addAll(List.of(ConcordatInterceptor.BEGIN_CALL, OWN_FACTORY));
+        }
+    }
+
+    /** The interceptor goes into the request factory. There it stays last, although Spring Cloud adds its own later. */
+    private static void adapt(RestTemplate template) {
+        List<ClientHttpRequestInterceptor> others = new ArrayList<>(template.getInterceptors());
+        boolean redirectsAreOff = others.removeIf(ConcordatInterceptor.class::isInstance);
+        if (!redirectsAreOff && !needsInterceptor(template.getClientHttpRequestInitializers())) {
+            return;
+        }
+
+        template.getInterceptors().clear(); // Otherwise the getter would return a wrapper around the factory.
+        template.setRequestFactory(
+                interceptInRun(template.getRequestFactory(), new ConcordatInterceptor(!redirectsAreOff)));
+        template.getInterceptors().addAll(others);
+        markOwnFactory(template.getClientHttpRequestInitializers());
+    }
+
+    private static ClientHttpRequestFactory interceptInRun(
+            ClientHttpRequestFactory factory, ConcordatInterceptor join) {
+        // An excluded client may share this factory.
+        ClientHttpRequestInterceptor ifTakesPart = (request, body, execution) -> ConcordatInterceptor.takesPart(request)
+                ? join.intercept(request, body, execution)
+                : execution.execute(request, body);
+        ClientHttpRequestFactory inRun = new InterceptingClientHttpRequestFactory(factory, List.of(ifTakesPart));
+        ClientHttpRequestFactory choice =
+                (uri, method) -> (Concordat.isActive() ? inRun : factory).createRequest(uri, method);
+
+        // Applications cast the factory to its class to set timeouts. A proxy keeps that class where it can.
+        int modifiers = ClassUtils.getMethod(factory.getClass(), "createRequest", URI.class, HttpMethod.class)
+                .getModifiers();
+        if (Modifier.isFinal(modifiers) || factory instanceof BeanProxies.Intercepted) {
+            return choice;
+        }
+        return BeanProxies.intercept(
+                factory,
+                "createRequest",
+                call -> call.getArguments().length == 2
+                        ? choice.createRequest((URI) call.getArguments()[0], (HttpMethod) call.getArguments()[1])
+                        : call.proceed());
+    }
+
+    /** A {@code RestClient} does not reveal its factory. So it gets a twin with the interceptor, which serves the runs. */
+    private static RestClient adapt(RestClient client) {
+        if (client instanceof BeanProxies.Intercepted || !needsInterceptor(initializers(client.mutate()))) {
+            return client;
+        }
+
+        RestClient.Builder builder = client.mutate().requestInitializers(RestClientBeans::markOwnFactory);
+        RestClient outsideRun = builder.build();
+        if (hasInterceptor(builder)) {
+            return outsideRun;
+        }
+
+        RestClient inRun = builder.clone()
+                .requestInterceptor(new ConcordatInterceptor(true))
+                .build();
+        return BeanProxies.interceptAll(outsideRun, RestClient.class, call -> {
+            if (call.getMethod().getName().equals("mutate")) {
+                return adapt(outsideRun.mutate());
+            }
+            return Concordat.isActive()
+                    ? AopUtils.invokeJoinpointUsingReflection(inRun, call.getMethod(), call.getArguments())
+                    : call.proceed();
+        });
+    }
+
+    private static RestClient.Builder adapt(RestClient.Builder builder) {
+        return BeanProxies.afterBuild(builder, RestClient.Builder.class, client -> adapt((RestClient) client));
+    }
+
+    private static List<ClientHttpRequestInitializer> initializers(RestClient.Builder builder) {
+        List<ClientHttpRequestInitializer> initializers = new ArrayList<>();
+        builder.clone().requestInitializers(initializers::addAll);
+        return initializers;
+    }
+
+    private static boolean hasInterceptor(RestClient.Builder builder) {
+        List<ClientHttpRequestInterceptor> interceptors = new ArrayList<>();
+        builder.clone().requestInterceptors(interceptors::addAll);
+        return interceptors.stream().anyMatch(ConcordatInterceptor.class::isInstance);
+    }
+}

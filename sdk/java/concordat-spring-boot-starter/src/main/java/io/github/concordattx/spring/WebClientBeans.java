@@ -1,0 +1,48 @@
+package io.github.concordattx.spring;
+
+import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
+import java.util.ArrayList;
+import java.util.List;
+import org.springframework.web.reactive.function.client.ExchangeFilterFunction;
+import org.springframework.web.reactive.function.client.WebClient;
+
+/** Adapts the beans of {@code WebClient} and its builder. */
+final class WebClientBeans implements HttpClientPostProcessor.Adapter {
+    /** It only marks a client. Unlike a bean's name, a mark passes on to the clients that are built from it. */
+    private static final ExchangeFilterFunction EXCLUDED = (request, next) -> next.exchange(request);
+
+    @Override
+    public Object adapt(Object bean) {
+        // The methods of a mock return null.
+        if (bean instanceof WebClient.Builder builder && builder.clone() != null && needsFilter(builder)) {
+            return BeanProxies.afterBuild(builder, WebClient.Builder.class, this::adapt);
+        }
+        if (bean instanceof WebClient client && client.mutate() != null && needsFilter(client.mutate())) {
+            // As in Spring Boot's builder, the filter comes first. So a load balancer chooses again for each try.
+            return client.mutate()
+                    .filters(all -> all.add(0, new ConcordatExchangeFilter(RedirectPolicy.MAY_FOLLOW)))
+                    .build();
+        }
+        return bean;
+    }
+
+    private static boolean needsFilter(WebClient.Builder builder) {
+        List<ExchangeFilterFunction> filters = new ArrayList<>();
+        builder.clone().filters(filters::addAll);
+        return filters.stream()
+                .noneMatch(filter -> filter instanceof ConcordatExchangeFilter || filter.equals(EXCLUDED));
+    }
+
+    @Override
+    public Object exclude(Object bean) {
+        if (bean instanceof WebClient client) {
+            return client.mutate().filters(WebClientBeans::markExcluded).build();
+        }
+        return bean instanceof WebClient.Builder builder ? builder.filters(WebClientBeans::markExcluded) : null;
+    }
+
+    private static void markExcluded(List<ExchangeFilterFunction> filters) {
+        filters.removeIf(ConcordatExchangeFilter.class::isInstance);
+        filters.add(EXCLUDED);
+    }
+}

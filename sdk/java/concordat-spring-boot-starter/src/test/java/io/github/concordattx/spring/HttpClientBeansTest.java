@@ -1,0 +1,252 @@
+package io.github.concordattx.spring;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import com.sun.net.httpserver.HttpExchange;
+import com.sun.net.httpserver.HttpServer;
+import feign.Feign;
+import feign.RequestLine;
+import io.github.concordattx.Callers;
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.OutgoingCall;
+import io.github.concordattx.Route;
+import io.github.concordattx.Service;
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.net.InetSocketAddress;
+import java.net.URI;
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.springframework.boot.autoconfigure.EnableAutoConfiguration;
+import org.springframework.boot.restclient.RestTemplateBuilder;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.context.ApplicationContext;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.core.io.InputStreamResource;
+import org.springframework.http.client.BufferingClientHttpRequestFactory;
+import org.springframework.http.client.SimpleClientHttpRequestFactory;
+import org.springframework.web.client.RestClient;
+import org.springframework.web.client.RestTemplate;
+import org.springframework.web.reactive.function.client.WebClient;
+
+/** Clients that are beans, whoever has made them. The suite for libraries covers Spring Cloud's load balancer. */
+@SuppressWarnings({"deprecation", "removal"})
+class HttpClientBeansTest {
+    interface Orders {
+        @RequestLine("POST")
+        void post(URI url, String body);
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @EnableAutoConfiguration
+    static class Beans {
+        @Bean
+        RestTemplate template() {
+            return new RestTemplate();
+        }
+
+        @Bean
+        RestTemplate buffering() {
+            return new RestTemplate(new BufferingClientHttpRequestFactory(new SimpleClientHttpRequestFactory()));
+        }
+
+        @Bean
+        RestTemplate declared() {
+            RestTemplate template = new RestTemplate();
+            template.getInterceptors().add(ConcordatInterceptor.forFactoryWithoutRedirects());
+            return template;
+        }
+
+        @Bean
+        RestTemplate fromBoot(RestTemplateBuilder builder) {
+            return builder.build();
+        }
+
+        @Bean
+        RestClient client() {
+            return RestClient.create();
+        }
+
+        @Bean
+        RestClient.Builder builder() {
+            return RestClient.builder();
+        }
+
+        @Bean
+        RestClient derived(ApplicationContext context) {
+            return context.getBean("builder", RestClient.Builder.class)
+                    .clone()
+                    .defaultHeader("Tenant", "ann")
+                    .build();
+        }
+
+        @Bean
+        WebClient web() {
+            return WebClient.create();
+        }
+
+        @Bean
+        WebClient.Builder webBuilder() {
+            return WebClient.builder();
+        }
+
+        @Bean({"feign", "alias"})
+        Orders feign(ConcordatFeignCapability capability) {
+            return Feign.builder().addCapability(capability).target(Orders.class, "http://unused");
+        }
+    }
+
+    private static final List<String> CLIENTS = List.of(
+            "template",
+            "buffering",
+            "declared",
+            "fromBoot",
+            "client",
+            "builder",
+            "derived",
+            "web",
+            "webBuilder",
+            "feign");
+
+    private record Post(boolean inRun, boolean chunked) {}
+
+    private final ApplicationContextRunner runner = new ApplicationContextRunner().withUserConfiguration(Beans.class);
+    private final List<Post> posts = new CopyOnWriteArrayList<>();
+    private HttpServer server;
+    private String url;
+
+    @BeforeEach
+    @SuppressWarnings("AddressSelection")
+    void start() throws IOException {
+        server = HttpServer.create(new InetSocketAddress("127.0.0.1", 0), 0);
+        server.createContext("/", this::serve);
+        server.start();
+        url = "http://127.0.0.1:" + server.getAddress().getPort();
+    }
+
+    @AfterEach
+    void stop() {
+        server.stop(0);
+    }
+
+    private void serve(HttpExchange exchange) throws IOException {
+        try (exchange) {
+            exchange.getRequestBody().readAllBytes();
+            List<String> header = exchange.getRequestHeaders().getOrDefault(OutgoingCall.TRANSACTION, List.of());
+            posts.add(new Post(!header.isEmpty(), exchange.getRequestHeaders().containsKey("Transfer-Encoding")));
+
+            int status = exchange.getRequestURI().getPath().equals("/moved") ? 303 : 200;
+            exchange.getResponseHeaders().set("Location", "/");
+            if (!header.isEmpty()) {
+                IncomingRequest.Reply reply =
+                        join(exchange.getRequestMethod(), header).finish(status);
+                exchange.getResponseHeaders().set(OutgoingCall.RECEIPTS, reply.receipts());
+                status = reply.status();
+            }
+            exchange.sendResponseHeaders(status, -1);
+        }
+    }
+
+    private static IncomingRequest join(String method, List<String> header) {
+        try {
+            return Callers.SERVICE.join(Route.ACCEPT, method, "/", name -> header);
+        } catch (Service.Answered e) {
+            throw new IllegalStateException(e);
+        }
+    }
+
+    /** Returns why the run cannot commit, or null. */
+    private static String failureOf(Runnable handler) {
+        IncomingRequest request = join("GET", List.of(Callers.header()));
+        request.run(() -> {
+            try {
+                handler.run();
+            } catch (ConcordatException ignored) {
+                // The run has that failure.
+            }
+        });
+        return request.finish(200).text();
+    }
+
+    private void post(Object client, String path) {
+        Object upload = new InputStreamResource(new ByteArrayInputStream(new byte[100]));
+        if (client instanceof RestTemplate template) {
+            template.postForLocation(url + path, upload);
+        } else if (client instanceof RestClient rest) {
+            rest.post().uri(url + path).body(upload).retrieve().toBodilessEntity();
+        } else if (client instanceof RestClient.Builder builder) {
+            post(builder.defaultHeader("Tenant", "ann").build(), path);
+        } else if (client instanceof WebClient web) {
+            web.post().uri(url + path).retrieve().toBodilessEntity().block();
+        } else if (client instanceof WebClient.Builder builder) {
+            post(builder.build(), path);
+        } else {
+            ((Orders) client).post(URI.create(url + path), "order");
+        }
+    }
+
+    private boolean takesPart(Object client) {
+        posts.clear();
+        assertThat(failureOf(() -> post(client, "/"))).isNull();
+        assertThat(posts).hasSize(1);
+        return posts.get(0).inRun;
+    }
+
+    @Test
+    void everyBeanTakesPart() {
+        runner.run(context -> {
+            assertThat(CLIENTS).allMatch(name -> takesPart(context.getBean(name)));
+            assertThat(takesPart(
+                            context.getBean("client", RestClient.class).mutate().build()))
+                    .isTrue();
+        });
+    }
+
+    @Test
+    void outsideARunNothingChanges() {
+        runner.run(context -> {
+            List.of("template", "client", "builder", "derived").forEach(name -> post(context.getBean(name), "/"));
+            assertThat(posts).containsOnly(new Post(false, true));
+            assertThat(context.getBean("template", RestTemplate.class).getRequestFactory())
+                    .isInstanceOf(SimpleClientHttpRequestFactory.class);
+        });
+    }
+
+    @Test
+    void aRedirectFailsTheRunUnlessTheLibraryIsSureToSeeIt() {
+        runner.run(context -> {
+            for (String name : List.of("template", "buffering", "client", "builder", "web", "webBuilder")) {
+                assertThat(failureOf(() -> post(context.getBean(name), "/moved")))
+                        .as(name)
+                        .contains("redirect");
+            }
+            for (String name : List.of("declared", "fromBoot")) {
+                assertThat(failureOf(() -> post(context.getBean(name), "/moved")))
+                        .as(name)
+                        .isNull();
+            }
+        });
+    }
+
+    @Test
+    void onePropertyExcludesABeanAndWhatIsBuiltFromIt() {
+        runner.withPropertyValues(
+                        "concordat.excluded-clients=template,declared,fromBoot,client,builder,web,webBuilder,alias")
+                .run(context -> assertThat(CLIENTS.stream().filter(name -> takesPart(context.getBean(name))))
+                        .containsExactly("buffering"));
+    }
+
+    @Test
+    void aWrongNameStopsTheStart() {
+        runner.withPropertyValues("concordat.excluded-clients=tempalte")
+                .run(context -> assertThat(context).getFailure().hasMessageContaining("no such bean"));
+        runner.withBean("mail", Object.class)
+                .withPropertyValues("concordat.excluded-clients=mail")
+                .run(context -> assertThat(context).getFailure().hasMessageContaining("Concordat.local"));
+    }
+}
