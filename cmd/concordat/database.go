@@ -68,6 +68,7 @@ func asAdministrator(cmd *cobra.Command, run func(context.Context, schema.Admin)
 type databaseSetup struct {
 	*app
 	options      schema.Options
+	settings     []string // NAME=SCOPE
 	passwordFile string
 	printSQL     bool
 }
@@ -86,6 +87,9 @@ concordat_DATABASE (MariaDB and MySQL). Your own tables are not touched.
 A database has one participant, named by the first agent that connects. An agent with
 another name is refused, unless you have added that name with --participant.
 
+In PostgreSQL, setup also lists the settings that your functions, views and policies use,
+and says which of them need --setting. Repeat it when a migration has added such a setting.
+
 Repeat the command to admit another application, or to upgrade the schema before you
 upgrade agents and libraries. It never downgrades a schema, and never changes a password.`,
 		Example: `  concordat database setup --admin-dsn postgres:///bank --app-user bank --agent-password-file agent.password
@@ -97,6 +101,7 @@ upgrade agents and libraries. It never downgrades a schema, and never changes a 
 	flags.StringVar(&s.options.AgentUser, "agent-user", schema.DefaultAgentUser, "`name` of the agent's user, which is created if it is missing; for MariaDB and MySQL also NAME@HOST")
 	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")
 	flags.StringArrayVar(&s.options.Participants, "participant", nil, "`name` of a participant to add to the database; repeatable (default: the name of the first agent that connects)")
+	flags.StringArrayVar(&s.settings, "setting", nil, "`NAME=SCOPE` of a PostgreSQL setting that functions or triggers change: transaction (as by SET LOCAL) or session (as by SET); repeatable")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
 	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "go on although a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
 	return asAdministrator(cmd, s.run)
@@ -106,6 +111,13 @@ func (s *databaseSetup) run(ctx context.Context, admin schema.Admin) error {
 	if s.options.AgentUser == "" {
 		return usageErrorf("--agent-user: must not be empty")
 	}
+
+	s.options.Settings = map[string]string{}
+	for _, declaration := range s.settings {
+		name, scope, _ := strings.Cut(strings.ToLower(declaration), "=")
+		s.options.Settings[name] = scope
+	}
+
 	generated, err := s.choosePassword()
 	if err != nil {
 		return usageErrorf("--agent-password-file: %w", err)

@@ -1,6 +1,9 @@
 package postgres
 
-import "testing"
+import (
+	"fmt"
+	"testing"
+)
 
 func TestCommitInsideABranchIsRefused(t *testing.T) {
 	t.Parallel()
@@ -58,8 +61,8 @@ func TestLocalSettingsEndWithTheirSavepoint(t *testing.T) {
 	const save = "CALL concordat.save_settings('role app.tenant app.kept', '')"
 
 	a.begin("k").do("SAVEPOINT a", save, "SET LOCAL ROLE "+role, "SET LOCAL app.tenant = 'first'", save, "SET LOCAL app.tenant = 'it''s'")
-	a.do("CALL concordat.save_settings('', 'app.kept')", "SET app.kept = 'yes'", "RELEASE a")
-	state := a.text("SELECT concordat.restore_settings()")
+	a.do("SET app.kept = 'yes'", "CALL concordat.keep_settings('app.kept')", "RELEASE a")
+	state := a.text("SELECT concordat.suspend_settings()")
 	a.want(show, "none//yes")
 
 	a.do("CALL concordat.resume_settings('" + state + "')")
@@ -104,43 +107,86 @@ func TestEndCallRestoresSettingsOfBothScopes(t *testing.T) {
 	for range 2 {
 		a.do("SAVEPOINT call", "CALL concordat.save_settings('app.pooled app.local', '')", "SET LOCAL app.pooled = 'a'", "SET LOCAL app.local = 'b'")
 		a.do("CALL concordat.save_settings('', 'role app.pooled app.unset')", "SET ROLE "+role, "SET app.pooled = 'c'", "SET app.unset = 'd'")
+		a.do("CALL concordat.keep_settings('role app.pooled app.unset')")
 		a.want(show, role+"/c/d/b")
 		a.do("CALL concordat.end_call()")
 		a.want(show, "none/initial//")
 	}
 
-	// As after a local transaction, the session keeps what the application has set last. That may be the reset of a tenant.
+	// Only a setting that is compared is restored for the session too. A library knows that it has seen the others change.
 	a.prepare()
-	a.want(show, role+"/c/d/")
+	a.want(show, "none/c/d/")
 }
 
-func TestFunctionTraits(t *testing.T) {
+// hidden changes a setting as a function would: the routines are not told its name.
+func hidden(name, value string, local bool) string {
+	return fmt.Sprintf("SELECT set_config('%s', '%s', %t)", name, value, local)
+}
+
+const (
+	sqlRestore = "SELECT concordat.restore_settings()"
+	sqlSuspend = "SELECT concordat.suspend_settings()"
+)
+
+func TestHiddenChangeNeedsAScope(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
-	a := app{t, b.direct()}
-	a.do("CREATE POLICY p ON counts USING (key = current_setting('app.policy'))")
-	a.do("CREATE FUNCTION caller() RETURNS void LANGUAGE plpgsql AS 'BEGIN PERFORM public.f (); END'")
-	a.want("SELECT split_part(concordat.function_traits(), ' ', 1)", "must-prepare:pg_advisory_xact_lock")
-	const computed = "local-setting:app.policy local-setting:role local-setting:search_path"
+	a, role := b.newApp(true)
+	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('app.listed', NULL), ('app.disputed', 'session'), ('app.disputed', 'transaction')")
 
-	for body, want := range map[string]string{
-		"PERFORM pg_advisory_xact_lock(1)":                             "must-prepare:caller must-prepare:f",
-		"PERFORM set_config('app.a', '1', is_local)":                   "session-setting:app.a unknown-scope:caller unknown-scope:f",
-		"SET LOCAL app.a = 1; PERFORM set_config('app.a', '1', false)": "local-setting:app.a session-setting:app.a unknown-scope:caller unknown-scope:f",
-		"PERFORM 1":                       "",
-		"PERFORM pg_try_advisory_lock(1)": "session-lock:caller session-lock:f",
-		"PERFORM pg_notify('a', 'b')":     "must-prepare:caller must-prepare:f",
-		"NOTIFY jobs":                     "must-prepare:caller must-prepare:f",
-		"PERFORM set_config('App.Tenant', coalesce(a, false), true)": "local-setting:app.tenant",
-		"PERFORM set_config('app.tenant', lower('A'), false)":        "session-setting:app.tenant",
-		"SET ROLE clerk; SET SESSION app.a = 1":                      "session-setting:app.a session-setting:role",
-		"UPDATE counts SET n = 1":                                    "",
-		"SET LOCAL ROLE clerk; SET LOCAL TIME ZONE 'UTC'":            "local-setting:role local-setting:timezone",
-		"EXECUTE format('SET LOCAL app.tenant = %L', 1)":             "local-setting:app.tenant",
-		"EXECUTE format('SET LOCAL app.%I = 1', 'a')":                computed,
-		"PERFORM set_config('app.' || 'a', '1', true)":               computed,
-	} {
-		a.do("CREATE OR REPLACE FUNCTION f() RETURNS void LANGUAGE plpgsql AS $$ BEGIN " + body + "; END $$")
-		a.want("SELECT trim(regexp_replace(concordat.function_traits(), ' ?must-prepare:pg_\\w+', '', 'g')) -- "+body, want)
+	for name, value := range map[string]string{"role": role, "search_path": "tenant", "app.listed": "a", "app.disputed": "a"} {
+		for _, local := range []bool{true, false} {
+			for _, compare := range []string{sqlRestore, sqlSuspend, "CALL concordat.end_call()", "CALL concordat.save_settings('" + name + "', '')"} {
+				a.begin("k").fails(hidden(name, value, local)+"; "+compare, "YC005")
+			}
+		}
+
+		// A change that is rolled back, or that a statement's text explains, needs none.
+		a.begin("k").do("SAVEPOINT a", hidden(name, value, false), "ROLLBACK TO a", sqlRestore)
+		a.do(hidden(name, value, false), "CALL concordat.keep_settings('"+name+"')", sqlRestore, "ROLLBACK")
 	}
+}
+
+func TestHiddenChangeFollowsItsScope(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('search_path', 'transaction'), ('app.tenant', 'session')")
+	const show = "SELECT concat_ws('/', current_setting('search_path'), current_setting('app.tenant'))"
+
+	a.do("SET search_path = public", "SET app.tenant = 'pooled'")
+	a.begin("k").do(hidden("search_path", "a", true))
+	state := a.text(sqlSuspend)
+	a.want(show, "public/pooled")
+	a.want(sqlSuspend, "")
+
+	a.do("CALL concordat.resume_settings('"+state+"')", hidden("app.tenant", "b", false))
+	a.want(show, "a/b")
+	a.do(sqlRestore)
+	a.want(show, "public/b")
+
+	// The value to return to is the session's latest, also if a function and a statement both override it.
+	a.do("SET search_path = c", "CALL concordat.keep_settings('search_path')", hidden("search_path", "d", true))
+	a.do("CALL concordat.save_settings('search_path', '')", "SET LOCAL search_path = e", sqlRestore)
+	a.want(show, "c/b")
+
+	a.fails(hidden("app.tenant", "f", false)+"; "+sqlSuspend, "YC005") // the other transaction would inherit it
+}
+
+// Neither the branch's own timeouts nor the defaults of an extension are changes of the application.
+func TestEndCallLeavesTheSessionAsItWas(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('statement_timeout', 'session'), ('lock_timeout', NULL), ('pg_trgm.similarity_threshold', NULL)")
+	do(t, connect(t, server.AdminDSN(b.name)), "CREATE EXTENSION pg_trgm SCHEMA public")
+
+	a.do("SET statement_timeout = '1h'")
+	inBranch := a.begin("k").text("SHOW statement_timeout")
+	for range 2 {
+		a.do("SELECT public.similarity('a', 'b')", hidden("statement_timeout", "2h", false), sqlRestore, "CALL concordat.end_call()")
+		a.want("SHOW statement_timeout", inBranch)
+	}
+	a.prepare()
+	a.want("SHOW statement_timeout", "1h")
 }

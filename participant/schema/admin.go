@@ -58,6 +58,9 @@ type Options struct {
 	AppUsers []string
 	// Participants are added to the database. Without any, the first agent that connects adds its own.
 	Participants []string
+	// Settings declares for how long a function's change of a setting of PostgreSQL lasts: "transaction" or "session".
+	// Earlier declarations of other settings stay.
+	Settings map[string]string
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
 	AllowPublished bool
 }

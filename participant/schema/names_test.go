@@ -53,13 +53,13 @@ func TestRoutinesSaveAndRestoreTheSearchPath(t *testing.T) {
 	const first, local, session = dbserver.ShadowPath, dbserver.ShadowPath + ", local", dbserver.ShadowPath + ", session"
 
 	d.do(d.app, "SET search_path = "+first, "BEGIN", beginBranch(1), "CALL $.save_settings('search_path', '')", "SET LOCAL search_path = "+local)
-	state := d.text(d.app, "SELECT $.restore_settings()")
+	state := d.text(d.app, "SELECT $.suspend_settings()")
 	d.want(d.app, "SHOW search_path", first)
 
 	d.do(d.app, "CALL $.resume_settings('"+state+"')")
 	d.want(d.app, "SHOW search_path", local)
 
-	d.do(d.app, "CALL $.save_settings('', 'search_path')", "SET search_path = "+session, "SELECT $.restore_settings()")
+	d.do(d.app, "CALL $.save_settings('', 'search_path')", "SET search_path = "+session, "CALL $.keep_settings('search_path')", "SELECT $.restore_settings()")
 	d.want(d.app, "SHOW search_path", session)
 
 	d.do(d.app, "CALL $.end_call()")

@@ -40,7 +40,7 @@ func TestReadOnAStandby(t *testing.T) {
 	defer standby.Close()
 
 	session := d.connectTo(standby.DSN(d.name, d.name))
-	d.do(session, "SELECT $.function_traits()", "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(1), "SAVEPOINT a", "SELECT * FROM item")
+	d.do(session, "BEGIN ISOLATION LEVEL REPEATABLE READ", beginBranch(1), "SAVEPOINT a", "SELECT * FROM item")
 	d.want(session, "SELECT concat($.savepoint_has_written(), $.name_branch(false))", "f")
 	d.do(session, "CALL $.end_read_only_branch()", "COMMIT")
 	d.want(session, d.protectedReads("'repeatable read'"), "")

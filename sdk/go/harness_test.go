@@ -377,9 +377,6 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	if strings.Contains(text, "protected_reads") {
 		return &fakeRows{c.protectedReads}, c.takeFault(text)
 	}
-	if strings.Contains(text, "function_traits") {
-		return &fakeRows{""}, c.takeFault(text)
-	}
 	if strings.Contains(text, "concordat.participant") {
 		return &fakeRows{c.participant}, nil
 	}
@@ -393,7 +390,7 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 		return &fakeRows{c.participant + "=" + c.run + ":owner:1:0123456789ab"}, nil
 	case strings.Contains(text, "savepoint_has_written"):
 		return &fakeRows{"false"}, nil
-	case strings.Contains(text, "restore_settings"):
+	case strings.Contains(text, "suspend_settings"):
 		return &fakeRows{"ab"}, nil
 	case strings.Contains(text, "branch_outcome"):
 		return &fakeRows{c.outcome}, nil

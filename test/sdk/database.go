@@ -127,6 +127,13 @@ func (d *Database) Define(t testing.TB, statements ...string) {
 	}
 }
 
+// Declare makes the branches of a PostgreSQL database compare a setting. The scope is "transaction", "session", or empty
+// for a name that setup has only found.
+func (d *Database) Declare(t testing.TB, setting, scope string) {
+	t.Helper()
+	d.Do(t, fmt.Sprintf("INSERT INTO concordat.setting VALUES ('%s', nullif('%s', ''))", setting, scope))
+}
+
 // Do runs a statement.
 func (d *Database) Do(t testing.TB, statement string) {
 	t.Helper()

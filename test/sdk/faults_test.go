@@ -118,7 +118,7 @@ var faults = []fault{
 		MariaDB, "H3/a later call that fails, panics or loses its response leaves nothing", "want the results"},
 	{"a ticket works in another run", also(core+"holder.go", `found.run == run.ID+":"+run.Run`),
 		Postgres, "H3/an unknown step, or that of another run, never begins a branch", "lost-hold"},
-	{"a tenant reaches the next call", unless(core+"heldbranch.go", "b.send(restore...) != nil"),
+	{"a tenant reaches the next call", unless(core+"heldbranch.go", "b.tracksSettings()"),
 		Postgres, "H3/leaks: a session's tenant reaches neither the next call nor the pool", "want the results"},
 	{"a caller submits without the work of a hold", unless(core+"remotehold.go", "t.State != header.Done"),
 		Postgres, "H5/a caller submits only if every ticket is done", "want an error of kind rollback-only"},

@@ -5,11 +5,8 @@ import (
 	"testing"
 )
 
-// defineFixtures creates the objects that several cases share. They must exist before an application starts, because a
-// library caches what it knows about stored functions.
-//
-// Only b has functions that hide a setting, a session lock or a notification. A library takes extra steps in such a
-// database, and its usual path must be tested too.
+// defineFixtures creates the objects that several cases share. Only b has functions that hide a setting, a
+// session lock or a notification.
 func defineFixtures(t testing.TB, a, b *Database) {
 	const credit = "UPDATE accounts SET balance = balance + amount WHERE id = account"
 	if a.Server.Engine != Postgres {
@@ -31,9 +28,11 @@ func defineFixtures(t testing.TB, a, b *Database) {
 			ALTER TABLE documents ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 			CREATE POLICY own ON documents USING (owner IN (current_setting('app.tenant', true), current_setting('app.login', true), current_setting('app.customer', true)))`)
 	}
+
+	b.Declare(t, "app.login", "transaction")
+	b.Declare(t, "app.customer", "session")
 	b.Define(t,
 		"CREATE FUNCTION log_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, true); RETURN 1; END $$",
-		"CREATE FUNCTION stay_logged_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, false); RETURN 1; END $$",
 		"CREATE FUNCTION choose_customer(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.customer', who, false); RETURN 1; END $$",
 		"CREATE FUNCTION take_lock(id bigint) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(id); RETURN 1; END $$",
 		"CREATE FUNCTION announce() RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_notify('orders', ''); RETURN 1; END $$")

@@ -214,19 +214,14 @@ var leakCases = []Case{
 		}
 	}},
 	{Name: "H3/leaks: a session's tenant reaches neither the next call nor the pool", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
-		for _, set := range []Step{Exec("a", "SET app.tenant = 'alice'"), Query("b", "SELECT stay_logged_in('alice')")} {
+		for _, set := range []Step{Exec("a", "SET app.tenant = 'alice'"), Query("b", "SELECT choose_customer('alice')")} {
 			pool := set["db"].(string)
 			x, visible := c.Row(pool), visibleDocuments(pool)
 			asAlice := c.Call(x.Add(1), Begin(pool, set, visible))
 
 			// The rollback of the failed call must not bring the tenant back.
-			r := c.Holding(asAlice, Try(c.Call(x.Add(1), Fail(500))), c.Call(visible))
-			if scopeUnknown := pool == "b"; scopeUnknown && r.Error.Kind != "" {
-				r.Fails("rollback-only") // log_in changes the same setting locally
-			} else {
-				r.OK("alice", "other", "nothing")
-				x.Is(101)
-			}
+			c.Holding(asAlice, Try(c.Call(x.Add(1), Fail(500))), c.Call(visible)).OK("alice", "other", "nothing")
+			x.Is(101)
 
 			for range poolSize {
 				c.Script(visible).OK("nothing")

@@ -3,6 +3,7 @@ package sdk
 import (
 	"context"
 	"fmt"
+	"strings"
 )
 
 // setSession changes the one session of the strict pool until the case ends.
@@ -116,6 +117,29 @@ func setLocalTenant(pool, tenant string) Step {
 	return Exec(pool, "SET LOCAL app.tenant = '"+tenant+"'")
 }
 
+// newSetting returns a custom setting that the branches of database a compare. An empty scope is not declared.
+func newSetting(c *C, scope string) string {
+	name := Unique("app.setting")
+	c.A.Declare(c, name, scope)
+	return name
+}
+
+func valueOf(setting string) Step {
+	return Query("a", "SELECT coalesce(nullif(current_setting('"+setting+"', true), ''), 'unset')")
+}
+
+// changeUnseen changes a setting in a way that no library finds in the text.
+func changeUnseen(setting, value string, local bool) Step {
+	return Exec("a", fmt.Sprintf("DO $$ BEGIN EXECUTE 'SELECT set_config(''%s'', ''%s'', %t)'; END $$", setting, value, local))
+}
+
+// viewThatSets returns a view that does the same, but whose query looks like a read.
+func viewThatSets(c *C, setting, value string, local bool) string {
+	view := Unique("setter")
+	c.A.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT set_config('%s', '%s', %t)", view, setting, value, local))
+	return view
+}
+
 // readOnlyTransactions are the ways to run a step in a read-only local transaction of PostgreSQL.
 var readOnlyTransactions = []func(db string, step Step) Step{
 	func(db string, step Step) Step { return Begin(db, step).With("read_only", true) },
@@ -172,10 +196,78 @@ var tenantCases = []Case{
 		c.Transaction(computed).OK("alice")
 		c.Transaction(computed, Try(visibleDocuments("a"))).Fails("rollback-only", "literal")
 	}},
-	{Name: "L6/a function's setting for the session is not undone as if it were local", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
-		// The function log_in changes the same setting locally. Carol has no documents, so a leak affects no other case.
-		logIn, login := Query("b", "SELECT stay_logged_in('carol')"), Query("b", "SELECT current_setting('app.login', true)")
-		c.Transaction(onConnection("b", logIn), Try(login)).Fails("rollback-only")
+	{Name: "L6/a hidden change of a setting needs a declared scope", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		listed := newSetting(c, "")
+		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(c.A), listed: "alice"} {
+			for _, local := range []bool{true, false} {
+				x, change := c.Row("a"), changeUnseen(name, value, local)
+				c.Request(Begin("a", change), Try(x.Add(1))).Fails("rollback-only", "Declare its scope", "--setting "+name+"=")
+				c.Request(x.Add(1), Begin("a", change)).Fails("rollback-only", "Declare its scope")
+
+				c.Request(Begin("a", change).With("end", "rollback"), x.Add(1)).OK()
+				x.Is(101)
+			}
+		}
+	}},
+	{Name: "L6/a hidden change that is declared for the transaction ends with it", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		name := newSetting(c, "transaction")
+		change, value := changeUnseen(name, "alice", true), valueOf(name)
+		c.Request(Begin("a", change, value), value, change, value).OK("alice", "unset", Any, "unset")
+
+		// The function is newer than the pool's connections, and computes the name.
+		function := Unique("enter")
+		c.A.Define(c, "CREATE FUNCTION "+function+"(name text) RETURNS text LANGUAGE sql AS $$ SELECT set_config('app.' || name, 'bob', true) $$")
+		enter := Query("a", "SELECT "+function+"('"+strings.TrimPrefix(name, "app.")+"')")
+		c.Request(Begin("a", enter, Exec("a", "SET LOCAL "+name+" = 'carol'"), value), value).OK("carol", "unset")
+	}},
+	{Name: "L6/a hidden change ends with the value that a statement has given the session", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		name := newSetting(c, "transaction")
+		set, value := Exec("a", "SET "+name+" = 'alice'"), valueOf(name)
+		c.Transaction(Begin("a", set, changeUnseen(name, "bob", true), value), value).OK("bob", "alice")
+	}},
+	{Name: "L6/a hidden change that is declared for the session stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		name, x := newSetting(c, "session"), c.Row("strict")
+		change, value := changeUnseen(name, "alice", false).With("db", "strict"), valueOf(name).With("db", "strict")
+
+		// No source is read, so neither a function that nobody calls nor a comment matters.
+		c.A.Define(c, "CREATE FUNCTION "+Unique("report")+"() RETURNS void LANGUAGE plpgsql AS $$ BEGIN -- Set local variables.\nSET LOCAL "+name+" = 1; END $$")
+		c.Request(change, value, x.Exec(1), value).OK("alice", Any, "alice")
+		c.Script(Local(value)).OK("alice")
+		x.Is(101)
+	}},
+	{Name: "L6/overlapping transactions keep their own hidden settings", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		name, x := newSetting(c, "transaction"), c.Row("a")
+		value := valueOf(name)
+		writer := Begin("a", value, changeUnseen(name, "bob", true), x.Add(1), outer("a", value), value)
+		enter := Query("a", "SELECT * FROM "+viewThatSets(c, name, "alice", true))
+		c.Transaction(Begin("a", enter, separate(writer), value), value).OK("unset", Any, "alice", "bob", "alice", "unset")
+		x.Is(101)
+	}},
+	{Name: "L6/a read beside a writer cannot lose a hidden change of the session", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		choose := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "session"), "alice", false))
+		c.Transaction(Begin("a", c.Row("a").Add(1), Try(separate(Begin("a", choose))))).Fails("rollback-only", "overlap")
+	}},
+	{Name: "H3/leaks: a hidden change without a declared scope fails the run", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		name, x := newSetting(c, ""), c.Row("a")
+		change := c.Call(x.Add(1), Begin("a", changeUnseen(name, "alice", false)))
+		c.Holding(change, Try(c.Call(valueOf(name)))).Fails("rollback-only", "Declare its scope")
+		c.Holding(change).Fails("rollback-only")
+	}},
+	{Name: "L6/a function's comment refuses nothing", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		x, function := c.Row("a"), Unique("place")
+		c.A.Define(c, fmt.Sprintf("CREATE FUNCTION %s() RETURNS int LANGUAGE sql AS $$ -- This once used pg_advisory_lock(1).\nSELECT credit(%d, 1) $$", function, x.ID))
+		c.Transaction(Query("a", "SELECT "+function+"()")).OK("1")
+		x.Is(101)
+	}},
+	{Name: "L6/a constraint mode lasts until the request ends, as the guide says", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key := Unique("")
+		insert := Exec("a", "INSERT INTO deferred VALUES ("+key+"), ("+key+")")
+		briefly := Begin("a", insert, Exec("a", "DELETE FROM deferred WHERE n = "+key))
+
+		c.Transaction(briefly).OK()
+		c.Transaction(Begin("a", Exec("a", "SET CONSTRAINTS ALL IMMEDIATE")), briefly).Fails(Any, "duplicate key")
+		c.Transaction(Begin("a", Exec("a", "SET CONSTRAINTS ALL IMMEDIATE"), Exec("a", "SET CONSTRAINTS deferred_n_key DEFERRED")), briefly).OK()
 	}},
 	{Name: "L6/a connection's schema does not reach the pool's next user", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()

@@ -72,8 +72,8 @@ var sqlCases = []Case{
 		const words = "a; COMMIT; pg_notify( pg_advisory_lock( GET_LOCK("
 		c.Serve(Query("a", "SELECT '"+words+"' /* ; ROLLBACK */")).OK(words).Answers(200, "none")
 	}},
-	{Name: "SQL/a notification in a function is not lost silently", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		c.Request(Query("b", "SELECT announce()")).Fails("rollback-only", "NOTIFY", "job-queues.md")
+	{Name: "SQL/a notification in a function fails a branch that has written", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		c.Request(c.Row("b").Add(1), Query("b", "SELECT announce()")).Fails("rollback-only", "NOTIFY", "job-queues.md")
 	}},
 	{Name: "SQL/the application cannot end an XA transaction", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		for _, statement := range []string{"COMMIT", "ROLLBACK", "START TRANSACTION", "CREATE TABLE " + Unique("t") + " (n int)"} {

@@ -160,6 +160,8 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 		return p.Plan, nil
 	}
 
+	p.Require(len(options.Settings) == 0, "--setting is only for PostgreSQL: here, no setting ends with its transaction")
+
 	p.Add(sqlSession)
 	for _, step := range []func(context.Context) error{a.lock, p.findAgents, p.findApplications, p.checkOwners, p.planSchema, p.planRole, p.planGrants} {
 		if err := step(ctx); err != nil {

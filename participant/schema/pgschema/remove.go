@@ -86,7 +86,7 @@ func (a *admin) obstacles(ctx context.Context) ([]string, error) {
 // sqlDrop drops the schema without CASCADE, which would take an application's view on our tables with it.
 const sqlDrop = `DO $$ BEGIN
 	EXECUTE (SELECT coalesce('DROP ROUTINE ' || string_agg(oid::regprocedure::text, ', '), '') FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace);
-	DROP TABLE concordat.migration, concordat.participant, concordat.entry, concordat.overlay, concordat.marker;
+	DROP TABLE concordat.migration, concordat.participant, concordat.entry, concordat.overlay, concordat.marker, concordat.setting;
 	DROP SCHEMA concordat;
 END $$`
 
@@ -98,7 +98,7 @@ func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
 
 	err = pgx.BeginFunc(ctx, a.conn, func(tx pgx.Tx) (err error) {
 		// A branch whose snapshot is older than StopBranches can still prepare. But it must write to one of these tables.
-		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '500ms'; LOCK concordat.migration, concordat.marker, concordat.entry"); err != nil {
+		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '500ms'; LOCK concordat.migration, concordat.marker, concordat.entry, concordat.setting"); err != nil {
 			return err
 		}
 		if obstacles, err = a.obstacles(ctx); err != nil || len(obstacles) > 0 {

@@ -48,7 +48,6 @@ type Branch struct {
 	pool         *Pool
 	protocol     protocol
 	postgres     bool
-	functions    functionTraits
 	independent  bool
 	isolation    string // empty while it is the session's default, and unknown
 	maybeLowered bool   // a local transaction has chosen it, so it may be below that default
@@ -65,11 +64,11 @@ type Branch struct {
 	ranDML    bool           // an INSERT, UPDATE or DELETE has succeeded
 	queried   bool           // a statement of any other kind was sent
 	savepoint savepointState
+	deferred  []string // what must follow the release of that savepoint, to end the settings of its transaction or call
 	session   sessionState
 	locks     advisoryLocks
 
-	calls           []heldCall // empty unless it is held
-	initialSettings string     // functionSettings before it began
+	calls []heldCall // empty unless it is held
 	callState
 }
 
@@ -82,7 +81,6 @@ type callState struct {
 	statementFailed bool
 	counters        []string // the write counters of MariaDB or MySQL before the first statement, if that looked like a read
 	ownWait         bool     // the application has set a lock timeout
-	savedSettings   bool     // PostgreSQL has settings to restore at the end of a held call
 	releasedLocks   bool     // PostgreSQL has rolled back a local transaction that had only read with locks
 
 	open    []*Tx      // the local transactions that the application has begun and not ended
@@ -281,6 +279,9 @@ func (b *Branch) loseAfter(err error) error {
 	}
 	switch {
 	case b.lost != nil:
+	case hasState(err, stateSettingChanged):
+		b.lost = settingChanged(err)
+		_ = b.fail(b.lost)
 	case b.hasEarlierCalls() && sessionHasEnded(codes(err)):
 		b.lost = lostConnection(final(err))
 	default:
@@ -316,7 +317,7 @@ func (b *Branch) prepare(ctx context.Context) error {
 
 	// A caller keeps the connection for its commit: the others may all wait for the locks of this branch.
 	if r.inService() {
-		b.discardChangedSession(ctx)
+		b.discardChangedSession()
 		b.release()
 	}
 	return nil
@@ -330,7 +331,7 @@ func (b *Branch) endRead(ctx context.Context) error {
 	b.state = done
 	defer b.release()
 
-	b.discardChangedSession(ctx)
+	b.discardChangedSession()
 	if err := b.reportReads(ctx); err != nil {
 		b.discard = true
 		return b.explain(err, "prepare")

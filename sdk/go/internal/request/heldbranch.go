@@ -7,7 +7,6 @@ import (
 	"context"
 	"slices"
 	"strconv"
-	"strings"
 )
 
 // heldCall is the use of a held branch by one call. It begins with a savepoint that stays open.
@@ -64,12 +63,15 @@ func (b *Branch) forgetCall() {
 	b.session.changedBy, b.session.unknownSetter = nil, nil
 }
 
-func (b *Branch) releaseTxSavepoint() []string {
-	if !b.postgres || b.savepoint == absent {
-		return nil
+// releaseTxSavepoint returns the SQL that leaves the last local transaction behind, with its settings.
+func (b *Branch) releaseTxSavepoint() (statements []string) {
+	if b.postgres && b.savepoint != absent {
+		statements = []string{"RELEASE SAVEPOINT " + txSavepoint}
 	}
-	b.savepoint = absent
-	return []string{"RELEASE SAVEPOINT " + txSavepoint}
+	statements = append(statements, b.deferred...)
+
+	b.savepoint, b.deferred = absent, nil
+	return statements
 }
 
 // assessCall sets mayHaveWritten if the call has written. Only the database can say that it has not.
@@ -90,31 +92,14 @@ func (b *Branch) beginFirstCall() (statements []string) {
 	if p, ok := b.protocol.(*mysqlProtocol); ok {
 		// Otherwise a rollback to the first savepoint would end the locks and the snapshot of the branch's reads.
 		statements = append(statements, p.call("hold_branch()"))
-	} else if names := b.functions.sessionSettings; len(names) > 0 {
-		// This lets endCall undo what stored functions set for the session.
-		statements = append(statements, "CALL concordat.save_settings('', '"+strings.Join(names, " ")+"')")
 	}
 	return append(statements, callSavepoint(1))
 }
 
-// functionSettings returns the present values of the settings that stored functions change for the session, as one text.
-func (b *Branch) functionSettings(ctx context.Context) (string, error) {
-	if !b.isHeld() || len(b.functions.sessionSettings) == 0 {
-		return "", nil
-	}
-
-	const query = "SELECT pg_catalog.array_agg(coalesce(pg_catalog.current_setting(name, true), ''))::pg_catalog.text" +
-		" FROM pg_catalog.unnest(pg_catalog.string_to_array($1, ' ')) name"
-	return first(b.conn.Query(ctx, query, strings.Join(b.functions.sessionSettings, " ")))
-}
-
 // discardChangedSession is called when a branch is prepared or has ended as read-only. endCall has only hidden the calls'
 // settings until then, and the pool's next user must not inherit them.
-func (b *Branch) discardChangedSession(ctx context.Context) {
-	if b.isHeld() {
-		now, err := b.functionSettings(ctx)
-		b.discard = b.discard || b.session.changed() || err != nil || now != b.initialSettings
-	}
+func (b *Branch) discardChangedSession() {
+	b.discard = b.discard || b.isHeld() && b.session.changed()
 }
 
 // restoreVariables returns the SQL that gives MariaDB or MySQL the user variables with which the branch began.
@@ -128,11 +113,10 @@ func (b *Branch) restoreVariables() []string {
 
 // endCall restores the settings with which the branch began, such as a tenant or a role.
 func (b *Branch) endCall() error {
-	restore := b.restoreVariables()
-	if b.savedSettings || len(b.functions.sessionSettings) > 0 {
-		restore = append(b.releaseTxSavepoint(), "CALL concordat.end_call()")
+	if b.tracksSettings() {
+		b.deferred = append(b.deferred, "CALL concordat.end_call()")
 	}
-	if b.send(restore...) != nil {
+	if b.send(b.restoreVariables()...) != nil {
 		return b.r.Fail(b.lost)
 	}
 
@@ -197,7 +181,7 @@ func writeWithoutLock() *Failure {
 func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) error {
 	b.closeRows()
 	b.forgetCall()
-	b.savepoint = absent
+	b.savepoint, b.deferred = absent, nil
 	if b.postgres { // only there does a rollback undo settings
 		b.session.unrestorable = false
 	}

@@ -103,10 +103,10 @@ func (tx *Tx) becomeCurrent() (statements []string, err error) {
 
 	switch {
 	case !b.postgres && tx.implicit: // there, a failed statement undoes only itself
-	case !b.postgres, b.savepoint == absent: // and a savepoint replaces an earlier one of its name
+	case !b.postgres: // and a savepoint replaces an earlier one of its name
 		statements = []string{"SAVEPOINT " + txSavepoint}
-	case b.savepoint == used:
-		statements = []string{"RELEASE SAVEPOINT " + txSavepoint, "SAVEPOINT " + txSavepoint}
+	case b.savepoint != unused:
+		statements = append(b.releaseTxSavepoint(), "SAVEPOINT "+txSavepoint)
 	}
 	b.savepoint = used
 
@@ -145,8 +145,8 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 
 	if b.postgres {
 		statements := []string{"SAVEPOINT " + besideSavepoint}
-		if writer.settings.saved { // the reader must not have the writer's tenant or role
-			statements = append(statements, restoreSettings)
+		if b.tracksSettings() { // the reader must not have the writer's tenant or role
+			statements = append(statements, suspendSettings)
 		}
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
@@ -176,11 +176,16 @@ func (s *Statement) endBeside() {
 		}
 	}
 
-	if !tx.implicit && !tx.aborted {
+	var statements []string
+	switch {
+	case tx.aborted:
+	case !tx.implicit:
 		_ = tx.suspend()
+	case b.tracksSettings(): // it fails if the rollback would undo a change for the session
+		statements = []string{suspendSettings}
 	}
 	if b.postgres { // the savepoint was read-only, so this undoes nothing but settings
-		_ = b.send("ROLLBACK TO SAVEPOINT "+besideSavepoint, "RELEASE SAVEPOINT "+besideSavepoint)
+		_ = b.send(append(statements, "ROLLBACK TO SAVEPOINT "+besideSavepoint, "RELEASE SAVEPOINT "+besideSavepoint)...)
 	}
 }
 

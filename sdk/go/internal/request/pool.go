@@ -34,10 +34,9 @@ type Pool struct {
 	KnownDriver bool // its errors surely have a SQLSTATE that codes can read
 
 	// What earlier branches have learned about the database. Each is nil at first.
-	version   atomic.Pointer[string]
-	database  atomic.Pointer[string]
-	functions atomic.Pointer[functionTraits]
-	name      atomic.Pointer[string] // of its participant
+	version  atomic.Pointer[string]
+	database atomic.Pointer[string]
+	name     atomic.Pointer[string] // of its participant
 
 	receipts lastReceipts
 

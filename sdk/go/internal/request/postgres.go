@@ -6,65 +6,15 @@ import (
 	"math/rand/v2"
 	"slices"
 	"strings"
-	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/header"
-	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
 )
 
 // postgresProtocol makes a branch a prepared transaction of PostgreSQL.
 type postgresProtocol struct{ b *Branch }
 
-// functionTraits is what the database's stored functions do, which the text of a statement that calls them hides.
-type functionTraits struct {
-	locking         []string // the functions that take a session lock
-	mustPrepare     []string // notify, or take a lock until the transaction ends
-	unknownScope    []string // change a setting that cannot be restored
-	localSettings   []string // that any function changes for its transaction
-	sessionSettings []string // or for the session
-	read            time.Time
-}
-
-const functionTraitsAge = 10 * time.Second // after which a pool reads them again
-
-func (p postgresProtocol) functionTraits(ctx context.Context) (functionTraits, error) {
-	if known := p.b.pool.functions.Load(); known != nil && time.Since(known.read) < functionTraitsAge {
-		return *known, nil
-	}
-
-	traits := functionTraits{read: time.Now()}
-	words, err := first(p.b.conn.Query(ctx, "SELECT concordat.function_traits()"))
-	if err != nil {
-		return traits, err
-	}
-	for _, word := range strings.Fields(words) {
-		switch trait, name, _ := strings.Cut(word, ":"); {
-		case trait == "session-lock":
-			traits.locking = append(traits.locking, name)
-		case trait == "unknown-scope":
-			traits.unknownScope = append(traits.unknownScope, name)
-		case trait == "must-prepare":
-			traits.mustPrepare = append(traits.mustPrepare, name)
-		case trait == "local-setting" && sqltext.ValidSetting(name):
-			traits.localSettings = append(traits.localSettings, name)
-		case trait == "session-setting" && sqltext.ValidSetting(name):
-			traits.sessionSettings = append(traits.sessionSettings, name)
-		}
-	}
-
-	p.b.pool.functions.Store(&traits)
-	return traits, nil
-}
-
-func (p postgresProtocol) begin(ctx context.Context) (err error) {
+func (p postgresProtocol) begin(ctx context.Context) error {
 	b := p.b
-	if b.functions, err = p.functionTraits(ctx); err != nil {
-		return err
-	}
-	if b.initialSettings, err = b.functionSettings(ctx); err != nil {
-		return err
-	}
-
 	begin := "BEGIN"
 	if b.isolation != "" {
 		begin += " ISOLATION LEVEL " + b.isolation

@@ -61,7 +61,7 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
 		return RollbackOnly("an earlier local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
-			"use a literal or a positional parameter for the name and scope of set_config, also in stored functions, and give each setting one scope. "+
+			"use a literal or a positional parameter for the name and scope of set_config, and give each setting one scope. "+
 			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the request's last transaction", nil)
 	}
 
@@ -81,36 +81,59 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *Failure {
 
 // localSettings tracks the SET LOCAL of one transaction. PostgreSQL keeps such a setting when the savepoint is released,
 // so the next transaction would run with a foreign tenant or role. Routines save the earlier values and restore them.
+// They also compare values to find what functions have changed, so they run even if no text has named a setting.
 type localSettings struct {
-	saved     bool   // the database has values to restore
 	suspended string // the transaction's own values in hexadecimal, while it is not current
 	changes   int
 }
 
-const restoreSettings = "SELECT concordat.restore_settings()"
+const (
+	restoreSettings = "SELECT concordat.restore_settings()"
+	suspendSettings = "SELECT concordat.suspend_settings()"
+)
+
+func settingChanged(cause error) *Failure {
+	return RollbackOnly("a setting was changed in a way that no statement's text shows", cause)
+}
+
+// tracksSettings reports whether the database has the routines for settings. The test mode does without them.
+func (b *Branch) tracksSettings() bool { return b.postgres && !b.r.config.Test }
 
 // saveSettings returns the SQL that must precede a change of these settings.
 func (tx *Tx) saveSettings(local, session []string) []string {
-	// A change for the session matters if it overrides an earlier one for the transaction, or if another call follows.
-	needed := len(local) > 0 || len(session) > 0 && (tx.settings.saved || tx.Branch.isHeld())
-	if !needed || tx.aborted || tx.Request.config.Test {
+	// A change for the session is undone only if another call follows.
+	needed := len(local) > 0 || len(session) > 0 && tx.Branch.isHeld()
+	if !needed || tx.aborted || !tx.Branch.tracksSettings() {
 		return nil
 	}
-
-	tx.settings.saved, tx.Branch.savedSettings = true, true
 	return []string{fmt.Sprintf("CALL concordat.save_settings('%s', '%s')", strings.Join(local, " "), strings.Join(session, " "))}
 }
 
+// keepSettings follows a statement that has changed these settings for the session. Without it, the comparison would
+// take that change for a function's. An error loses the branch.
+func (tx *Tx) keepSettings(session []string) {
+	b := tx.Branch
+	if len(session) == 0 || tx.aborted || !b.tracksSettings() {
+		return
+	}
+
+	keep := fmt.Sprintf("CALL concordat.keep_settings('%s')", strings.Join(session, " "))
+	if tx.implicit {
+		b.deferred = append(b.deferred, keep)
+	} else {
+		_ = b.send(keep) // the transaction's next statement may call a function that changes them again
+	}
+}
+
 // resumeSettings returns the SQL that gives a new savepoint the transaction's settings.
-func (tx *Tx) resumeSettings(readOnly bool) []string {
+func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 	if !tx.Branch.postgres {
 		return nil
 	}
 
-	statements := tx.saveSettings(tx.Branch.functions.localSettings, nil)
 	if tx.settings.suspended != "" {
 		statements = append(statements, "CALL concordat.resume_settings('"+tx.settings.suspended+"')")
-		tx.settings.saved, tx.settings.suspended = true, ""
+		tx.settings.suspended = ""
 	}
 	if readOnly {
 		statements = append(statements, "SET LOCAL transaction_read_only = on")
@@ -122,24 +145,23 @@ func (tx *Tx) resumeSettings(readOnly bool) []string {
 
 // suspendSettings restores the earlier values, and remembers those of the transaction.
 func (tx *Tx) suspendSettings() error {
-	if !tx.settings.saved {
+	b := tx.Branch
+	if !b.tracksSettings() {
 		return nil
 	}
 
-	b := tx.Branch
-	values, err := first(b.conn.Query(b.r.ctx, restoreSettings))
+	values, err := first(b.conn.Query(b.r.ctx, suspendSettings))
 	if err == nil {
 		_, err = hex.DecodeString(values) // they go back in a literal
 	}
-	tx.settings.saved, tx.settings.suspended = false, values
+	tx.settings.suspended = values
 	return b.loseAfter(err)
 }
 
-// endSettings ends the settings of the current transaction when it commits. That cannot wait for the next transaction,
-// because the prepare must not run under a local role either.
-func (tx *Tx) endSettings() error {
-	if !tx.settings.saved {
-		return nil
+// endSettings ends the settings of the current transaction, which commits. That waits for the round trip of the next
+// savepoint or of the prepare.
+func (tx *Tx) endSettings() {
+	if b := tx.Branch; b.tracksSettings() {
+		b.deferred = append(b.deferred, restoreSettings)
 	}
-	return tx.Branch.send(restoreSettings)
 }

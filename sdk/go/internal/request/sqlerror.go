@@ -10,11 +10,12 @@ import (
 
 // The SQLSTATEs of Concordat's routines, and of PostgreSQL.
 const (
-	stateProbe       = "YC000"
-	stateSecondCall  = "YC001"
-	stateNotReady    = "YC002"
-	stateBranchEnded = "YC003"
-	stateSessionLock = "YC004"
+	stateProbe          = "YC000"
+	stateSecondCall     = "YC001"
+	stateNotReady       = "YC002"
+	stateBranchEnded    = "YC003"
+	stateSessionLock    = "YC004"
+	stateSettingChanged = "YC005"
 
 	stateNotSupported         = "0A000"
 	stateReadOnly             = "25006"
@@ -112,6 +113,8 @@ func (r *Request) failureOf(err error) *Failure {
 		return RollbackOnly("the application has ended the branch's transaction itself; use the pool's BeginTx", err)
 	case state == stateSessionLock:
 		return RollbackOnly("the database refuses a session lock", err)
+	case state == stateSettingChanged:
+		return settingChanged(err)
 	}
 	return nil
 }

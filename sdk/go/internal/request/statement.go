@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"slices"
 	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
@@ -133,9 +132,6 @@ func (r *Request) start(s *Statement, from Source, batch []sqltext.SQL) error {
 		s.tx = &Tx{Request: r, Branch: b, implicit: true}
 	}
 	s.Branch, s.Conn, s.traits = b, b.conn, sqltext.Analyze(b.postgres, batch...)
-	if s.callsAny(b.functions.unknownScope) {
-		s.traits.Session, s.traits.UnknownSetting = true, true
-	}
 	if len(batch) == 1 && batch[0].Text == Raw[0].Text {
 		s.traits.Session, s.traits.UnknownSessionSetting = true, true
 		s.traits.UnknownSetting = b.postgres && !s.tx.implicit // SET LOCAL needs a transaction
@@ -187,16 +183,12 @@ func (s *Statement) checkText(batch []sqltext.SQL) error {
 		return b.r.Fail(RollbackOnly(fmt.Sprintf("%.60q would begin, end or reset a transaction inside the branch, and was not sent; use the pool's BeginTx", batch[0].Text), nil))
 	case s.traits.Notify:
 		return b.r.Fail(RollbackOnly("PostgreSQL cannot prepare NOTIFY or LISTEN; "+adviceNotify, nil))
-	case s.traits.SessionLock, s.callsAny(b.functions.locking):
+	case s.traits.SessionLock:
 		return b.r.Fail(RollbackOnly(b.sessionLockAdvice(), nil))
 	case s.traits.DML && s.tx.readOnly && !b.postgres: // only PostgreSQL has read-only savepoints
 		return errors.New("concordat: cannot write in a read-only transaction")
 	}
 	return b.requireIsolation(s.traits.Isolation)
-}
-
-func (s *Statement) callsAny(functions []string) bool {
-	return slices.ContainsFunc(s.traits.Functions, func(name string) bool { return slices.Contains(functions, name) })
 }
 
 // enter gives the session the savepoints and settings of the statement's transaction. writer may be nil.
@@ -223,9 +215,6 @@ func (s *Statement) enter(writer *Tx) (err error) {
 // record notes what the statement is about to do.
 func (s *Statement) record() error {
 	b, tx, traits := s.Branch, s.tx, s.traits
-
-	// Neither a notification nor an advisory lock counts as a write. The prepare refuses the first, and keeps the second.
-	b.watched = b.watched || s.callsAny(b.functions.mustPrepare)
 
 	s.ownWait = traits.OwnWait || b.ownWait
 	if traits.Session || len(traits.LocalSettings) > 0 {
@@ -308,6 +297,7 @@ func (b *Branch) completeStatement() {
 		b.ranDML = b.ranDML || s.traits.DML
 		tx.nested = s.nested
 		tx.aborted = tx.aborted && len(s.traits.Savepoints) == 0 // only ROLLBACK TO can have succeeded
+		tx.keepSettings(s.traits.SessionSettings)
 	}
 
 	switch {
@@ -316,8 +306,6 @@ func (b *Branch) completeStatement() {
 		s.endBeside()
 	case tx.implicit:
 		_ = tx.commit() // rolls back if it is aborted
-	case s.traits.Session: // the new value is the one to restore if a function overrides it
-		_ = b.send(tx.saveSettings(b.functions.localSettings, nil)...)
 	}
 }
 

@@ -143,7 +143,9 @@ func (tx *Tx) commit() error {
 	if err := tx.checkReadOnly(); err != nil {
 		return err
 	}
-	return tx.endSettings()
+
+	tx.endSettings()
+	return nil
 }
 
 // needsReadOnlyCheck reports whether the write counters must show that a stored routine has respected ReadOnly.

@@ -74,7 +74,7 @@ func (a *analysis) setting(name string, local bool) {
 	a.OwnWait = a.OwnWait || name == "lock_timeout"
 
 	switch {
-	case !ValidSetting(name):
+	case !validSetting(name):
 		a.UnknownSetting = a.UnknownSetting || local
 		a.UnknownSessionSetting = a.UnknownSessionSetting || !local
 	case local:
@@ -84,8 +84,8 @@ func (a *analysis) setting(name string, local bool) {
 	}
 }
 
-// ValidSetting reports whether the name of a setting is safe in a SQL literal.
-func ValidSetting(name string) bool {
+// validSetting reports whether the name of a setting is safe in a SQL literal.
+func validSetting(name string) bool {
 	return name != "" && strings.Trim(name, "abcdefghijklmnopqrstuvwxyz0123456789_.$") == ""
 }
 

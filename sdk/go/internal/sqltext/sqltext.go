@@ -35,8 +35,7 @@ type Traits struct {
 	UnknownSetting                 bool // one may be changed for the transaction, but its name or scope is computed
 	UnknownSessionSetting          bool // one is changed for the session, but its name is computed
 
-	Isolation  string   // the level that SET gives the transaction or the session
-	Functions  []string // the names before a parenthesis, in lower case
+	Isolation  string // the level that SET gives the transaction or the session
 	Savepoints []Savepoint
 }
 
@@ -204,7 +203,6 @@ func (a *analysis) call(function string, rest tokens) {
 		return
 	}
 
-	a.Functions = append(a.Functions, function)
 	switch function {
 	case "pg_notify":
 		a.Notify = true

@@ -7,7 +7,7 @@ import functools
 import re
 import time
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -34,6 +34,7 @@ _CONFLICTS: dict[object, str] = {
     1613: "",
 }
 _NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
+_SETTING_CHANGED = "YC005"  # by a function, and its scope is not declared
 _NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 _SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
@@ -59,7 +60,6 @@ class Branch(ABC):
         self.watched = False  # it is prepared even if it only read
         self.name = ""
         self.receipt = ""  # set while the branch is, or may be, prepared
-        self.hidden_settings: Sequence[str] = ()  # those that stored functions change with SET LOCAL
 
         self._open = False  # there is something to roll back
         self._broken: BaseException | None = None  # why the state of the connection is unknown
@@ -399,9 +399,9 @@ class Branch(ABC):
             self._broken = self._broken or error
             raise
 
-    def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
-        """Apply this database's own rules before a statement. Return it with all the traits that are known."""
-        return statement
+    def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
+        """Apply this database's own rules before a statement."""
+        return None
 
     def keep_locks(self, statement: Statement) -> None:
         """Precede a statement, so that the application's session locks last until the global commit."""
@@ -463,17 +463,29 @@ class Branch(ABC):
     # What they share.
 
     def _send(self, sql: str) -> list[tuple[Any, ...]]:
+        with self._sending():
+            return query(self.lease.connection, sql)
+
+    @contextmanager
+    def _sending(self) -> Iterator[None]:
         if self._broken:
             raise self._lost()
         try:
-            return query(self.lease.connection, sql)
+            yield
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
+            elif error_code(error) == _SETTING_CHANGED:
+                raise self.request.forbid(str(error), error) from error
             raise
 
     def _batch(self, *statements: str) -> None:
-        for sql in ["; ".join(statements)] if statements and self.lease.takes_batches else statements:
+        if len(statements) > 1 and self.lease.takes_batches:
+            with self._sending():
+                self.lease.send_batch("; ".join(statements))
+            return
+
+        for sql in statements:
             self._send(sql)
 
     def _fail(self, failure: Failure) -> None:

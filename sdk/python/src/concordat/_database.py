@@ -15,7 +15,7 @@ from ._driver import Lease, query
 from ._errors import NoTransactionError
 from ._headers import PARTICIPANT
 from ._mysql import MySQLBranch
-from ._postgres import FunctionTraits, PostgresBranch
+from ._postgres import PostgresBranch
 from ._request import LOCAL, Bound, Request, context
 from ._runtime import Runtime, WaitQueue
 from ._testmode import OrdinaryBranch
@@ -51,7 +51,6 @@ class Database:
         # What the branches in PostgreSQL remember for each other.
         # A restart or failover makes a receipt outdated, but also ends the driver's connection, which is its key.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
-        self.function_traits = FunctionTraits()
         self.reported_participant = participant or ""
 
     def lease(self, wait: float) -> Lease:

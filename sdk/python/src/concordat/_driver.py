@@ -54,8 +54,20 @@ class Lease:
 
     @property
     def takes_batches(self) -> bool:
-        """Whether one text may have several statements. It may not if the driver prepares each, as asyncpg does."""
-        return "psycopg" in type(self.driver).__module__ and getattr(self.driver, "prepare_threshold", None) != 0
+        """Whether ``send_batch`` works. It does not if psycopg prepares every text."""
+        is_psycopg = "psycopg" in type(self.driver).__module__
+        return self._is_asyncpg or (is_psycopg and getattr(self.driver, "prepare_threshold", None) != 0)
+
+    def send_batch(self, sql: str) -> None:
+        """Send a text with several statements in one round trip."""
+        if self._is_asyncpg:  # SQLAlchemy's cursor would prepare it
+            self.connection.run_async(lambda driver: driver.execute(sql))
+        else:
+            query(self.connection, sql)
+
+    @property
+    def _is_asyncpg(self) -> bool:
+        return type(self.driver).__module__.startswith("asyncpg")
 
     @property
     def left_postgres_transaction(self) -> bool:

@@ -25,7 +25,7 @@ class MySQLBranch(Branch):
     _first_reader: LocalTransaction | None = None  # whose statement may have fixed the snapshot
     _known_level: Isolation | None = None  # of the branch, even if that is the session's
 
-    def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
+    def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
         if self.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
             # The session's default applies when a transaction begins, and so not to a savepoint.
             with self.fragile():
@@ -35,7 +35,6 @@ class MySQLBranch(Branch):
 
         if "write" in statement.traits or not statement.outline.startswith(("set ", "use ")):
             self._check_snapshot(transaction, statement)
-        return statement
 
     def _check_snapshot(self, transaction: LocalTransaction, statement: Statement) -> None:
         """At REPEATABLE READ, the default, the first plain read fixes the snapshot of the whole branch.

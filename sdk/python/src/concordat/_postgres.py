@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import math
 import secrets
-import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import replace
 
 from ._branch import Branch
 from ._driver import error_code
@@ -15,9 +12,8 @@ from ._errors import ConflictError
 from ._isolation import Isolation, parse_level
 from ._request import Failure, milliseconds
 from ._savepoints import LocalTransaction
-from ._statements import UNKNOWN, Statement
+from ._statements import Statement
 
-_TRAITS_LIFETIME = 10.0
 _WRITE_WITHOUT_LOCK = (
     "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it "
     "by a rollback or by closing its session. Commit in that handler, or give the service the option "
@@ -25,26 +21,10 @@ _WRITE_WITHOUT_LOCK = (
 )
 
 
-class FunctionTraits:
-    """What the database's stored functions do that the text of a calling statement does not show."""
-
-    def __init__(self, words: str = "", expires: float = -math.inf) -> None:
-        pairs = [word.partition(":") for word in words.split()]
-        self.locking = {name for trait, _, name in pairs if trait == "session-lock"}
-        self.must_prepare = {name for trait, _, name in pairs if trait == "must-prepare"}
-        self.unknown_scope = {name for trait, _, name in pairs if trait == "unknown-scope"}
-        self.settings = [name for trait, _, name in pairs if trait == "local-setting"]
-        self.session_settings = [name for trait, _, name in pairs if trait == "session-setting"]
-        self.expires = expires
-
-
 class PostgresBranch(Branch):
     saves_settings = True
     _had_autocommit = True
 
-    # In a hold: the settings that stored functions change for the session, and their values before the branch.
-    _hidden_session_settings: Sequence[str] = ()
-    _initial_values: object = None
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
     _lost_locks = False  # an earlier call has returned rows that the caller believes to be locked
 
@@ -52,7 +32,7 @@ class PostgresBranch(Branch):
     _locks_changed = False  # a statement may have taken or released one since then
     _exempt_locks: str | None = None  # those that a borrowed connection had before, once they are known
 
-    def admit(self, transaction: LocalTransaction, statement: Statement) -> Statement:
+    def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
         # The statement would commit by itself.
         if self.lease.left_postgres_transaction:
             raise self.request.forbid(
@@ -64,16 +44,6 @@ class PostgresBranch(Branch):
         transaction.changed_rows |= "write" in statement.traits and not statement.is_locking_read
         if transaction.changed_rows and self._lost_locks:
             raise self.request.forbid(_WRITE_WITHOUT_LOCK)
-
-        traits = self.database.function_traits
-
-        # A branch that has only notified or taken an advisory lock looks like one that only read. Ending it as such
-        # would send the notification, or release the lock, before the global commit.
-        self.watched |= bool(statement.functions & traits.must_prepare)
-
-        if statement.functions & traits.unknown_scope:
-            return replace(statement, traits={*statement.traits, "session"}, local=[*statement.local, UNKNOWN])
-        return statement
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -111,8 +81,7 @@ class PostgresBranch(Branch):
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = (self._isolation or self._session_level()) in ("READ UNCOMMITTED", "READ COMMITTED")
 
-        if self.changed_session or self._hidden_session_settings:
-            self.defer("CALL concordat.end_call()")
+        self.defer("CALL concordat.end_call()")
 
     def _participant_name(self) -> str:
         database = self.database
@@ -129,27 +98,13 @@ class PostgresBranch(Branch):
             connection.commit()  # what the pool's listeners have done
             connection.autocommit = True
 
-    def _hidden_values(self) -> object:
-        names = self._hidden_session_settings
-        values = ", ".join(f"coalesce(pg_catalog.current_setting('{name}', true), '')" for name in names)
-        return self.query(f"SELECT ARRAY[{values}]::pg_catalog.text")
-
     def _restore_connection(self) -> bool:
-        # end_call hides a function's change only until the branch ends.
-        if self._hidden_session_settings and self._hidden_values() != self._initial_values:
-            return False
-
-        # Other settings need nothing: every statement was in the branch, so a rollback has restored them.
+        # Settings need nothing: every statement was in the branch, so a rollback has restored them.
         if not self._had_autocommit:
             self.lease.connection.autocommit = False
         return True
 
     def _begin(self, isolation: Isolation | None) -> None:
-        if self.database.function_traits.expires < time.monotonic():
-            words = self.query("SELECT concordat.function_traits()")[0][0]
-            self.database.function_traits = FunctionTraits(words, time.monotonic() + _TRAITS_LIFETIME)
-        self.hidden_settings = self.database.function_traits.settings
-
         begin = "BEGIN"
         if level := isolation or parse_level(self.lease.setting("isolation_level")):
             begin += f" ISOLATION LEVEL {level}"
@@ -160,11 +115,6 @@ class PostgresBranch(Branch):
         self._batch(begin, f"CALL concordat.begin_branch({self._begin_arguments()})")
         if self.lease.borrowed:
             self._exempt_locks = self.query("SELECT concordat.exempt_locks()")[0][0]
-
-        if self.request.hold and (names := self.database.function_traits.session_settings):
-            self._hidden_session_settings = names
-            self._initial_values = self._hidden_values()
-            self.defer(f"CALL concordat.save_settings('', '{' '.join(names)}')")
 
     def _prepare(self) -> None:
         watched = str(self.watched).lower()

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
@@ -35,6 +35,7 @@ _READ_ONLY_BY_DEFAULT = (
     " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool"
 )
 _RESTORE_SETTINGS = "SELECT concordat.restore_settings()"
+_SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 
 
 @dataclass(eq=False)
@@ -128,7 +129,7 @@ class Scheduler:
 
             if not transaction.aborted:
                 self._branch.begin(transaction.isolation, single_statement=not transaction.scope)
-            statement = self._branch.admit(transaction, statement)
+            self._branch.admit(transaction, statement)
 
             writer = self._current if self._current is not transaction else None
             if writer and (writer.aborted or not _can_run_beside(statement)):
@@ -301,7 +302,7 @@ class Scheduler:
             raise
 
         if "session" in statement.traits:
-            self._save_settings(transaction, self._branch.hidden_settings)
+            self._keep_settings(statement)
             if session is None or session != self._session_values(statement):
                 self._note_session_change(transaction.checkout)
 
@@ -356,7 +357,7 @@ class Scheduler:
 
         if self._needs_savepoint(transaction):
             self._branch.defer("RELEASE SAVEPOINT concordat_0")
-        if transaction.saved_settings:
+        if self._branch.saves_settings:
             self._branch.defer(_RESTORE_SETTINGS)
         self._unknown_settings |= transaction.unknown_settings
 
@@ -397,8 +398,8 @@ class Scheduler:
         counters = branch.write_counters()
         if self._postgres:
             branch.defer("SAVEPOINT concordat_read", _READ_ONLY)
-            if writer.saved_settings:
-                branch.defer(_RESTORE_SETTINGS)
+            if branch.saves_settings:  # the reader must not have the writer's tenant or role
+                branch.defer(_SUSPEND_SETTINGS)
             self._resume_settings(reader)
             branch.keep_locks(statement)
             self._before_change(reader, statement)
@@ -420,6 +421,7 @@ class Scheduler:
                 raise self._overlap(hidden_write)
 
     # Settings. PostgreSQL keeps a SET LOCAL when its savepoint is released, so the next transaction would inherit it.
+    # The routines also compare values to find what functions have changed, so they run even if no text names a setting.
 
     def _check_settings(self, transaction: LocalTransaction) -> None:
         own = transaction.checkout
@@ -447,24 +449,29 @@ class Scheduler:
 
         for savepoint in transaction.savepoints:
             savepoint.changed_settings = True
-        self._save_settings(transaction, sorted(local - {UNKNOWN}), sorted(session - {UNKNOWN}))
 
-    def _save_settings(self, transaction: LocalTransaction, local: Sequence[str], session: Sequence[str] = ()) -> None:
-        if local or (session and (transaction.saved_settings or self._request.hold)):
-            self._branch.defer(f"CALL concordat.save_settings('{' '.join(local)}', '{' '.join(session)}')")
-            transaction.saved_settings = True
+        transaction.saved_settings |= bool(local)
+        if local or self._request.hold:  # a change for the session is undone only if another call follows
+            self._branch.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
+
+    def _keep_settings(self, statement: Statement) -> None:
+        """Without this, the comparison would take the statement's change of the session for a function's."""
+        if self._branch.saves_settings and statement.session:
+            self._branch.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
 
     def _suspend_settings(self, transaction: LocalTransaction) -> None:
-        if transaction.saved_settings:
+        if self._branch.saves_settings and not transaction.scope:  # it will not continue, but it is compared too
+            self._branch.defer(_SUSPEND_SETTINGS)
+        elif self._branch.saves_settings:
             with self._branch.fragile():
-                transaction.suspended_settings = self._branch.query(_RESTORE_SETTINGS)[0][0]
+                transaction.suspended_settings = self._branch.query(_SUSPEND_SETTINGS)[0][0]
+
         for savepoint in transaction.savepoints:
             savepoint.lost_settings = savepoint.changed_settings
 
     def _resume_settings(self, transaction: LocalTransaction) -> None:
         if transaction.suspended_settings:
             self._branch.defer(f"CALL concordat.resume_settings('{transaction.suspended_settings}')")
-        self._save_settings(transaction, self._branch.hidden_settings)
 
     def _session_values(self, statement: Statement) -> object:
         """Return the settings that a statement sets, if another checkout cares: the same value disturbs nobody."""
@@ -478,3 +485,8 @@ class Scheduler:
         checkout.changed_session = True
         for other in self.checkouts - {checkout}:
             other.disturbed = True
+
+
+def _names(settings: list[str]) -> str:
+    """Return the argument of a routine for settings."""
+    return "'" + " ".join(name for name in settings if name != UNKNOWN) + "'"

@@ -48,7 +48,6 @@ class Statement:
     traits: set[Trait] = field(default_factory=set)
     local: list[str] = field(default_factory=list)  # PostgreSQL's settings that it changes for the transaction
     session: list[str] = field(default_factory=list)  # and those that it changes for the session
-    functions: set[str] = field(default_factory=set)  # the names before a parenthesis
     mentions_isolation: bool = False
 
     # These are set only if the text is a single statement.
@@ -180,7 +179,6 @@ def _read_command(result: Statement, tokens: list[Token]) -> bool:
 
 def _read_calls(result: Statement, tokens: list[Token]) -> None:
     for name, start in _calls(tokens):
-        result.functions.add(name)
         if name == "pg_notify":
             result.traits.add("notify")
         elif _SESSION_LOCK.fullmatch(name):

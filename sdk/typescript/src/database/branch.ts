@@ -33,8 +33,6 @@ export interface Source<Connection extends EventEmitter = EventEmitter> {
 /** The statements that differ between PostgreSQL, MariaDB and MySQL, and test mode. */
 export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
-  /** Adds the traits of the stored functions that a statement calls, or refuses it. */
-  inspect?(statement: Statement): void;
   /** Is called when a statement's turn has come. */
   beforeStatement?(statement: Statement, transaction: LocalTransaction): Promise<void>;
   /** Directly precedes a statement, so that the application's session locks last until the global commit. */
@@ -62,16 +60,18 @@ export interface Protocol {
 
 /** What it takes to make a savepoint of PostgreSQL behave like a transaction. */
 export interface PostgresSavepoints {
-  /** The settings that stored functions may change with SET LOCAL. */
-  readonly hiddenSettings: string[];
   /** Reports whether anything has written or locked a row in the current local transaction. */
   hasWritten(): Promise<boolean>;
-  /** Remembers the values of the local settings, and forgets those of the session settings. */
+  /** Precedes a statement that changes these settings, and remembers their values. */
   saveSettings(local: string[], session: string[]): Promise<void>;
-  /** Returns to the remembered values, at the latest before the next statement. */
+  /** Follows a statement that has changed these settings for the session, so that their new values stay. */
+  keepSettings(session: string[]): void;
+  /** Ends the settings of a transaction that commits, also a function's, at the latest before the next statement. */
   restoreSettings(): void;
-  /** Like restoreSettings, and returns the replaced values for resumeSettings. */
+  /** Sets aside the settings of an open transaction, and returns them for resumeSettings. "" is none. */
   suspendSettings(): Promise<string>;
+  /** Like suspendSettings, inside a savepoint that will be rolled back. It needs no round trip. */
+  hideSettings(): void;
   resumeSettings(state: string): void;
 }
 
@@ -371,6 +371,7 @@ export class Branch {
 
     request.unavailable ||= state === "YC002";
     if (state === "YC001") return request.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
+    if (state === "YC005") return request.fail("rollback-only", "a setting cannot be restored", { cause });
     if (state === "YC004") return request.fail("rollback-only", messageOf(cause), { cause });
     if (step === "prepare" && state === "0A000" && messageOf(cause).includes("NOTIFY")) {
       const message = `a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;

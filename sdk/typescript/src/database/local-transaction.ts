@@ -18,9 +18,9 @@ export class LocalTransaction {
   overlapped = false;
   /** It has changed the session's state, which its rollback would undo in PostgreSQL. */
   changedSession = false;
-  /** It may have used SET LOCAL, and the earlier values are saved. */
+  /** One of its statements has named a setting for the transaction, as SET LOCAL does. */
   savedSettings = false;
-  /** Its own values of those settings, while it is suspended. */
+  /** Its own values of the local settings, while it is suspended. */
   suspendedSettings?: string;
 
   constructor(

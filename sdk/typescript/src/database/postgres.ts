@@ -1,13 +1,11 @@
 import { randomBytes } from "node:crypto";
 import { millis } from "../names.js";
 import type { IsolationLevel } from "../sql/control.js";
-import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
+import type { Statement } from "../sql/statement.js";
 import type { Branch, PostgresSavepoints, Protocol, Source } from "./branch.js";
 
-/** For how long a pool relies on what it has learned about the stored functions, in ms. */
-const FUNCTION_TRAITS_AGE = 10_000;
+const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
 
-const functionTraits = new WeakMap<Source, { words: string[]; at: number }>();
 /**
  * The last receipt on each connection of a pool. Later branches on that connection copy its participant and owner.
  * A restart or failover makes a receipt outdated, but also ends its connection.
@@ -18,16 +16,6 @@ const participants = new WeakMap<Source, string>();
 /** A branch as a prepared transaction of PostgreSQL. */
 export class PostgresProtocol implements Protocol, PostgresSavepoints {
   readonly savepoints = this;
-  hiddenSettings: string[] = [];
-
-  #mustPrepareFunctions: string[] = [];
-  #unknownScopeFunctions: string[] = [];
-  #mustPrepare = false;
-  /** The settings that stored functions may change for the session. */
-  #hiddenSessionSettings: string[] = [];
-  #savedSettings = false;
-  /** The values of the hidden session settings before a held branch, if there are any. */
-  #sessionBefore?: string;
   /** The last result of the routine keep_locks. */
   #keptLocks = "";
   /** A statement may have taken or released a session lock since then. */
@@ -39,54 +27,13 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     return `'${this.branch.request.name}:${this.branch.qualifier}'`;
   }
 
-  get #selectHiddenSettings(): string {
-    const values = this.#hiddenSessionSettings.map(
-      (name) => `coalesce(pg_catalog.current_setting('${name}', true), '')`,
-    );
-    return `SELECT ARRAY[${values.join(", ")}]::pg_catalog.text`;
-  }
-
   async begin(isolation?: IsolationLevel): Promise<void> {
-    await this.#loadFunctionTraits();
-    const watchesSession = this.branch.held && this.#hiddenSessionSettings.length > 0;
-    if (watchesSession) this.#sessionBefore = await this.branch.step(this.#selectHiddenSettings);
-
     this.branch.defer(
       isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN",
       `CALL concordat.begin_branch(${this.branch.beginArguments})`,
     );
 
-    if (watchesSession) await this.saveSettings([], this.#hiddenSessionSettings);
     if (this.branch.held) this.branch.setCallSavepoint();
-  }
-
-  /** Learns what stored functions do that the text of a calling statement does not show. */
-  async #loadFunctionTraits(): Promise<void> {
-    const { branch } = this;
-    let known = functionTraits.get(branch.source);
-    if (!known || performance.now() - known.at > FUNCTION_TRAITS_AGE) {
-      known = { at: performance.now(), words: (await branch.step("SELECT concordat.function_traits()")).split(" ") };
-      functionTraits.set(branch.source, known);
-    }
-
-    const names = (prefix: string) =>
-      known.words.filter((word) => word.startsWith(prefix)).map((word) => word.slice(prefix.length));
-    this.hiddenSettings = names("local-setting:");
-    this.#hiddenSessionSettings = names("session-setting:");
-    this.#mustPrepareFunctions = names("must-prepare:");
-    this.#unknownScopeFunctions = names("unknown-scope:");
-  }
-
-  inspect({ functions, traits, localSettings }: Statement): void {
-    if (this.#mustPrepareFunctions.some((name) => functions.has(name))) {
-      this.#mustPrepare = true;
-      traits.add("write"); // a read beside a writer is rolled back, which would drop the lock or notification
-    }
-
-    if (this.#unknownScopeFunctions.some((name) => functions.has(name))) {
-      traits.add("session");
-      localSettings.push(UNKNOWN_SETTING);
-    }
   }
 
   /** Asks the database before and after each statement that takes or releases a session lock. */
@@ -98,10 +45,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     this.#locksChanged = changes;
   }
 
-  async prepare(hasCallbacks: boolean): Promise<boolean> {
+  async prepare(watched: boolean): Promise<boolean> {
     const { branch } = this;
-    // The COMMIT of a branch that only read would free an advisory lock, or deliver a notification, before the decision.
-    const watched = hasCallbacks || this.#mustPrepare;
 
     try {
       const receipt = this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched})`));
@@ -144,13 +89,6 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     await this.branch.sql("ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()");
   }
 
-  async cleanUp(): Promise<void> {
-    // end_call hides a tenant only until the branch ends. It would then reach the pool's next user.
-    if (this.#sessionBefore && this.#sessionBefore !== (await this.branch.sql(this.#selectHiddenSettings))) {
-      throw new Error("a stored function has changed the session of a held branch");
-    }
-  }
-
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
     await this.branch.sql(`${verb} PREPARED ${this.#name}`);
   }
@@ -172,7 +110,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   async endCall(): Promise<void> {
-    if (this.#savedSettings) this.branch.defer("CALL concordat.end_call()");
+    this.branch.defer("CALL concordat.end_call()");
   }
 
   callHasWritten(): Promise<boolean> {
@@ -189,8 +127,11 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   async saveSettings(local: string[], session: string[]): Promise<void> {
-    this.#savedSettings = true;
     this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
+  }
+
+  keepSettings(session: string[]): void {
+    this.branch.defer(`CALL concordat.keep_settings('${session.join(" ")}')`);
   }
 
   restoreSettings(): void {
@@ -198,7 +139,11 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   suspendSettings(): Promise<string> {
-    return this.branch.step("SELECT concordat.restore_settings()");
+    return this.branch.step(SUSPEND_SETTINGS);
+  }
+
+  hideSettings(): void {
+    this.branch.defer(SUSPEND_SETTINGS);
   }
 
   resumeSettings(state: string): void {

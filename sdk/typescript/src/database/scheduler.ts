@@ -141,7 +141,6 @@ export class Scheduler {
 
     const isolation = job.statement.isolation ?? transaction.mode.isolation;
     await branch.ensureRunning(isolation ?? (transaction.singleStatement ? undefined : "default"));
-    branch.protocol.inspect?.(job.statement);
 
     let other = this.#current === transaction ? undefined : this.#current;
     const mayGoOn = wait.idle || (other?.written && !this.#isOwnCode(job));
@@ -231,7 +230,10 @@ export class Scheduler {
     }
 
     try {
-      return await branch.execute(statement, query);
+      const result = await branch.execute(statement, query);
+      const session = statement.sessionSettings.filter(isKnown);
+      if (session.length > 0) this.#postgres?.keepSettings(session);
+      return result;
     } catch (error) {
       // PostgreSQL has discarded the scope's work. Rolling back now lets other transactions use the connection.
       if (this.#postgres && codes(error).state) await this.#undo(scope).catch(() => {}); // the branch is then lost
@@ -258,19 +260,15 @@ export class Scheduler {
 
   /** SET LOCAL outlives the release of a savepoint, so the next local transaction would inherit a tenant or a role. */
   async #saveSettings(transaction: LocalTransaction, { localSettings, sessionSettings }: Statement): Promise<void> {
-    const local = [...localSettings, ...(this.#postgres?.hiddenSettings ?? [])];
-    transaction.savedSettings ||= local.length > 0;
+    transaction.savedSettings ||= localSettings.length > 0;
 
-    // In a hold, even the settings of the session must end with their call.
-    const mustSave = transaction.savedSettings || this.branch.held;
-    if (!mustSave || local.length + sessionSettings.length === 0) return;
-
-    const isKnown = (name: string) => name !== UNKNOWN_SETTING;
     const hasBothScopes = localSettings.some((name) => sessionSettings.includes(name));
-    const cannotRestore = hasBothScopes || ![...local, ...sessionSettings].every(isKnown);
+    const cannotRestore = hasBothScopes || ![...localSettings, ...sessionSettings].every(isKnown);
     if (transaction.savedSettings && cannotRestore) this.#withUnknownSetting = transaction;
 
-    await this.#postgres?.saveSettings(local.filter(isKnown), sessionSettings.filter(isKnown));
+    // In a hold, even the settings of the session must end with their call.
+    const mustSave = localSettings.length > 0 || (this.branch.held && sessionSettings.length > 0);
+    if (mustSave) await this.#postgres?.saveSettings(localSettings.filter(isKnown), sessionSettings.filter(isKnown));
   }
 
   #resumeSettings(transaction: LocalTransaction): void {
@@ -293,7 +291,14 @@ export class Scheduler {
     const hasNestedSettings = transaction.savedSettings && this.#savepoints.length > 1;
     if (transaction.changedSession || hasNestedSettings || (await this.hasWritten(transaction))) return false;
 
-    if (transaction.savedSettings) transaction.suspendedSettings = await this.#postgres?.suspendSettings();
+    transaction.suspendedSettings = await this.#postgres?.suspendSettings();
+    if (transaction.suspendedSettings && this.#savepoints.length > 1) {
+      // A function has changed a setting, perhaps in a savepoint whose rollback must undo that.
+      transaction.savedSettings = true;
+      this.#resumeSettings(transaction);
+      return false;
+    }
+
     transaction.counters = undefined;
     this.#vacate();
     return true;
@@ -314,22 +319,23 @@ export class Scheduler {
     }
 
     for (const scope of this.#savepoints) scope.seenByReader ||= writer.written;
-    return this.#postgres ? this.#readInSavepoint(writer, job) : this.#readWithCounters(job);
+    return this.#postgres ? this.#readInSavepoint(job) : this.#readWithCounters(job);
   }
 
-  async #readInSavepoint<T>(writer: LocalTransaction, { scope, statement, query }: Job<T>): Promise<T> {
+  async #readInSavepoint<T>({ scope, statement, query }: Job<T>): Promise<T> {
     const { branch } = this;
     const reader = scope.transaction;
 
     branch.defer("SAVEPOINT concordat_read", "SET LOCAL transaction_read_only = on");
-    if (writer.savedSettings) this.#postgres?.restoreSettings();
+    this.#postgres?.hideSettings(); // those of the writer
     if (reader.suspendedSettings) this.#postgres?.resumeSettings(reader.suspendedSettings);
     await this.#saveSettings(reader, statement);
 
     try {
       const result = await branch.execute(statement, query);
-      const continues = reader.savedSettings && !reader.singleStatement;
-      if (continues) reader.suspendedSettings = await this.#postgres?.suspendSettings();
+      // Both compare the reader's settings, before the rollback would hide a change.
+      if (reader.singleStatement) this.#postgres?.hideSettings();
+      else reader.suspendedSettings = await this.#postgres?.suspendSettings();
       return result;
     } catch (error) {
       throw codes(error).state === "25006" && !reader.mode.readOnly ? this.#failHiddenWrite() : error;
@@ -373,7 +379,7 @@ export class Scheduler {
 
     try {
       if (!this.#doomed) await this.#checkCommit(transaction);
-      if (transaction.savedSettings) this.#postgres?.restoreSettings();
+      this.#postgres?.restoreSettings();
     } finally {
       this.#vacate();
     }
@@ -424,6 +430,10 @@ export class Scheduler {
       if (!scope.parent) this.#vacate();
     }
   }
+}
+
+function isKnown(setting: string): boolean {
+  return setting !== UNKNOWN_SETTING;
 }
 
 /** MariaDB and MySQL have no read-only savepoints. */

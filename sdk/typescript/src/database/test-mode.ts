@@ -40,9 +40,8 @@ export class TestProtocol implements Protocol {
   }
 }
 
-/** Does with plain SQL what the routines do, except that it does not look into stored functions. */
+/** Does with plain SQL what the routines do, except that it does not notice what stored functions change. */
 class PlainSavepoints implements PostgresSavepoints {
-  readonly hiddenSettings = [];
   /** For each setting, the statement that restores its value from outside any local transaction. */
   readonly #originals = new Map<string, string>();
 
@@ -68,10 +67,13 @@ class PlainSavepoints implements PostgresSavepoints {
     );
   }
 
-  async saveSettings(local: string[], session: string[]): Promise<void> {
+  async saveSettings(local: string[]): Promise<void> {
     for (const name of local) {
       if (!this.#originals.has(name)) this.#originals.set(name, await this.#snapshot(name));
     }
+  }
+
+  keepSettings(session: string[]): void {
     for (const name of session) this.#originals.delete(name);
   }
 
@@ -81,9 +83,16 @@ class PlainSavepoints implements PostgresSavepoints {
 
   async suspendSettings(): Promise<string> {
     let state = "";
-    for (const name of this.#originals.keys()) state += await this.#snapshot(name);
+    for (const [name, original] of this.#originals) {
+      const present = await this.#snapshot(name);
+      if (present !== original) state += present;
+    }
     this.restoreSettings();
     return state;
+  }
+
+  hideSettings(): void {
+    this.restoreSettings();
   }
 
   resumeSettings(state: string): void {

@@ -40,8 +40,6 @@ export class Statement {
   readonly isQuery: boolean;
   /** It is one SELECT that takes locks, as with FOR UPDATE. */
   readonly isLockingRead: boolean;
-  /** The names before an opening parenthesis, which include the functions that it calls. */
-  readonly functions = new Set<string>();
   /** The PostgreSQL settings that it changes until the end of the transaction. */
   readonly localSettings: string[] = [];
   /** The PostgreSQL settings that it changes for the session. */
@@ -120,7 +118,6 @@ export class Statement {
   }
 
   #readCall(name: string, tokens: Token[], open: number): void {
-    this.functions.add(name);
     if (name === "pg_notify") this.traits.add("notify");
     if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("advisory-lock");
     if (/^pg_advisory_unlock(_shared|_all)?$/.test(name)) this.traits.add("advisory-unlock");

@@ -14,9 +14,9 @@
 --
 -- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
 --
--- Privileges: applications can read the names of the participants, and have no other access to the tables of the schema
--- concordat. The routines with SECURITY DEFINER use those tables for them. Each builds no dynamic SQL, and touches no
--- table of an application.
+-- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
+-- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds
+-- no dynamic SQL, and touches no table of an application.
 --
 -- Names: a role that may create objects on the caller's search path could replace a function, an operator or a type by
 -- its own, and so run code as the caller. Therefore a routine fixes its search path. The few that must see or change the
@@ -46,8 +46,10 @@ END
 $$;
 
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
--- version is that of the schema for which the library was made.
-CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer)
+-- version is that of the schema for which the library was made. Libraries leave out caller_path, whose default is
+-- computed before the routine fixes its own path.
+CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
+	caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	schema_version CONSTANT integer := 1;
@@ -56,6 +58,7 @@ DECLARE
 	run_lock CONSTANT bigint := ('x' || encode(sha256(textsend(run)), 'hex'))::bit(64)::bigint;
 	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
 	admitted boolean;
+	compared jsonb;
 BEGIN
 	IF version > schema_version THEN
 		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database with ''concordat database setup'' of a newer release',
@@ -79,7 +82,13 @@ BEGIN
 			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
 	END IF;
 
+	SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO compared FROM concordat.setting;
+	compared := compared || jsonb_build_object('role', current_setting('role'), 'search_path', caller_path);
+
 	PERFORM
+		-- For the routines that compare settings: see classify_changes and end_call.
+		set_config('concordat.expected_settings', compared::text, true),
+		set_config('concordat.session_settings', compared::text, true),
 		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
 		set_config('concordat.branch', concat(run, ' ', timeout, ' ', participant), true),
 		set_config('concordat.run_lock', run_lock::text, true), -- for advisory_locks
@@ -89,6 +98,10 @@ BEGIN
 		concordat.shorten_timeout('lock_timeout', lock_timeout),
 		concordat.shorten_timeout('statement_timeout', timeout),
 		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout);
+
+	IF compared ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
+		CALL concordat.keep_settings(NULL, caller_path); -- these changes are not the application's
+	END IF;
 
 	-- The commit guard. COMMIT runs the query of a held cursor, and this one fails. So the application cannot commit the
 	-- branch by accident. mark_branch and end_read_only_branch close the cursor.
@@ -455,11 +468,24 @@ BEGIN
 END
 $$;
 
--- The routines for settings come in two layers, because search_path is one of the settings. A routine that fixes its
--- search path cannot read the caller's, and its own change of it ends when it returns. So the next five only compute, and
--- get the caller's path as an argument. Those in LANGUAGE sql, which follow them, read and change the path.
+-- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
+-- The routines below restore such settings. A library names those that it finds in the text of a statement. To notice
+-- what functions and triggers change, the routines compare values: of role, search_path and the names in the table
+-- concordat.setting. PostgreSQL can neither list custom settings nor tell the scope of a change, so that table has both.
+--
+-- The routines keep their state in settings of the branch, so that a rollback restores it together with the values that
+-- it describes. Each has the form {"name": "value", ...}:
+--
+--   concordat.saved_settings     the values to return to when the application's current transaction ends
+--   concordat.expected_settings  the values that the compared settings have between the application's transactions
+--   concordat.initial_settings   the values to return to when a call of a held branch ends
+--   concordat.session_settings   the values that the compared settings had before the branch
+--
+-- There are two layers, because search_path is one of the settings. A routine that fixes its search path cannot read the
+-- caller's, and its own change of it ends when it returns. So those in PL/pgSQL only compute, and get the caller's path as
+-- an argument. Those in LANGUAGE sql, which follow them, read and change the path.
 
--- Returns {"name": "value", ...} from concordat.saved_settings or concordat.initial_settings.
+-- Returns one of the four.
 CREATE OR REPLACE FUNCTION concordat.stored_settings(store text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
@@ -467,11 +493,74 @@ BEGIN
 END
 $$;
 
+-- Follows a statement whose text has changed these settings for the session: their present values are meant to stay.
+-- Names are separated by spaces. NULL stands for all that are compared.
+CREATE OR REPLACE PROCEDURE concordat.keep_settings(names text, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	saved jsonb := concordat.stored_settings('concordat.saved_settings');
+	expected jsonb := concordat.stored_settings('concordat.expected_settings');
+	setting text;
+BEGIN
+	FOREACH setting IN ARRAY coalesce(string_to_array(names, ' '), ARRAY(SELECT jsonb_object_keys(expected))) LOOP
+		saved := saved - setting;
+		IF expected ? setting THEN
+			expected := expected || jsonb_build_object(setting, CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END);
+		END IF;
+	END LOOP;
+
+	PERFORM set_config('concordat.saved_settings', saved::text, true), set_config('concordat.expected_settings', expected::text, true);
+END
+$$;
+
+-- Finds the changes that no statement's text has explained, and treats each as its declared scope demands. It fails for
+-- one without a declaration, and if overlapping, for one of the session, which the other transaction would inherit.
+-- Returns the saved settings, with those that it has added.
+CREATE OR REPLACE FUNCTION concordat.classify_changes(overlapping boolean, caller_path text)
+RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	-- This runs after every transaction of the application, so it does without the calls of stored_settings.
+	saved jsonb := coalesce(nullif(current_setting('concordat.saved_settings', true), ''), '{}');
+	expected CONSTANT jsonb := nullif(current_setting('concordat.expected_settings', true), '');
+	changed text;
+	old_value text;
+	declared text;
+BEGIN
+	-- A custom setting is NULL until the session first uses it, and '' after that use has ended.
+	FOR changed, old_value IN SELECT key, value FROM jsonb_each_text(expected)
+		WHERE NOT saved ? key AND coalesce(value, '') <> coalesce(CASE key WHEN 'search_path' THEN caller_path ELSE current_setting(key, true) END, '')
+	LOOP
+		-- That of an extension gets its default when the session loads the extension.
+		IF old_value IS NULL AND EXISTS (SELECT FROM pg_settings WHERE lower(name) = changed AND source <> 'session') THEN
+			CALL concordat.keep_settings(changed, caller_path);
+			CONTINUE;
+		END IF;
+
+		SELECT min(scope) INTO declared FROM concordat.setting WHERE name = changed HAVING min(scope) = max(scope);
+		IF declared IS NULL THEN
+			RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not tell for how long. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
+				changed, changed, changed USING ERRCODE = 'YC005';
+		ELSIF declared = 'transaction' THEN
+			saved := saved || jsonb_build_object(changed, old_value);
+		ELSIF overlapping THEN
+			RAISE 'concordat: local transactions overlap, and a function of one has changed % for the session, which they share. Run them one after the other, or use one',
+				changed USING ERRCODE = 'YC005';
+		ELSE
+			PERFORM set_config('concordat.initial_settings', (jsonb_build_object(changed, old_value) || concordat.stored_settings('concordat.initial_settings'))::text, true);
+			CALL concordat.keep_settings(changed, caller_path);
+		END IF;
+	END LOOP;
+
+	RETURN saved;
+END
+$$;
+
 -- Does the work of save_settings.
 CREATE OR REPLACE FUNCTION concordat.store_settings(local_names text, session_names text, caller_path text)
 RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	saved jsonb := concordat.stored_settings('concordat.saved_settings');
+	-- A function may have changed one of these names already. Its value must not pass for the old one.
+	saved jsonb := concordat.classify_changes(false, caller_path);
 	initial jsonb := concordat.stored_settings('concordat.initial_settings');
 	setting text;
 	present text;
@@ -486,10 +575,23 @@ BEGIN
 		present := CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END;
 		initial := jsonb_build_object(setting, coalesce(saved -> setting, to_jsonb(present))) || initial;
 	END LOOP;
-	PERFORM set_config('concordat.initial_settings', initial::text, true);
 
-	saved := saved - string_to_array(session_names, ' ');
-	PERFORM set_config('concordat.saved_settings', saved::text, true);
+	PERFORM set_config('concordat.saved_settings', saved::text, true), set_config('concordat.initial_settings', initial::text, true);
+END
+$$;
+
+-- Returns the values to restore when the application's transaction ends, or NULL if there are none, and forgets them.
+CREATE OR REPLACE FUNCTION concordat.take_saved_settings(overlapping boolean, caller_path text)
+RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	saved CONSTANT jsonb := concordat.classify_changes(overlapping, caller_path);
+BEGIN
+	IF saved = '{}' THEN
+		RETURN NULL;
+	END IF;
+
+	PERFORM set_config('concordat.saved_settings', '', true);
+	RETURN saved;
 END
 $$;
 
@@ -506,55 +608,64 @@ BEGIN
 END
 $$;
 
--- Returns the state for resume_settings, in hexadecimal so that a library can put it into a literal.
-CREATE OR REPLACE FUNCTION concordat.encode_settings(saved jsonb, replaced jsonb)
-RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+-- Returns the values from before the branch of the compared settings that its calls have changed for the session.
+CREATE OR REPLACE FUNCTION concordat.changed_session_settings()
+RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	names CONSTANT text := array_to_string(ARRAY(SELECT jsonb_object_keys(saved)), ' ');
+	initial CONSTANT jsonb := concordat.stored_settings('concordat.initial_settings');
 BEGIN
-	RETURN encode(convert_to(jsonb_build_object('names', names, 'values', replaced)::text, 'UTF8'), 'hex');
+	RETURN (SELECT jsonb_object_agg(key, value) FROM jsonb_each(concordat.stored_settings('concordat.session_settings')) WHERE initial ? key);
+END
+$$;
+
+-- Returns the state for resume_settings, in hexadecimal so that a library can put it into a literal. It is empty if
+-- there is nothing to resume.
+CREATE OR REPLACE FUNCTION concordat.encode_settings(replaced jsonb)
+RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN coalesce(encode(convert_to(replaced::text, 'UTF8'), 'hex'), '');
 END
 $$;
 
 -- Undoes encode_settings.
 CREATE OR REPLACE FUNCTION concordat.decode_settings(state text, OUT names text, OUT replaced jsonb)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-DECLARE
-	decoded CONSTANT jsonb := convert_from(decode(state, 'hex'), 'UTF8');
 BEGIN
-	names := decoded ->> 'names';
-	replaced := decoded -> 'values';
+	replaced := convert_from(decode(state, 'hex'), 'UTF8');
+	names := array_to_string(ARRAY(SELECT jsonb_object_keys(replaced)), ' ');
 END
 $$;
 
--- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
--- This remembers the present values of local_names for restore_settings, and forgets those of session_names, whose new
--- values are meant to stay; only end_call restores those. Names are separated by spaces. The values are kept in settings,
--- so a rollback drops them.
+-- Precedes a statement whose text changes settings. It remembers the present values of local_names for
+-- restore_settings, and those of session_names for end_call. Names are separated by spaces.
 CREATE OR REPLACE PROCEDURE concordat.save_settings(local_names text, session_names text)
 LANGUAGE sql AS $$
 	SELECT concordat.store_settings(local_names, session_names, pg_catalog.current_setting('search_path'))
 $$;
 
--- Applies {"name": "value", ...} until the branch ends, and returns the values that it has replaced.
+-- Applies {"name": "value", ...} until the branch ends, and returns the values that it has replaced, or NULL.
+-- Its SET clause also keeps the planner from analyzing the body for every caller, in an attempt to inline it.
 CREATE OR REPLACE FUNCTION concordat.swap_settings(wanted jsonb)
-RETURNS jsonb LANGUAGE sql AS $$
-	SELECT coalesce(pg_catalog.jsonb_object_agg(setting, old_value), '{}')
+RETURNS jsonb STRICT SET jit = off LANGUAGE sql AS $$
+	SELECT pg_catalog.jsonb_object_agg(setting, old_value)
 	FROM concordat.setting_changes(wanted, pg_catalog.current_setting('search_path')), LATERAL pg_catalog.set_config(setting, new_value, true)
 $$;
 
--- Restores the saved settings, as the end of a real transaction would, and forgets them. It returns the state for
--- resume_settings.
+-- Follows every transaction of the application that commits. It ends that transaction's settings, as a real COMMIT would.
+-- Returns whether it has changed any.
 CREATE OR REPLACE FUNCTION concordat.restore_settings()
-RETURNS text LANGUAGE sql AS $$
-	WITH stored AS MATERIALIZED (SELECT concordat.stored_settings('concordat.saved_settings') AS saved)
-	SELECT state FROM (
-		SELECT concordat.encode_settings(saved, concordat.swap_settings(saved)) AS state, pg_catalog.set_config('concordat.saved_settings', '', true)
-		FROM stored
-	) AS restored
+RETURNS boolean LANGUAGE sql AS $$
+	SELECT concordat.swap_settings(concordat.take_saved_settings(false, pg_catalog.current_setting('search_path'))) IS NOT NULL
 $$;
 
--- Undoes restore_settings, for a transaction of the application that was set aside while another one ran.
+-- Sets aside the settings of an open transaction of the application, so that another one can run. It returns the state
+-- for resume_settings.
+CREATE OR REPLACE FUNCTION concordat.suspend_settings()
+RETURNS text LANGUAGE sql AS $$
+	SELECT concordat.encode_settings(concordat.swap_settings(concordat.take_saved_settings(true, pg_catalog.current_setting('search_path'))))
+$$;
+
+-- Undoes suspend_settings.
 CREATE OR REPLACE PROCEDURE concordat.resume_settings(state text)
 LANGUAGE sql AS $$
 	SELECT concordat.store_settings(names, '', pg_catalog.current_setting('search_path')) FROM concordat.decode_settings(state);
@@ -562,11 +673,15 @@ LANGUAGE sql AS $$
 $$;
 
 -- Ends one call of a held branch, which stays open for further calls to the same service. The next call may be for
--- another tenant, so it gets the settings with which the branch began.
+-- another tenant, so it gets the settings with which the branch began. The compared ones are restored for the session
+-- too: a library does not learn that a function has changed one, and would pass it on to the pool's next user.
 CREATE OR REPLACE PROCEDURE concordat.end_call()
 LANGUAGE sql AS $$
 	SELECT concordat.restore_settings();
+	SELECT pg_catalog.set_config(setting, new_value, false)
+	FROM concordat.setting_changes(concordat.changed_session_settings(), pg_catalog.current_setting('search_path'));
 	SELECT concordat.swap_settings(concordat.stored_settings('concordat.initial_settings'));
+	CALL concordat.keep_settings(NULL);
 $$;
 
 -- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
@@ -584,89 +699,6 @@ BEGIN
 END
 $$;
 
--- Lists what the application's functions do that the text of a calling statement does not show, as the words
--- session-lock:FUNCTION, must-prepare:FUNCTION, unknown-scope:FUNCTION, local-setting:NAME and session-setting:NAME.
--- It reads their source, because PostgreSQL can list neither a session's custom settings nor its pending notifications.
--- Libraries cache the result for some seconds.
--- Most patterns follow a strpos, which is much faster and rules out most functions.
-CREATE OR REPLACE FUNCTION concordat.function_traits()
-RETURNS text STABLE SET search_path = pg_catalog, pg_temp SET jit = off SET lock_timeout = '5s' SET standard_conforming_strings = on
-LANGUAGE sql AS $$
-	WITH RECURSIVE functions AS (
-		SELECT lower(proname) COLLATE "C" AS name, lower(coalesce(pg_get_function_sqlbody(oid), prosrc)) COLLATE "C" AS source
-		FROM pg_proc
-		WHERE oid >= 16384 -- lower ones are built in
-			AND pronamespace <> 'concordat'::regnamespace
-	),
-
-	-- Each call of set_config, with its first and last argument. NULL stands for one that is computed.
-	configured (function, setting, is_local) AS (
-		SELECT name,
-			substring(arguments FROM '^''([\w.]+)''(?:::text)?\s*,'),
-			-- This skips the other arguments, which may have two levels of parentheses.
-			substring(arguments FROM '^(?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*''?(true|false|t(?='')|f(?=''))''?\s*\)')::boolean
-		FROM functions, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
-		WHERE strpos(source, 'set_config') > 0 AND number > 1
-	),
-
-	-- The settings that functions change until the end of the transaction. NULL is a computed name.
-	settings (name) AS (
-		SELECT setting FROM configured WHERE is_local
-		UNION
-		SELECT CASE match[1] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'session' THEN 'session_authorization' ELSE match[1] END
-		FROM functions, regexp_matches(source, '\mset\s+local\s+(?:"?([\w.]*\w)["\s=])?', 'g') AS match
-		WHERE strpos(source, 'local') > 0
-	),
-
-	-- The same for the session. Of the targets of SET, only these cannot be the column of an UPDATE, or are harmless then.
-	session_settings (name) AS (
-		SELECT setting FROM configured WHERE is_local IS NOT TRUE
-		UNION
-		SELECT match[1]
-		FROM functions, regexp_matches(source, '\mset\s+(?:session\s+)?"?(role|search_path|[a-z_]\w*\.[a-z_]\w*)["\s=]', 'g') AS match
-	),
-
-	traits (trait, name) AS (
-		SELECT 'session-lock', name FROM functions WHERE strpos(source, 'advisory_lock') > 0 AND source ~ '\mpg_(try_)?advisory_lock(_shared)?\s*\('
-		UNION
-		-- A branch that has only notified or taken an advisory lock would otherwise count as a read, and end early.
-		SELECT 'must-prepare', name FROM functions WHERE CASE WHEN strpos(source, 'notify') > 0 OR strpos(source, 'listen') > 0
-			THEN source ~ '\mpg_notify\s*\(|\m(notify|listen)\s+("[^"]+"|[\w%]+)\s*([,;'']|$)' END
-		UNION
-		SELECT 'must-prepare', unnest(ARRAY['pg_advisory_xact_lock', 'pg_advisory_xact_lock_shared', 'pg_try_advisory_xact_lock', 'pg_try_advisory_xact_lock_shared'])
-		UNION
-		-- restore_settings would undo a change for the session if another function changes the same setting locally.
-		SELECT 'unknown-scope', function FROM configured
-		WHERE is_local IS NULL OR (NOT is_local AND (setting IN (SELECT name FROM settings)) IS NOT FALSE)
-		UNION
-		-- A function has the traits of those that it calls.
-		SELECT callee.trait, caller.name
-		FROM traits callee JOIN functions caller ON strpos(caller.source, callee.name) > 0
-		WHERE callee.name IN (SELECT (regexp_matches(caller.source, '(\w+)"?\s*\(', 'g'))[1])
-	),
-
-	-- A computed name can be that of any setting that the database reads.
-	readers (source) AS (
-		SELECT source FROM functions
-		UNION ALL SELECT lower(concat(qual, with_check)) FROM pg_policies
-		UNION ALL SELECT lower(pg_get_expr(adbin, 0)) FROM pg_attrdef
-			JOIN pg_attribute ON attrelid = adrelid AND attnum = adnum WHERE attgenerated = ''
-	),
-	candidates (name) AS (
-		SELECT (regexp_matches(source, '\mcurrent_setting\s*\(\s*''(\w+\.[\w.]+)''', 'g'))[1] FROM readers
-		UNION VALUES ('role'), ('search_path')
-	)
-	SELECT coalesce(string_agg(trait || ':' || name, ' ' ORDER BY trait, name), '')
-	FROM (
-		SELECT trait, name FROM traits
-		UNION SELECT 'local-setting', name FROM settings
-		UNION SELECT 'local-setting', name FROM candidates WHERE EXISTS (SELECT FROM settings WHERE name IS NULL)
-		UNION SELECT 'session-setting', name FROM session_settings
-		UNION SELECT 'session-setting', name FROM candidates WHERE EXISTS (SELECT FROM session_settings WHERE name IS NULL)
-	) AS words
-	WHERE name ~ '^[a-z0-9_.]+$' -- libraries put these names into literals
-$$;
-
 -- The agent's checks call this, so that the server skips the statements that follow in the same round trip.
 CREATE OR REPLACE FUNCTION concordat.fail(code text, reason text)
 RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
@@ -679,3 +711,4 @@ $$;
 GRANT USAGE ON SCHEMA concordat TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
 GRANT SELECT (name) ON concordat.participant TO PUBLIC; -- for the error message of begin_branch
+GRANT SELECT ON concordat.setting TO PUBLIC;

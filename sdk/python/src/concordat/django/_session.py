@@ -74,14 +74,13 @@ class FirstSession:
 
     def _inspect(self, held: Connection, wrapper: Any) -> tuple[int, dict[str, object]]:
         was_open = wrapper.connection is not None
-        of_functions = held.branch.database.function_traits.session_settings
         may_differ = (
-            self.changes
-            or connection_created.has_listeners(type(wrapper))
-            or (was_open and wrapper._session_changes)
-            or (of_functions and (was_open or self._was_open))
+            self.changes or connection_created.has_listeners(type(wrapper)) or (was_open and wrapper._session_changes)
         )
-        if not may_differ:  # the usual case, which needs no second connection
+
+        # A function may have set a tenant on either connection before its call has joined the run.
+        of_functions = _listed_settings(held) if may_differ or was_open or self._was_open else []
+        if not may_differ and not of_functions:  # the usual case, which needs no second connection
             return 0, {}
 
         request = held.branch.request
@@ -98,6 +97,15 @@ class FirstSession:
         finally:
             if not was_open:
                 wrapper.close()
+
+
+def _listed_settings(held: Connection) -> list[str]:
+    """Return the settings that PostgreSQL's functions may change for the session."""
+    if not held.branch.saves_settings:
+        return []
+    with held.branch.lock:
+        rows = held.branch.query("SELECT name, scope FROM concordat.setting")
+    return [name for name, scope in rows if scope != "transaction"]
 
 
 def _current_setting(name: str) -> str:

@@ -54,4 +54,12 @@ CREATE TABLE concordat.marker (
 	created_at    timestamptz NOT NULL DEFAULT now()
 ) WITH (vacuum_truncate = false);
 
+-- The settings that branches compare, besides role and search_path. scope says for how long a function's change of one
+-- lasts. While it is NULL, or two rows disagree, such a change is an error. Like migration, the table has no key.
+CREATE TABLE concordat.setting (
+	name  text COLLATE "C" NOT NULL CHECK (name ~ '^[a-z0-9_.$]+$' AND name !~ '^concordat[.]|^transaction_(isolation|read_only|deferrable)$'),
+	scope text CHECK (scope IN ('transaction', 'session'))
+);
+ALTER TABLE concordat.setting REPLICA IDENTITY FULL;
+
 INSERT INTO concordat.migration (version, oldest_agent) VALUES (1, 1);

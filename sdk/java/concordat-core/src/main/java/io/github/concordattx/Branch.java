@@ -648,9 +648,6 @@ final class Branch {
         if (mayHaveProtectedRead()) {
             request.effects.addProtectedReads(database.protectedReads(isolation));
         }
-        if (calls != null && finished) {
-            calls.changedSession |= database.functionsChangedSession();
-        }
         if (ownFailure != null && ownFailure.participant().isEmpty()) {
             request.locate(ownFailure, database.participant());
         }

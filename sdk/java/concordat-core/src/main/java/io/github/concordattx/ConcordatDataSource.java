@@ -36,8 +36,6 @@ public final class ConcordatDataSource implements DataSource {
     /** The name that PostgreSQL has given for reports, or null before the first failure. */
     volatile String onlyParticipant;
 
-    volatile Postgres.FunctionTraits functionTraits;
-
     /** Wraps the pool of a database that has one participant. */
     public ConcordatDataSource(DataSource pool) {
         this(Objects.requireNonNull(pool, "pool"), null, false, false);

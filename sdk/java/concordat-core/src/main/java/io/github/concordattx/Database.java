@@ -112,19 +112,14 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
     /** Gives the session the settings with which the branch began. The next call may be for another tenant. */
     void endCall() throws SQLException {}
 
-    /** After a held branch has ended, returns whether a stored function has left a setting in the session. */
-    boolean functionsChangedSession() throws SQLException {
-        return false;
-    }
-
     // Statements of the application
-
-    /** Adds to a text what the stored functions that it calls do. */
-    void addFunctionTraits(SqlText text) {}
 
     abstract void beforeStatement(SqlText text) throws SQLException;
 
     void afterSuccess(SqlText text) {}
+
+    /** Follows a successful statement, so that its change of the session is not taken for that of a function. */
+    void keepSettings(SqlText text) {}
 
     /** Returns whether the branch may have written. */
     abstract boolean hasWritten() throws SQLException;
@@ -161,6 +156,9 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
     Runnable suspendLocalSettings() throws SQLException {
         return () -> {};
     }
+
+    /** Like {@link #suspendLocalSettings}, inside a savepoint that will be rolled back. It needs no round trip. */
+    void hideLocalSettings() {}
 
     /** Returns the value of a setting that {@link SqlText} has named, or null if it cannot be read. */
     String setting(String name) throws SQLException {

@@ -107,7 +107,11 @@ final class LocalTransaction {
     }
 
     void suspendSettings() throws SQLException {
-        suspendedSettings = branch.database.suspendLocalSettings();
+        if (kind == Kind.STATEMENT) {
+            branch.database.hideLocalSettings(); // It will not continue, but its settings are compared too.
+        } else {
+            suspendedSettings = branch.database.suspendLocalSettings();
+        }
     }
 
     void resumeSettings() {

@@ -4,9 +4,6 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.ArrayList;
-import java.util.Arrays;
-import java.util.Collections;
-import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Objects;
 import java.util.Set;
@@ -14,46 +11,12 @@ import java.util.stream.Collectors;
 
 /** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
 final class Postgres extends Database {
-    /** What the stored functions of a database do that the text of a calling statement does not show. */
-    record FunctionTraits(
-            Set<String> mustPrepare,
-            Set<String> unknownScope,
-            Set<String> localSettings,
-            Set<String> sessionSettings,
-            long time) {
-        private static final long LIFE = 10_000;
-
-        static FunctionTraits parse(String words) {
-            return new FunctionTraits(
-                    names(words, "must-prepare:"),
-                    names(words, "unknown-scope:"),
-                    names(words, "local-setting:"),
-                    names(words, "session-setting:"),
-                    Timers.now());
-        }
-
-        private static Set<String> names(String words, String prefix) {
-            return Arrays.stream(words.split(" ", -1))
-                    .filter(word -> word.startsWith(prefix))
-                    .map(word -> word.substring(prefix.length()))
-                    .collect(Collectors.toUnmodifiableSet());
-        }
-    }
+    private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
 
     private final List<String> pending = new ArrayList<>();
-    private FunctionTraits functions;
     private boolean changedRows;
-    private boolean notifiedOrLocked;
-    /** The current local transaction may have saved settings. */
-    private boolean savedSettings;
-    /** A local transaction that has saved settings has committed. */
+    /** A local transaction has committed, and its settings have not ended yet. */
     private boolean restoreIsDue;
-    /** A savepoint was set or rolled back since the settings that functions change were saved. */
-    private boolean saveIsDue;
-    /** The running call of a hold has saved settings. */
-    private boolean callSavedSettings;
-    /** In a hold, the first values of the settings that functions may change for the session; otherwise null. */
-    private String initialSessionSettings;
     /** The last result of the routine keep_locks. */
     private String keptLocks = "";
     /** A statement may have taken or released a session lock since then. */
@@ -83,34 +46,20 @@ final class Postgres extends Database {
         }
         pending.add("CALL concordat.begin_branch(" + beginArguments() + ")");
         exemptLocks = borrowed ? query("SELECT concordat.exempt_locks()") : "";
-
-        functions = source.functionTraits;
-        if (functions == null || Timers.now() - functions.time >= FunctionTraits.LIFE) {
-            functions = FunctionTraits.parse(query("SELECT concordat.function_traits()"));
-            source.functionTraits = functions;
-        }
-
-        // No text shows when a function or trigger changes these, so every call of a hold restores them.
-        if (request.hold != null && !functions.sessionSettings.isEmpty()) {
-            pending.add("CALL concordat.save_settings('', '" + join(functions.sessionSettings) + "')");
-            initialSessionSettings = readSessionSettings();
-        }
     }
 
     @Override
     boolean prepare(boolean watched) throws SQLException {
         restoreIfDue(); // The branch must be prepared with the role of the connection.
 
-        // The COMMIT of a branch that only read would send its notifications and release its advisory locks.
-        boolean mustPrepare = watched || notifiedOrLocked;
         try {
-            boolean named = name(mustPrepare);
+            boolean named = name(watched);
             if (!keptLocks.isEmpty()) {
                 pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
             }
 
             if (named) {
-                pending.add("CALL concordat.mark_branch('" + receipt + "', " + mustPrepare + ")");
+                pending.add("CALL concordat.mark_branch('" + receipt + "', " + watched + ")");
                 pending.add("PREPARE TRANSACTION '" + receipt.branch() + "'");
             } else {
                 pending.add("CALL concordat.end_read_only_branch()");
@@ -126,7 +75,7 @@ final class Postgres extends Database {
     }
 
     /** Sets the receipt, or returns false if the branch needs none. */
-    private boolean name(boolean mustPrepare) throws SQLException {
+    private boolean name(boolean watched) throws SQLException {
         Connection physical = connection.unwrap(Connection.class);
         Receipt last = source.lastReceipts.get(physical);
         if (last != null && changedRows) {
@@ -134,7 +83,7 @@ final class Postgres extends Database {
             return true;
         }
 
-        String text = query("SELECT concordat.name_branch(" + mustPrepare + ")");
+        String text = query("SELECT concordat.name_branch(" + watched + ")");
         if (text != null) {
             setReceipt(text);
             source.lastReceipts.put(physical, receipt);
@@ -185,24 +134,8 @@ final class Postgres extends Database {
     }
 
     @Override
-    boolean functionsChangedSession() throws SQLException {
-        return initialSessionSettings != null && !initialSessionSettings.equals(readSessionSettings());
-    }
-
-    private String readSessionSettings() throws SQLException {
-        return query(functions.sessionSettings.stream()
-                .map(name -> "coalesce(pg_catalog.current_setting('" + name + "', true), '')")
-                .collect(Collectors.joining(", ", "SELECT ARRAY[", "]::pg_catalog.text")));
-    }
-
-    @Override
-    void endCall() throws SQLException {
-        if (callSavedSettings || !functions.sessionSettings.isEmpty()) {
-            pending.add("CALL concordat.end_call()");
-            flush();
-        }
-        callSavedSettings = false;
-        savedSettings = false;
+    void endCall() {
+        pending.add("CALL concordat.end_call()"); // It goes with the next call's savepoint, or with the prepare.
         restoreIsDue = false;
     }
 
@@ -212,30 +145,21 @@ final class Postgres extends Database {
     }
 
     @Override
-    void addFunctionTraits(SqlText text) {
-        if (!Collections.disjoint(functions.unknownScope, text.functions)) {
-            text.traits.add(SqlText.Trait.SESSION);
-            text.localSettings.add(SqlText.UNKNOWN);
+    void beforeStatement(SqlText text) throws SQLException {
+        // A change for the session is undone only if another call follows.
+        if (!text.localSettings.isEmpty() || (request.hold != null && !text.sessionSettings.isEmpty())) {
+            pending.add("CALL concordat.save_settings('" + join(text.localSettings) + "', '"
+                    + join(text.sessionSettings) + "')");
         }
+        keepLocks(text);
+        flush();
     }
 
     @Override
-    void beforeStatement(SqlText text) throws SQLException {
-        notifiedOrLocked |= !Collections.disjoint(functions.mustPrepare, text.functions);
-
-        Set<String> local = new LinkedHashSet<>(text.localSettings);
-        if (saveIsDue) {
-            local.addAll(functions.localSettings);
+    void keepSettings(SqlText text) {
+        if (!text.sessionSettings.isEmpty()) {
+            pending.add("CALL concordat.keep_settings('" + join(text.sessionSettings) + "')");
         }
-        boolean tracksSession = savedSettings || request.hold != null;
-        if (!local.isEmpty() || (tracksSession && !text.sessionSettings.isEmpty())) {
-            pending.add("CALL concordat.save_settings('" + join(local) + "', '" + join(text.sessionSettings) + "')");
-            savedSettings = true;
-            callSavedSettings = true;
-        }
-        saveIsDue = !text.sessionSettings.isEmpty(); // The new value is the one to return to.
-        keepLocks(text);
-        flush();
     }
 
     /** Asks the database before and after each statement that takes or releases a session lock. */
@@ -265,7 +189,6 @@ final class Postgres extends Database {
     void setSavepoint(String name) {
         restoreIfDue(); // This precedes the savepoint, whose rollback would bring the settings back.
         pending.add("SAVEPOINT " + name);
-        saveIsDue = true;
     }
 
     @Override
@@ -276,7 +199,6 @@ final class Postgres extends Database {
     @Override
     void rollbackTo(String name) throws SQLException {
         pending.add("ROLLBACK TO SAVEPOINT " + name);
-        saveIsDue = true;
         flush();
     }
 
@@ -301,20 +223,18 @@ final class Postgres extends Database {
 
     @Override
     void endLocalSettings() {
-        restoreIsDue |= savedSettings;
-        savedSettings = false;
+        restoreIsDue = true; // even if no text has named a setting, because the routine also compares values
     }
 
     @Override
     Runnable suspendLocalSettings() throws SQLException {
-        if (!savedSettings) {
-            return () -> {};
-        }
-        String state = query("SELECT concordat.restore_settings()");
-        return () -> {
-            pending.add("CALL concordat.resume_settings('" + state + "')");
-            savedSettings = true;
-        };
+        String state = query(SUSPEND_SETTINGS);
+        return state.isEmpty() ? () -> {} : () -> pending.add("CALL concordat.resume_settings('" + state + "')");
+    }
+
+    @Override
+    void hideLocalSettings() {
+        pending.add(SUSPEND_SETTINGS);
     }
 
     @Override

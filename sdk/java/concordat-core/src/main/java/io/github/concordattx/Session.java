@@ -148,7 +148,6 @@ final class Session {
         }
 
         branch.begin(handle.isolation, handle.autoCommit());
-        branch.database.addFunctionTraits(text);
         if (text.has(Trait.SESSION_LOCK)) {
             throw request.refuse("this session lock would be released before the global commit, and so protect nothing."
                     + " Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock"

@@ -6,7 +6,6 @@ import java.util.ArrayList;
 import java.util.Arrays;
 import java.util.Collections;
 import java.util.EnumSet;
-import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.List;
 import java.util.Locale;
@@ -55,7 +54,6 @@ final class SqlText {
     final Set<String> localSettings = new LinkedHashSet<>();
 
     final Set<String> sessionSettings = new LinkedHashSet<>();
-    final Set<String> functions = new HashSet<>();
     final List<SavepointCommand> savepoints = new ArrayList<>();
     /** Whether a statement starts with INSERT, UPDATE, DELETE or REPLACE. */
     boolean changesRows;
@@ -241,7 +239,6 @@ final class SqlText {
     }
 
     private void examineCall(String function, int firstArgument) {
-        functions.add(function);
         if (mysql) {
             addIf(Trait.SESSION_LOCK, function.equals("get_lock"));
         } else if (function.equals("set_config")) {

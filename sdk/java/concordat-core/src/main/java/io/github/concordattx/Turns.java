@@ -105,6 +105,7 @@ final class Turns {
         }
         try {
             T result = branch.watch(text, statement, method);
+            branch.database.keepSettings(text);
             text.savepoints.forEach(command -> follow(transaction, command));
             return result;
         } catch (SQLException e) {
@@ -214,7 +215,7 @@ final class Turns {
         Database database = branch.database;
         branch.ownRun(() -> database.setSavepoint(BESIDE));
         Work<Boolean, SQLException> wrote = database.forbidWrites() ? () -> false : branch.own(database::watchWrites);
-        branch.own(database::suspendLocalSettings); // The rollback below applies them again.
+        database.hideLocalSettings(); // The rollback below applies them again.
         reader.resumeSettings();
         beforeStatement(session, text);
 

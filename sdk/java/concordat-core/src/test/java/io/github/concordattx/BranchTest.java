@@ -6,11 +6,9 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
-import java.util.Set;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
-import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.params.ParameterizedTest;
 import org.junit.jupiter.params.provider.ValueSource;
@@ -42,12 +40,6 @@ class BranchTest {
         return connection;
     }
 
-    @BeforeEach
-    void knowsTheStoredFunctions() {
-        source.functionTraits =
-                new Postgres.FunctionTraits(Set.of(), Set.of(), Set.of(), Set.of(), Timers.now() + 600_000);
-    }
-
     @AfterEach
     void returnsItsConnections() {
         handler.request.close();
@@ -69,7 +61,7 @@ class BranchTest {
                         "begin_branch; SAVEPOINT s1",
                         "UPDATE 1",
                         "UPDATE 2",
-                        "RELEASE SAVEPOINT s1; name_branch",
+                        "RELEASE SAVEPOINT s1; restore_settings; name_branch",
                         "mark_branch; PREPARE TRANSACTION 'id:Run45678:q'");
     }
 
@@ -79,7 +71,6 @@ class BranchTest {
         ConcordatDataSource single = new ConcordatDataSource(
                         FakePostgres.fake(DataSource.class, (method, args) -> physical))
                 .withPlainPool(true);
-        single.functionTraits = source.functionTraits;
         single.lastReceipts.put(physical, Receipt.parse("shop=old:Run00000:owner:1:0"));
 
         String receipts = serve(() -> execute(single.getConnection(), "UPDATE 1"));
@@ -107,7 +98,9 @@ class BranchTest {
         });
         assertThat(database.trips)
                 .containsSequence(
-                        "UPDATE 1", "RELEASE SAVEPOINT s3; SAVEPOINT s1; SAVEPOINT \"mine\"", "ROLLBACK TO mine");
+                        "UPDATE 1",
+                        "RELEASE SAVEPOINT s3; restore_settings; SAVEPOINT s1; resume_settings; SAVEPOINT \"mine\"",
+                        "ROLLBACK TO mine");
     }
 
     @Test

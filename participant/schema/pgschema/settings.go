@@ -1,0 +1,184 @@
+package pgschema
+
+// A branch compares the settings that the table concordat.setting names, to notice what functions and triggers change.
+// PostgreSQL cannot list custom settings, so setup and doctor look for their names in the database's source code.
+// A wrong match only adds a comparison. The scope of a change is never taken from there: the administrator declares it.
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"regexp"
+	"slices"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+var (
+	// settingName matches the names that are safe in a literal, and reservedSetting those that the routines and the
+	// libraries change themselves. The table has the same checks.
+	settingName     = regexp.MustCompile(`^[a-z0-9_.$]+$`)
+	reservedSetting = regexp.MustCompile(`^concordat[.]|^transaction_(isolation|read_only|deferrable)$`)
+)
+
+func canCompare(setting string) bool {
+	return settingName.MatchString(setting) && !reservedSetting.MatchString(setting)
+}
+
+// sqlSettingUses lists the settings that the database's own code changes, and the custom ones that it reads: a statement
+// may change those under a computed name. Printing a view, policy or default locks its table, so it prints only those
+// whose parse tree has one of the functions.
+const sqlSettingUses = `WITH trees (pattern) AS (
+	SELECT ':funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE proname IN ('current_setting', 'set_config') AND pronamespace = 'pg_catalog'::regnamespace
+),
+sources (source) AS MATERIALIZED (
+	SELECT lower(source COLLATE "C") FROM (
+		SELECT coalesce(pg_get_function_sqlbody(oid), prosrc) COLLATE "C" FROM pg_proc
+		WHERE oid >= 16384 AND pronamespace IS DISTINCT FROM to_regnamespace('concordat') -- lower ones are built in
+		UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite, trees WHERE oid >= 16384 AND ev_action::text ~ pattern
+		UNION ALL SELECT concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) FROM pg_policy, trees WHERE concat(polqual, polwithcheck) ~ pattern
+		UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef, trees WHERE adbin::text ~ pattern
+	) AS texts (source)
+),
+uses (name, changed, local) AS (
+	SELECT match[1], false, NULL::boolean FROM sources, regexp_matches(source, '\mcurrent_setting\s*\(\s*''+(\w+\.[\w.]+)''', 'g') AS match
+	UNION
+	-- The second pattern skips the first two arguments, which may have two levels of parentheses.
+	SELECT substring(arguments FROM '^''+([\w.]+)''+(?:::text)?\s*,'), true,
+		substring(arguments FROM '^(?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*''?(true|false|t(?='')|f(?=''))''?\s*\)')::boolean
+	FROM sources, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
+	WHERE strpos(source, 'set_config') > 0 AND number > 1
+	UNION
+	-- The SET of an UPDATE follows the name of a table, and so does not match.
+	SELECT CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization' ELSE match[2] END,
+		true, match[1] IS NOT NULL
+	FROM sources, regexp_matches(regexp_replace(source, '--[^\n]*', ';', 'g'),
+		'(?:^|[;''$/]|\m(?:begin|then|else|loop))\s*(?:re)?set\s+(local\s+)?(?:session\s+)*"?([\w.]*\w)["\s=;'']', 'g') AS match
+)
+SELECT uses.name, bool_or(changed), bool_or(local) IS TRUE, bool_or(NOT local) IS TRUE
+FROM uses LEFT JOIN pg_settings s ON lower(s.name) = uses.name
+WHERE CASE WHEN s.name IS NULL THEN uses.name ~ '[.]' OR uses.name IN ('role', 'session_authorization')
+	-- Only an administrator may read the last kind, so comparing one would fail every branch.
+	ELSE s.context = 'user' OR s.context = 'superuser' AND s.name !~ '_(path|libraries)$' END
+GROUP BY 1 ORDER BY 1`
+
+// settingUse is what the database's source code seems to do with a setting.
+type settingUse struct {
+	Name                       string
+	Changed                    bool
+	ForTransaction, ForSession bool // neither is set if the scope is computed
+}
+
+// advice returns what to do about a setting that is changed, and has no declared scope.
+func (u settingUse) advice() string {
+	declare := "run " + schema.SetupCommand + " with --setting " + u.Name
+	switch {
+	case u.ForTransaction && u.ForSession:
+		return "it seems to be changed both for the transaction and for the session, but can have only one scope: make those changes agree, and then " +
+			declare + "=transaction or =session"
+	case u.ForTransaction:
+		return "if it is changed as by SET LOCAL, " + declare + "=transaction"
+	case u.ForSession:
+		return "if it is changed as by SET, " + declare + "=session"
+	}
+	return declare + "=transaction if it is changed as by SET LOCAL, or =session if as by SET"
+}
+
+// findSettings searches the source code. If a table is locked, it returns no uses and a finding.
+func findSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (uses []settingUse, err error) {
+	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
+		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '1s'; SET LOCAL jit = off; SET LOCAL standard_conforming_strings = on"); err != nil {
+			return err
+		}
+		rows, _ := tx.Query(ctx, sqlSettingUses, pgx.QueryExecModeExec) // CollectRows returns the error
+		uses, err = pgx.CollectRows(rows, pgx.RowToStructByPos[settingUse])
+		return err
+	})
+
+	if codeOf(err) == lockNotAvailable {
+		f.Check(false, pb.Finding_ADVICE, "settings", "", "a table is locked, so the settings that the database's code uses are unknown", "repeat this command")
+		return nil, nil
+	}
+	return slices.DeleteFunc(uses, func(u settingUse) bool { return !canCompare(u.Name) }), err
+}
+
+// readScopes returns the settings of the table with their scopes, which are empty unless they are declared.
+func readScopes(ctx context.Context, conn *pgx.Conn) (scopes map[string]string, err error) {
+	err = conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(name, scope), '{}')
+FROM (SELECT name, CASE WHEN min(scope) = max(scope) THEN min(scope) ELSE '' END AS scope FROM concordat.setting GROUP BY name) AS settings`).Scan(&scopes)
+	return scopes, err
+}
+
+// checkScopes adds a finding for each setting that lacks its row in the table, or a scope that it needs.
+func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findings) {
+	for _, use := range uses {
+		scope, listed := scopes[use.Name]
+		alwaysCompared := use.Name == "role" || use.Name == "search_path"
+
+		switch subject := "setting " + use.Name; {
+		case !listed && !alwaysCompared:
+			f.Check(false, pb.Finding_ADVICE, subject, "", "the database's code uses it, but branches do not compare it yet: "+
+				"if a function changes it, the request's later transactions inherit that value", "run "+schema.SetupCommand+" again")
+		case use.Changed && scope == "":
+			f.Check(false, pb.Finding_ADVICE, subject, "", "the database's code seems to change it, which fails a distributed transaction until its scope is declared", use.advice())
+		case use.ForTransaction && scope == "session", use.ForSession && scope == "transaction":
+			f.Check(false, pb.Finding_ADVICE, subject, "", "it is declared with the scope "+scope+", but the database's code seems to change it with the other one",
+				"make the code agree with the declaration, or run "+schema.SetupCommand+" with another --setting")
+		}
+	}
+}
+
+func diagnoseSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	uses, err := findSettings(ctx, conn, f)
+	if err != nil {
+		return err
+	}
+
+	scopes, err := readScopes(ctx, conn)
+	checkScopes(uses, scopes, f)
+	return err
+}
+
+// planSettings records the administrator's declarations, and the names that are new in the source code.
+func (p *planner) planSettings(ctx context.Context) error {
+	var findings sqlbranch.Findings
+	uses, err := findSettings(ctx, p.conn, &findings)
+	if err != nil {
+		return err
+	}
+
+	scopes := map[string]string{}
+	if p.From > 0 {
+		if scopes, err = readScopes(ctx, p.conn); err != nil {
+			return fmt.Errorf("read the table concordat.setting: %w", err)
+		}
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(p.options.Settings)) {
+		scope := p.options.Settings[name]
+		validName, validScope := canCompare(name), scope == "transaction" || scope == "session"
+		p.Require(validName, "--setting: the name %q must consist of [a-z0-9_.$], and be neither Concordat's nor a mode of the transaction", name)
+		p.Require(validScope, "--setting: the scope of %s must be transaction or session, got %q", name, scope)
+
+		if validName && validScope && scopes[name] != scope {
+			p.Add("DELETE FROM concordat.setting WHERE name = '%s'", name)
+			p.Add("INSERT INTO concordat.setting VALUES ('%s', '%s')", name, scope)
+			scopes[name] = scope
+		}
+	}
+
+	for _, use := range uses {
+		if _, listed := scopes[use.Name]; !listed {
+			p.Add("INSERT INTO concordat.setting VALUES ('%s', NULL)", use.Name)
+			scopes[use.Name] = ""
+		}
+	}
+
+	checkScopes(uses, scopes, &findings)
+	p.Note(findings)
+	return nil
+}
