@@ -9,6 +9,8 @@ import (
 	"strings"
 	"sync/atomic"
 	"testing"
+
+	"github.com/concordat-tx/concordat/test/support/seed"
 )
 
 var handlers = flag.Int("handlers", 30, "how many handlers of each kind the differential test generates")
@@ -23,6 +25,8 @@ const (
 	notification       feature = "a notification"
 	stricterIsolation  feature = "a stricter isolation level later"
 	deferredViolation  feature = "a violated deferred constraint"
+	undeclaredSetting  feature = "a function that changes an undeclared setting"
+	sharedSnapshot     feature = "a second snapshot in InnoDB"
 )
 
 // refusalSays has a word of each refusal, so that a feature does not excuse a failure with another cause.
@@ -33,6 +37,8 @@ var refusalSays = map[feature]string{
 	notification:       "notif",
 	stricterIsolation:  "isolation",
 	deferredViolation:  "deferred_n_key",
+	undeclaredSetting:  "declare",
+	sharedSnapshot:     "snapshot",
 }
 
 // testDifferential runs generated handlers with and without a global transaction, and compares what they do.
@@ -43,6 +49,11 @@ func testDifferential(t *testing.T, shared *Target) {
 
 // newLanes starts a process whose pools are so small that a lane can inspect every connection after each request.
 func newLanes(t *testing.T, shared *Target, env ...string) []*lane {
+	var functions storedFunctions
+	if shared.Engine.IsPostgres() {
+		functions = generateFunctions(t, shared.B)
+	}
+
 	pools := shared.Pools
 	pools.A.Size, pools.B.Size = 3, 1
 	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools, env...)
@@ -51,21 +62,23 @@ func newLanes(t *testing.T, shared *Target, env ...string) []*lane {
 
 	return []*lane{
 		{Target: target, name: "overlapping", generate: (*generator).overlappingHandler, pool: "a", size: pools.A.Size, db: target.A},
-		{Target: target, name: "sequential", generate: (*generator).sequentialHandler, pool: "b", size: pools.B.Size, db: target.B},
+		{Target: target, name: "sequential", generate: (*generator).sequentialHandler, pool: "b", size: pools.B.Size, db: target.B, functions: functions},
 	}
 }
 
 // A lane tests one handler at a time, on a pool and rows of its own.
 type lane struct {
 	*Target
-	name     string
-	generate func(*generator) []part
-	pool     string
-	size     int // of the pool
-	db       *Database
+	name      string
+	generate  func(*generator) []part
+	pool      string
+	size      int // of the pool
+	db        *Database
+	functions storedFunctions // only for the database b in PostgreSQL
 
 	firstID int64
 	initial state
+	refusal feature // for which the library has refused the last handler, or ""
 }
 
 // state is what a request leaves behind.
@@ -84,26 +97,37 @@ func (o outcome) String() string {
 func (l *lane) setUp(t *testing.T) {
 	// The rows at both ends keep InnoDB's gap locks away from other cases.
 	l.firstID = 1e9 + 10*serial.Add(1)
-	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1} {
+	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1, sharedRow} {
 		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
 	}
 	l.Run(t, Case{Run: func(c *C) { l.initial = l.inspectAndReset(c) }}, false)
 }
 
-func (l *lane) handler(seed int) []part {
-	return l.generate(&generator{Rand: rand.New(rand.NewPCG(uint64(seed), 0)), lane: l, seed: seed})
+// handler returns the nth handler that follows from $TEST_SEED.
+func (l *lane) handler(c *C, n int) []part {
+	return l.generate(&generator{Rand: rand.New(rand.NewPCG(uint64(n), seed.Value)), lane: l, c: c, number: n})
 }
 
 func (l *lane) test(t *testing.T) {
 	l.setUp(t)
 
 	const enoughFailures = 3
-	for seed, failures := 0, 0; seed < *handlers && failures < enoughFailures; seed++ {
-		handler, inService := l.handler(seed), seed%2 == 1
-		if !t.Run(fmt.Sprint("seed-", seed), func(t *testing.T) { l.Run(t, Case{Run: func(c *C) { l.check(c, handler) }}, inService) }) {
+	tested, refused, refusals := 0, 0, map[feature]int{}
+	for n, failures := 0, 0; n < *handlers && failures < enoughFailures; n++ {
+		check := Case{Run: func(c *C) {
+			l.check(c, l.handler(c, n))
+			if tested++; l.refusal != "" {
+				refused++
+				refusals[l.refusal]++
+			}
+		}}
+		if inService := n%2 == 1; !t.Run(fmt.Sprint("handler-", n), func(t *testing.T) { l.Run(t, check, inService) }) {
 			failures++
 		}
 	}
+
+	// A refusal passes, so their share says how much the test has shown.
+	t.Logf("%d of %d handlers were refused (%d %%): %v", refused, tested, 100*refused/max(tested, 1), refusals)
 }
 
 // check reports a handler that differs, without the parts that are not needed to show it.
@@ -124,6 +148,7 @@ func (l *lane) check(c *C, handler []part) {
 
 // compare describes how a handler differs in a global transaction. It returns "" if the outcome is allowed.
 func (l *lane) compare(c *C, handler []part) string {
+	l.refusal = ""
 	got := outcome{inGlobalTransaction(c, stepsOf(handler)), l.inspectAndReset(c)}
 	difference := fmt.Sprint("with a global transaction: ", got)
 
@@ -133,7 +158,7 @@ func (l *lane) compare(c *C, handler []part) string {
 	}
 	for _, p := range handler {
 		if failed && p.feature != "" && refusesFor(got.Response, p.feature) {
-			c.Logf("refused for %s", p.feature)
+			l.refusal = p.feature
 			return ""
 		}
 	}
@@ -216,6 +241,7 @@ func (l *lane) readAndResetRows(c *C) string {
 	rows := l.db.Column(c, "SELECT balance FROM accounts"+inLane+" ORDER BY id FOR UPDATE")
 	l.db.Do(c, fmt.Sprint("DELETE FROM accounts WHERE id = ", l.firstID+absentRow))
 	l.db.Do(c, "UPDATE accounts SET balance = 100"+inLane+" AND balance <> 100")
+	l.db.Do(c, fmt.Sprint("UPDATE accounts SET balance = 100 WHERE id = ", l.firstID+sharedRow))
 	return strings.Join(rows, " ")
 }
 
@@ -223,14 +249,14 @@ func (l *lane) readAndResetConnections(c *C) string {
 	// Each request holds its connection until all have one, so that together they see the whole pool.
 	var arrived atomic.Int64
 	all := c.Event("every connection is in use")
-	steps := []Step{Query(l.pool, l.connectionState()), l.setTenant(""), c.Then(func() {
+	steps := []Step{Query(l.pool, l.connectionState()), l.setTenant(""), l.setAccessMode("READ WRITE"), c.Then(func() {
 		if arrived.Add(1) == int64(l.size) {
 			all.Set()
 		}
 		all.Wait()
 	})}
 	if l.Engine.IsPostgres() {
-		steps = append(steps, Exec(l.pool, "RESET search_path"), Exec(l.pool, "RESET ROLE"))
+		steps = append(steps, Exec(l.pool, "RESET search_path"), Exec(l.pool, "RESET ROLE"), Exec(l.pool, "SET app.customer = ''"))
 	}
 	connections := make([]string, l.size)
 	Concurrently(l.size, func(i int) {
@@ -247,10 +273,15 @@ func (l *lane) setTenant(tenant string) Step {
 	return Exec(l.pool, l.Dialect("SET app.tenant", "SET @tenant")+" = '"+tenant+"'")
 }
 
+// setAccessMode changes the default for the session's later transactions.
+func (l *lane) setAccessMode(mode string) Step {
+	return Exec(l.pool, l.Dialect("SET SESSION CHARACTERISTICS AS TRANSACTION ", "SET SESSION TRANSACTION ")+mode)
+}
+
 // tenantState is an expression for the settings that handlers change.
 func (l *lane) tenantState() string {
 	return l.Dialect(
-		"concat(current_schema(), '/', current_user, '/', current_setting('app.tenant', true), '/', current_setting('app.login', true))",
+		"concat(current_schema(), '/', current_user, '/', current_setting('app.tenant', true), '/', current_setting('app.login', true), '/', current_setting('app.customer', true))",
 		"coalesce(@tenant, '')")
 }
 

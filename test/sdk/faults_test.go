@@ -224,15 +224,16 @@ func findDifference(t *testing.T, target *Target, f fault) {
 	l := lanes[slices.IndexFunc(lanes, func(l *lane) bool { return l.name == f.foundBy })]
 	l.setUp(t)
 
-	for seed := range *handlers {
+	limit := 10 * *handlers // the handlers differ with each $TEST_SEED
+	for n := range limit {
 		var difference string
-		l.Run(t, Case{Run: func(c *C) { difference = l.compare(c, l.handler(seed)) }}, seed%2 == 1)
+		l.Run(t, Case{Run: func(c *C) { difference = l.compare(c, l.handler(c, n)) }}, n%2 == 1)
 		if difference != "" {
-			t.Logf("seed %d %s", seed, difference)
+			t.Logf("handler %d %s", n, difference)
 			return
 		}
 	}
-	t.Errorf("none of %d handlers differs", *handlers)
+	t.Errorf("none of %d handlers differs", limit)
 }
 
 // recorder keeps the failures of a case instead of failing the test.

@@ -20,7 +20,8 @@ type part struct {
 type generator struct {
 	*rand.Rand
 	*lane
-	seed     int
+	c        *C
+	number   int  // of the handler
 	readOnly bool // such a branch is not prepared, and so ends in another way
 	labels   int
 }
@@ -31,6 +32,7 @@ const (
 	secondRow
 	simpleRow // no transaction changes it twice, so it has no intermediate state
 	absentRow
+	sharedRow = absentRow + 2 // only another session writes it
 )
 
 func oneOf[E any](g *generator, choices ...E) E { return choices[g.IntN(len(choices))] }
@@ -55,9 +57,18 @@ func (g *generator) sequentialHandler() (parts []part) {
 
 	// The features take turns, so that a short run has them all. Such a handler does not fail by itself, which would
 	// hide the refusal.
-	if g.seed%5 == 0 {
+	turn := g.number / 5
+	switch g.number % 5 {
+	case 0:
 		refusable := g.refusable()
-		return slices.Insert(parts, g.IntN(len(parts)), refusable[g.seed/5%len(refusable)])
+		return slices.Insert(parts, g.IntN(len(parts)), refusable[turn%len(refusable)])
+	case 1:
+		if !g.Engine.IsPostgres() && turn%2 == 0 {
+			return slices.Insert(parts, 0, g.lockThenRead())
+		}
+		parts = slices.Insert(parts, g.IntN(len(parts)), g.secondWriter())
+	case 2:
+		parts = slices.Insert(parts, g.IntN(len(parts)), g.readOnlySession())
 	}
 
 	switch g.IntN(6) {
@@ -140,13 +151,18 @@ func (g *generator) statement() Step {
 
 func (g *generator) tenant() string { return fmt.Sprint("tenant", g.IntN(100)) }
 
+// call runs one of the generated functions.
+func (g *generator) call(functions []string, value string) Step {
+	return Query(g.pool, fmt.Sprintf("SELECT %s('%s')", oneOf(g, functions...), value))
+}
+
 // localSetting changes a setting until the end of the transaction. Only PostgreSQL can, so the others read the settings.
 func (g *generator) localSetting() Step {
 	switch {
 	case !g.Engine.IsPostgres():
 		return g.settings()
-	case g.db == g.B && g.oneIn(4):
-		return Query(g.pool, "SELECT log_in('"+g.tenant()+"')")
+	case g.functions.logIn != nil && g.oneIn(3):
+		return g.call(g.functions.logIn, g.tenant())
 	}
 	return oneOf(g,
 		setLocalTenant(g.pool, g.tenant()),
@@ -169,8 +185,11 @@ func (g *generator) connection() Step {
 		if g.oneIn(2) {
 			return onConnection(g.pool, work...).With("schema", "tenant")
 		}
-		if g.oneIn(2) {
+		switch {
+		case g.oneIn(3):
 			set, reset = Exec(g.pool, "SET ROLE "+clerkRole(g.db)), Exec(g.pool, "RESET ROLE")
+		case g.functions.customer != nil && g.oneIn(2):
+			set, reset = g.call(g.functions.customer, g.tenant()), g.call(g.functions.customer, "")
 		}
 	}
 	return onConnection(g.pool, slices.Concat([]Step{set}, work, []Step{reset})...)
@@ -180,6 +199,41 @@ func (g *generator) connection() Step {
 func (g *generator) lastingSetting() part {
 	steps := []Step{g.localSetting(), g.setTenant(g.tenant()), g.localSetting()}
 	return part{steps: []Step{g.ended(steps[g.IntN(2) : 2+g.IntN(2)]...), g.settings()}}
+}
+
+// readOnlySession tries to write while the session's transactions are read-only by default.
+func (g *generator) readOnlySession() part {
+	work := []Step{g.setAccessMode("READ ONLY"), g.read(), Try(g.update()), g.setAccessMode("READ WRITE")}
+	return part{steps: []Step{onConnection(g.pool, work...)}}
+}
+
+// Another session
+
+// otherSessionWrites commits a change of sharedRow while the handler waits.
+func (g *generator) otherSessionWrites() Step {
+	statement := fmt.Sprintf("UPDATE accounts SET balance = balance + %d WHERE id = %d", g.amount(), g.firstID+sharedRow)
+	return g.c.Ask(func(int, Report) []Step {
+		g.db.Do(g.c, statement)
+		return nil
+	})
+}
+
+// secondWriter reads a row before and after another session's commit, at the server's level READ COMMITTED.
+func (g *generator) secondWriter() part {
+	read := func() Step {
+		step := g.balance(g.firstID+sharedRow, "")
+		return oneOf(g, step, g.ended(step), g.ended(g.statement(), step))
+	}
+	return part{steps: []Step{read(), g.otherSessionWrites(), read()}}
+}
+
+// lockThenRead has three transactions at InnoDB's default level. The last one locks a row by a write, and must then see
+// what another session has committed since the second one.
+func (g *generator) lockThenRead() part {
+	transaction := func(steps ...Step) Step { return Begin(g.pool, steps...).With("isolation", "repeatable-read") }
+	read := func() Step { return g.balance(g.firstID+sharedRow, "") }
+	steps := []Step{transaction(g.update()), transaction(read()), g.otherSessionWrites(), transaction(g.update(), read())}
+	return part{feature: sharedSnapshot, steps: steps}
 }
 
 // Local transactions
@@ -222,7 +276,9 @@ func (g *generator) refusable() []part {
 	if g.Engine.IsPostgres() {
 		parts[0].feature = "" // there, a session lock works
 		duplicates := Exec(g.pool, fmt.Sprintf("INSERT INTO deferred VALUES (%[1]d), (%[1]d)", g.firstID))
+		chooseSchema := onConnection(g.pool, g.call(g.functions.schema, ""), g.settings(), Exec(g.pool, "RESET search_path"))
 		parts = append(parts,
+			part{feature: undeclaredSetting, steps: []Step{Try(chooseSchema)}},
 			part{feature: notification, steps: []Step{Try(Exec(g.pool, "NOTIFY orders"))}},
 			part{feature: deferredViolation, steps: []Step{Try(Begin(g.pool, g.write(), duplicates))}})
 	}
