@@ -182,6 +182,7 @@
 //     an open transaction, whether a callback belongs to one that rolls back, and whether a call or a statement on a [Lenient]
 //     pool has lost its context.
 //   - If no adapter watches a request, it looks for gin and Echo in the call stack, and then refuses the commit.
+//   - The adapter of gin recognizes gin's recoveries by their names, and refuses a request if one comes after it.
 //     It also recognizes Echo's response by its methods, which only chooses between two errors.
 //   - When the body of a redirect is closed, it looks for http.Client.Do in the call stack. The client has then rejected the
 //     redirect, and the service's writes must not commit.

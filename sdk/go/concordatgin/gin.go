@@ -9,6 +9,7 @@ package concordatgin
 
 import (
 	"net/http"
+	"strings"
 
 	"github.com/gin-gonic/gin"
 
@@ -18,12 +19,18 @@ import (
 // ReportErrors is a middleware that rolls a request back after a panic or c.Error. gin keeps a successful status if the
 // handler fails after it has written one, so the middleware of package concordat cannot see that failure by itself.
 //
-// Add it before the routes, and after the recovery. If a recovery comes later, a panic counts only if that recovery calls
-// c.Error or sets a status of 400 or more, as gin's own does.
+// Add it before the routes, and after the recovery, which would otherwise hide a panic from it. If one of gin's own
+// recoveries comes later, a request cannot commit in a transaction. A later recovery that you have written
+// yourself must call c.Error, or set a status of 400 or more.
 func ReportErrors(c *gin.Context) {
 	ctx := c.Request.Context()
+	inTransaction := concordat.InTransaction(ctx)
+	if inTransaction && recoveryFollows(c.HandlerNames()) {
+		return // the middleware refuses the commit of a handler that nobody watches, and names the right order
+	}
+
 	failed := concordat.WatchHandler(ctx, c.FullPath())
-	if concordat.InTransaction(ctx) {
+	if inTransaction {
 		c.Writer = watchedWriter{c.Writer, failed}
 	}
 
@@ -35,6 +42,21 @@ func ReportErrors(c *gin.Context) {
 	}()
 	c.Next()
 	returned = true
+}
+
+// recoveryFollows reports whether one of gin's recoveries comes after the last ReportErrors in a chain of handlers. They
+// are all closures of gin.CustomRecoveryWithWriter.
+func recoveryFollows(handlers []string) (follows bool) {
+	adapterSeen := false
+	for _, name := range handlers {
+		switch {
+		case strings.HasSuffix(name, "/concordatgin.ReportErrors"):
+			adapterSeen, follows = true, false
+		case strings.Contains(name, ".CustomRecoveryWithWriter."):
+			follows = adapterSeen
+		}
+	}
+	return follows
 }
 
 // watchedWriter reports an error status that comes too late to be sent.

@@ -187,9 +187,11 @@ func testGin(t *testing.T, d *sdk.Database, run runner) {
 	mentions(t, call("/panic", recovery, concordatgin.ReportErrors), "the handler has failed")
 	mentions(t, call("/error", recovery, concordatgin.ReportErrors), "the handler has failed")
 	mentions(t, call("/panic", recovery), "concordatgin")
-	mentions(t, call("/panic", concordatgin.ReportErrors, recovery), "the handler has failed")
-	must(t, call("/early-adapter", concordatgin.ReportErrors, recovery))
-	same(t, "items", names(t, d), "redirected early-adapter")
+
+	// This recovery would turn the panic into a success.
+	apologizing := gin.CustomRecoveryWithWriter(nil, func(c *gin.Context, _ any) { c.String(http.StatusOK, "sorry") })
+	mentions(t, call("/panic", concordatgin.ReportErrors, apologizing), "after the recovery")
+	same(t, "items", names(t, d), "redirected")
 }
 
 // This is also the example for connect-go, which needs only the middleware and the transport.
