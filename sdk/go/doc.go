@@ -25,11 +25,15 @@
 //	}})
 //	http.ListenAndServe(":8080", service.Middleware(mux))
 //
-// Only the routes that it names take part, and the others refuse a transaction; see [ServiceConfig].
+// Only the routes that it names take part, and the others refuse a transaction with status 403; see [ServiceConfig].
 //
-// The handlers stay as they are, as long as they pass the request's context to every statement: db.ExecContext(ctx, …),
-// GORM's db.WithContext(ctx), sqlc's queries. A statement without that context would commit outside the transaction, so it
-// fails with [ErrNoTransaction]: the pool is strict.
+// A request is one database transaction, your own transactions are savepoints in it, and only the database rolls back.
+// So check each route for caches, files and messages, with docs/guides/existing-code.md. With MariaDB or MySQL, also
+// declare an isolation level in [ServiceConfig.Default], usually sql.LevelReadCommitted; docs/guides/mysql.md says why.
+//
+// Handlers must pass the request's context to every statement: db.ExecContext(ctx, …), GORM's db.WithContext(ctx),
+// sqlc's queries. A statement without that context would commit outside the transaction, so it fails with
+// [ErrNoTransaction], also in an ordinary request: the pool is strict.
 //
 // Work outside any request, such as a migration or a job, must say so: mark its context with [Local], or give it the pool
 // that you have passed to WrapDB. If too much of an existing service passes no context, wrap its pool with [Lenient].
@@ -101,7 +105,8 @@
 // # Local transactions
 //
 // Your code may still call BeginTx, Commit and Rollback. In a run, such a local transaction becomes a savepoint, because
-// its work must stay open until the global commit. Rollback and SET LOCAL work as before.
+// its work must stay open until the global commit. Rollback and SET LOCAL work as before. If a PostgreSQL function changes
+// a setting, declare its scope as docs/guides/postgres.md shows.
 //
 // All local transactions of a request share one connection. So once one has written, a statement of another goroutine waits
 // for its end, as for a lock. After the run's lock timeout, a write fails with [ErrConflict], and a query runs. Such a
@@ -114,7 +119,7 @@
 //   - a Rollback of writes that another transaction may have read;
 //   - a Rollback after the transaction has called a service that wrote, because that work would still commit;
 //   - a stricter isolation level after the first statement (see [Route] and [WithIsolation]);
-//   - in MariaDB and MySQL, a transaction after an earlier read, unless you declare an isolation level there;
+//   - in MariaDB and MySQL, a transaction after an earlier read, unless you declare an isolation level;
 //   - GET_LOCK, a pg_advisory_lock that the request does not release, or NOTIFY.
 //
 // # Tenants
@@ -154,7 +159,7 @@
 //
 // # Frameworks
 //
-// The library needs Go 1.23. It is tested with these:
+// The library needs Go 1.23, concordatotel 1.25, and concordatgrpc 1.26. It is tested with these:
 //
 //	framework            version  what to add
 //	net/http             Go 1.26  Service.Middleware, Transport
@@ -170,6 +175,7 @@
 //	OpenTelemetry        1.45     the module concordatotel
 //
 // Those modules are in the subdirectories of this one; add them to go.mod in the same way.
+// With gin or Echo, add the module's ReportErrors, or no request can commit in a transaction.
 // With gin, pass c.Request.Context() to statements, not c.
 //
 // An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
@@ -182,8 +188,8 @@
 //     an open transaction, whether a callback belongs to one that rolls back, and whether a call or a statement on a [Lenient]
 //     pool has lost its context.
 //   - If no adapter watches a request, it looks for gin and Echo in the call stack, and then refuses the commit.
-//   - The adapter of gin recognizes gin's recoveries by their names, and refuses a request if one comes after it.
 //     It also recognizes Echo's response by its methods, which only chooses between two errors.
+//   - The adapter of gin recognizes gin's recoveries by their names, and refuses a request if one comes after it.
 //   - When the body of a redirect is closed, it looks for http.Client.Do in the call stack. The client has then rejected the
 //     redirect, and the service's writes must not commit.
 //   - It knows that the errors of pgx and lib/pq have a SQLSTATE. It tests any other driver, with one harmless error.

@@ -26,7 +26,7 @@ import org.springframework.util.Assert;
  *     with JTA. If not, it fails the transaction unless it is read-only.
  * @param cleanupSynchronizations Class names of transaction synchronizations whose afterCompletion only cleans up, and
  *     so may run at the end of the local transaction.
- * @param excludedClients Names of the beans of HTTP clients that take no part, such as those for foreign servers.
+ * @param excludedClients Names of the beans of HTTP clients that take no part, such as those for third parties.
  * @param service Options of this service and all its routes.
  * @param routes Routes that take part in transactions. The first entry that matches a request applies.
  * @param dataSources Options of each data source, by the name of its bean.
