@@ -11,7 +11,9 @@ import (
 )
 
 func ExampleReportErrors() {
-	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock"})
+	service, err := concordat.NewService(concordat.ServiceConfig{Name: "stock", Routes: map[string]concordat.Route{
+		"POST /take/{item}": {Incoming: concordat.Accept},
+	}})
 	if err != nil {
 		log.Fatal(err)
 	}
