@@ -143,7 +143,7 @@ var splits = []fault{
 	{name: "a holder keeps the steps after the ticket's", edits: before(core+"hold.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
 	{name: "the writes of a failed call stay in its hold", edits: before(core+"hold.go", "return b.rollbackToCall(ctx, b.depth())", "return nil")},
 	{name: "a lost hold begins anew", edits: before(core+"holder.go", "return r.Fail(holdHasEnded())", "return h.begin(r)")},
-	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.end(ctx, "ROLLBACK")`, `_ = p.end(ctx, "CLOSE ALL", "COMMIT")`)},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.b.exec(ctx, "ROLLBACK",`, `_ = p.b.exec(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
 		also(clientFile, "!err.resend()"), replace(commitFile, "case !submit.sent:", "case FAULT: r.Settle(false); return result, true, err.asError(t.id, nil); case !submit.sent:")...)},
 }
