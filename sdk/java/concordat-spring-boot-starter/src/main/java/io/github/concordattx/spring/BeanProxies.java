@@ -6,15 +6,20 @@ import org.aopalliance.intercept.MethodInterceptor;
 import org.springframework.aop.framework.ProxyFactory;
 import org.springframework.util.ReflectionUtils;
 
-/** Intercepts one method of a bean. The bean keeps its class, so that the application can still inject it as such. */
+/** Intercepts methods of a bean. The bean keeps its class, so that the application can still inject it as such. */
 final class BeanProxies {
     /** Marks these proxies. */
     public interface Intercepted {}
 
     private BeanProxies() {}
 
-    @SuppressWarnings("unchecked")
     static <T> T intercept(T bean, String method, MethodInterceptor advice) {
+        return intercept(
+                bean, call -> call.getMethod().getName().equals(method) ? advice.invoke(call) : call.proceed());
+    }
+
+    @SuppressWarnings("unchecked")
+    static <T> T intercept(T bean, MethodInterceptor advice) {
         if (bean instanceof Intercepted) {
             return bean;
         }
@@ -22,8 +27,7 @@ final class BeanProxies {
         ProxyFactory factory = new ProxyFactory(bean);
         factory.setProxyTargetClass(!Modifier.isFinal(bean.getClass().getModifiers()));
         factory.addInterface(Intercepted.class);
-        factory.addAdvice((MethodInterceptor)
-                call -> call.getMethod().getName().equals(method) ? advice.invoke(call) : call.proceed());
+        factory.addAdvice(advice);
         T proxy = (T) factory.getProxy();
 
         if (bean.getClass().isInstance(proxy)) {

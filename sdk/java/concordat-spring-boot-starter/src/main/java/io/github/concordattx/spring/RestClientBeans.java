@@ -1,14 +1,13 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
+import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.net.URI;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.aop.support.AopUtils;
 import org.springframework.http.HttpMethod;
-import org.springframework.http.HttpRequest;
-import org.springframework.http.client.ClientHttpRequestExecution;
 import org.springframework.http.client.ClientHttpRequestFactory;
 import org.springframework.http.client.ClientHttpRequestInitializer;
 import org.springframework.http.client.ClientHttpRequestInterceptor;
@@ -41,16 +40,25 @@ final class RestClientBeans implements HttpClientPostProcessor.Adapter {
         } else if (bean instanceof RestClient.Builder builder && builder.clone() != null) {
             return initializers(builder).contains(ConcordatInterceptor.BEGIN_CALL) ? builder : adapt(builder);
         } else if (BALANCER != null && BALANCER.isInstance(bean)) {
-            return BeanProxies.intercept(bean, "intercept", call -> {
-                Object[] args = call.getArguments();
-                return ConcordatInterceptor.balance(
-                        (ClientHttpRequestInterceptor) bean,
-                        (HttpRequest) args[0],
-                        (byte[]) args[1],
-                        (ClientHttpRequestExecution) args[2]);
-            });
+            return adaptBalancer((ClientHttpRequestInterceptor) bean);
         }
         return bean;
+    }
+
+    /** Spring 7 chains interceptors through their default methods, whose own call of intercept would bypass a proxy. */
+    private static Object adaptBalancer(ClientHttpRequestInterceptor balancer) {
+        ClientHttpRequestInterceptor adapted =
+                (request, body, rest) -> ConcordatInterceptor.balance(balancer, request, body, rest);
+
+        return BeanProxies.intercept(balancer, call -> {
+            Method method = ClassUtils.getMethodIfAvailable(
+                    ClientHttpRequestInterceptor.class,
+                    call.getMethod().getName(),
+                    call.getMethod().getParameterTypes());
+            return method != null
+                    ? AopUtils.invokeJoinpointUsingReflection(adapted, method, call.getArguments())
+                    : call.proceed();
+        });
     }
 
     @Override
