@@ -111,6 +111,7 @@ const sqlRoles = `WITH missing AS (
 	FROM pg_catalog.pg_roles r, LATERAL (VALUES
 		(pg_has_role(current_user, r.oid, concordat.set_role_privilege()), format('GRANT %I TO %I', rolname, current_user)),
 		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),
+		(has_table_privilege(r.oid, 'concordat.setting', 'SELECT'), format('GRANT SELECT ON concordat.setting TO %I', rolname)),
 		((SELECT bool_and(has_function_privilege(r.oid, p.oid, 'EXECUTE')) FROM pg_catalog.pg_proc p WHERE pronamespace = 'concordat'::regnamespace),
 			format('GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %I', rolname))) AS needs(granted, statement)
 	WHERE NOT granted)

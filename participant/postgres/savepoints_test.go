@@ -190,3 +190,69 @@ func TestEndCallLeavesTheSessionAsItWas(t *testing.T) {
 	a.prepare()
 	a.want("SHOW statement_timeout", "1h")
 }
+
+// After a statement's SET LOCAL, the routines could not tell whether a function has also changed the session's value.
+func TestSettingOfTheSessionIsNotSetLocally(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('app.tenant', 'session')")
+
+	a.begin("k").do("CALL concordat.save_settings('app.other', 'app.tenant')")
+	a.fails("CALL concordat.save_settings('app.tenant', ''); SET LOCAL app.tenant = 'a'; "+hidden("app.tenant", "b", false)+"; "+sqlRestore,
+		"YC005", "app.tenant", "only one scope")
+}
+
+// A library applies the session's read-only default only if it has seen a statement change it.
+func TestHiddenReadOnlyDefaultIsRefused(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	const name = "default_transaction_read_only"
+	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('"+name+"', 'session')")
+
+	a.begin("k").fails(hidden(name, "on", false)+"; "+sqlRestore, "YC005", "read-only")
+	a.begin("k").do("SET "+name+" = on", "CALL concordat.keep_settings('"+name+"')", sqlRestore, hidden(name, "off", false), sqlRestore, "ROLLBACK")
+}
+
+// Only an administrator may read some settings. One of those in the table must not stop the applications.
+func TestUnreadableSettingIsNotCompared(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, role := b.newApp(true)
+	admin := app{t, connect(t, server.AdminDSN(b.name))}
+	admin.do("INSERT INTO concordat.setting VALUES ('data_directory', 'session'), ('app.tenant', 'transaction')")
+
+	// The administrator loses the right in the middle of the branch.
+	for _, session := range []app{a, admin} {
+		session.begin("k").do("SET ROLE "+role, "CALL concordat.keep_settings('role')", hidden("app.tenant", "a", true), sqlRestore)
+		session.want("SHOW app.tenant", "")
+		session.do("CALL concordat.end_call()", "ROLLBACK")
+	}
+}
+
+// After a failed prepare, a pooler gives the session to another client. So a lock must be found and released before that.
+func TestLockThatIsStillHeldIsReleasedBeforeThePrepare(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	const locks = "SELECT string_agg(objid::text, ' ') FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()"
+	a.do("SELECT pg_advisory_lock(9)") // the caller's own, from before the branch
+
+	for _, lock := range []string{"lock(1)", "lock_shared(1)", "lock(1, 2)", "lock_shared(1, 2)"} {
+		take, release := "SELECT pg_advisory_"+lock, "SELECT pg_advisory_un"+lock
+		transfer := func(releases ...string) string {
+			a.begin("k").do("SELECT concordat.exempt_locks()", take, take)
+			kept := a.text("SELECT concordat.keep_locks('')")
+			a.do(releases...)
+			return "CALL concordat.transfer_locks('" + kept + "')"
+		}
+
+		a.fails(transfer(), "YC004", "still held")
+		a.fails(transfer(release), "YC004", "still held")
+		a.want(locks, "9")
+
+		a.do(transfer(release, release), "ROLLBACK")
+		a.want(locks, "9")
+	}
+}

@@ -251,7 +251,7 @@ func (d *database) finding(a agent, subject string) string {
 	must(d, err)
 	for _, f := range findings {
 		if f.GetSubject() == subject {
-			return fmt.Sprint(f.GetLevel(), " ", f.GetMessage())
+			return fmt.Sprint(f.GetLevel(), " ", f.GetMessage(), "; ", f.GetMend())
 		}
 	}
 	return ""

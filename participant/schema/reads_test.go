@@ -1,9 +1,13 @@
 package schema_test
 
 import (
+	"strings"
 	"testing"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 func (d *database) protectedReads(level string) string {
@@ -32,9 +36,59 @@ func TestProtectedReads(t *testing.T) {
 	})
 }
 
+func (d *database) outcome(b receipt.Branch) string {
+	return either(d, "SELECT", "CALL") + " $.branch_outcome('" + b.Name + "')"
+}
+
+// A service runs its rollback callbacks when a branch is absent. A server that may just not have it must not say so.
+func TestOnlyTheAdmittedServerAnswersAbsent(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		committed, rolledBack := d.prepare(), d.prepare()
+		d.wantSettlement(a, commitOf(committed), resource.Done)
+		d.wantSettlement(a, abortOf(rolledBack), resource.Done)
+
+		admit := func(epoch uint32) {
+			must(d, a.Admit(d.Context(), sqldb.Admission{Binding: branchtest.Binding, Instance: branchtest.Instance(d, a).GetName(), Epoch: epoch}))
+		}
+		wantOutcomes := func(b receipt.Branch, want string) {
+			d.Helper()
+			for _, level := range []string{"READ COMMITTED", "SERIALIZABLE"} {
+				d.do(d.app, "SET SESSION "+either(d, "CHARACTERISTICS AS ", "")+"TRANSACTION ISOLATION LEVEL "+level)
+				d.want(d.app, d.outcome(committed), "committed")
+				d.want(d.app, d.outcome(b), want)
+			}
+		}
+		wantOutcomes(rolledBack, "absent")
+
+		// A former primary believes that it is admitted, but lacks the branches of its successor. Epochs are in base 36.
+		later := rolledBack
+		later.Epoch = 36
+		later.Name = strings.Replace(later.Name, rolledBack.Owner.String(), later.Owner.String(), 1)
+		admit(35)
+		wantOutcomes(later, "unknown")
+		admit(36)
+		wantOutcomes(later, "absent")
+		wantOutcomes(rolledBack, "absent")
+
+		if !d.isPostgres {
+			d.do(d.root, "SET GLOBAL read_only = ON")
+			defer d.do(d.root, "SET GLOBAL read_only = OFF")
+			wantOutcomes(rolledBack, "unknown")
+			d.do(d.root, "SET GLOBAL read_only = OFF")
+		}
+
+		// After a restart or a promotion, the row names another instance until the cluster has checked this one.
+		d.do(d.root, "UPDATE "+either(d, "$.participant", "$.owner")+" SET instance = CONCAT(instance, 'the former')")
+		wantOutcomes(rolledBack, "unknown")
+	})
+}
+
 func TestReadOnAStandby(t *testing.T) {
 	d := newPostgres(t)
-	d.setUpAndServe()
+	a := d.setUpAndServe()
+	onPrimary := d.prepare()
+	defer d.commit(a, onPrimary)
 	standby, err := pgServer.Standby(t.Context())
 	must(d, err)
 	defer standby.Close()
@@ -44,6 +98,7 @@ func TestReadOnAStandby(t *testing.T) {
 	d.want(session, "SELECT concat($.savepoint_has_written(), $.name_branch(false))", "f")
 	d.do(session, "CALL $.end_read_only_branch()", "COMMIT")
 	d.want(session, d.protectedReads("'repeatable read'"), "")
+	d.want(session, d.outcome(onPrimary), "unknown") // a standby shows no prepared transactions
 
 	d.mentions(d.try(session, "BEGIN", beginBranch(1), "SELECT $.name_branch(true)"), "YC002", "read replica")
 }

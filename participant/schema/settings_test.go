@@ -1,6 +1,8 @@
 package schema_test
 
 import (
+	"fmt"
+	"strings"
 	"testing"
 )
 
@@ -19,6 +21,7 @@ func TestSetupFindsSettings(t *testing.T) {
 		function("log_in", "PERFORM set_config('App.Login', coalesce(a, false), true)"),
 		function("both_scopes", "SET LOCAL app.mixed = 1; PERFORM set_config('app.mixed', '1', false)"),
 		function("computed", "PERFORM set_config('app.' || 'admin', 'yes', true)"),
+		function("freeze_session", "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY"),
 		function("harmless", "-- Set local work_mem here.\nUPDATE t SET datestyle = 1; SET LOCAL transaction_read_only = on; SET dynamic_library_path = ''"),
 		"CREATE VIEW visible AS SELECT WHERE current_setting('app.admin', true) = 'yes'",
 		"CREATE TABLE owned (owner text DEFAULT current_setting('app.owner'))",
@@ -30,7 +33,7 @@ func TestSetupFindsSettings(t *testing.T) {
 
 	for range 2 {
 		must(d, d.setup())
-		d.want(d.root, listedSettings, "app.admin\napp.login\napp.mixed\napp.owner\napp.policy\nrole\nsearch_path\ntimezone")
+		d.want(d.root, listedSettings, "app.admin\napp.login\napp.mixed\napp.owner\napp.policy\ndefault_transaction_read_only\nrole\nsearch_path\ntimezone")
 	}
 }
 
@@ -59,7 +62,7 @@ func TestDoctorFindsNewSettings(t *testing.T) {
 	d := newPostgres(t)
 	a := d.setUpAndServe()
 	d.do(d.root, function("log_in", "SET LOCAL app.login = 1"))
-	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "do not compare it yet")
+	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "do not compare it yet", "database setup", "--setting app.login=transaction")
 
 	must(d, d.setup())
 	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "until its scope is declared")
@@ -69,4 +72,33 @@ func TestDoctorFindsNewSettings(t *testing.T) {
 	if finding := d.finding(a, "setting app.login"); finding != "" {
 		t.Errorf("after the declaration: %s", finding)
 	}
+}
+
+// Every branch reads every listed setting, and any role may create temporary objects.
+func TestSetupLimitsTheSettings(t *testing.T) {
+	d := newPostgres(t)
+	a := d.setUpAndServe()
+
+	d.do(d.app,
+		function("pg_temp.log_in", "SET LOCAL app.in_function = 1"),
+		"CREATE TEMPORARY VIEW visible AS SELECT current_setting('app.in_view')",
+		"CREATE TEMPORARY TABLE owned (owner text DEFAULT current_setting('app.in_default'))",
+		"CREATE POLICY own ON owned USING (owner = current_setting('app.in_policy'))",
+		function("long_name", "SET LOCAL app."+strings.Repeat("a.", 100)+"a = 1"))
+	must(d, d.setup())
+	d.want(d.root, listedSettings, "")
+
+	var changes []string
+	for i := range 501 {
+		changes = append(changes, fmt.Sprintf("SET LOCAL flood.n%d = 1", i))
+	}
+	d.do(d.app, function("flood", strings.Join(changes, "; ")))
+	d.mentions(d.setup(), "501 settings", "at most 500", "flood.n")
+	d.mentions(d.finding(a, "settings"), "ADVICE", "at most 500")
+	d.want(d.root, listedSettings, "")
+
+	d.do(d.app, "DROP FUNCTION flood", function("flood", strings.Join(changes[1:], "; ")))
+	must(d, d.setup())
+	d.options.Settings = map[string]string{"app.login": "session"}
+	d.mentions(d.setup(), "501 settings")
 }

@@ -154,8 +154,14 @@ func TestSetupAfterAPartialDump(t *testing.T) {
 	d.do(d.root, advice)
 	must(d, d.setup())
 
-	d.do(d.root, "REVOKE ALL ON SCHEMA concordat FROM PUBLIC", "REVOKE ALL ON $.participant FROM PUBLIC", "REVOKE ALL ON ALL ROUTINES IN SCHEMA concordat FROM PUBLIC")
-	d.commit(d.setUpAndServe(), d.prepare())
+	d.do(d.root, "REVOKE ALL ON SCHEMA concordat FROM PUBLIC", "REVOKE ALL ON ALL TABLES IN SCHEMA concordat FROM PUBLIC", "REVOKE ALL ON ALL ROUTINES IN SCHEMA concordat FROM PUBLIC")
+	a := d.setUpAndServe()
+	d.commit(a, d.prepare())
+
+	d.do(d.root, "REVOKE ALL ON $.setting FROM $DB")
+	d.mentions(d.finding(a, "application roles"), "GRANT SELECT ON concordat.setting TO $DB")
+	must(d, d.setup())
+	d.commit(a, d.prepare())
 }
 
 // With sql_safe_updates, the server refuses an UPDATE or DELETE that uses no key.

@@ -10,6 +10,7 @@ import (
 	"maps"
 	"regexp"
 	"slices"
+	"strings"
 
 	"github.com/jackc/pgx/v5"
 
@@ -18,10 +19,14 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// maxSettings limits the table, because every branch reads all its settings, and any role that may create a function
+// can add names to the source code.
+const maxSettings = 500
+
 var (
 	// settingName matches the names that are safe in a literal, and reservedSetting those that the routines and the
 	// libraries change themselves. The table has the same checks.
-	settingName     = regexp.MustCompile(`^[a-z0-9_.$]+$`)
+	settingName     = regexp.MustCompile(`^[a-z0-9_.$]{1,200}$`)
 	reservedSetting = regexp.MustCompile(`^concordat[.]|^transaction_(isolation|read_only|deferrable)$`)
 )
 
@@ -31,17 +36,20 @@ func canCompare(setting string) bool {
 
 // sqlSettingUses lists the settings that the database's own code changes, and the custom ones that it reads: a statement
 // may change those under a computed name. Printing a view, policy or default locks its table, so it prints only those
-// whose parse tree has one of the functions.
+// whose parse tree has one of the functions. It skips temporary objects, which every role may create.
 const sqlSettingUses = `WITH trees (pattern) AS (
 	SELECT ':funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE proname IN ('current_setting', 'set_config') AND pronamespace = 'pg_catalog'::regnamespace
 ),
+temporary_tables AS (SELECT oid FROM pg_class WHERE relpersistence = 't'),
 sources (source) AS MATERIALIZED (
 	SELECT lower(source COLLATE "C") FROM (
 		SELECT coalesce(pg_get_function_sqlbody(oid), prosrc) COLLATE "C" FROM pg_proc
 		WHERE oid >= 16384 AND pronamespace IS DISTINCT FROM to_regnamespace('concordat') -- lower ones are built in
-		UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite, trees WHERE oid >= 16384 AND ev_action::text ~ pattern
-		UNION ALL SELECT concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) FROM pg_policy, trees WHERE concat(polqual, polwithcheck) ~ pattern
-		UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef, trees WHERE adbin::text ~ pattern
+			AND pronamespace NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_'))
+		UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite, trees WHERE oid >= 16384 AND ev_action::text ~ pattern AND ev_class NOT IN (TABLE temporary_tables)
+		UNION ALL SELECT concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) FROM pg_policy, trees
+		WHERE concat(polqual, polwithcheck) ~ pattern AND polrelid NOT IN (TABLE temporary_tables)
+		UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef, trees WHERE adbin::text ~ pattern AND adrelid NOT IN (TABLE temporary_tables)
 	) AS texts (source)
 ),
 uses (name, changed, local) AS (
@@ -54,7 +62,8 @@ uses (name, changed, local) AS (
 	WHERE strpos(source, 'set_config') > 0 AND number > 1
 	UNION
 	-- The SET of an UPDATE follows the name of a table, and so does not match.
-	SELECT CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization' ELSE match[2] END,
+	SELECT CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization'
+			WHEN 'characteristics' THEN 'default_transaction_read_only' ELSE match[2] END,
 		true, match[1] IS NOT NULL
 	FROM sources, regexp_matches(regexp_replace(source, '--[^\n]*', ';', 'g'),
 		'(?:^|[;''$/]|\m(?:begin|then|else|loop))\s*(?:re)?set\s+(local\s+)?(?:session\s+)*"?([\w.]*\w)["\s=;'']', 'g') AS match
@@ -62,7 +71,7 @@ uses (name, changed, local) AS (
 SELECT uses.name, bool_or(changed), bool_or(local) IS TRUE, bool_or(NOT local) IS TRUE
 FROM uses LEFT JOIN pg_settings s ON lower(s.name) = uses.name
 WHERE CASE WHEN s.name IS NULL THEN uses.name ~ '[.]' OR uses.name IN ('role', 'session_authorization')
-	-- Only an administrator may read the last kind, so comparing one would fail every branch.
+	-- Only an administrator may read the last kind, so a branch could not compare it.
 	ELSE s.context = 'user' OR s.context = 'superuser' AND s.name !~ '_(path|libraries)$' END
 GROUP BY 1 ORDER BY 1`
 
@@ -113,6 +122,29 @@ FROM (SELECT name, CASE WHEN min(scope) = max(scope) THEN min(scope) ELSE '' END
 	return scopes, err
 }
 
+// checkCount reports whether the table has room for the settings of the source code. If not, it adds a finding.
+func checkCount(uses []settingUse, scopes map[string]string, level pb.Finding_Level, f *sqlbranch.Findings) bool {
+	var unlisted []string
+	for _, use := range uses {
+		if _, listed := scopes[use.Name]; !listed {
+			unlisted = append(unlisted, use.Name)
+		}
+	}
+
+	count := len(scopes) + len(unlisted)
+	if count <= maxSettings {
+		return true
+	}
+
+	problem := fmt.Sprintf("branches would compare %d settings, and at most %d are allowed", count, maxSettings)
+	if len(unlisted) > 0 {
+		problem += fmt.Sprintf(". %d are new in the database's code, such as %s", len(unlisted), strings.Join(unlisted[:min(len(unlisted), 5)], ", "))
+	}
+	f.Check(false, level, "settings", "", problem,
+		"drop the functions, views, policies and defaults that use needless ones, delete those from the table concordat.setting, and run "+schema.SetupCommand+" again")
+	return false
+}
+
 // checkScopes adds a finding for each setting that lacks its row in the table, or a scope that it needs.
 func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findings) {
 	for _, use := range uses {
@@ -121,8 +153,12 @@ func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findi
 
 		switch subject := "setting " + use.Name; {
 		case !listed && !alwaysCompared:
+			remedy := "run " + schema.SetupCommand + " again"
+			if use.Changed {
+				remedy = use.advice()
+			}
 			f.Check(false, pb.Finding_ADVICE, subject, "", "the database's code uses it, but branches do not compare it yet: "+
-				"if a function changes it, the request's later transactions inherit that value", "run "+schema.SetupCommand+" again")
+				"if a function changes it, the request's later transactions inherit that value", remedy)
 		case use.Changed && scope == "":
 			f.Check(false, pb.Finding_ADVICE, subject, "", "the database's code seems to change it, which fails a distributed transaction until its scope is declared", use.advice())
 		case use.ForTransaction && scope == "session", use.ForSession && scope == "transaction":
@@ -139,7 +175,9 @@ func diagnoseSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings
 	}
 
 	scopes, err := readScopes(ctx, conn)
-	checkScopes(uses, scopes, f)
+	if checkCount(uses, scopes, pb.Finding_ADVICE, f) {
+		checkScopes(uses, scopes, f)
+	}
 	return err
 }
 
@@ -161,7 +199,7 @@ func (p *planner) planSettings(ctx context.Context) error {
 	for _, name := range slices.Sorted(maps.Keys(p.options.Settings)) {
 		scope := p.options.Settings[name]
 		validName, validScope := canCompare(name), scope == "transaction" || scope == "session"
-		p.Require(validName, "--setting: the name %q must consist of [a-z0-9_.$], and be neither Concordat's nor a mode of the transaction", name)
+		p.Require(validName, "--setting: the name %q must consist of 1 to 200 of [a-z0-9_.$], and be neither Concordat's nor a mode of the transaction", name)
 		p.Require(validScope, "--setting: the scope of %s must be transaction or session, got %q", name, scope)
 
 		if validName && validScope && scopes[name] != scope {
@@ -169,6 +207,11 @@ func (p *planner) planSettings(ctx context.Context) error {
 			p.Add("INSERT INTO concordat.setting VALUES ('%s', '%s')", name, scope)
 			scopes[name] = scope
 		}
+	}
+
+	if !checkCount(uses, scopes, pb.Finding_BROKEN, &findings) {
+		p.Note(findings)
+		return nil
 	}
 
 	for _, use := range uses {

@@ -312,12 +312,14 @@ func (p *planner) planAccess(ctx context.Context) error {
 	var lacking []string
 	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r WHERE rolname = ANY ($1) AND NOT (
 	has_schema_privilege(r.oid, 'concordat', 'USAGE') AND has_column_privilege(r.oid, 'concordat.participant', 'name', 'SELECT')
+	AND has_table_privilege(r.oid, 'concordat.setting', 'SELECT')
 	AND (SELECT bool_and(has_function_privilege(r.oid, f.oid, 'EXECUTE')) FROM pg_proc f WHERE pronamespace = 'concordat'::regnamespace)) ORDER BY 1)`,
 		append([]string{p.agent.name}, p.options.AppUsers...)).Scan(&lacking)
 	for _, name := range lacking {
 		p.Add("GRANT USAGE ON SCHEMA concordat TO %s", quoteName(name))
 		p.Add("GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %s", quoteName(name))
 		p.Add("GRANT SELECT (name) ON concordat.participant TO %s", quoteName(name))
+		p.Add("GRANT SELECT ON concordat.setting TO %s", quoteName(name))
 	}
 	return err
 }

@@ -358,10 +358,16 @@ BEGIN
 END//
 
 -- Returns prepared, committed or absent. A marker that only a dirty read sees belongs to a prepared branch.
+-- Absence proves a rollback only on the admitted instance, in the branch's epoch or a later one. A replica or a server that
+-- is not checked yet may lag, and a former primary lacks the branches of its successor. Those return unknown instead.
 CREATE /*M! OR REPLACE */ PROCEDURE concordat_branch_outcome(name VARCHAR(255) CHARACTER SET ascii)
 SQL SECURITY INVOKER
 BEGIN
-  DECLARE written, visible INT;
+  -- An owner is concordat.CLUSTER.PARTICIPANT.GENERATION.EPOCH, with the numbers in base 36.
+  DECLARE branch_owner VARBINARY(255) DEFAULT SUBSTRING_INDEX(SUBSTRING_INDEX(name, ':', 3), ':', -1);
+  DECLARE admitted, written, visible INT;
+
+  CALL concordat_find_instance(SUBSTRING(DATABASE(), LENGTH('concordat_') + 1));
   SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
   BEGIN
     DECLARE EXIT HANDLER FOR SQLEXCEPTION
@@ -370,6 +376,12 @@ BEGIN
       RESIGNAL;
     END;
 
+    -- The admission is read first, so that a promotion between the steps does no harm.
+    START TRANSACTION READ ONLY;
+    SELECT COUNT(*) INTO admitted FROM concordat_owner
+      WHERE instance = @concordat_instance AND CONCAT(@@read_only) IN ('0', 'OFF')
+        AND SUBSTRING_INDEX(owner, '.', 3) = SUBSTRING_INDEX(branch_owner, '.', 3)
+        AND LPAD(SUBSTRING_INDEX(owner, '.', -1), 7, '0') >= LPAD(SUBSTRING_INDEX(branch_owner, '.', -1), 7, '0') LIMIT 1;
     SELECT COUNT(*) INTO written FROM concordat_marker WHERE branch = name LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
 
@@ -378,7 +390,7 @@ BEGIN
     COMMIT AND NO CHAIN NO RELEASE;
   END;
 
-  SELECT CASE WHEN visible THEN 'committed' WHEN written THEN 'prepared' ELSE 'absent' END AS outcome LIMIT 1;
+  SELECT CASE WHEN visible THEN 'committed' WHEN written THEN 'prepared' WHEN admitted THEN 'absent' ELSE 'unknown' END AS outcome LIMIT 1;
 END//
 
 -- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.

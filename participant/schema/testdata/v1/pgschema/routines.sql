@@ -45,6 +45,17 @@ BEGIN
 END
 $$;
 
+-- Whether the current role may read a setting. Some are only for administrators, and branches do not compare those.
+CREATE OR REPLACE FUNCTION concordat.may_read(setting text)
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM current_setting(setting, true);
+	RETURN true;
+EXCEPTION WHEN insufficient_privilege THEN
+	RETURN false;
+END
+$$;
+
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
 -- version is that of the schema for which the library was made. Libraries leave out caller_path, whose default is
 -- computed before the routine fixes its own path.
@@ -82,7 +93,11 @@ BEGIN
 			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
 	END IF;
 
-	SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO compared FROM concordat.setting;
+	BEGIN
+		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO compared FROM concordat.setting;
+	EXCEPTION WHEN insufficient_privilege THEN -- rare, and asking about each name is slower
+		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO compared FROM concordat.setting WHERE concordat.may_read(name);
+	END;
 	compared := compared || jsonb_build_object('role', current_setting('role'), 'search_path', caller_path);
 
 	PERFORM
@@ -227,8 +242,8 @@ BEGIN
 END
 $$;
 
--- Calls the variant of pg_advisory_lock, pg_advisory_xact_lock or pg_advisory_unlock that fits a lock's name. The session
--- has that lock already, so this never waits.
+-- Calls the variant of pg_advisory_lock or pg_advisory_xact_lock that fits a lock's name. The session has that lock
+-- already, so this never waits.
 CREATE OR REPLACE PROCEDURE concordat.change_lock(action text, name text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -247,12 +262,32 @@ BEGIN
 			THEN CASE WHEN shared THEN pg_advisory_xact_lock_shared(key1) ELSE pg_advisory_xact_lock(key1) END
 			ELSE CASE WHEN shared THEN pg_advisory_xact_lock_shared(key1::integer, key2) ELSE pg_advisory_xact_lock(key1::integer, key2) END
 		END;
-	WHEN 'unlock' THEN
-		PERFORM CASE WHEN key2 IS NULL
-			THEN CASE WHEN shared THEN pg_advisory_unlock_shared(key1) ELSE pg_advisory_unlock(key1) END
-			ELSE CASE WHEN shared THEN pg_advisory_unlock_shared(key1::integer, key2) ELSE pg_advisory_unlock(key1::integer, key2) END
-		END;
 	END CASE;
+END
+$$;
+
+-- Releases a session lock once, and returns whether the session had it. If not, PostgreSQL logs a warning. That is kept
+-- from the client; only a superuser could keep it from the server's log.
+CREATE OR REPLACE FUNCTION concordat.unlock(name text)
+RETURNS boolean SET search_path = pg_catalog, pg_temp SET client_min_messages = error LANGUAGE plpgsql AS $$
+DECLARE
+	shared CONSTANT boolean := split_part(name, ':', 1) = 'ShareLock';
+	key1 CONSTANT bigint := split_part(name, ':', 2);
+	key2 CONSTANT integer := nullif(split_part(name, ':', 3), '');
+BEGIN
+	RETURN CASE WHEN key2 IS NULL
+		THEN CASE WHEN shared THEN pg_advisory_unlock_shared(key1) ELSE pg_advisory_unlock(key1) END
+		ELSE CASE WHEN shared THEN pg_advisory_unlock_shared(key1::integer, key2) ELSE pg_advisory_unlock(key1::integer, key2) END
+	END;
+END
+$$;
+
+-- The error for a session lock that the application has not released.
+CREATE OR REPLACE PROCEDURE concordat.refuse_held_lock()
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock. Keep a lock that must outlast requests on a connection outside the pool'
+		USING ERRCODE = 'YC004';
 END
 $$;
 
@@ -286,17 +321,26 @@ BEGIN
 END
 $$;
 
--- Leaves the kept locks to the transaction, when no rollback to a savepoint can follow. If the application has not released
--- one, the session has it too, and PREPARE TRANSACTION refuses that.
+-- Leaves the kept locks to the transaction, when no rollback to a savepoint can follow. It fails if the application has
+-- not released one. PREPARE TRANSACTION would refuse that too, but it ends the transaction, and a pooler then gives the
+-- session to another client, with the lock.
 CREATE OR REPLACE PROCEDURE concordat.transfer_locks(kept text)
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	held CONSTANT text := concordat.keep_locks(kept);
 	name text;
+	still_held boolean := false;
 BEGIN
 	FOREACH name IN ARRAY string_to_array(held, ' ') LOOP
-		CALL concordat.change_lock('unlock', name);
+		PERFORM concordat.unlock(name); -- what keep_locks has taken
+		WHILE concordat.unlock(name) LOOP
+			still_held := true;
+		END LOOP;
 	END LOOP;
+	IF still_held THEN
+		CALL concordat.refuse_held_lock();
+	END IF;
+
 	PERFORM set_config('concordat.exempt_locks', concat_ws(' ', nullif(current_setting('concordat.exempt_locks', true), ''), held), true);
 END
 $$;
@@ -312,7 +356,8 @@ BEGIN
 		RETURN;
 	END IF;
 
-	-- Exempt locks must stay, so leave it to PREPARE TRANSACTION, as transfer_locks does.
+	-- Exempt locks must stay, so leave it to PREPARE TRANSACTION, which refuses a lock of both session and transaction.
+	-- A session that keeps locks between its transactions is not behind a pooler in transaction mode.
 	IF current_setting('concordat.exempt_locks', true) <> '' THEN
 		FOREACH name IN ARRAY held LOOP
 			CALL concordat.change_lock('xact_lock', name);
@@ -323,8 +368,7 @@ BEGIN
 	-- Otherwise release them here. Behind a pooler, the library cannot reach this session after a failed prepare.
 	PERFORM pg_advisory_unlock_all();
 	IF NOT concordat.advisory_locks() @> held THEN
-		RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock'
-			USING ERRCODE = 'YC004';
+		CALL concordat.refuse_held_lock();
 	END IF;
 END
 $$;
@@ -347,7 +391,7 @@ BEGIN
 	LOOP -- a lock may have been taken several times
 		SELECT held INTO name FROM unnest(concordat.advisory_locks()) held WHERE held <> ALL (string_to_array(exempt, ' '));
 		EXIT WHEN NOT FOUND;
-		CALL concordat.change_lock('unlock', name);
+		PERFORM concordat.unlock(name);
 	END LOOP;
 END
 $$;
@@ -425,20 +469,39 @@ BEGIN
 END
 $$;
 
--- Returns 'prepared', 'committed' or 'absent'. The marker is read last, so that a commit between the two steps is seen.
+-- Whether this server would have the branch unless it was rolled back: it is the admitted instance, in the branch's epoch
+-- or a later one. A standby shows no prepared transactions, a server that is not checked yet may lag, and a former
+-- primary lacks the branches of its successor. An owner is concordat.CLUSTER.PARTICIPANT.GENERATION.EPOCH, in base 36.
+CREATE OR REPLACE FUNCTION concordat.is_admitted_for(branch text)
+RETURNS boolean SET search_path = pg_catalog, pg_temp SET enable_seqscan = on LANGUAGE plpgsql AS $$
+DECLARE
+	branch_owner CONSTANT text := split_part(branch, ':', 3);
+BEGIN
+	RETURN NOT pg_is_in_recovery() AND EXISTS (
+		SELECT FROM concordat.participant
+		WHERE instance = concordat.instance() AND (string_to_array(owner, '.'))[:3] = (string_to_array(branch_owner, '.'))[:3]
+			AND lpad(split_part(owner, '.', 5), 7, '0') >= lpad(split_part(branch_owner, '.', 5), 7, '0') COLLATE "C"
+	);
+END
+$$;
+
+-- Returns 'prepared', 'committed' or 'absent'. A server on which absence proves nothing returns 'unknown' instead.
+-- The admission is read first and the marker last, so that a promotion or a commit between the steps does no harm.
 -- Sequential scans are off because a plan made while the table was empty would stay when it has grown.
 CREATE OR REPLACE FUNCTION concordat.branch_outcome(branch text)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
+DECLARE
+	admitted CONSTANT boolean := concordat.is_admitted_for(branch);
 BEGIN
 	IF EXISTS (SELECT FROM pg_prepared_xacts WHERE gid = branch AND database = current_database()) THEN
 		RETURN 'prepared';
 	END IF;
 
-	IF current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') THEN
+	IF NOT admitted OR current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') THEN
 		IF EXISTS (SELECT FROM concordat.marker m WHERE m.branch = branch_outcome.branch) THEN
 			RETURN 'committed';
 		END IF;
-		RETURN 'absent';
+		RETURN CASE WHEN admitted THEN 'absent' ELSE 'unknown' END;
 	END IF;
 
 	-- At a stricter level, a SELECT would use a snapshot from before the first step, and its predicate lock could fail
@@ -525,6 +588,7 @@ DECLARE
 	changed text;
 	old_value text;
 	declared text;
+	readable jsonb;
 BEGIN
 	-- A custom setting is NULL until the session first uses it, and '' after that use has ended.
 	FOR changed, old_value IN SELECT key, value FROM jsonb_each_text(expected)
@@ -537,7 +601,11 @@ BEGIN
 		END IF;
 
 		SELECT min(scope) INTO declared FROM concordat.setting WHERE name = changed HAVING min(scope) = max(scope);
-		IF declared IS NULL THEN
+		IF changed = 'default_transaction_read_only' AND current_setting(changed) = 'on' AND declared IS DISTINCT FROM 'transaction' THEN
+			-- A savepoint ignores this default. Only a library can apply it, and none has seen the change.
+			RAISE 'concordat: a function, trigger or computed statement has made the session read-only, which the request''s later transactions would ignore. Send SET default_transaction_read_only as a statement of its own'
+				USING ERRCODE = 'YC005';
+		ELSIF declared IS NULL THEN
 			RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not tell for how long. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
 				changed, changed, changed USING ERRCODE = 'YC005';
 		ELSIF declared = 'transaction' THEN
@@ -552,6 +620,15 @@ BEGIN
 	END LOOP;
 
 	RETURN saved;
+EXCEPTION WHEN insufficient_privilege THEN
+	-- A setting has become unreadable in this branch, through another role or an extension that was loaded.
+	SELECT jsonb_object_agg(key, value) INTO readable FROM jsonb_each(expected) WHERE concordat.may_read(key);
+	IF readable = expected THEN
+		RAISE;
+	END IF;
+
+	PERFORM set_config('concordat.expected_settings', readable::text, true);
+	RETURN concordat.classify_changes(overlapping, caller_path);
 END
 $$;
 
@@ -566,6 +643,12 @@ DECLARE
 	present text;
 BEGIN
 	FOREACH setting IN ARRAY string_to_array(local_names, ' ') LOOP
+		-- Restoring the old value would also undo a function's change for the session, which looks just like this one.
+		IF EXISTS (SELECT FROM concordat.setting s WHERE s.name = setting AND s.scope = 'session') THEN
+			RAISE 'concordat: a statement changes % for the transaction, but that setting is declared with the scope session, and can have only one scope. Use SET in the statement. Or use SET LOCAL in your functions too, and repeat ''concordat database setup'' with --setting %=transaction',
+				setting, setting USING ERRCODE = 'YC005';
+		END IF;
+
 		present := CASE setting WHEN 'search_path' THEN caller_path ELSE current_setting(setting, true) END;
 		-- A value that was saved earlier wins: it is the one from before the application's transaction.
 		saved := jsonb_build_object(setting, present) || saved;

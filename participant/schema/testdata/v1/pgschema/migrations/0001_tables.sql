@@ -57,7 +57,7 @@ CREATE TABLE concordat.marker (
 -- The settings that branches compare, besides role and search_path. scope says for how long a function's change of one
 -- lasts. While it is NULL, or two rows disagree, such a change is an error. Like migration, the table has no key.
 CREATE TABLE concordat.setting (
-	name  text COLLATE "C" NOT NULL CHECK (name ~ '^[a-z0-9_.$]+$' AND name !~ '^concordat[.]|^transaction_(isolation|read_only|deferrable)$'),
+	name  text COLLATE "C" NOT NULL CHECK (name ~ '^[a-z0-9_.$]{1,200}$' AND name !~ '^concordat[.]|^transaction_(isolation|read_only|deferrable)$'),
 	scope text CHECK (scope IN ('transaction', 'session'))
 );
 ALTER TABLE concordat.setting REPLICA IDENTITY FULL;
