@@ -60,7 +60,7 @@ public final class HibernateCaches implements ServiceContributor {
         return proxy(factory, (method, args, original) -> {
             Object result = original.call();
             return switch (method) {
-                case "buildDomainDataRegion" -> wrapRegion((DomainDataRegion) result);
+                case "buildDomainDataRegion" -> wrapRegion((DomainDataRegion) result, factory);
                 case "buildQueryResultsRegion" -> wrapQueries((QueryResultsRegion) result);
                 case "buildTimestampsRegion" -> wrapTimestamps((TimestampsRegion) result, factory);
                 default -> result;
@@ -68,8 +68,8 @@ public final class HibernateCaches implements ServiceContributor {
         });
     }
 
-    private static DomainDataRegion wrapRegion(DomainDataRegion region) {
-        OpenChanges changes = new OpenChanges();
+    private static DomainDataRegion wrapRegion(DomainDataRegion region, RegionFactory clock) {
+        OpenChanges changes = new OpenChanges(clock::nextTimestamp);
         Map<CachedDomainDataAccess, CachedDomainDataAccess> wrapped = new ConcurrentHashMap<>();
 
         return proxy(region, (method, args, original) -> {
@@ -91,7 +91,7 @@ public final class HibernateCaches implements ServiceContributor {
                 return switch (method) {
                     case "get" -> changes.contains(args[1]) ? null : original.call();
                     case "contains" -> changes.contains(args[0]) ? false : original.call();
-                    case "putFromLoad" -> changes.contains(args[1]) ? false : original.call();
+                    case "putFromLoad" -> putIfCurrent(access, changes, args, original);
                     default -> original.call();
                 };
             }
@@ -106,6 +106,28 @@ public final class HibernateCaches implements ServiceContributor {
                 default -> original.call();
             };
         });
+    }
+
+    /**
+     * A transaction whose snapshot is older than a run's commit reads the old row, also after the eviction. Hibernate
+     * would refuse that row by the time of its own unlock, but a run takes no lock.
+     */
+    private static Object putIfCurrent(
+            CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)
+            throws Throwable {
+        var session = (SharedSessionContractImplementor) args[0];
+        Object key = args[1];
+        long begun = session.getCacheTransactionSynchronization().getCachingTimestamp();
+        if (changes.mayBeOutdated(key, begun)) {
+            return false;
+        }
+
+        Object stored = put.call();
+        if (changes.mayBeOutdated(key, begun)) { // A run's eviction may have come between the check and the put.
+            access.evict(key);
+            return false;
+        }
+        return stored;
     }
 
     /** Returns null, which also stands for no lock. */
@@ -124,7 +146,7 @@ public final class HibernateCaches implements ServiceContributor {
 
     /** This region has the time of each table's last change. A cached query counts only if it is newer. */
     private static TimestampsRegion wrapTimestamps(TimestampsRegion region, RegionFactory clock) {
-        OpenChanges tables = new OpenChanges();
+        OpenChanges tables = new OpenChanges(clock::nextTimestamp);
 
         return proxy(region, (method, args, original) -> {
             if (method.equals("getFromCache") && tables.contains(args[0])) {

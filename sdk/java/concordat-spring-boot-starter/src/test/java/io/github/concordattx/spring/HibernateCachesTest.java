@@ -12,12 +12,14 @@ import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.persistence.Id;
+import java.sql.Connection;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
 import java.util.function.Consumer;
 import java.util.stream.Stream;
 import javax.sql.DataSource;
+import org.hibernate.Session;
 import org.hibernate.SessionFactory;
 import org.hibernate.annotations.Cache;
 import org.hibernate.annotations.CacheConcurrencyStrategy;
@@ -153,6 +155,19 @@ class HibernateCachesTest {
             assertThat(read()).isEqualTo("ghost [old] [ghost]");
         });
         assertThat(read()).isEqualTo(UNCHANGED);
+    }
+
+    @Test
+    void aSnapshotFromBeforeTheCommitFillsNoCache() {
+        entities.runInTransaction(older -> {
+            older.unwrap(Session.class)
+                    .doWork(connection -> connection.setTransactionIsolation(Connection.TRANSACTION_REPEATABLE_READ));
+            older.createNativeQuery("SELECT owner FROM account").getResultList();
+
+            transaction.run(() -> entities.runInTransaction(manager -> manager.find(Account.class, 1).owner = "bob"));
+            assertThat(older.find(Account.class, 1).owner).isEqualTo("ann");
+        });
+        assertThat(read()).isEqualTo("bob [old] [bob]");
     }
 
     @Test
