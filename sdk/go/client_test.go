@@ -82,11 +82,12 @@ func TestEndOfARun(t *testing.T) {
 			if c.id != "" {
 				options = append(options, WithID(c.id))
 			}
-			callbacks := 0
+			callbacks, rollbackCallbacks := 0, 0
 			result, err := w.Transaction(background, func(ctx context.Context) error {
-				return errors.Join(w.write(ctx), AfterCommit(ctx, func() { callbacks++ }))
+				return errors.Join(w.write(ctx), AfterCommit(ctx, func() { callbacks++ }), AfterRollback(ctx, func() { rollbackCallbacks++ }))
 			}, options...)
 			equal(t, "steps", short(w.matching(steps)), c.steps)
+			equal(t, "a rollback callback", rollbackCallbacks == 1, strings.Contains(c.steps, "rollback") && !strings.Contains(c.err, "HEURISTIC"))
 			equal(t, "error", kind(err), c.err)
 			equal(t, "committed", result.Committed, err == nil)
 			equal(t, "one callback", callbacks == 1, err == nil)

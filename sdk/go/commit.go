@@ -160,7 +160,7 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 	}
 
 	// A proxy may have repeated the Submit, and that copy may commit. So only the Release allows a rollback.
-	failed := !submit.unanswered
+	aborted := false
 	if body.Run != "" {
 		switch t.release(ctx, st, r) {
 		case "COMMIT":
@@ -168,11 +168,14 @@ func (t *transaction) commit(ctx context.Context, st *status, r *request.Request
 			return result, false, err
 		case "ABORT":
 			_ = r.Settle(false)
-			failed = true
+			aborted = true
 		}
 	}
+	if !aborted {
+		r.TakeCallbacks() // none may run while a copy of the Submit could commit
+	}
 
-	if !failed {
+	if !aborted && submit.unanswered {
 		return result, false, err.asError(t.id, ErrUnknownOutcome)
 	}
 	if err.Details.Action != "RETRY" {

@@ -356,7 +356,7 @@ var endCases = []Case{
 	{Name: "cluster/a rejection does not undo a copy of the Submit that is under way", Layer: ProtocolRule, Run: func(c *C) {
 		x, y := c.Rows()
 		p := proxy(c, on{submit: func(int, *Message) *Message { return rejection(403, "PERMISSION_DENIED", "FAIL") }, release: func(int, *Message) *Message { return Reply(200) }})
-		p.transaction(x.Add(1), c.Call(y.Add(1))).Fails(Any, "PERMISSION_DENIED")
+		p.transaction(x.Add(1), c.Call(y.Add(1)), AfterRollback(c.Never("a rollback is reported"))).Fails(Any, "PERMISSION_DENIED")
 		c.ToNode(p.sent(submit)[0])
 		x.Becomes(101)
 		y.Becomes(101)

@@ -104,7 +104,7 @@ var faults = []fault{
 		Postgres, "cluster/slow votes share one failure detector, and are not given up", "was given up"},
 	{"a chosen id is not looked up before the first run", replace(transactionFile, "else if !t.submitted", "else if (!FAULT || t.retries > 0) && !t.submitted"),
 		Postgres, "L10/a chosen id commits once", "want 0 runs"},
-	{"a caller rolls back after a rejection", before(commitFile, "failed := ", "r.Settle(false)"),
+	{"a caller rolls back after a rejection", before(commitFile, "aborted := false", "r.Settle(false)"),
 		Postgres, "cluster/a rejection does not undo a copy of the Submit that is under way", "has 100, want 101"},
 	{"a Release ends with the waiting", replace(commitFile, "case <-time.After(releaseWait):", "case <-time.After(releaseWait): if FAULT { cancel() }"),
 		Postgres, "cluster/a Release is repeated after the caller has stopped waiting for it", "is unlocked"},

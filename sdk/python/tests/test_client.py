@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import importlib
+import json
 import pickle
 import subprocess
 import sys
@@ -73,6 +74,32 @@ def test_the_traceback_of_the_applications_exception_names_the_transaction() -> 
         node.shutdown()
 
     assert f"transaction {raised.value} was rolled back" in "".join(traceback.format_exception(raised.value))
+
+
+@pytest.mark.parametrize(("released", "expected"), [("ABORT", ["rolled back"]), ("OUTCOME_UNSPECIFIED", [])])
+def test_after_a_rejected_submit_only_an_abort_runs_the_rollback_callbacks(released: str, expected: list[str]) -> None:
+    class Rejecting(Leader):
+        def do_POST(self) -> None:
+            self.rfile.read(int(self.headers["Content-Length"]))
+            body = json.dumps({"outcome": released, "details": {"action": "FAIL", "rejected": "true"}}).encode()
+            self.send_response_only(403 if self.path == "/v1/transactions" else 200)
+            self.send_header("Content-Length", str(len(body)))
+            self.end_headers()
+            self.wfile.write(body)
+
+    events: list[str] = []
+
+    def work() -> None:
+        concordat.add_payload("kv", 1)
+        concordat.after_rollback(lambda: events.append("rolled back"))
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Rejecting) as node:
+        threading.Thread(target=node.serve_forever, args=[0.01], daemon=True).start()
+        with pytest.raises(concordat.ClusterError):
+            concordat.Client([f"http://127.0.0.1:{node.server_port}"]).run(work)
+        node.shutdown()
+
+    assert events == expected
 
 
 def test_errors_survive_pickling() -> None:

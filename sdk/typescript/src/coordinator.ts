@@ -181,6 +181,7 @@ class ClusterDecision implements Decision {
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);
+    else request.callbacks = []; // none may run while a copy of the Submit could commit
 
     if (failure.action !== "RETRY") throw error;
 

@@ -67,6 +67,23 @@ test("a lock timeout shortens the waits only of the same function", async (t) =>
   assert.deepEqual(waitsLong, [true, false, false, true]);
 });
 
+test("after a rejected Submit, only an ABORT runs the rollback callbacks", async (t) => {
+  for (const outcome of ["ABORT", "OUTCOME_UNSPECIFIED"]) {
+    const node = await listen(t, (req, res) => {
+      res.statusCode = req.url === "/v1/transactions" ? 403 : 200;
+      res.end(JSON.stringify({ cluster_id: "c", ready: true, outcome, details: { action: "FAIL", rejected: "true" } }));
+    });
+    const events: string[] = [];
+    const work = () => {
+      concordat.addBranch({ participant: "kv", payload: 1 });
+      concordat.afterRollback(() => events.push("rolled back"));
+    };
+
+    await assert.rejects(new concordat.Client({ nodes: [node] }).transaction(work), { kind: "cluster" });
+    assert.deepEqual(events, outcome === "ABORT" ? ["rolled back"] : []);
+  }
+});
+
 test("the report of an anonymous function has its place, but neither its source nor its error", async (t) => {
   const { client, requests } = await coordinator(t);
   await assert.rejects(client.transaction(() => Promise.reject(new Error("secret"))));

@@ -465,6 +465,8 @@ class Transaction:
             await run.close(commit=False)
         elif tries.unanswered:
             raise self._unknown(error)
+        elif tries.sent:
+            run.take_callbacks()  # none may run while a copy of the Submit could commit
         raise self._failed(error)
 
     def _failed(self, error: ClusterError) -> Exception:

@@ -190,7 +190,7 @@ final class Run {
             throw new Failed(new ConcordatException.UnknownOutcome(request.id, error), false);
         }
 
-        outcome = Outcome.ABORT;
+        // Without an ABORT, the outcome for the callbacks stays undecided, as it does for the branches.
         if (tries.last.action() != Cluster.NextAction.RETRY) {
             throw new Failed(error, false);
         }
