@@ -67,6 +67,12 @@ def test_test_mode_commits_without_a_test_case() -> None:
     assert connection.cursor().execute("DELETE FROM t").rowcount == 1
 
 
+@concordat.testing.enable()
+def test_a_durable_block_is_advised_to_use_a_job_queue() -> None:
+    with pytest.raises(concordat.RollbackOnlyError, match="job-queues"):
+        concordat.transaction(transaction.atomic(durable=True)(rows))()
+
+
 class InTestCase(TestCase):
     @classmethod
     def setUpTestData(cls) -> None:

@@ -315,7 +315,8 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
         raise request.forbid(
             "atomic(durable=True) promises a commit at its end, but the transaction commits later: remove durable and "
-            "move what relies on the commit to on_commit, or do the work in concordat.local()"
+            "make what relies on the commit a job, as docs/guides/job-queues.md shows. If it may be lost, move it to "
+            "on_commit; if the block may commit alone, run it in concordat.local()"
         )
     return execute(sql, params, many, details)
 
