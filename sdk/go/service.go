@@ -134,23 +134,26 @@ func NewService(config ServiceConfig) (*Service, error) {
 // route that takes no part, or to evade one that requires a transaction. So if two readings of the path have different options,
 // neither is trusted.
 func (s *Service) route(method, escapedPath string, inTransaction bool) *routeEntry {
+	// Some routers, such as gin, take %2F for a slash. Not all resolve "." and "..".
+	decoded, _ := url.PathUnescape(escapedPath)
+	if inTransaction && slices.ContainsFunc(strings.Split(decoded, "/"), isDotSegment) {
+		return ambiguousPath
+	}
 	if s.routes == nil {
 		return s.fallback
 	}
 
-	// Some routers, such as gin, take %2F for a slash. Not all resolve "." and "..".
-	decoded, _ := url.PathUnescape(escapedPath)
 	asSent, asDecoded := s.match(method, escapedPath), s.match(method, (&url.URL{Path: decoded}).EscapedPath())
-	hasDots := slices.ContainsFunc(strings.Split(decoded, "/"), func(segment string) bool { return segment == "." || segment == ".." })
-
 	switch {
-	case inTransaction && (hasDots || asSent.Route != asDecoded.Route):
+	case inTransaction && asSent.Route != asDecoded.Route:
 		return ambiguousPath
 	case asDecoded.Incoming == Require:
 		return asDecoded
 	}
 	return asSent
 }
+
+func isDotSegment(segment string) bool { return segment == "." || segment == ".." }
 
 // match ignores a doubled slash, and a trailing one unless a pattern names just that.
 func (s *Service) match(method, escapedPath string) *routeEntry {

@@ -53,6 +53,14 @@ func TestRoutes(t *testing.T) {
 	}
 }
 
+func TestDotSegmentsAreRefusedAlsoIfAllRoutesTakePart(t *testing.T) {
+	service, err := NewService(ServiceConfig{Default: Route{Incoming: Accept}})
+	must(t, err)
+
+	_, _, answer := service.Join(background, "GET", "/open/%2e%2e/other", http.Header{TransactionHeader: {newHeaderFor("GET")}})
+	equal(t, "refused", answer != nil && answer.Status == http.StatusForbidden, true)
+}
+
 func TestRouteWithoutIncomingIsRejected(t *testing.T) {
 	_, err := NewService(ServiceConfig{Routes: map[string]Route{"/orders": {}}})
 	mentions(t, err, "Incoming")

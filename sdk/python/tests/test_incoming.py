@@ -1,6 +1,9 @@
 """What the middleware must learn from the frameworks, and keep of them."""
 
 import asyncio
+import contextvars
+import importlib
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 from unittest.mock import AsyncMock
@@ -77,11 +80,13 @@ def test_compression_does_not_end_a_request_before_its_dependencies() -> None:
     assert seen == [True]
 
 
-def test_an_ordinary_request_ignores_the_context_that_it_inherits() -> None:
-    app, seen = fastapi.FastAPI(), []
+def test_an_ordinary_request_ignores_the_context_of_an_earlier_one() -> None:
+    app, seen, inherited = fastapi.FastAPI(), [], []
     app.get("/")(concordat.in_transaction)
-    handle(lambda: seen.append(get_asgi(app, {}).json()))
-    handle(lambda: wsgi_client(application(lambda: seen.append(concordat.in_transaction()))).get("/"))
+    handle(lambda: inherited.append(contextvars.copy_context()))
+
+    seen.append(inherited[0].run(get_asgi, app, {}).json())
+    inherited[0].run(wsgi_client(application(lambda: seen.append(concordat.in_transaction()))).get, "/")
     assert seen == [False, False]
 
 
@@ -163,6 +168,10 @@ def test_a_grpc_status_is_a_failure() -> None:
         ("GET", "/api//auth/", ""),
         ("HEAD", "/api/auth", ""),
         ("PUT", "/api/auth", "none"),
+        ("GET", "/api/%2e%2e/other", "refused"),
+        ("GET", "/api/%2e/auth", "refused"),
+        ("GET", "/api/a%2F..", "refused"),
+        ("GET", "/api/.../..a", "none"),
     ],
 )
 def test_the_first_matching_route_applies(method: str, path: str, header: str) -> None:
@@ -183,6 +192,7 @@ def test_routes_do_not_include_the_root_path() -> None:
         {"incoming": "deny"},
         {"isolation": "1; DROP"},
         {"max_holds": 2, "threads": 1},
+        {"max_holds": 2, "service_name": "orders"},
         {"routes": {"book": {"incoming": "accept"}}},
         {"routes": {"/orders/{id}": {"incoming": "accept"}}},
         {"routes": {"/orders": {}}},
@@ -202,6 +212,21 @@ def test_a_second_middleware_cannot_lose_its_receipts() -> None:
 
     response = get_asgi(concordat.asgi.Middleware(fastapi.FastAPI(), incoming="accept"), signed())
     assert "installed twice" in response.text
+
+
+@pytest.mark.parametrize("incoming", ["accept", "require", "ignore"])
+def test_a_mounted_application_cannot_commit_alone(incoming: Any) -> None:
+    inner = concordat.wsgi.Middleware(application(lambda: pytest.fail("the handler runs")), incoming=incoming)
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # Starlette prefers a2wsgi, which also builds a new environ
+        bridge = importlib.import_module("starlette.middleware.wsgi").WSGIMiddleware(inner)
+    app = fastapi.FastAPI()
+    app.mount("/old", bridge)
+
+    for response in get_asgi(app, signed(), "/old/"), wsgi_client(inner).get("/", headers=signed()):
+        assert receipts(response) == "failed rollback-only"
+        assert "installed twice" in response.text
 
 
 @pytest.mark.parametrize(
@@ -229,10 +254,10 @@ def test_a_warning_is_logged_once_for_each_pattern_of_the_router(caplog: pytest.
 
     transport = httpx.ASGITransport(concordat.asgi.Middleware(asgi, incoming="accept"))
     clients = wsgi_client(wsgi), httpx.AsyncClient(transport=transport, base_url="http://service")
-    for path, warnings in ("/orders/1", 2), ("/orders/2", 0), ("/quotes/1", 2):
+    for path, count in ("/orders/1", 2), ("/orders/2", 0), ("/quotes/1", 2):
         clients[0].post(path, headers=signed("POST"))
         asyncio.run(clients[1].post(path, headers=signed("POST")))
-        assert caplog.text.count(f"{path!r} has succeeded") == warnings
+        assert caplog.text.count(f"{path!r} has succeeded") == count
 
 
 @concordat.testing.enable()

@@ -87,6 +87,7 @@ export function intercept(service: Service, req: IncomingMessage, res: ServerRes
 function headOf(req: IncomingMessage & { originalMethod?: string; originalUrl?: string }): RequestHead {
   return {
     method: req.originalMethod ?? req.method ?? "",
+    effectiveMethod: req.method,
     path: (req.originalUrl ?? req.url ?? "").replace(/[?#].*/s, ""),
     header: (name) => req.headers[name]?.toString(),
   };

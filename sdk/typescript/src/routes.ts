@@ -65,16 +65,18 @@ export class Routes {
   find(method: string, path: string): Route {
     if (this.#named.length === 0) return this.#default;
 
-    // Some routers resolve dots and others do not, so "/orders/../login" may lead to a route that takes no part.
     const normal = normalize(path);
-    if (/[/\\]\.\.?([/\\]|$)/.test(normal)) return this.#default;
-
     const methods = [undefined, method, method === "HEAD" ? "GET" : method]; // routers give HEAD to a GET handler
     const found = this.#named.find(
       ({ method, parts }) => methods.includes(method) && (matches(parts, normal) || matches(parts, `${normal}/`)),
     );
     return found?.route ?? this.#default;
   }
+}
+
+/** Some routers resolve these and others do not, so "/orders/../login" may lead to a route that takes no part. */
+export function hasDotSegment(path: string): boolean {
+  return path.split(/[/\\]|%2f|%5c/i).some((segment) => /^(\.|%2e){1,2}$/i.test(segment));
 }
 
 /** Routers tolerate other spellings of a path, which must not evade a route's options. */

@@ -1,3 +1,4 @@
+import { current } from "./context.js";
 import type { HoldMode } from "./errors.js";
 import { globals } from "./globals.js";
 import {
@@ -25,7 +26,7 @@ import {
 import { MAX_TIMEOUT } from "./names.js";
 import type { ServiceOptions } from "./options.js";
 import { Request } from "./request.js";
-import { type Route, Routes } from "./routes.js";
+import { hasDotSegment, type Route, Routes } from "./routes.js";
 import { duration } from "./time.js";
 import { startSpan } from "./tracing.js";
 
@@ -33,11 +34,15 @@ import { startSpan } from "./tracing.js";
 export interface RequestHead {
   /** In upper case, as the caller has sent it. */
   method: string;
+  /** The method that the router sees, if a middleware may have overridden it. It chooses the route. */
+  effectiveMethod?: string;
   /** The whole path of the URL, without the query. */
   path: string;
   /** Returns a header by its name in lower case. Join repeated headers with a comma. */
   header(name: string): string | null | undefined;
 }
+
+const INSTALLED_TWICE = "the Concordat middleware is installed twice; keep the outer one, and name all routes there";
 
 /** A request with a valid transaction header. */
 interface Verified {
@@ -82,7 +87,7 @@ export class Service {
    * would prepare work that nobody commits.
    */
   receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
-    const route = this.#routes.find(head.method, head.path);
+    const route = this.#routeOf(head);
     const verified = this.#verify(head, route);
     if (!verified) return withoutTransaction(route);
     if ("refusal" in verified) return answered(refusal(verified.refusal));
@@ -93,7 +98,9 @@ export class Service {
 
     if (!route.incoming) {
       const advice = 'name it in the option routes with incoming: "accept", or call it as local work';
-      return answered(refusal(`${head.method} ${head.path} takes no part in transactions; ${advice}`));
+      return answered(
+        refusal(`${head.effectiveMethod ?? head.method} ${head.path} takes no part in transactions; ${advice}`),
+      );
     }
     return this.#modeOf(verified) === "holding" ? this.#admit(verified) : this.#join(verified);
   }
@@ -104,14 +111,24 @@ export class Service {
    */
   intercept(head: RequestHead): Promise<Reply> | undefined {
     const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
-    const verified = hasTickets && this.#verify(head, this.#routes.find(head.method, head.path));
+    const verified = hasTickets && this.#verify(head, this.#routeOf(head));
     return verified && "call" in verified && verified.ticket ? this.#answerItself(verified) : undefined;
+  }
+
+  #routeOf(head: RequestHead): Route {
+    return this.#routes.find(head.effectiveMethod ?? head.method, head.path);
   }
 
   /** Returns undefined for an ordinary request. */
   #verify(head: RequestHead, route: Route): Verified | { refusal: string } | undefined {
     const header = head.header(TRANSACTION_HEADER);
-    if (header === undefined || header === null || route.incoming === "ignore") return undefined;
+    if (header === undefined || header === null) return undefined;
+
+    if (hasDotSegment(head.path)) {
+      const advice = 'send it without the segments "." and ".."';
+      return { refusal: `routers disagree about the path ${head.path}, so its route is unknown; ${advice}` };
+    }
+    if (route.incoming === "ignore") return undefined;
 
     const verified = verifyRequest(this.#keys, head.method, header);
     if ("refusal" in verified) return verified;
@@ -213,6 +230,12 @@ export class Service {
 }
 
 function withoutTransaction(route: Route): IncomingRequest {
+  // A middleware further out has joined this request and hidden its header. The handler would commit alone.
+  const outer = current();
+  if (outer?.role === "service" && !outer.ended) {
+    return answered(reply(500, outer.fail("rollback-only", INSTALLED_TWICE).message));
+  }
+
   // In test mode no call has the header, so such a route could not be tested.
   if (route.incoming !== "require" || globals.testCluster) return new OrdinaryRequest();
   return answered(reply(400, "this route requires a transaction; call it with the header Concordat-Transaction"));

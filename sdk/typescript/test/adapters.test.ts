@@ -109,6 +109,43 @@ test("a second middleware is an error, because its routes and keys could not app
   assert.match(String(await call()), /^500,failed rollback-only,.*installed twice/);
 });
 
+test("a mounted application with a request object of its own cannot commit alone", async (t) => {
+  for (const incoming of ["accept", "ignore"] as const) {
+    const inner = new Hono().use(honoMiddleware({ incoming })).get("/", (c) => c.text("the handler runs"));
+    const call = await serve(t, async (_req, res) => res.end(await (await inner.request("/")).text()));
+
+    assert.match(String(await call()), /^500,failed rollback-only,.*installed twice/);
+    assert.deepEqual(await call({}), [200, null, "the handler runs"]);
+  }
+});
+
+test("an overridden method chooses the route, and the signature covers the one that was sent", async (t) => {
+  // This is what the package method-override does.
+  const override: express.RequestHandler = (req, _res, next) => {
+    Object.assign(req, { originalMethod: req.method, method: req.query._method });
+    next();
+  };
+  const routes = { "POST /orders/*": ALL_ROUTES, "PUT /orders/*": { incoming: "require" } } as const;
+  const url = await listen(
+    t,
+    express().use(override, middleware({ routes }), (_req, res) => res.sendStatus(404)),
+  );
+  const post = async (method: string, headers = {}) =>
+    String(await summary(await fetch(`${url}/orders/7?_method=${method}`, { method: "POST", headers })));
+
+  assert.match(await post("DELETE", signed("POST")), /^403,refused,.*DELETE \/orders\/7 takes no part/);
+  assert.match(await post("PUT"), /^400,,this route requires/);
+  assert.match(await post("PUT", signed("POST")), /^404,none/);
+  assert.match(await post("PUT", signed("PUT")), /^403,refused/);
+});
+
+test("a path with a dot segment is refused, also if all routes take part", async () => {
+  const header = () => signed()["concordat-transaction"];
+  const incoming = await new Service(ALL_ROUTES).receive({ method: "GET", path: "/api/%2e%2e%2Fother", header });
+  await incoming.finish(500);
+  assert.equal(incoming.reply?.status, 403);
+});
+
 test("the first route that matches applies, in every spelling of its path", async () => {
   const routes = { "GET /api/auth": { incoming: "ignore" }, "/api/*": ALL_ROUTES, "POST /a/*/b": ALL_ROUTES } as const;
   const service = new Service({ routes });

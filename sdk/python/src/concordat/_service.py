@@ -96,6 +96,22 @@ def _normalize(path: str) -> str:
     return "/" + "/".join(filter(None, path.rstrip("\n").split("/")))
 
 
+def _has_dot_segment(path: str) -> bool:
+    """Some routers resolve these and others do not, so "/orders/../login" may lead to a route that takes no part."""
+    return not {".", ".."}.isdisjoint(_normalize(path).split("/"))
+
+
+def _outer_request() -> IncomingRequest | None:
+    """Return the request that a middleware further out is serving. One that has ended is only a leaked context."""
+    outer = current_incoming()
+    return outer if outer and not outer._request.ended else None
+
+
+def _installed_twice(outer: IncomingRequest) -> Reply:
+    problem = "the middleware is installed twice: remove the inner one, and name its routes in the outer one"
+    return text_reply(500, str(outer._request.forbid(problem)))
+
+
 class _RouteEntry:
     """A route of the configuration."""
 
@@ -171,7 +187,8 @@ class Service:
         Returns:
             An IncomingRequest if it takes part. A Reply if the library has answered: do not run the handler. None for
             an ordinary request: run the handler in ``concordat.local()``, as a server may leak another's context.
-            A request to a route that ignores transactions is an ordinary one.
+            A request to a route that ignores transactions is an ordinary one. Inside another request that takes part,
+            an ordinary one fails the run.
         """
         if arrival is None:
             return self._ordinary(method.upper(), path)
@@ -197,6 +214,10 @@ class Service:
             self._stopping = False  # a test may start the application again
 
     def _ordinary(self, method: str, path: str) -> Reply | None:
+        # A bridge from ASGI to WSGI passes on the context, but not the hidden header. The handler would commit alone.
+        if outer := _outer_request():
+            return _installed_twice(outer)
+
         if self._route(method, path).incoming == "require" and not _testmode.active:
             return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
         return None
@@ -205,18 +226,16 @@ class Service:
         self, runtime: Runtime, method: str, path: str, arrival: Arrival
     ) -> IncomingRequest | Reply | None:
         route = self._route(method, path)
-        if route.incoming == "ignore":
-            return None
+        if route.incoming == "ignore" and not _has_dot_segment(path):
+            return self._ordinary(method, path)
 
         try:
             header, signature = self._verify(method, path, route, arrival)
         except ValueError as error:
             return text_reply(403, str(error), str(ReceiptsHeader("refused", reason=str(error))))
 
-        if (outer := current_incoming()) and outer._signature.digest == signature.digest and not outer._request.ended:
-            # The outer middleware would replace the receipts of this one.
-            problem = "the middleware is installed twice: remove the inner one"
-            return text_reply(500, str(outer._request.forbid(problem)))
+        if (outer := _outer_request()) and outer._signature.digest == signature.digest:
+            return _installed_twice(outer)  # it would replace the receipts of this one
 
         expects_work = route.should_work(method) and not header.end
         warn = functools.partial(route.warn_of_no_work, method, _normalize(path)) if expects_work else None
@@ -232,6 +251,11 @@ class Service:
 
         if header.end and method != "OPTIONS":
             raise ValueError("a request that ends a hold must have the method OPTIONS")
+        if _has_dot_segment(path):
+            raise ValueError(
+                f"routers disagree about the path {_normalize(path)}, so its route is unknown: send it without the "
+                "segments '.' and '..'"
+            )
         if not route.incoming and not header.end:  # the hold's route may accept only POST
             raise ValueError(
                 f"{method} {_normalize(path)} takes no part in transactions: name it in the option routes with "

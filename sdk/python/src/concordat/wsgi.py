@@ -48,6 +48,12 @@ class Middleware:
     def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
         self._service = Service(**options)
+        if options.get("max_holds") and not options.get("threads"):
+            raise ValueError(
+                "this service cannot hold, because WSGI does not tell the number of threads: give the middleware the "
+                "option threads, with the value of the server's --threads, or remove max_holds"
+            )
+
         if "flask" in sys.modules:
             _watch_flask()
 

@@ -8,6 +8,7 @@ import java.util.Optional;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.regex.Pattern;
 
 /**
  * An application that joins the transactions of its callers. Create one for each server, and give it to {@link
@@ -20,6 +21,9 @@ public final class Service {
 
     /** Whether this process has wrapped any data source or HTTP client. */
     static final AtomicBoolean HAS_WRAPPED = new AtomicBoolean();
+
+    /** Finds the segments "." and "..", also escaped or with parameters, as in "..;x". Only some routers resolve them. */
+    private static final Pattern DOT_SEGMENT = Pattern.compile("(?i)(/|%2f)(\\.|%2e){1,2}($|/|%2f|;|%3b)");
 
     private final SigningKeys keys;
     private final Tracing tracing;
@@ -70,12 +74,19 @@ public final class Service {
      *
      * @param route null if the request's route takes no part
      * @param method the HTTP method as the caller has sent it, in upper case
-     * @param path the path of the URL, for messages
+     * @param path the path of the URL as it was sent. With a segment "." or "..", a transaction is refused
      * @return null if the request has no transaction, or its route ignores it. Run its handler through {@link
      *     Concordat#local}
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
-        if (headers.values(OutgoingCall.TRANSACTION).isEmpty() || ignores(route)) {
+        boolean hasHeader = !headers.values(OutgoingCall.TRANSACTION).isEmpty();
+        if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
+            throw refuse("routers disagree about the path " + path
+                    + ", so its route is unknown. Send it without the segments \".\" and \"..\"");
+        }
+
+        if (!hasHeader || ignores(route)) {
+            checkNotNested();
             if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
                 String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
                         + " client that sends the header " + OutgoingCall.TRANSACTION;
@@ -128,6 +139,18 @@ public final class Service {
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
         ReceiptsHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
+    }
+
+    /** If an adapter further out has joined this request and hidden its header, the handler would commit alone. */
+    private static void checkNotNested() throws Answered {
+        Context context = Context.current();
+        Request outer = context == null ? null : context.request();
+
+        if (outer != null && outer.role == Request.Role.SERVICE && !outer.ended) {
+            String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
+            outer.failUnlessFailed(problem, null);
+            throw new Answered(new IncomingRequest.Reply(null, 500, problem));
+        }
     }
 
     private static boolean ignores(Route route) {

@@ -1,9 +1,11 @@
 package io.github.concordattx;
 
 import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import io.github.concordattx.http.ConcordatHttpClient;
 import java.net.http.HttpClient;
+import java.util.List;
 import org.junit.jupiter.api.Test;
 
 class ServiceTest {
@@ -16,6 +18,32 @@ class ServiceTest {
 
         new ConcordatHttpClient(HttpClient.newHttpClient());
         assertThat(requestWithoutWork()).startsWith("none");
+    }
+
+    @Test
+    void aPathWithADotSegmentIsRefused() throws Exception {
+        Route ignoring = Route.ACCEPT.withIncoming(Route.Incoming.IGNORE);
+        for (String path : List.of("/a/../b", "/a/./b", "/a/..", "/a/%2e%2E/b", "/a/..;x=1/b", "/a%2F..%2fb")) {
+            for (Route route : List.of(Route.ACCEPT, ignoring)) {
+                assertThatThrownBy(() -> service.join(route, "GET", path, Fixtures.headers(null)), path)
+                        .hasMessageContaining("routers disagree");
+            }
+            assertThat(service.join(Route.ACCEPT, "GET", path, name -> List.of()))
+                    .isNull();
+        }
+
+        service.join(Route.ACCEPT, "GET", "/a/.../..b/c./.well-known", Fixtures.headers(null))
+                .finish(500);
+    }
+
+    @Test
+    void aMountedApplicationWithARequestObjectOfItsOwnCannotCommitAlone() {
+        IncomingRequest outer = Fixtures.incoming();
+        Context context = Context.of(outer.request);
+        Work<IncomingRequest, Service.Answered> inner = () -> service.join(Route.ACCEPT, "GET", "/", name -> List.of());
+
+        assertThatThrownBy(() -> Context.call(context, inner)).hasMessageContaining("installed twice");
+        assertThat(outer.finish(200).receipts()).startsWith("failed rollback-only");
     }
 
     private String requestWithoutWork() throws Service.Answered {
