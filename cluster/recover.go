@@ -129,12 +129,8 @@ func AuditOffline(state *fsm.Machine, nodeID, method, reason string) {
 // generation (P14); 0 means the next one. The node becomes the only member. It refuses all former members, and
 // other nodes must join it. See datadir.Reset for what happens to existing data.
 func StartGeneration(dataDir, nodeID string, state *fsm.Machine, generation uint32) error {
-	if err := fsm.CheckNodeID("id", nodeID); err != nil {
+	if err := CheckFirstNode(state, nodeID); err != nil {
 		return err
-	}
-	if state.Policy().IsRevoked(fsm.NodePrefix + nodeID) {
-		return fmt.Errorf("node/%s is revoked in this cluster, so no node or participant would accept it: "+
-			"use a node that is not, or a new id with a certificate from 'concordat cert issue node ID'", nodeID)
 	}
 	generation = cmp.Or(generation, state.Generation()+1)
 	if generation <= state.Generation() {
@@ -148,6 +144,18 @@ func StartGeneration(dataDir, nodeID string, state *fsm.Machine, generation uint
 	return datadir.Reset(dataDir, func(staging string) (datadir.Identity, error) {
 		return datadir.Identity{ID: nodeID, Joined: self.Joined, ClusterID: state.ClusterID(), Timeline: datadir.RandomID(), Bootstrapped: true}, writeState(staging, self, state)
 	})
+}
+
+// CheckFirstNode returns an error unless a new generation of state may begin with the node.
+func CheckFirstNode(state *fsm.Machine, nodeID string) error {
+	if err := fsm.CheckNodeID("id", nodeID); err != nil {
+		return err
+	}
+	if state.Policy().IsRevoked(fsm.NodePrefix + nodeID) {
+		return fmt.Errorf("node/%s is revoked in this cluster, so no node or participant would accept it: "+
+			"use a node that is not, or a new id with a certificate from 'concordat cert issue node ID'", nodeID)
+	}
+	return nil
 }
 
 // writeState writes a snapshot of state, and an empty log with its term.

@@ -30,6 +30,7 @@ type Grant struct {
 	Participants, Read []string
 	IDPrefix           string
 	AllIDs             bool
+	Pause              []string
 }
 
 // Token is a bearer token without its secret.
@@ -108,7 +109,7 @@ func (p *Policy) proto() *fsmpb.Policy {
 	out := &fsmpb.Policy{Version: p.Version, TrustDomain: p.TrustDomain, Revoked: p.Revoked}
 	for _, g := range sortedValues(p.Grants) {
 		out.Grants = append(out.Grants, &fsmpb.Grant{
-			Identity: g.Identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix, AllIds: g.AllIDs,
+			Identity: g.Identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix, AllIds: g.AllIDs, Pause: g.Pause,
 		})
 	}
 	for _, t := range sortedValues(p.Tokens) {
@@ -124,6 +125,7 @@ func policyFrom(p *fsmpb.Policy) *Policy {
 	for _, g := range p.GetGrants() {
 		out.Grants[g.GetIdentity()] = &Grant{
 			Identity: g.GetIdentity(), Role: g.GetRole(), Participants: g.GetParticipants(), Read: g.GetRead(), IDPrefix: g.GetIdPrefix(), AllIDs: g.GetAllIds(),
+			Pause: g.GetPause(),
 		}
 	}
 	for _, t := range p.GetTokens() {

@@ -44,12 +44,15 @@ type Participant struct {
 	Splits []string
 	// Database is nil unless the data are in a server that can fail over.
 	Database *Database
+	// Returned means that the database has returned to a restore point together with this state, and has not registered
+	// since. No other cluster knows its Incarnation, so it may register without an operator.
+	Returned bool
 }
 
 func (p *Participant) proto() *fsmpb.Participant {
 	out := &fsmpb.Participant{
 		Name: p.Name, Endpoints: p.Endpoints, Kind: p.Kind, Incarnation: p.Incarnation, PendingIncarnation: p.PendingIncarnation,
-		State: uint32(p.State), Stopped: p.Stopped, Claim: p.Claim, Splits: p.Splits, Database: p.Database.proto(),
+		State: uint32(p.State), Stopped: p.Stopped, Claim: p.Claim, Splits: p.Splits, Database: p.Database.proto(), Returned: p.Returned,
 	}
 	if q := p.Quarantine; q != nil {
 		out.Quarantine = &fsmpb.Quarantine{Claim: q.Claim, Since: q.Since.proto()}
@@ -61,6 +64,7 @@ func participantFrom(p *fsmpb.Participant) *Participant {
 	out := &Participant{
 		Name: p.GetName(), Endpoints: p.GetEndpoints(), Kind: p.GetKind(), Incarnation: p.GetIncarnation(), PendingIncarnation: p.GetPendingIncarnation(),
 		State: ParticipantState(p.GetState()), Stopped: p.GetStopped(), Claim: p.GetClaim(), Splits: p.GetSplits(), Database: databaseFrom(p.GetDatabase()),
+		Returned: p.GetReturned(),
 	}
 	if q := p.GetQuarantine(); q != nil {
 		out.Quarantine = &Quarantine{Claim: q.GetClaim(), Since: attemptFrom(q.GetSince())}
@@ -79,7 +83,7 @@ func (p *Participant) Detached() bool { return len(p.Endpoints) == 0 }
 func (m *Machine) DetachParticipants() {
 	for _, p := range m.Participants() {
 		detached := *p
-		detached.Endpoints = nil
+		detached.Endpoints, detached.Returned = nil, false
 		m.participants[p.Name] = &detached
 	}
 }

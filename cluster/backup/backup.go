@@ -103,6 +103,45 @@ func Restore(m *fsm.Machine, dataDir, nodeID, reason string) error {
 	return cluster.StartGeneration(dataDir, nodeID, m, 0)
 }
 
+// RestorePoint is Restore for the state of a restore point. incarnations has the new incarnation of each database, which
+// returnDatabases stores there. That is called only if nothing forbids the restore, and before dataDir is written. If
+// dataDir has the result of an earlier call for the same incarnations, RestorePoint does nothing.
+func RestorePoint(m *fsm.Machine, incarnations map[string]string, dataDir, nodeID, reason string, returnDatabases func() error) error {
+	if err := checkUnused(dataDir); err != nil {
+		if hasReturned(dataDir, nodeID, incarnations) {
+			return nil
+		}
+		return fmt.Errorf("%s is not empty: stop all nodes, and move their data away, because a return to a point needs empty data directories", dataDir)
+	}
+	if err := cluster.CheckFirstNode(m, nodeID); err != nil {
+		return err
+	}
+	if err := returnDatabases(); err != nil {
+		return err
+	}
+
+	m.DetachParticipants()
+	for name, incarnation := range incarnations {
+		m.ReturnParticipant(name, incarnation)
+	}
+	cluster.AuditOffline(m, nodeID, "RestorePoint", reason)
+	return cluster.StartGeneration(dataDir, nodeID, m, 0)
+}
+
+// hasReturned reports whether dataDir is that of the node, and its state has the incarnations.
+func hasReturned(dataDir, nodeID string, incarnations map[string]string) bool {
+	stored, err := cluster.ReadState(dataDir)
+	if err != nil || stored.NodeID != nodeID {
+		return false
+	}
+	for name, incarnation := range incarnations {
+		if p := stored.Machine.Participant(name); p == nil || p.Incarnation != incarnation {
+			return false
+		}
+	}
+	return true
+}
+
 // checkUnused returns nil if dataDir has no files of a node, or only those of a node that never got a cluster's state.
 func checkUnused(dataDir string) error {
 	exists := func(name string) bool { _, err := os.Lstat(filepath.Join(dataDir, name)); return err == nil }

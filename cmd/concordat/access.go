@@ -41,11 +41,11 @@ func newAccessListCommand(a *app) *cobra.Command {
 
 // grants adds a table of grants.
 func (t *text) grants(list ...*pb.Grant) *text {
-	t.header("IDENTITY", "ROLE", "PARTICIPANTS", "READ", "ID PREFIX")
+	t.header("IDENTITY", "ROLE", "PARTICIPANTS", "READ", "PAUSE", "ID PREFIX")
 	for _, g := range list {
 		role, _, _ := strings.Cut(g.GetIdentity(), "/")
 		prefix := cmp.Or(when(g.GetAllIds(), "(all ids)"), g.GetIdPrefix())
-		t.row(g.GetIdentity(), cmp.Or(g.GetRole(), role), strings.Join(g.GetParticipants(), ","), strings.Join(g.GetRead(), ","), prefix)
+		t.row(g.GetIdentity(), cmp.Or(g.GetRole(), role), strings.Join(g.GetParticipants(), ","), strings.Join(g.GetRead(), ","), strings.Join(g.GetPause(), ","), prefix)
 	}
 	return t
 }
@@ -59,8 +59,11 @@ A client without a grant can use no participant and sees no transaction.
 
 A client that may use a SQL participant can run any statement that the participant allows.
 The ids of the transactions of client/NAME begin with NAME-, unless you choose another prefix.
-One client's prefix must not be the start of another's.`,
+One client's prefix must not be the start of another's.
+
+--pause lets a client take consistent reports, and backup/NAME dumps and restore points.`,
 		Example: `  concordat access grant client/shop --participant seats,payments --read seats
+  concordat access grant backup/points --pause '*'
   concordat access grant operator/bob --role viewer
   concordat access grant client/shop --remove`,
 		Args: cobra.ExactArgs(1),
@@ -68,13 +71,14 @@ One client's prefix must not be the start of another's.`,
 	req := &pb.Grant{}
 	cmd.Flags().StringSliceVar(&req.Participants, "participant", nil, "participants that its transactions may use, or '*' for all")
 	cmd.Flags().StringSliceVar(&req.Read, "read", nil, "KV participants that it may read outside of transactions, or '*' for all")
+	cmd.Flags().StringSliceVar(&req.Pause, "pause", nil, "participants whose commits it may hold back briefly, or '*' for all")
 	cmd.Flags().StringVar(&req.IdPrefix, "id-prefix", "", "restrict it to the transactions whose ids begin with this text, of at most 12 bytes (default NAME-)")
 	cmd.Flags().BoolVar(&req.AllIds, "all-ids", false, "instead of a prefix: let it see and abort the transactions of all clients")
 	cmd.Flags().StringVar(&req.Role, "role", "", "lower the role of an operator to viewer or client")
 	remove := cmd.Flags().Bool("remove", false, "remove the grant; an operator gets its role back")
 	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
-		if *remove == slices.ContainsFunc([]string{"participant", "read", "id-prefix", "all-ids", "role"}, cmd.Flags().Changed) {
-			return nil, usageErrorf("specify either --remove, or at least one of --participant, --read, --id-prefix, --all-ids and --role")
+		if *remove == slices.ContainsFunc([]string{"participant", "read", "pause", "id-prefix", "all-ids", "role"}, cmd.Flags().Changed) {
+			return nil, usageErrorf("specify either --remove, or at least one of --participant, --read, --pause, --id-prefix, --all-ids and --role")
 		}
 		req.Identity = args[0]
 		grant, err := c.SetGrant(ctx, req)

@@ -22,13 +22,14 @@ import (
 func newBackupCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "backup FILE",
-		Short: "Save the cluster's state to a file",
+		Short: "Save the cluster's state to a file, without the databases",
 		Long: `Save the cluster's state at one log index to a compressed file. Any node can serve the
 backup while transactions run. The command verifies the backup before it creates or
 replaces FILE. If FILE is -, the backup goes to standard output and its summary to standard
-error. A backup does not contain the participants' data: see docs/operate/backup.md.
+error. A backup does not contain the participants' data: see docs/operate/backup.md. For
+backups of the databases that fit together, use 'concordat dump' or 'concordat point'.
 
-It needs the credentials of an operator, or of the role backup, which can do nothing else.`,
+It needs the credentials of an operator, or of the role backup.`,
 		Example: `  concordat backup monday.backup
   concordat backup monday.backup --verify
   concordat backup - --credentials backup-nightly.pem`,
@@ -76,7 +77,7 @@ func (a *app) readBackup(path string) (*fsm.Machine, backup.Summary, error) {
 func newRestoreCommand(a *app) *cobra.Command {
 	cmd := a.audited(&cobra.Command{
 		Use:   "restore FILE --id ID --data-dir DIR",
-		Short: "Create the first node of a cluster from a backup",
+		Short: "Create the first node of a cluster from a backup, if only the nodes are lost",
 		Long: `Verify a backup and write it to an empty data directory, as a new generation of its
 cluster. Run this for one node only; the others start empty and join it. All decisions
 since the backup are lost, so prefer 'concordat cluster recover' if any node has its data.

@@ -106,6 +106,7 @@ func TestEveryCommandHasAScript(t *testing.T) {
 		t.Fatalf("no scripts: %v", err)
 	}
 	scripts := []byte("exec concordat demo\nexec concordat dev\n") // test/e2e runs them
+	scripts = append(scripts, "exec concordat point restore\n"...) // test/failover does, after real recoveries
 	for _, name := range files {
 		text, err := os.ReadFile(name)
 		if err != nil {

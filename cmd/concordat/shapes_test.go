@@ -23,6 +23,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster/backup"
 	"github.com/concordat-tx/concordat/cmd/concordat/bench"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/participant/conformance/suite"
 	"github.com/concordat-tx/concordat/rpc/explain"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -67,6 +68,9 @@ var outputs = map[string]outputShape{
 	"config print":             {"Settings", "Setting"},
 	"backup":                   {"Backup", ""},
 	"restore":                  {"Backup", ""},
+	"dump":                     {"Dump", ""},
+	"point create":             {"RestorePoint", ""},
+	"point restore":            {"RestorePoint", ""},
 	"kv get":                   {"Items", "Item"},
 	"version":                  {"Version", ""},
 	"alerts list":              {"Alerts", "Alert"},
@@ -183,6 +187,10 @@ var shapes = sync.OnceValue(func() []shape {
 		{"LostCommits", "The commits that a database has lost.", &pb.ListLostCommitsResponse{}},
 		{"LostCommit", "A committed transaction of which a database lacks its part.", &pb.LostCommit{}},
 		{"Backup", "The contents of a backup.", &backup.Summary{}},
+		{"Dump", "The manifest of a dump.", &dump.Manifest{}},
+		{"DumpFile", "The dump of one database.", &dump.File{}},
+		{"RestorePoint", "A restore point. The field cluster is set only in its file.", &pb.RestorePoint{}},
+		{"RecoveryTarget", "Where the recovery of one database must stop.", &pb.RecoveryTarget{}},
 		{"Items", "Keys of a KV participant.", []field{{"items", "list of Item", ""}}},
 		{"Item", "One key.", []field{
 			{"key", "string", ""}, {"exists", "boolean", ""},

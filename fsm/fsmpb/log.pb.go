@@ -1918,6 +1918,7 @@ type Grant struct {
 	Read          []string               `protobuf:"bytes,4,rep,name=read,proto3" json:"read,omitempty"`
 	IdPrefix      string                 `protobuf:"bytes,5,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
 	AllIds        bool                   `protobuf:"varint,6,opt,name=all_ids,json=allIds,proto3" json:"all_ids,omitempty"`
+	Pause         []string               `protobuf:"bytes,7,rep,name=pause,proto3" json:"pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1992,6 +1993,13 @@ func (x *Grant) GetAllIds() bool {
 		return x.AllIds
 	}
 	return false
+}
+
+func (x *Grant) GetPause() []string {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
 }
 
 type Token struct {
@@ -3078,14 +3086,15 @@ const file_log_proto_rawDesc = "" +
 	"\ftrust_domain\x18\x02 \x01(\tR\vtrustDomain\x12/\n" +
 	"\x06grants\x18\x03 \x03(\v2\x17.concordat.log.v1.GrantR\x06grants\x12/\n" +
 	"\x06tokens\x18\x04 \x03(\v2\x17.concordat.log.v1.TokenR\x06tokens\x12\x18\n" +
-	"\arevoked\x18\x05 \x03(\tR\arevoked\"\xa5\x01\n" +
+	"\arevoked\x18\x05 \x03(\tR\arevoked\"\xbb\x01\n" +
 	"\x05Grant\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\"\n" +
 	"\fparticipants\x18\x03 \x03(\tR\fparticipants\x12\x12\n" +
 	"\x04read\x18\x04 \x03(\tR\x04read\x12\x1b\n" +
 	"\tid_prefix\x18\x05 \x01(\tR\bidPrefix\x12\x17\n" +
-	"\aall_ids\x18\x06 \x01(\bR\x06allIds\"\x9f\x01\n" +
+	"\aall_ids\x18\x06 \x01(\bR\x06allIds\x12\x14\n" +
+	"\x05pause\x18\a \x03(\tR\x05pause\"\x9f\x01\n" +
 	"\x05Token\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bidentity\x18\x02 \x01(\tR\bidentity\x12\x18\n" +

@@ -346,6 +346,7 @@ type Participant struct {
 	Quarantine         *Quarantine            `protobuf:"bytes,9,opt,name=quarantine,proto3" json:"quarantine,omitempty"`
 	Splits             []string               `protobuf:"bytes,10,rep,name=splits,proto3" json:"splits,omitempty"`
 	Database           *Database              `protobuf:"bytes,11,opt,name=database,proto3" json:"database,omitempty"`
+	Returned           bool                   `protobuf:"varint,12,opt,name=returned,proto3" json:"returned,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache
 }
@@ -455,6 +456,13 @@ func (x *Participant) GetDatabase() *Database {
 		return x.Database
 	}
 	return nil
+}
+
+func (x *Participant) GetReturned() bool {
+	if x != nil {
+		return x.Returned
+	}
+	return false
 }
 
 type Database struct {
@@ -1274,7 +1282,7 @@ const file_state_proto_rawDesc = "" +
 	"\x10forgotten_finish\x18\x06 \x01(\x04R\x0fforgottenFinish\x12)\n" +
 	"\x10forgotten_record\x18\a \x01(\x04R\x0fforgottenRecord\x12\x19\n" +
 	"\bids_lost\x18\b \x01(\bR\aidsLost\x120\n" +
-	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\xfa\x02\n" +
+	"\x06policy\x18\t \x01(\v2\x18.concordat.log.v1.PolicyR\x06policy\"\x96\x03\n" +
 	"\vParticipant\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1c\n" +
 	"\tendpoints\x18\x02 \x03(\tR\tendpoints\x12\x12\n" +
@@ -1289,7 +1297,8 @@ const file_state_proto_rawDesc = "" +
 	"quarantine\x12\x16\n" +
 	"\x06splits\x18\n" +
 	" \x03(\tR\x06splits\x126\n" +
-	"\bdatabase\x18\v \x01(\v2\x1a.concordat.log.v1.DatabaseR\bdatabase\"\xf6\x02\n" +
+	"\bdatabase\x18\v \x01(\v2\x1a.concordat.log.v1.DatabaseR\bdatabase\x12\x1a\n" +
+	"\breturned\x18\f \x01(\bR\breturned\"\xf6\x02\n" +
 	"\bDatabase\x12\x1a\n" +
 	"\binstance\x18\x01 \x01(\tR\binstance\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\rR\x05epoch\x12%\n" +

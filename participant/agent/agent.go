@@ -30,6 +30,7 @@ var (
 	Open          = server.Open
 	Kept          = sqldb.Kept
 	ErrAdmission  = sqldb.ErrAdmission
+	ErrStamp      = sqldb.ErrStamp
 )
 
 // See package sqldb.

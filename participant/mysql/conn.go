@@ -87,7 +87,7 @@ type conn struct {
 	driverConn
 	oneUse     bool
 	session    uint64            // CONNECTION_ID()
-	instance   string            // see sqlIdentify
+	instance   string            // see myschema.Server.SQLIdentify
 	target     *sqlbranch.Target // nil if the connection may stay on its instance in any case
 	workRoles  string            // see server.workRoles
 	unfinished atomic.Int32      // statements that are running, and rows that are open; they may yet fail

@@ -18,20 +18,9 @@ import (
 
 var _ sqldb.FailoverDatabase = (*manager)(nil)
 
-// sqlIdentify returns the session id and the name of the instance. The procedure concordat_find_instance computes the
-// same name, and explains it.
-func (s server) sqlIdentify() string {
-	status, id := "performance_schema.global_status", ", @@server_uuid"
-	if s.MariaDB {
-		status, id = "information_schema.global_status", ""
-	}
-	return fmt.Sprintf("SELECT CONCAT(CONNECTION_ID(), ' ', LEFT(SHA2(X'%x', 256), 8), '/', UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',"+
-		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)
-}
-
 // identify records the session id of c and which instance it has reached.
 func (m *manager) identify(ctx context.Context, c *conn) error {
-	text, err := c.queryText(ctx, m.server.sqlIdentify())
+	text, err := c.queryText(ctx, m.server.SQLIdentify())
 	if err != nil {
 		return fmt.Errorf("identify the server: %w", err)
 	}
@@ -115,8 +104,8 @@ func (m *manager) lookAt(ctx context.Context, pool *sql.DB, testWrite string) (*
 	found := &pb.Instance{Name: rawConn(c).instance}
 	var incarnation string
 	var readOnly bool
-	err = c.QueryRowContext(ctx, "SELECT instance = ?, epoch, watermark, watermark_ms, CONCAT(@@hostname, ':', @@port), incarnation, "+myschema.ReadOnly+" FROM concordat_participant WHERE name = ?",
-		found.GetName(), m.options.Name).Scan(&found.Admitted, &found.Epoch, &found.Watermark, &found.WatermarkMs, &found.Address, &incarnation, &readOnly)
+	err = c.QueryRowContext(ctx, "SELECT instance = ?, epoch, watermark, watermark_ms, stamp, CONCAT(@@hostname, ':', @@port), incarnation, "+myschema.ReadOnly+" FROM concordat_participant WHERE name = ?",
+		found.GetName(), m.options.Name).Scan(&found.Admitted, &found.Epoch, &found.Watermark, &found.WatermarkMs, &found.Stamp, &found.Address, &incarnation, &readOnly)
 	switch {
 	case err != nil:
 		return nil, err

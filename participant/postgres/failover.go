@@ -23,7 +23,7 @@ var _ sqldb.FailoverDatabase = (*store)(nil)
 
 const (
 	// sqlDescribeInstance reads the participant's row, and which server that is on.
-	sqlDescribeInstance = `SELECT this.name, instance = this.name, epoch, watermark, watermark_ms, incarnation, pg_is_in_recovery(),
+	sqlDescribeInstance = `SELECT this.name, instance = this.name, epoch, watermark, watermark_ms, stamp, incarnation, pg_is_in_recovery(),
 	concat(host(inet_server_addr()), ':', current_setting('port'))
 FROM concordat.participant p, (SELECT ` + sqlInstance + ` AS name) this WHERE p.name = $1`
 
@@ -110,7 +110,7 @@ func (s *store) checkNewConnection(ctx context.Context, conn *pgx.Conn) error {
 func (s *store) describeInstance(ctx context.Context, conn *pgx.Conn) (_ *pb.Instance, standby bool, _ error) {
 	var i pb.Instance
 	var incarnation string
-	err := conn.QueryRow(ctx, sqlDescribeInstance, s.options.Name).Scan(&i.Name, &i.Admitted, &i.Epoch, &i.Watermark, &i.WatermarkMs, &incarnation, &standby, &i.Address)
+	err := conn.QueryRow(ctx, sqlDescribeInstance, s.options.Name).Scan(&i.Name, &i.Admitted, &i.Epoch, &i.Watermark, &i.WatermarkMs, &i.Stamp, &incarnation, &standby, &i.Address)
 	switch {
 	case errors.Is(err, pgx.ErrNoRows):
 		return nil, false, s.errRowDeleted()

@@ -34,6 +34,11 @@ type Admin interface {
 	// Drop removes what setup has created, or else returns what it has to wait for.
 	Drop(ctx context.Context) (obstacles []string, err error)
 
+	// ReadRow reads the row of a participant that Inspect has found.
+	ReadRow(ctx context.Context, participant string) (Row, error)
+	// Renew atomically gives a participant a new incarnation, an empty journal, and no stamp. No instance is admitted then.
+	Renew(ctx context.Context, participant, incarnation string) error
+
 	Close() error
 }
 

@@ -40,7 +40,8 @@ func WithReason(ctx context.Context, reason string) context.Context {
 // its result. If the record cannot be added before ctx is done, the handler does not run.
 func (g *Guard) audit(ctx context.Context, r *row, req any, handler func() error) error {
 	c := CallerOf(ctx)
-	if !r.Audited || c.role == auth.Client || c.role == auth.Participant || g.forwardedByNode(ctx) {
+	exempt := c.role == auth.Client || c.role == auth.Participant || c.role == auth.Backup && r.Frequent
+	if !r.Audited || exempt || g.forwardedByNode(ctx) {
 		return handler()
 	}
 	reason := strings.Join(metadata.ValueFromIncomingContext(ctx, reasonKey), ", ")

@@ -140,6 +140,14 @@ func (c *Caller) SeesParticipant(name string) bool {
 	return true
 }
 
+// MayPause reports whether the caller may hold back the commits of the participant.
+func (c *Caller) MayPause(participant string) bool {
+	return c.MayOperate() || c.grant != nil && includes(c.grant.Pause, participant)
+}
+
+// IsClient reports whether the caller has the role client, by its identity or by its grant.
+func (c *Caller) IsClient() bool { return c.role == auth.Client }
+
 func includes(granted []string, participant string) bool {
 	return slices.Contains(granted, participant) || slices.Contains(granted, AllParticipants)
 }

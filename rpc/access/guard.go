@@ -221,7 +221,7 @@ func (g *Guard) admit(ctx context.Context, r *row, check func(*fsm.Policy) (*Cal
 	}
 
 	c, err := check(g.policy.Load())
-	dependsOnGrant := c != nil && c.role == auth.Client && r.Client != nil
+	dependsOnGrant := c != nil && (c.role == auth.Client && r.Client != nil || r.cell(c.role) == grantedPause)
 	grantMayBeStale := dependsOnGrant && (err != nil || c.lacksGrant())
 	if err == errUnknownToken || grantMayBeStale {
 		if failed := g.fetch(ctx); failed != nil && err != nil {

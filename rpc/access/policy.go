@@ -102,7 +102,7 @@ func PolicyProto(p *fsm.Policy) *pb.Policy {
 	out := &pb.Policy{Version: p.Version, TrustDomain: p.TrustDomain, Revoked: p.Revoked}
 	for _, identity := range slices.Sorted(maps.Keys(p.Grants)) {
 		g := p.Grants[identity]
-		out.Grants = append(out.Grants, &pb.Grant{Identity: identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix, AllIds: g.AllIDs})
+		out.Grants = append(out.Grants, &pb.Grant{Identity: identity, Role: g.Role, Participants: g.Participants, Read: g.Read, IdPrefix: g.IDPrefix, AllIds: g.AllIDs, Pause: g.Pause})
 	}
 	for _, id := range slices.Sorted(maps.Keys(p.Tokens)) {
 		out.Tokens = append(out.Tokens, TokenProto(p.Tokens[id]))
@@ -117,7 +117,7 @@ func TokenProto(t *fsm.Token) *pb.Token {
 
 // GrantFrom converts a grant from protobuf.
 func GrantFrom(g *pb.Grant) *fsm.Grant {
-	return &fsm.Grant{Identity: g.GetIdentity(), Role: g.GetRole(), Participants: g.GetParticipants(), Read: g.GetRead(), IDPrefix: g.GetIdPrefix(), AllIDs: g.GetAllIds()}
+	return &fsm.Grant{Identity: g.GetIdentity(), Role: g.GetRole(), Participants: g.GetParticipants(), Read: g.GetRead(), IDPrefix: g.GetIdPrefix(), AllIDs: g.GetAllIds(), Pause: g.GetPause()}
 }
 
 func policyFrom(p *pb.Policy) *fsm.Policy {

@@ -23,6 +23,8 @@ type row struct {
 	NonMembers bool
 	// Audited methods run for an operator or a node only after the audit log has a record of the call.
 	Audited bool
+	// Frequent exempts the role backup from Audited. A job that runs every minute would displace the operators' records.
+	Frequent bool
 	// CreatesLog means that no audit log exists before the method has succeeded. Its record is added then.
 	CreatesLog bool
 }
@@ -54,12 +56,15 @@ var table = []row{
 	{Method: pb.Cluster_ListLostCommits_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Cluster_AcceptInstance_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_AcknowledgeLostCommits_FullMethodName, Operator: yes, Audited: true},
+	{Method: pb.Cluster_Pause_FullMethodName, Client: grantedPause, Operator: yes, Backup: grantedPause, Audited: true, Frequent: true},
+	{Method: pb.Cluster_Resume_FullMethodName, Client: grantedPause, Operator: yes, Backup: grantedPause},
 	{Method: pb.Cluster_TransferLeadership_FullMethodName, Operator: yes, Audited: true},
 	{Method: pb.Cluster_Announce_FullMethodName, Node: announcesItself},
 	{Method: pb.Membership_Bootstrap_FullMethodName, Operator: yes, Audited: true, CreatesLog: true},
 	{Method: pb.Membership_AddMember_FullMethodName, Node: addsItself, Audited: true, NonMembers: true},
 	{Method: pb.Membership_RemoveMember_FullMethodName, Node: yes, Operator: yes, Audited: true},
 	{Method: pb.Backups_Create_FullMethodName, Operator: yes, Backup: yes, Audited: true},
+	{Method: pb.Backups_CreatePoint_FullMethodName, Operator: yes, Backup: grantedPause, Audited: true, Frequent: true},
 	{Method: pb.Inspection_Statistics_FullMethodName, Viewer: yes, Operator: yes},
 	{Method: pb.Inspection_Details_FullMethodName, Viewer: yes, Operator: yes},
 
@@ -84,6 +89,7 @@ var table = []row{
 	{Method: pb.Participant_ListInstances_FullMethodName, Node: yes},
 	{Method: pb.Participant_CheckCommits_FullMethodName, Node: yes},
 	{Method: pb.Participant_Admit_FullMethodName, Node: yes},
+	{Method: pb.Participant_Stamp_FullMethodName, Node: yes},
 	{Method: pb.KV_Read_FullMethodName, Client: grantedRead, Operator: yes},
 	{Method: pb.KV_Scan_FullMethodName, Client: grantedRead, Operator: yes},
 
@@ -136,6 +142,8 @@ var (
 			c.grantsReceipts(r.GetReceipts()) && c.grantsReceipts(r.GetOwnReceipts())
 	})
 	grantedRead = &condition{"granted reads", func(c call) bool { return includes(c.grant.Read, c.participant) }}
+	// Only the leader knows the participants of a restore point, so it asks Caller.MayPause about each one.
+	grantedPause = &condition{"granted pauses", func(c call) bool { return c.grant != nil && len(c.grant.Pause) > 0 }}
 
 	sameParticipant  = &condition{"itself", func(c call) bool { return c.participant == c.Name }}
 	addsOwnEndpoints = when("its own endpoints", func(c call, r *pb.AddParticipantRequest) bool {
@@ -217,6 +225,8 @@ func (r *row) authorizeRole(c *Caller) error {
 	switch cell := r.cell(c.role); {
 	case cell == nil:
 		return rpc.Errorf(rpc.ReasonPermissionDenied, "%s has the role %s, which may not call %s", c, c.role, r.name())
+	case cell == grantedPause && !cell.holds(call{Caller: c}):
+		return rpc.Errorf(rpc.ReasonPermissionDenied, "%s may not pause commits; an operator can allow that with 'concordat access grant %s --pause NAME'", c, c)
 	case cell != yes && c.lacksGrant():
 		return rpc.Errorf(rpc.ReasonPermissionDenied, "%s has no grant; an operator can set one with 'concordat access grant %s --participant NAME'", c, c)
 	}

@@ -160,6 +160,11 @@ func (c *Client) Backup(ctx context.Context) (file []byte, err error) {
 	return file, err
 }
 
+// CreatePoint creates a restore point. If a node fails, it starts again at another.
+func (c *Client) CreatePoint(ctx context.Context, req *pb.CreatePointRequest) (*pb.RestorePoint, error) {
+	return pb.NewBackupsClient(via(c.onAnyNode)).CreatePoint(ctx, req)
+}
+
 // TransferLeadership transfers leadership to the named node, or to the most up-to-date one if node is empty.
 // Running transactions continue on the new leader.
 func (c *Client) TransferLeadership(ctx context.Context, node string) (*pb.TransferLeadershipResponse, error) {

@@ -173,7 +173,9 @@ type Grant struct {
 	// The default is NAME-. No prefix may begin another one.
 	IdPrefix string `protobuf:"bytes,5,opt,name=id_prefix,json=idPrefix,proto3" json:"id_prefix,omitempty"`
 	// Instead of a prefix: it may see and abort the transactions of all clients, and take their ids.
-	AllIds        bool `protobuf:"varint,6,opt,name=all_ids,json=allIds,proto3" json:"all_ids,omitempty"`
+	AllIds bool `protobuf:"varint,6,opt,name=all_ids,json=allIds,proto3" json:"all_ids,omitempty"`
+	// The participants whose commits it may pause. "*" stands for all. This is the only field for the role backup.
+	Pause         []string `protobuf:"bytes,7,rep,name=pause,proto3" json:"pause,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -248,6 +250,13 @@ func (x *Grant) GetAllIds() bool {
 		return x.AllIds
 	}
 	return false
+}
+
+func (x *Grant) GetPause() []string {
+	if x != nil {
+		return x.Pause
+	}
+	return nil
 }
 
 type Token struct {
@@ -829,14 +838,15 @@ const file_concordat_v1_access_proto_rawDesc = "" +
 	"\x06grants\x18\x03 \x03(\v2\x13.concordat.v1.GrantR\x06grants\x12+\n" +
 	"\x06tokens\x18\x04 \x03(\v2\x13.concordat.v1.TokenR\x06tokens\x12\x18\n" +
 	"\arevoked\x18\x05 \x03(\tR\arevoked\x12\x18\n" +
-	"\amembers\x18\x06 \x03(\tR\amembers\"\xa5\x01\n" +
+	"\amembers\x18\x06 \x03(\tR\amembers\"\xbb\x01\n" +
 	"\x05Grant\x12\x1a\n" +
 	"\bidentity\x18\x01 \x01(\tR\bidentity\x12\x12\n" +
 	"\x04role\x18\x02 \x01(\tR\x04role\x12\"\n" +
 	"\fparticipants\x18\x03 \x03(\tR\fparticipants\x12\x12\n" +
 	"\x04read\x18\x04 \x03(\tR\x04read\x12\x1b\n" +
 	"\tid_prefix\x18\x05 \x01(\tR\bidPrefix\x12\x17\n" +
-	"\aall_ids\x18\x06 \x01(\bR\x06allIds\"\xbb\x01\n" +
+	"\aall_ids\x18\x06 \x01(\bR\x06allIds\x12\x14\n" +
+	"\x05pause\x18\a \x03(\tR\x05pause\"\xbb\x01\n" +
 	"\x05Token\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x1a\n" +
 	"\bidentity\x18\x02 \x01(\tR\bidentity\x129\n" +

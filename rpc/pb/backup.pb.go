@@ -11,6 +11,7 @@ package pb
 import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -104,16 +105,249 @@ func (x *BackupChunk) GetData() []byte {
 	return nil
 }
 
+type CreatePointRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The participants to leave out. It must name all those that are no database.
+	Exclude []string `protobuf:"bytes,1,rep,name=exclude,proto3" json:"exclude,omitempty"`
+	// As in PauseRequest.
+	LimitMs       uint32 `protobuf:"varint,2,opt,name=limit_ms,json=limitMs,proto3" json:"limit_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CreatePointRequest) Reset() {
+	*x = CreatePointRequest{}
+	mi := &file_concordat_v1_backup_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CreatePointRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CreatePointRequest) ProtoMessage() {}
+
+func (x *CreatePointRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_backup_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CreatePointRequest.ProtoReflect.Descriptor instead.
+func (*CreatePointRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_backup_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *CreatePointRequest) GetExclude() []string {
+	if x != nil {
+		return x.Exclude
+	}
+	return nil
+}
+
+func (x *CreatePointRequest) GetLimitMs() uint32 {
+	if x != nil {
+		return x.LimitMs
+	}
+	return 0
+}
+
+// RestorePoint is a moment to which all databases and the cluster can return.
+type RestorePoint struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// A random id. Each database had it in its participant's row only during the pause, so it proves where a recovery has stopped.
+	Stamp     string                 `protobuf:"bytes,1,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	CreatedAt *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=created_at,json=createdAt,proto3" json:"created_at,omitempty"`
+	// For how long commits were held back.
+	HeldSeconds float64 `protobuf:"fixed64,3,opt,name=held_seconds,json=heldSeconds,proto3" json:"held_seconds,omitempty"`
+	// Sorted by participant.
+	Targets []*RecoveryTarget `protobuf:"bytes,4,rep,name=targets,proto3" json:"targets,omitempty"`
+	// The participants that the point does not cover.
+	Excluded []string `protobuf:"bytes,5,rep,name=excluded,proto3" json:"excluded,omitempty"`
+	// A backup of the cluster without transactions, and with only the newest 100 records of the audit log.
+	Cluster       []byte `protobuf:"bytes,6,opt,name=cluster,proto3" json:"cluster,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RestorePoint) Reset() {
+	*x = RestorePoint{}
+	mi := &file_concordat_v1_backup_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RestorePoint) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RestorePoint) ProtoMessage() {}
+
+func (x *RestorePoint) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_backup_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RestorePoint.ProtoReflect.Descriptor instead.
+func (*RestorePoint) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_backup_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *RestorePoint) GetStamp() string {
+	if x != nil {
+		return x.Stamp
+	}
+	return ""
+}
+
+func (x *RestorePoint) GetCreatedAt() *timestamppb.Timestamp {
+	if x != nil {
+		return x.CreatedAt
+	}
+	return nil
+}
+
+func (x *RestorePoint) GetHeldSeconds() float64 {
+	if x != nil {
+		return x.HeldSeconds
+	}
+	return 0
+}
+
+func (x *RestorePoint) GetTargets() []*RecoveryTarget {
+	if x != nil {
+		return x.Targets
+	}
+	return nil
+}
+
+func (x *RestorePoint) GetExcluded() []string {
+	if x != nil {
+		return x.Excluded
+	}
+	return nil
+}
+
+func (x *RestorePoint) GetCluster() []byte {
+	if x != nil {
+		return x.Cluster
+	}
+	return nil
+}
+
+// RecoveryTarget says where the recovery of one database must stop.
+type RecoveryTarget struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// "postgres", "mariadb" or "mysql".
+	Kind string `protobuf:"bytes,2,opt,name=kind,proto3" json:"kind,omitempty"`
+	// The instance whose log has the position.
+	Instance string `protobuf:"bytes,3,opt,name=instance,proto3" json:"instance,omitempty"`
+	// An LSN for PostgreSQL, and otherwise FILE:POSITION in the binary log.
+	Position      string `protobuf:"bytes,4,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *RecoveryTarget) Reset() {
+	*x = RecoveryTarget{}
+	mi := &file_concordat_v1_backup_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *RecoveryTarget) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*RecoveryTarget) ProtoMessage() {}
+
+func (x *RecoveryTarget) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_backup_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use RecoveryTarget.ProtoReflect.Descriptor instead.
+func (*RecoveryTarget) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_backup_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *RecoveryTarget) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *RecoveryTarget) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *RecoveryTarget) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+func (x *RecoveryTarget) GetPosition() string {
+	if x != nil {
+		return x.Position
+	}
+	return ""
+}
+
 var File_concordat_v1_backup_proto protoreflect.FileDescriptor
 
 const file_concordat_v1_backup_proto_rawDesc = "" +
 	"\n" +
-	"\x19concordat/v1/backup.proto\x12\fconcordat.v1\"\x15\n" +
+	"\x19concordat/v1/backup.proto\x12\fconcordat.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x15\n" +
 	"\x13CreateBackupRequest\"!\n" +
 	"\vBackupChunk\x12\x12\n" +
-	"\x04data\x18\x01 \x01(\fR\x04data2S\n" +
+	"\x04data\x18\x01 \x01(\fR\x04data\"I\n" +
+	"\x12CreatePointRequest\x12\x18\n" +
+	"\aexclude\x18\x01 \x03(\tR\aexclude\x12\x19\n" +
+	"\blimit_ms\x18\x02 \x01(\rR\alimitMs\"\xf0\x01\n" +
+	"\fRestorePoint\x12\x14\n" +
+	"\x05stamp\x18\x01 \x01(\tR\x05stamp\x129\n" +
+	"\n" +
+	"created_at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\tcreatedAt\x12!\n" +
+	"\fheld_seconds\x18\x03 \x01(\x01R\vheldSeconds\x126\n" +
+	"\atargets\x18\x04 \x03(\v2\x1c.concordat.v1.RecoveryTargetR\atargets\x12\x1a\n" +
+	"\bexcluded\x18\x05 \x03(\tR\bexcluded\x12\x18\n" +
+	"\acluster\x18\x06 \x01(\fR\acluster\"~\n" +
+	"\x0eRecoveryTarget\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x12\n" +
+	"\x04kind\x18\x02 \x01(\tR\x04kind\x12\x1a\n" +
+	"\binstance\x18\x03 \x01(\tR\binstance\x12\x1a\n" +
+	"\bposition\x18\x04 \x01(\tR\bposition2\xa0\x01\n" +
 	"\aBackups\x12H\n" +
-	"\x06Create\x12!.concordat.v1.CreateBackupRequest\x1a\x19.concordat.v1.BackupChunk0\x01B*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
+	"\x06Create\x12!.concordat.v1.CreateBackupRequest\x1a\x19.concordat.v1.BackupChunk0\x01\x12K\n" +
+	"\vCreatePoint\x12 .concordat.v1.CreatePointRequest\x1a\x1a.concordat.v1.RestorePointB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
 var (
 	file_concordat_v1_backup_proto_rawDescOnce sync.Once
@@ -127,19 +361,27 @@ func file_concordat_v1_backup_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_backup_proto_rawDescData
 }
 
-var file_concordat_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 2)
+var file_concordat_v1_backup_proto_msgTypes = make([]protoimpl.MessageInfo, 5)
 var file_concordat_v1_backup_proto_goTypes = []any{
-	(*CreateBackupRequest)(nil), // 0: concordat.v1.CreateBackupRequest
-	(*BackupChunk)(nil),         // 1: concordat.v1.BackupChunk
+	(*CreateBackupRequest)(nil),   // 0: concordat.v1.CreateBackupRequest
+	(*BackupChunk)(nil),           // 1: concordat.v1.BackupChunk
+	(*CreatePointRequest)(nil),    // 2: concordat.v1.CreatePointRequest
+	(*RestorePoint)(nil),          // 3: concordat.v1.RestorePoint
+	(*RecoveryTarget)(nil),        // 4: concordat.v1.RecoveryTarget
+	(*timestamppb.Timestamp)(nil), // 5: google.protobuf.Timestamp
 }
 var file_concordat_v1_backup_proto_depIdxs = []int32{
-	0, // 0: concordat.v1.Backups.Create:input_type -> concordat.v1.CreateBackupRequest
-	1, // 1: concordat.v1.Backups.Create:output_type -> concordat.v1.BackupChunk
-	1, // [1:2] is the sub-list for method output_type
-	0, // [0:1] is the sub-list for method input_type
-	0, // [0:0] is the sub-list for extension type_name
-	0, // [0:0] is the sub-list for extension extendee
-	0, // [0:0] is the sub-list for field type_name
+	5, // 0: concordat.v1.RestorePoint.created_at:type_name -> google.protobuf.Timestamp
+	4, // 1: concordat.v1.RestorePoint.targets:type_name -> concordat.v1.RecoveryTarget
+	0, // 2: concordat.v1.Backups.Create:input_type -> concordat.v1.CreateBackupRequest
+	2, // 3: concordat.v1.Backups.CreatePoint:input_type -> concordat.v1.CreatePointRequest
+	1, // 4: concordat.v1.Backups.Create:output_type -> concordat.v1.BackupChunk
+	3, // 5: concordat.v1.Backups.CreatePoint:output_type -> concordat.v1.RestorePoint
+	4, // [4:6] is the sub-list for method output_type
+	2, // [2:4] is the sub-list for method input_type
+	2, // [2:2] is the sub-list for extension type_name
+	2, // [2:2] is the sub-list for extension extendee
+	0, // [0:2] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_backup_proto_init() }
@@ -153,7 +395,7 @@ func file_concordat_v1_backup_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_backup_proto_rawDesc), len(file_concordat_v1_backup_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   2,
+			NumMessages:   5,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -21,7 +21,8 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	Backups_Create_FullMethodName = "/concordat.v1.Backups/Create"
+	Backups_Create_FullMethodName      = "/concordat.v1.Backups/Create"
+	Backups_CreatePoint_FullMethodName = "/concordat.v1.Backups/CreatePoint"
 )
 
 // BackupsClient is the client API for Backups service.
@@ -31,6 +32,9 @@ type BackupsClient interface {
 	// Create streams a backup of this node's state. A follower first catches up with the leader. A node creates one
 	// backup at a time and rejects further calls with OVERLOADED.
 	Create(ctx context.Context, in *CreateBackupRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[BackupChunk], error)
+	// CreatePoint returns a position in the log of each database, such that databases which are recovered to these
+	// positions have all of a transaction or nothing. It pauses their commits meanwhile (docs/design/pause.md).
+	CreatePoint(ctx context.Context, in *CreatePointRequest, opts ...grpc.CallOption) (*RestorePoint, error)
 }
 
 type backupsClient struct {
@@ -60,6 +64,16 @@ func (c *backupsClient) Create(ctx context.Context, in *CreateBackupRequest, opt
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Backups_CreateClient = grpc.ServerStreamingClient[BackupChunk]
 
+func (c *backupsClient) CreatePoint(ctx context.Context, in *CreatePointRequest, opts ...grpc.CallOption) (*RestorePoint, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(RestorePoint)
+	err := c.cc.Invoke(ctx, Backups_CreatePoint_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // BackupsServer is the server API for Backups service.
 // All implementations must embed UnimplementedBackupsServer
 // for forward compatibility.
@@ -67,6 +81,9 @@ type BackupsServer interface {
 	// Create streams a backup of this node's state. A follower first catches up with the leader. A node creates one
 	// backup at a time and rejects further calls with OVERLOADED.
 	Create(*CreateBackupRequest, grpc.ServerStreamingServer[BackupChunk]) error
+	// CreatePoint returns a position in the log of each database, such that databases which are recovered to these
+	// positions have all of a transaction or nothing. It pauses their commits meanwhile (docs/design/pause.md).
+	CreatePoint(context.Context, *CreatePointRequest) (*RestorePoint, error)
 	mustEmbedUnimplementedBackupsServer()
 }
 
@@ -79,6 +96,9 @@ type UnimplementedBackupsServer struct{}
 
 func (UnimplementedBackupsServer) Create(*CreateBackupRequest, grpc.ServerStreamingServer[BackupChunk]) error {
 	return status.Error(codes.Unimplemented, "method Create not implemented")
+}
+func (UnimplementedBackupsServer) CreatePoint(context.Context, *CreatePointRequest) (*RestorePoint, error) {
+	return nil, status.Error(codes.Unimplemented, "method CreatePoint not implemented")
 }
 func (UnimplementedBackupsServer) mustEmbedUnimplementedBackupsServer() {}
 func (UnimplementedBackupsServer) testEmbeddedByValue()                 {}
@@ -112,13 +132,36 @@ func _Backups_Create_Handler(srv interface{}, stream grpc.ServerStream) error {
 // This type alias is provided for backwards compatibility with existing code that references the prior non-generic stream type by name.
 type Backups_CreateServer = grpc.ServerStreamingServer[BackupChunk]
 
+func _Backups_CreatePoint_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CreatePointRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(BackupsServer).CreatePoint(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Backups_CreatePoint_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(BackupsServer).CreatePoint(ctx, req.(*CreatePointRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Backups_ServiceDesc is the grpc.ServiceDesc for Backups service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
 var Backups_ServiceDesc = grpc.ServiceDesc{
 	ServiceName: "concordat.v1.Backups",
 	HandlerType: (*BackupsServer)(nil),
-	Methods:     []grpc.MethodDesc{},
+	Methods: []grpc.MethodDesc{
+		{
+			MethodName: "CreatePoint",
+			Handler:    _Backups_CreatePoint_Handler,
+		},
+	},
 	Streams: []grpc.StreamDesc{
 		{
 			StreamName:    "Create",

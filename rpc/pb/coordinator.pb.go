@@ -4078,6 +4078,259 @@ func (x *AcknowledgeClaimRequest) GetLiftQuarantine() bool {
 	return false
 }
 
+type PauseRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// 1 to 1,000 names.
+	Participants []string `protobuf:"bytes,1,rep,name=participants,proto3" json:"participants,omitempty"`
+	// The leader ends the pause when it has held commits back for this many milliseconds. The default is 1,000, which is
+	// also the maximum for a client. For other roles the maximum is 5,000.
+	LimitMs       uint32 `protobuf:"varint,2,opt,name=limit_ms,json=limitMs,proto3" json:"limit_ms,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseRequest) Reset() {
+	*x = PauseRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseRequest) ProtoMessage() {}
+
+func (x *PauseRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseRequest.ProtoReflect.Descriptor instead.
+func (*PauseRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
+}
+
+func (x *PauseRequest) GetParticipants() []string {
+	if x != nil {
+		return x.Participants
+	}
+	return nil
+}
+
+func (x *PauseRequest) GetLimitMs() uint32 {
+	if x != nil {
+		return x.LimitMs
+	}
+	return 0
+}
+
+type PauseResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For Resume.
+	Token string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	// Those of the participants that have a database.
+	Databases     []*PausedDatabase `protobuf:"bytes,2,rep,name=databases,proto3" json:"databases,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PauseResponse) Reset() {
+	*x = PauseResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PauseResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PauseResponse) ProtoMessage() {}
+
+func (x *PauseResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PauseResponse.ProtoReflect.Descriptor instead.
+func (*PauseResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
+}
+
+func (x *PauseResponse) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+func (x *PauseResponse) GetDatabases() []*PausedDatabase {
+	if x != nil {
+		return x.Databases
+	}
+	return nil
+}
+
+// PausedDatabase names the server for which a pause holds. A replica or a former primary may have half a transaction.
+type PausedDatabase struct {
+	state       protoimpl.MessageState `protogen:"open.v1"`
+	Participant string                 `protobuf:"bytes,1,opt,name=participant,proto3" json:"participant,omitempty"`
+	// The admitted instance.
+	Instance      string `protobuf:"bytes,2,opt,name=instance,proto3" json:"instance,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *PausedDatabase) Reset() {
+	*x = PausedDatabase{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *PausedDatabase) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*PausedDatabase) ProtoMessage() {}
+
+func (x *PausedDatabase) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use PausedDatabase.ProtoReflect.Descriptor instead.
+func (*PausedDatabase) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
+}
+
+func (x *PausedDatabase) GetParticipant() string {
+	if x != nil {
+		return x.Participant
+	}
+	return ""
+}
+
+func (x *PausedDatabase) GetInstance() string {
+	if x != nil {
+		return x.Instance
+	}
+	return ""
+}
+
+type ResumeRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// From Pause.
+	Token         string `protobuf:"bytes,1,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeRequest) Reset() {
+	*x = ResumeRequest{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeRequest) ProtoMessage() {}
+
+func (x *ResumeRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeRequest.ProtoReflect.Descriptor instead.
+func (*ResumeRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
+}
+
+func (x *ResumeRequest) GetToken() string {
+	if x != nil {
+		return x.Token
+	}
+	return ""
+}
+
+type ResumeResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// For how long commits were held back.
+	HeldSeconds   float64 `protobuf:"fixed64,1,opt,name=held_seconds,json=heldSeconds,proto3" json:"held_seconds,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ResumeResponse) Reset() {
+	*x = ResumeResponse{}
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ResumeResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ResumeResponse) ProtoMessage() {}
+
+func (x *ResumeResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[52]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ResumeResponse.ProtoReflect.Descriptor instead.
+func (*ResumeResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{52}
+}
+
+func (x *ResumeResponse) GetHeldSeconds() float64 {
+	if x != nil {
+		return x.HeldSeconds
+	}
+	return 0
+}
+
 type StateHashRequest struct {
 	state         protoimpl.MessageState `protogen:"open.v1"`
 	unknownFields protoimpl.UnknownFields
@@ -4086,7 +4339,7 @@ type StateHashRequest struct {
 
 func (x *StateHashRequest) Reset() {
 	*x = StateHashRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4098,7 +4351,7 @@ func (x *StateHashRequest) String() string {
 func (*StateHashRequest) ProtoMessage() {}
 
 func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[48]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[53]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4111,7 +4364,7 @@ func (x *StateHashRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashRequest.ProtoReflect.Descriptor instead.
 func (*StateHashRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{48}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{53}
 }
 
 type StateHashResponse struct {
@@ -4124,7 +4377,7 @@ type StateHashResponse struct {
 
 func (x *StateHashResponse) Reset() {
 	*x = StateHashResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4136,7 +4389,7 @@ func (x *StateHashResponse) String() string {
 func (*StateHashResponse) ProtoMessage() {}
 
 func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[49]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[54]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4149,7 +4402,7 @@ func (x *StateHashResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StateHashResponse.ProtoReflect.Descriptor instead.
 func (*StateHashResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{49}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{54}
 }
 
 func (x *StateHashResponse) GetIndex() uint64 {
@@ -4176,7 +4429,7 @@ type AnnounceRequest struct {
 
 func (x *AnnounceRequest) Reset() {
 	*x = AnnounceRequest{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4188,7 +4441,7 @@ func (x *AnnounceRequest) String() string {
 func (*AnnounceRequest) ProtoMessage() {}
 
 func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[50]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[55]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4201,7 +4454,7 @@ func (x *AnnounceRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceRequest.ProtoReflect.Descriptor instead.
 func (*AnnounceRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{50}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{55}
 }
 
 func (x *AnnounceRequest) GetNode() *NodeInfo {
@@ -4226,7 +4479,7 @@ type AnnounceResponse struct {
 
 func (x *AnnounceResponse) Reset() {
 	*x = AnnounceResponse{}
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -4238,7 +4491,7 @@ func (x *AnnounceResponse) String() string {
 func (*AnnounceResponse) ProtoMessage() {}
 
 func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_coordinator_proto_msgTypes[51]
+	mi := &file_concordat_v1_coordinator_proto_msgTypes[56]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -4251,7 +4504,7 @@ func (x *AnnounceResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use AnnounceResponse.ProtoReflect.Descriptor instead.
 func (*AnnounceResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{51}
+	return file_concordat_v1_coordinator_proto_rawDescGZIP(), []int{56}
 }
 
 var File_concordat_v1_coordinator_proto protoreflect.FileDescriptor
@@ -4580,7 +4833,20 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\tendpoints\x18\x04 \x03(\tR\tendpoints\"V\n" +
 	"\x17AcknowledgeClaimRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12'\n" +
-	"\x0flift_quarantine\x18\x02 \x01(\bR\x0eliftQuarantine\"\x12\n" +
+	"\x0flift_quarantine\x18\x02 \x01(\bR\x0eliftQuarantine\"M\n" +
+	"\fPauseRequest\x12\"\n" +
+	"\fparticipants\x18\x01 \x03(\tR\fparticipants\x12\x19\n" +
+	"\blimit_ms\x18\x02 \x01(\rR\alimitMs\"a\n" +
+	"\rPauseResponse\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\x12:\n" +
+	"\tdatabases\x18\x02 \x03(\v2\x1c.concordat.v1.PausedDatabaseR\tdatabases\"N\n" +
+	"\x0ePausedDatabase\x12 \n" +
+	"\vparticipant\x18\x01 \x01(\tR\vparticipant\x12\x1a\n" +
+	"\binstance\x18\x02 \x01(\tR\binstance\"%\n" +
+	"\rResumeRequest\x12\x14\n" +
+	"\x05token\x18\x01 \x01(\tR\x05token\"3\n" +
+	"\x0eResumeResponse\x12!\n" +
+	"\fheld_seconds\x18\x01 \x01(\x01R\vheldSeconds\"\x12\n" +
 	"\x10StateHashRequest\"=\n" +
 	"\x11StateHashResponse\x12\x14\n" +
 	"\x05index\x18\x01 \x01(\x04R\x05index\x12\x12\n" +
@@ -4620,7 +4886,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aResolve\x12\x1c.concordat.v1.ResolveRequest\x1a!.concordat.v1.TransactionResponse\x12@\n" +
 	"\x05Retry\x12\x1a.concordat.v1.RetryRequest\x1a\x1b.concordat.v1.RetryResponse\x12I\n" +
 	"\bOutcomes\x12\x1d.concordat.v1.OutcomesRequest\x1a\x1e.concordat.v1.OutcomesResponse\x12j\n" +
-	"\x13ApplicationOutcomes\x12(.concordat.v1.ApplicationOutcomesRequest\x1a).concordat.v1.ApplicationOutcomesResponse2\x83\t\n" +
+	"\x13ApplicationOutcomes\x12(.concordat.v1.ApplicationOutcomesRequest\x1a).concordat.v1.ApplicationOutcomesResponse2\x8a\n" +
+	"\n" +
 	"\aCluster\x12C\n" +
 	"\x06Status\x12\x1b.concordat.v1.StatusRequest\x1a\x1c.concordat.v1.StatusResponse\x12a\n" +
 	"\x10ListParticipants\x12%.concordat.v1.ListParticipantsRequest\x1a&.concordat.v1.ListParticipantsResponse\x12U\n" +
@@ -4630,7 +4897,9 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x10AcknowledgeClaim\x12%.concordat.v1.AcknowledgeClaimRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12^\n" +
 	"\x0fListLostCommits\x12$.concordat.v1.ListLostCommitsRequest\x1a%.concordat.v1.ListLostCommitsResponse\x12T\n" +
 	"\x0eAcceptInstance\x12#.concordat.v1.AcceptInstanceRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12d\n" +
-	"\x16AcknowledgeLostCommits\x12+.concordat.v1.AcknowledgeLostCommitsRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12L\n" +
+	"\x16AcknowledgeLostCommits\x12+.concordat.v1.AcknowledgeLostCommitsRequest\x1a\x1d.concordat.v1.ParticipantInfo\x12@\n" +
+	"\x05Pause\x12\x1a.concordat.v1.PauseRequest\x1a\x1b.concordat.v1.PauseResponse\x12C\n" +
+	"\x06Resume\x12\x1b.concordat.v1.ResumeRequest\x1a\x1c.concordat.v1.ResumeResponse\x12L\n" +
 	"\tStateHash\x12\x1e.concordat.v1.StateHashRequest\x1a\x1f.concordat.v1.StateHashResponse\x12O\n" +
 	"\n" +
 	"ListAlerts\x12\x1f.concordat.v1.ListAlertsRequest\x1a .concordat.v1.ListAlertsResponse\x12g\n" +
@@ -4650,7 +4919,7 @@ func file_concordat_v1_coordinator_proto_rawDescGZIP() []byte {
 }
 
 var file_concordat_v1_coordinator_proto_enumTypes = make([]protoimpl.EnumInfo, 7)
-var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 52)
+var file_concordat_v1_coordinator_proto_msgTypes = make([]protoimpl.MessageInfo, 57)
 var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(Wait)(0),                             // 0: concordat.v1.Wait
 	(Results)(0),                          // 1: concordat.v1.Results
@@ -4707,135 +4976,145 @@ var file_concordat_v1_coordinator_proto_goTypes = []any{
 	(*AddParticipantRequest)(nil),         // 52: concordat.v1.AddParticipantRequest
 	(*RemoveParticipantRequest)(nil),      // 53: concordat.v1.RemoveParticipantRequest
 	(*AcknowledgeClaimRequest)(nil),       // 54: concordat.v1.AcknowledgeClaimRequest
-	(*StateHashRequest)(nil),              // 55: concordat.v1.StateHashRequest
-	(*StateHashResponse)(nil),             // 56: concordat.v1.StateHashResponse
-	(*AnnounceRequest)(nil),               // 57: concordat.v1.AnnounceRequest
-	(*AnnounceResponse)(nil),              // 58: concordat.v1.AnnounceResponse
-	(*durationpb.Duration)(nil),           // 59: google.protobuf.Duration
-	(Outcome)(0),                          // 60: concordat.v1.Outcome
-	(*timestamppb.Timestamp)(nil),         // 61: google.protobuf.Timestamp
-	(*Reason)(nil),                        // 62: concordat.v1.Reason
-	(Vote)(0),                             // 63: concordat.v1.Vote
-	(Settled)(0),                          // 64: concordat.v1.Settled
-	(State)(0),                            // 65: concordat.v1.State
-	(*Attempt)(nil),                       // 66: concordat.v1.Attempt
-	(*Alert)(nil),                         // 67: concordat.v1.Alert
-	(*BranchRef)(nil),                     // 68: concordat.v1.BranchRef
-	(*ApplicationDecision)(nil),           // 69: concordat.v1.ApplicationDecision
-	(*ListPreparedRequest)(nil),           // 70: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),          // 71: concordat.v1.ListPreparedResponse
+	(*PauseRequest)(nil),                  // 55: concordat.v1.PauseRequest
+	(*PauseResponse)(nil),                 // 56: concordat.v1.PauseResponse
+	(*PausedDatabase)(nil),                // 57: concordat.v1.PausedDatabase
+	(*ResumeRequest)(nil),                 // 58: concordat.v1.ResumeRequest
+	(*ResumeResponse)(nil),                // 59: concordat.v1.ResumeResponse
+	(*StateHashRequest)(nil),              // 60: concordat.v1.StateHashRequest
+	(*StateHashResponse)(nil),             // 61: concordat.v1.StateHashResponse
+	(*AnnounceRequest)(nil),               // 62: concordat.v1.AnnounceRequest
+	(*AnnounceResponse)(nil),              // 63: concordat.v1.AnnounceResponse
+	(*durationpb.Duration)(nil),           // 64: google.protobuf.Duration
+	(Outcome)(0),                          // 65: concordat.v1.Outcome
+	(*timestamppb.Timestamp)(nil),         // 66: google.protobuf.Timestamp
+	(*Reason)(nil),                        // 67: concordat.v1.Reason
+	(Vote)(0),                             // 68: concordat.v1.Vote
+	(Settled)(0),                          // 69: concordat.v1.Settled
+	(State)(0),                            // 70: concordat.v1.State
+	(*Attempt)(nil),                       // 71: concordat.v1.Attempt
+	(*Alert)(nil),                         // 72: concordat.v1.Alert
+	(*BranchRef)(nil),                     // 73: concordat.v1.BranchRef
+	(*ApplicationDecision)(nil),           // 74: concordat.v1.ApplicationDecision
+	(*ListPreparedRequest)(nil),           // 75: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),          // 76: concordat.v1.ListPreparedResponse
 }
 var file_concordat_v1_coordinator_proto_depIdxs = []int32{
 	7,  // 0: concordat.v1.SubmitRequest.branches:type_name -> concordat.v1.Branch
 	0,  // 1: concordat.v1.SubmitRequest.wait:type_name -> concordat.v1.Wait
-	59, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
+	64, // 2: concordat.v1.SubmitRequest.timeout:type_name -> google.protobuf.Duration
 	11, // 3: concordat.v1.SubmitRequest.report:type_name -> concordat.v1.Report
-	60, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
-	59, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
+	65, // 4: concordat.v1.ReleaseResponse.outcome:type_name -> concordat.v1.Outcome
+	64, // 5: concordat.v1.Report.duration:type_name -> google.protobuf.Duration
 	4,  // 6: concordat.v1.Report.failure:type_name -> concordat.v1.Report.Failure
 	11, // 7: concordat.v1.ReportRequest.report:type_name -> concordat.v1.Report
 	16, // 8: concordat.v1.ListReportsResponse.transactions:type_name -> concordat.v1.ReportedTransaction
-	61, // 9: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
-	60, // 10: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
+	66, // 9: concordat.v1.ReportedTransaction.ended_at:type_name -> google.protobuf.Timestamp
+	65, // 10: concordat.v1.ReportedTransaction.outcome:type_name -> concordat.v1.Outcome
 	11, // 11: concordat.v1.ReportedTransaction.report:type_name -> concordat.v1.Report
-	62, // 12: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
+	67, // 12: concordat.v1.ReportedTransaction.reason:type_name -> concordat.v1.Reason
 	23, // 13: concordat.v1.CheckResponse.transaction:type_name -> concordat.v1.TransactionResponse
-	60, // 14: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
-	63, // 15: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
-	62, // 16: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
-	64, // 17: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
-	59, // 18: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
-	65, // 19: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
-	60, // 20: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
-	62, // 21: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
+	65, // 14: concordat.v1.ResolveRequest.decision:type_name -> concordat.v1.Outcome
+	68, // 15: concordat.v1.BranchStatus.vote:type_name -> concordat.v1.Vote
+	67, // 16: concordat.v1.BranchStatus.reason:type_name -> concordat.v1.Reason
+	69, // 17: concordat.v1.BranchStatus.settled:type_name -> concordat.v1.Settled
+	64, // 18: concordat.v1.BranchStatus.next_try:type_name -> google.protobuf.Duration
+	70, // 19: concordat.v1.TransactionResponse.state:type_name -> concordat.v1.State
+	65, // 20: concordat.v1.TransactionResponse.outcome:type_name -> concordat.v1.Outcome
+	67, // 21: concordat.v1.TransactionResponse.reason:type_name -> concordat.v1.Reason
 	22, // 22: concordat.v1.TransactionResponse.branches:type_name -> concordat.v1.BranchStatus
 	1,  // 23: concordat.v1.TransactionResponse.results:type_name -> concordat.v1.Results
-	66, // 24: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
-	66, // 25: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
-	61, // 26: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
-	61, // 27: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
-	61, // 28: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
+	71, // 24: concordat.v1.TransactionResponse.attempt:type_name -> concordat.v1.Attempt
+	71, // 25: concordat.v1.TransactionResponse.priority:type_name -> concordat.v1.Attempt
+	66, // 26: concordat.v1.TransactionResponse.begun_at:type_name -> google.protobuf.Timestamp
+	66, // 27: concordat.v1.TransactionResponse.decided_at:type_name -> google.protobuf.Timestamp
+	66, // 28: concordat.v1.TransactionResponse.finished_at:type_name -> google.protobuf.Timestamp
 	2,  // 29: concordat.v1.TransactionResponse.heuristic:type_name -> concordat.v1.Heuristic
-	65, // 30: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
+	70, // 30: concordat.v1.ListRequest.states:type_name -> concordat.v1.State
 	3,  // 31: concordat.v1.ListRequest.order:type_name -> concordat.v1.Order
-	59, // 32: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
+	64, // 32: concordat.v1.ListRequest.min_age:type_name -> google.protobuf.Duration
 	23, // 33: concordat.v1.ListResponse.transactions:type_name -> concordat.v1.TransactionResponse
-	65, // 34: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
+	70, // 34: concordat.v1.WatchRequest.states:type_name -> concordat.v1.State
 	5,  // 35: concordat.v1.WatchEvent.kind:type_name -> concordat.v1.WatchEvent.Kind
 	23, // 36: concordat.v1.WatchEvent.transaction:type_name -> concordat.v1.TransactionResponse
-	67, // 37: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
-	68, // 38: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
-	68, // 39: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
+	72, // 37: concordat.v1.ListAlertsResponse.alerts:type_name -> concordat.v1.Alert
+	73, // 38: concordat.v1.OutcomesRequest.branches:type_name -> concordat.v1.BranchRef
+	73, // 39: concordat.v1.BranchOutcome.branch:type_name -> concordat.v1.BranchRef
 	6,  // 40: concordat.v1.BranchOutcome.answer:type_name -> concordat.v1.BranchOutcome.Answer
 	35, // 41: concordat.v1.OutcomesResponse.outcomes:type_name -> concordat.v1.BranchOutcome
-	66, // 42: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
-	69, // 43: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
+	71, // 42: concordat.v1.OutcomesResponse.floor:type_name -> concordat.v1.Attempt
+	74, // 43: concordat.v1.ApplicationOutcomesResponse.decisions:type_name -> concordat.v1.ApplicationDecision
 	40, // 44: concordat.v1.StatusResponse.nodes:type_name -> concordat.v1.NodeInfo
 	49, // 45: concordat.v1.ParticipantInfo.endpoint_states:type_name -> concordat.v1.EndpointState
 	43, // 46: concordat.v1.ParticipantInfo.database:type_name -> concordat.v1.DatabaseInfo
-	61, // 47: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
+	66, // 47: concordat.v1.DatabaseInfo.cannot_tell_since:type_name -> google.protobuf.Timestamp
 	43, // 48: concordat.v1.ListLostCommitsResponse.database:type_name -> concordat.v1.DatabaseInfo
 	46, // 49: concordat.v1.ListLostCommitsResponse.commits:type_name -> concordat.v1.LostCommit
-	61, // 50: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
+	66, // 50: concordat.v1.LostCommit.decided_at:type_name -> google.protobuf.Timestamp
 	42, // 51: concordat.v1.ListParticipantsResponse.participants:type_name -> concordat.v1.ParticipantInfo
-	40, // 52: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
-	8,  // 53: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
-	17, // 54: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
-	18, // 55: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
-	24, // 56: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
-	26, // 57: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
-	20, // 58: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
-	9,  // 59: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
-	12, // 60: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
-	14, // 61: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
-	21, // 62: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
-	28, // 63: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
-	34, // 64: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
-	37, // 65: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
-	39, // 66: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
-	50, // 67: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
-	70, // 68: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	52, // 69: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
-	53, // 70: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
-	54, // 71: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
-	44, // 72: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
-	47, // 73: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
-	48, // 74: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
-	55, // 75: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
-	30, // 76: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
-	32, // 77: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
-	57, // 78: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
-	23, // 79: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
-	23, // 80: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
-	19, // 81: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
-	25, // 82: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
-	27, // 83: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
-	23, // 84: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
-	10, // 85: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
-	13, // 86: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
-	15, // 87: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
-	23, // 88: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
-	29, // 89: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
-	36, // 90: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
-	38, // 91: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
-	41, // 92: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
-	51, // 93: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
-	71, // 94: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	42, // 95: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 96: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
-	42, // 97: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
-	45, // 98: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
-	42, // 99: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
-	42, // 100: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
-	56, // 101: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
-	31, // 102: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
-	33, // 103: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
-	58, // 104: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
-	79, // [79:105] is the sub-list for method output_type
-	53, // [53:79] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	57, // 52: concordat.v1.PauseResponse.databases:type_name -> concordat.v1.PausedDatabase
+	40, // 53: concordat.v1.AnnounceRequest.node:type_name -> concordat.v1.NodeInfo
+	8,  // 54: concordat.v1.Coordinator.Submit:input_type -> concordat.v1.SubmitRequest
+	17, // 55: concordat.v1.Coordinator.Get:input_type -> concordat.v1.GetRequest
+	18, // 56: concordat.v1.Coordinator.Check:input_type -> concordat.v1.CheckRequest
+	24, // 57: concordat.v1.Coordinator.List:input_type -> concordat.v1.ListRequest
+	26, // 58: concordat.v1.Coordinator.Watch:input_type -> concordat.v1.WatchRequest
+	20, // 59: concordat.v1.Coordinator.Abort:input_type -> concordat.v1.AbortRequest
+	9,  // 60: concordat.v1.Coordinator.Release:input_type -> concordat.v1.ReleaseRequest
+	12, // 61: concordat.v1.Coordinator.Report:input_type -> concordat.v1.ReportRequest
+	14, // 62: concordat.v1.Coordinator.ListReports:input_type -> concordat.v1.ListReportsRequest
+	21, // 63: concordat.v1.Coordinator.Resolve:input_type -> concordat.v1.ResolveRequest
+	28, // 64: concordat.v1.Coordinator.Retry:input_type -> concordat.v1.RetryRequest
+	34, // 65: concordat.v1.Coordinator.Outcomes:input_type -> concordat.v1.OutcomesRequest
+	37, // 66: concordat.v1.Coordinator.ApplicationOutcomes:input_type -> concordat.v1.ApplicationOutcomesRequest
+	39, // 67: concordat.v1.Cluster.Status:input_type -> concordat.v1.StatusRequest
+	50, // 68: concordat.v1.Cluster.ListParticipants:input_type -> concordat.v1.ListParticipantsRequest
+	75, // 69: concordat.v1.Cluster.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	52, // 70: concordat.v1.Cluster.AddParticipant:input_type -> concordat.v1.AddParticipantRequest
+	53, // 71: concordat.v1.Cluster.RemoveParticipant:input_type -> concordat.v1.RemoveParticipantRequest
+	54, // 72: concordat.v1.Cluster.AcknowledgeClaim:input_type -> concordat.v1.AcknowledgeClaimRequest
+	44, // 73: concordat.v1.Cluster.ListLostCommits:input_type -> concordat.v1.ListLostCommitsRequest
+	47, // 74: concordat.v1.Cluster.AcceptInstance:input_type -> concordat.v1.AcceptInstanceRequest
+	48, // 75: concordat.v1.Cluster.AcknowledgeLostCommits:input_type -> concordat.v1.AcknowledgeLostCommitsRequest
+	55, // 76: concordat.v1.Cluster.Pause:input_type -> concordat.v1.PauseRequest
+	58, // 77: concordat.v1.Cluster.Resume:input_type -> concordat.v1.ResumeRequest
+	60, // 78: concordat.v1.Cluster.StateHash:input_type -> concordat.v1.StateHashRequest
+	30, // 79: concordat.v1.Cluster.ListAlerts:input_type -> concordat.v1.ListAlertsRequest
+	32, // 80: concordat.v1.Cluster.TransferLeadership:input_type -> concordat.v1.TransferLeadershipRequest
+	62, // 81: concordat.v1.Cluster.Announce:input_type -> concordat.v1.AnnounceRequest
+	23, // 82: concordat.v1.Coordinator.Submit:output_type -> concordat.v1.TransactionResponse
+	23, // 83: concordat.v1.Coordinator.Get:output_type -> concordat.v1.TransactionResponse
+	19, // 84: concordat.v1.Coordinator.Check:output_type -> concordat.v1.CheckResponse
+	25, // 85: concordat.v1.Coordinator.List:output_type -> concordat.v1.ListResponse
+	27, // 86: concordat.v1.Coordinator.Watch:output_type -> concordat.v1.WatchEvent
+	23, // 87: concordat.v1.Coordinator.Abort:output_type -> concordat.v1.TransactionResponse
+	10, // 88: concordat.v1.Coordinator.Release:output_type -> concordat.v1.ReleaseResponse
+	13, // 89: concordat.v1.Coordinator.Report:output_type -> concordat.v1.ReportResponse
+	15, // 90: concordat.v1.Coordinator.ListReports:output_type -> concordat.v1.ListReportsResponse
+	23, // 91: concordat.v1.Coordinator.Resolve:output_type -> concordat.v1.TransactionResponse
+	29, // 92: concordat.v1.Coordinator.Retry:output_type -> concordat.v1.RetryResponse
+	36, // 93: concordat.v1.Coordinator.Outcomes:output_type -> concordat.v1.OutcomesResponse
+	38, // 94: concordat.v1.Coordinator.ApplicationOutcomes:output_type -> concordat.v1.ApplicationOutcomesResponse
+	41, // 95: concordat.v1.Cluster.Status:output_type -> concordat.v1.StatusResponse
+	51, // 96: concordat.v1.Cluster.ListParticipants:output_type -> concordat.v1.ListParticipantsResponse
+	76, // 97: concordat.v1.Cluster.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	42, // 98: concordat.v1.Cluster.AddParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 99: concordat.v1.Cluster.RemoveParticipant:output_type -> concordat.v1.ParticipantInfo
+	42, // 100: concordat.v1.Cluster.AcknowledgeClaim:output_type -> concordat.v1.ParticipantInfo
+	45, // 101: concordat.v1.Cluster.ListLostCommits:output_type -> concordat.v1.ListLostCommitsResponse
+	42, // 102: concordat.v1.Cluster.AcceptInstance:output_type -> concordat.v1.ParticipantInfo
+	42, // 103: concordat.v1.Cluster.AcknowledgeLostCommits:output_type -> concordat.v1.ParticipantInfo
+	56, // 104: concordat.v1.Cluster.Pause:output_type -> concordat.v1.PauseResponse
+	59, // 105: concordat.v1.Cluster.Resume:output_type -> concordat.v1.ResumeResponse
+	61, // 106: concordat.v1.Cluster.StateHash:output_type -> concordat.v1.StateHashResponse
+	31, // 107: concordat.v1.Cluster.ListAlerts:output_type -> concordat.v1.ListAlertsResponse
+	33, // 108: concordat.v1.Cluster.TransferLeadership:output_type -> concordat.v1.TransferLeadershipResponse
+	63, // 109: concordat.v1.Cluster.Announce:output_type -> concordat.v1.AnnounceResponse
+	82, // [82:110] is the sub-list for method output_type
+	54, // [54:82] is the sub-list for method input_type
+	54, // [54:54] is the sub-list for extension type_name
+	54, // [54:54] is the sub-list for extension extendee
+	0,  // [0:54] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_coordinator_proto_init() }
@@ -4854,7 +5133,7 @@ func file_concordat_v1_coordinator_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_coordinator_proto_rawDesc), len(file_concordat_v1_coordinator_proto_rawDesc)),
 			NumEnums:      7,
-			NumMessages:   52,
+			NumMessages:   57,
 			NumExtensions: 0,
 			NumServices:   2,
 		},

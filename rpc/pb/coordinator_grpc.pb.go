@@ -642,6 +642,8 @@ const (
 	Cluster_ListLostCommits_FullMethodName        = "/concordat.v1.Cluster/ListLostCommits"
 	Cluster_AcceptInstance_FullMethodName         = "/concordat.v1.Cluster/AcceptInstance"
 	Cluster_AcknowledgeLostCommits_FullMethodName = "/concordat.v1.Cluster/AcknowledgeLostCommits"
+	Cluster_Pause_FullMethodName                  = "/concordat.v1.Cluster/Pause"
+	Cluster_Resume_FullMethodName                 = "/concordat.v1.Cluster/Resume"
 	Cluster_StateHash_FullMethodName              = "/concordat.v1.Cluster/StateHash"
 	Cluster_ListAlerts_FullMethodName             = "/concordat.v1.Cluster/ListAlerts"
 	Cluster_TransferLeadership_FullMethodName     = "/concordat.v1.Cluster/TransferLeadership"
@@ -673,6 +675,13 @@ type ClusterClient interface {
 	AcceptInstance(ctx context.Context, in *AcceptInstanceRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
 	// AcknowledgeLostCommits takes accepted losses off the list, once an operator has repaired them.
 	AcknowledgeLostCommits(ctx context.Context, in *AcknowledgeLostCommitsRequest, opts ...grpc.CallOption) (*ParticipantInfo, error)
+	// Pause holds back the commits of some participants, and returns when these have applied all earlier ones. Snapshots
+	// that the caller opens there before Resume have all of a transaction or nothing, provided that Resume succeeds.
+	// Pauses take turns, so the call may wait (docs/design/pause.md).
+	Pause(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*PauseResponse, error)
+	// Resume ends a pause. It succeeds only if the pause has lasted until this call. After any error, discard the
+	// snapshots, and start again with Pause.
+	Resume(ctx context.Context, in *ResumeRequest, opts ...grpc.CallOption) (*ResumeResponse, error)
 	// StateHash returns a hash of this node's current replicated state.
 	StateHash(ctx context.Context, in *StateHashRequest, opts ...grpc.CallOption) (*StateHashResponse, error)
 	// ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
@@ -781,6 +790,26 @@ func (c *clusterClient) AcknowledgeLostCommits(ctx context.Context, in *Acknowle
 	return out, nil
 }
 
+func (c *clusterClient) Pause(ctx context.Context, in *PauseRequest, opts ...grpc.CallOption) (*PauseResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(PauseResponse)
+	err := c.cc.Invoke(ctx, Cluster_Pause_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *clusterClient) Resume(ctx context.Context, in *ResumeRequest, opts ...grpc.CallOption) (*ResumeResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(ResumeResponse)
+	err := c.cc.Invoke(ctx, Cluster_Resume_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *clusterClient) StateHash(ctx context.Context, in *StateHashRequest, opts ...grpc.CallOption) (*StateHashResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(StateHashResponse)
@@ -846,6 +875,13 @@ type ClusterServer interface {
 	AcceptInstance(context.Context, *AcceptInstanceRequest) (*ParticipantInfo, error)
 	// AcknowledgeLostCommits takes accepted losses off the list, once an operator has repaired them.
 	AcknowledgeLostCommits(context.Context, *AcknowledgeLostCommitsRequest) (*ParticipantInfo, error)
+	// Pause holds back the commits of some participants, and returns when these have applied all earlier ones. Snapshots
+	// that the caller opens there before Resume have all of a transaction or nothing, provided that Resume succeeds.
+	// Pauses take turns, so the call may wait (docs/design/pause.md).
+	Pause(context.Context, *PauseRequest) (*PauseResponse, error)
+	// Resume ends a pause. It succeeds only if the pause has lasted until this call. After any error, discard the
+	// snapshots, and start again with Pause.
+	Resume(context.Context, *ResumeRequest) (*ResumeResponse, error)
 	// StateHash returns a hash of this node's current replicated state.
 	StateHash(context.Context, *StateHashRequest) (*StateHashResponse, error)
 	// ListAlerts returns the active alerts of the cluster, nodes and participants. The leader collects them.
@@ -890,6 +926,12 @@ func (UnimplementedClusterServer) AcceptInstance(context.Context, *AcceptInstanc
 }
 func (UnimplementedClusterServer) AcknowledgeLostCommits(context.Context, *AcknowledgeLostCommitsRequest) (*ParticipantInfo, error) {
 	return nil, status.Error(codes.Unimplemented, "method AcknowledgeLostCommits not implemented")
+}
+func (UnimplementedClusterServer) Pause(context.Context, *PauseRequest) (*PauseResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Pause not implemented")
+}
+func (UnimplementedClusterServer) Resume(context.Context, *ResumeRequest) (*ResumeResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Resume not implemented")
 }
 func (UnimplementedClusterServer) StateHash(context.Context, *StateHashRequest) (*StateHashResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method StateHash not implemented")
@@ -1086,6 +1128,42 @@ func _Cluster_AcknowledgeLostCommits_Handler(srv interface{}, ctx context.Contex
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Cluster_Pause_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(PauseRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Pause(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Pause_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Pause(ctx, req.(*PauseRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _Cluster_Resume_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(ResumeRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ClusterServer).Resume(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Cluster_Resume_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ClusterServer).Resume(ctx, req.(*ResumeRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _Cluster_StateHash_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(StateHashRequest)
 	if err := dec(in); err != nil {
@@ -1200,6 +1278,14 @@ var Cluster_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "AcknowledgeLostCommits",
 			Handler:    _Cluster_AcknowledgeLostCommits_Handler,
+		},
+		{
+			MethodName: "Pause",
+			Handler:    _Cluster_Pause_Handler,
+		},
+		{
+			MethodName: "Resume",
+			Handler:    _Cluster_Resume_Handler,
 		},
 		{
 			MethodName: "StateHash",

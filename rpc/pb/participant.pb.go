@@ -137,6 +137,61 @@ func (Finding_Level) EnumDescriptor() ([]byte, []int) {
 	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{10, 0}
 }
 
+type StampRequest_Step int32
+
+const (
+	StampRequest_STEP_UNSPECIFIED StampRequest_Step = 0
+	// Store the stamp in the participant's row, durably, in place of any other.
+	StampRequest_WRITE StampRequest_Step = 1
+	// Return the current position of the server's log.
+	StampRequest_LOCATE StampRequest_Step = 2
+	// Remove the stamp, durably. This fails unless the row has it.
+	StampRequest_CLEAR StampRequest_Step = 3
+)
+
+// Enum value maps for StampRequest_Step.
+var (
+	StampRequest_Step_name = map[int32]string{
+		0: "STEP_UNSPECIFIED",
+		1: "WRITE",
+		2: "LOCATE",
+		3: "CLEAR",
+	}
+	StampRequest_Step_value = map[string]int32{
+		"STEP_UNSPECIFIED": 0,
+		"WRITE":            1,
+		"LOCATE":           2,
+		"CLEAR":            3,
+	}
+)
+
+func (x StampRequest_Step) Enum() *StampRequest_Step {
+	p := new(StampRequest_Step)
+	*p = x
+	return p
+}
+
+func (x StampRequest_Step) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (StampRequest_Step) Descriptor() protoreflect.EnumDescriptor {
+	return file_concordat_v1_participant_proto_enumTypes[2].Descriptor()
+}
+
+func (StampRequest_Step) Type() protoreflect.EnumType {
+	return &file_concordat_v1_participant_proto_enumTypes[2]
+}
+
+func (x StampRequest_Step) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use StampRequest_Step.Descriptor instead.
+func (StampRequest_Step) EnumDescriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21, 0}
+}
+
 // ApplicationDecision is the decision of one application branch.
 type ApplicationDecision struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1022,7 +1077,9 @@ type Instance struct {
 	// The leader's Unix time at that watermark, in milliseconds; 0 without a watermark.
 	WatermarkMs int64 `protobuf:"varint,5,opt,name=watermark_ms,json=watermarkMs,proto3" json:"watermark_ms,omitempty"`
 	// HOST:PORT as the server knows itself, for display.
-	Address       string `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
+	Address string `protobuf:"bytes,6,opt,name=address,proto3" json:"address,omitempty"`
+	// The stamp of a restore point in that row, or empty.
+	Stamp         string `protobuf:"bytes,7,opt,name=stamp,proto3" json:"stamp,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1095,6 +1152,13 @@ func (x *Instance) GetWatermarkMs() int64 {
 func (x *Instance) GetAddress() string {
 	if x != nil {
 		return x.Address
+	}
+	return ""
+}
+
+func (x *Instance) GetStamp() string {
+	if x != nil {
+		return x.Stamp
 	}
 	return ""
 }
@@ -1412,6 +1476,112 @@ func (*AdmitResponse) Descriptor() ([]byte, []int) {
 	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{20}
 }
 
+type StampRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	Fence *Fence                 `protobuf:"bytes,1,opt,name=fence,proto3" json:"fence,omitempty"`
+	Step  StampRequest_Step      `protobuf:"varint,2,opt,name=step,proto3,enum=concordat.v1.StampRequest_Step" json:"step,omitempty"`
+	// 1 to 32 bytes of [A-Z2-7].
+	Stamp         string `protobuf:"bytes,3,opt,name=stamp,proto3" json:"stamp,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StampRequest) Reset() {
+	*x = StampRequest{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StampRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StampRequest) ProtoMessage() {}
+
+func (x *StampRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StampRequest.ProtoReflect.Descriptor instead.
+func (*StampRequest) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *StampRequest) GetFence() *Fence {
+	if x != nil {
+		return x.Fence
+	}
+	return nil
+}
+
+func (x *StampRequest) GetStep() StampRequest_Step {
+	if x != nil {
+		return x.Step
+	}
+	return StampRequest_STEP_UNSPECIFIED
+}
+
+func (x *StampRequest) GetStamp() string {
+	if x != nil {
+		return x.Stamp
+	}
+	return ""
+}
+
+type StampResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// After LOCATE: an LSN, or FILE:POSITION in the binary log; at most 512 bytes.
+	Position      string `protobuf:"bytes,1,opt,name=position,proto3" json:"position,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StampResponse) Reset() {
+	*x = StampResponse{}
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StampResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StampResponse) ProtoMessage() {}
+
+func (x *StampResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StampResponse.ProtoReflect.Descriptor instead.
+func (*StampResponse) Descriptor() ([]byte, []int) {
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *StampResponse) GetPosition() string {
+	if x != nil {
+		return x.Position
+	}
+	return ""
+}
+
 // Fence identifies the sender and the intended receiver of a request from the cluster. The receiver rejects the
 // request if the fence is stale or does not match (P14).
 type Fence struct {
@@ -1439,7 +1609,7 @@ type Fence struct {
 
 func (x *Fence) Reset() {
 	*x = Fence{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1451,7 +1621,7 @@ func (x *Fence) String() string {
 func (*Fence) ProtoMessage() {}
 
 func (x *Fence) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[21]
+	mi := &file_concordat_v1_participant_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1464,7 +1634,7 @@ func (x *Fence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Fence.ProtoReflect.Descriptor instead.
 func (*Fence) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{21}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Fence) GetClusterId() string {
@@ -1553,7 +1723,7 @@ type BranchRef struct {
 
 func (x *BranchRef) Reset() {
 	*x = BranchRef{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1565,7 +1735,7 @@ func (x *BranchRef) String() string {
 func (*BranchRef) ProtoMessage() {}
 
 func (x *BranchRef) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[22]
+	mi := &file_concordat_v1_participant_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1578,7 +1748,7 @@ func (x *BranchRef) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchRef.ProtoReflect.Descriptor instead.
 func (*BranchRef) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{22}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *BranchRef) GetId() string {
@@ -1624,7 +1794,7 @@ type PrepareRequest struct {
 
 func (x *PrepareRequest) Reset() {
 	*x = PrepareRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1636,7 +1806,7 @@ func (x *PrepareRequest) String() string {
 func (*PrepareRequest) ProtoMessage() {}
 
 func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[23]
+	mi := &file_concordat_v1_participant_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1649,7 +1819,7 @@ func (x *PrepareRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareRequest.ProtoReflect.Descriptor instead.
 func (*PrepareRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{23}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *PrepareRequest) GetFence() *Fence {
@@ -1705,7 +1875,7 @@ type PrepareResponse struct {
 
 func (x *PrepareResponse) Reset() {
 	*x = PrepareResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1717,7 +1887,7 @@ func (x *PrepareResponse) String() string {
 func (*PrepareResponse) ProtoMessage() {}
 
 func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[24]
+	mi := &file_concordat_v1_participant_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1730,7 +1900,7 @@ func (x *PrepareResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PrepareResponse.ProtoReflect.Descriptor instead.
 func (*PrepareResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{24}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *PrepareResponse) GetBranch() *BranchRef {
@@ -1785,7 +1955,7 @@ type CommitRequest struct {
 
 func (x *CommitRequest) Reset() {
 	*x = CommitRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1797,7 +1967,7 @@ func (x *CommitRequest) String() string {
 func (*CommitRequest) ProtoMessage() {}
 
 func (x *CommitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[25]
+	mi := &file_concordat_v1_participant_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1810,7 +1980,7 @@ func (x *CommitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CommitRequest.ProtoReflect.Descriptor instead.
 func (*CommitRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{25}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CommitRequest) GetFence() *Fence {
@@ -1837,7 +2007,7 @@ type RollbackRequest struct {
 
 func (x *RollbackRequest) Reset() {
 	*x = RollbackRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1849,7 +2019,7 @@ func (x *RollbackRequest) String() string {
 func (*RollbackRequest) ProtoMessage() {}
 
 func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[26]
+	mi := &file_concordat_v1_participant_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1862,7 +2032,7 @@ func (x *RollbackRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use RollbackRequest.ProtoReflect.Descriptor instead.
 func (*RollbackRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{26}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *RollbackRequest) GetFence() *Fence {
@@ -1891,7 +2061,7 @@ type SettleResponse struct {
 
 func (x *SettleResponse) Reset() {
 	*x = SettleResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1903,7 +2073,7 @@ func (x *SettleResponse) String() string {
 func (*SettleResponse) ProtoMessage() {}
 
 func (x *SettleResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[27]
+	mi := &file_concordat_v1_participant_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1916,7 +2086,7 @@ func (x *SettleResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleResponse.ProtoReflect.Descriptor instead.
 func (*SettleResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{27}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *SettleResponse) GetBranch() *BranchRef {
@@ -1952,7 +2122,7 @@ type BranchDecision struct {
 
 func (x *BranchDecision) Reset() {
 	*x = BranchDecision{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[28]
+	mi := &file_concordat_v1_participant_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2134,7 @@ func (x *BranchDecision) String() string {
 func (*BranchDecision) ProtoMessage() {}
 
 func (x *BranchDecision) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[28]
+	mi := &file_concordat_v1_participant_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2147,7 @@ func (x *BranchDecision) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use BranchDecision.ProtoReflect.Descriptor instead.
 func (*BranchDecision) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{28}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *BranchDecision) GetBranch() *BranchRef {
@@ -2005,7 +2175,7 @@ type SettleBatchRequest struct {
 
 func (x *SettleBatchRequest) Reset() {
 	*x = SettleBatchRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[29]
+	mi := &file_concordat_v1_participant_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2017,7 +2187,7 @@ func (x *SettleBatchRequest) String() string {
 func (*SettleBatchRequest) ProtoMessage() {}
 
 func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[29]
+	mi := &file_concordat_v1_participant_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2030,7 +2200,7 @@ func (x *SettleBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchRequest.ProtoReflect.Descriptor instead.
 func (*SettleBatchRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{29}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *SettleBatchRequest) GetFence() *Fence {
@@ -2058,7 +2228,7 @@ type SettleBatchResponse struct {
 
 func (x *SettleBatchResponse) Reset() {
 	*x = SettleBatchResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[30]
+	mi := &file_concordat_v1_participant_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2070,7 +2240,7 @@ func (x *SettleBatchResponse) String() string {
 func (*SettleBatchResponse) ProtoMessage() {}
 
 func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[30]
+	mi := &file_concordat_v1_participant_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2083,7 +2253,7 @@ func (x *SettleBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SettleBatchResponse.ProtoReflect.Descriptor instead.
 func (*SettleBatchResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{30}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *SettleBatchResponse) GetDone() []bool {
@@ -2108,7 +2278,7 @@ type DescribeRequest struct {
 
 func (x *DescribeRequest) Reset() {
 	*x = DescribeRequest{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[31]
+	mi := &file_concordat_v1_participant_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2120,7 +2290,7 @@ func (x *DescribeRequest) String() string {
 func (*DescribeRequest) ProtoMessage() {}
 
 func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[31]
+	mi := &file_concordat_v1_participant_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2133,7 +2303,7 @@ func (x *DescribeRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeRequest.ProtoReflect.Descriptor instead.
 func (*DescribeRequest) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{31}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *DescribeRequest) GetFence() *Fence {
@@ -2194,7 +2364,7 @@ type DescribeResponse struct {
 
 func (x *DescribeResponse) Reset() {
 	*x = DescribeResponse{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[32]
+	mi := &file_concordat_v1_participant_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2206,7 +2376,7 @@ func (x *DescribeResponse) String() string {
 func (*DescribeResponse) ProtoMessage() {}
 
 func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[32]
+	mi := &file_concordat_v1_participant_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2219,7 +2389,7 @@ func (x *DescribeResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DescribeResponse.ProtoReflect.Descriptor instead.
 func (*DescribeResponse) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{32}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *DescribeResponse) GetName() string {
@@ -2330,7 +2500,7 @@ type Orphan struct {
 
 func (x *Orphan) Reset() {
 	*x = Orphan{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[33]
+	mi := &file_concordat_v1_participant_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2342,7 +2512,7 @@ func (x *Orphan) String() string {
 func (*Orphan) ProtoMessage() {}
 
 func (x *Orphan) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[33]
+	mi := &file_concordat_v1_participant_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2355,7 +2525,7 @@ func (x *Orphan) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Orphan.ProtoReflect.Descriptor instead.
 func (*Orphan) Descriptor() ([]byte, []int) {
-	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{33}
+	return file_concordat_v1_participant_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *Orphan) GetId() string {
@@ -2398,7 +2568,7 @@ type SettleApplicationsResponse_Result struct {
 
 func (x *SettleApplicationsResponse_Result) Reset() {
 	*x = SettleApplicationsResponse_Result{}
-	mi := &file_concordat_v1_participant_proto_msgTypes[34]
+	mi := &file_concordat_v1_participant_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2410,7 +2580,7 @@ func (x *SettleApplicationsResponse_Result) String() string {
 func (*SettleApplicationsResponse_Result) ProtoMessage() {}
 
 func (x *SettleApplicationsResponse_Result) ProtoReflect() protoreflect.Message {
-	mi := &file_concordat_v1_participant_proto_msgTypes[34]
+	mi := &file_concordat_v1_participant_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2519,14 +2689,15 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x14ListInstancesRequest\x12\x1c\n" +
 	"\treconnect\x18\x01 \x01(\bR\treconnect\x12\x1d\n" +
 	"\n" +
-	"test_write\x18\x02 \x01(\tR\ttestWrite\"\xab\x01\n" +
+	"test_write\x18\x02 \x01(\tR\ttestWrite\"\xc1\x01\n" +
 	"\bInstance\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1a\n" +
 	"\badmitted\x18\x02 \x01(\bR\badmitted\x12\x14\n" +
 	"\x05epoch\x18\x03 \x01(\rR\x05epoch\x12\x1c\n" +
 	"\twatermark\x18\x04 \x01(\x04R\twatermark\x12!\n" +
 	"\fwatermark_ms\x18\x05 \x01(\x03R\vwatermarkMs\x12\x18\n" +
-	"\aaddress\x18\x06 \x01(\tR\aaddress\"}\n" +
+	"\aaddress\x18\x06 \x01(\tR\aaddress\x12\x14\n" +
+	"\x05stamp\x18\a \x01(\tR\x05stamp\"}\n" +
 	"\x15ListInstancesResponse\x124\n" +
 	"\tinstances\x18\x01 \x03(\v2\x16.concordat.v1.InstanceR\tinstances\x12.\n" +
 	"\x13accept_lost_commits\x18\x02 \x01(\bR\x11acceptLostCommits\"T\n" +
@@ -2543,7 +2714,19 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\twatermark\x18\x02 \x01(\x04R\twatermark\x12!\n" +
 	"\fwatermark_ms\x18\x03 \x01(\x03R\vwatermarkMs\x12'\n" +
 	"\x0funchecked_below\x18\x04 \x01(\rR\x0euncheckedBelow\"\x0f\n" +
-	"\rAdmitResponse\"\xd9\x02\n" +
+	"\rAdmitResponse\"\xc4\x01\n" +
+	"\fStampRequest\x12)\n" +
+	"\x05fence\x18\x01 \x01(\v2\x13.concordat.v1.FenceR\x05fence\x123\n" +
+	"\x04step\x18\x02 \x01(\x0e2\x1f.concordat.v1.StampRequest.StepR\x04step\x12\x14\n" +
+	"\x05stamp\x18\x03 \x01(\tR\x05stamp\">\n" +
+	"\x04Step\x12\x14\n" +
+	"\x10STEP_UNSPECIFIED\x10\x00\x12\t\n" +
+	"\x05WRITE\x10\x01\x12\n" +
+	"\n" +
+	"\x06LOCATE\x10\x02\x12\t\n" +
+	"\x05CLEAR\x10\x03\"+\n" +
+	"\rStampResponse\x12\x1a\n" +
+	"\bposition\x18\x01 \x01(\tR\bposition\"\xd9\x02\n" +
 	"\x05Fence\x12\x1d\n" +
 	"\n" +
 	"cluster_id\x18\x01 \x01(\tR\tclusterId\x12\x1e\n" +
@@ -2628,7 +2811,7 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\x10prepared_seconds\x18\x02 \x01(\x01R\x0fpreparedSeconds\x12'\n" +
 	"\x0ftimeout_seconds\x18\x03 \x01(\x01R\x0etimeoutSeconds\x123\n" +
 	"\x13rolled_back_seconds\x18\x04 \x01(\x01H\x00R\x11rolledBackSeconds\x88\x01\x01B\x16\n" +
-	"\x14_rolled_back_seconds2\xc5\a\n" +
+	"\x14_rolled_back_seconds2\x87\b\n" +
 	"\vParticipant\x12F\n" +
 	"\aPrepare\x12\x1c.concordat.v1.PrepareRequest\x1a\x1d.concordat.v1.PrepareResponse\x12C\n" +
 	"\x06Commit\x12\x1b.concordat.v1.CommitRequest\x1a\x1c.concordat.v1.SettleResponse\x12G\n" +
@@ -2641,7 +2824,8 @@ const file_concordat_v1_participant_proto_rawDesc = "" +
 	"\bDiagnose\x12\x1d.concordat.v1.DiagnoseRequest\x1a\x1e.concordat.v1.DiagnoseResponse\x12X\n" +
 	"\rListInstances\x12\".concordat.v1.ListInstancesRequest\x1a#.concordat.v1.ListInstancesResponse\x12U\n" +
 	"\fCheckCommits\x12!.concordat.v1.CheckCommitsRequest\x1a\".concordat.v1.CheckCommitsResponse\x12@\n" +
-	"\x05Admit\x12\x1a.concordat.v1.AdmitRequest\x1a\x1b.concordat.v1.AdmitResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
+	"\x05Admit\x12\x1a.concordat.v1.AdmitRequest\x1a\x1b.concordat.v1.AdmitResponse\x12@\n" +
+	"\x05Stamp\x12\x1a.concordat.v1.StampRequest\x1a\x1b.concordat.v1.StampResponseB*Z(github.com/concordat-tx/concordat/rpc/pbb\x06proto3"
 
 var (
 	file_concordat_v1_participant_proto_rawDescOnce sync.Once
@@ -2655,126 +2839,133 @@ func file_concordat_v1_participant_proto_rawDescGZIP() []byte {
 	return file_concordat_v1_participant_proto_rawDescData
 }
 
-var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 36)
+var file_concordat_v1_participant_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
+var file_concordat_v1_participant_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_concordat_v1_participant_proto_goTypes = []any{
 	(PreparedTransaction_Owner)(0),            // 0: concordat.v1.PreparedTransaction.Owner
 	(Finding_Level)(0),                        // 1: concordat.v1.Finding.Level
-	(*ApplicationDecision)(nil),               // 2: concordat.v1.ApplicationDecision
-	(*SettleApplicationsRequest)(nil),         // 3: concordat.v1.SettleApplicationsRequest
-	(*SettleApplicationsResponse)(nil),        // 4: concordat.v1.SettleApplicationsResponse
-	(*ListPreparedRequest)(nil),               // 5: concordat.v1.ListPreparedRequest
-	(*ListPreparedResponse)(nil),              // 6: concordat.v1.ListPreparedResponse
-	(*PreparedBranch)(nil),                    // 7: concordat.v1.PreparedBranch
-	(*CensusRequest)(nil),                     // 8: concordat.v1.CensusRequest
-	(*PreparedTransaction)(nil),               // 9: concordat.v1.PreparedTransaction
-	(*CensusResponse)(nil),                    // 10: concordat.v1.CensusResponse
-	(*DiagnoseRequest)(nil),                   // 11: concordat.v1.DiagnoseRequest
-	(*Finding)(nil),                           // 12: concordat.v1.Finding
-	(*DiagnoseResponse)(nil),                  // 13: concordat.v1.DiagnoseResponse
-	(*ConnectionLimits)(nil),                  // 14: concordat.v1.ConnectionLimits
-	(*ListInstancesRequest)(nil),              // 15: concordat.v1.ListInstancesRequest
-	(*Instance)(nil),                          // 16: concordat.v1.Instance
-	(*ListInstancesResponse)(nil),             // 17: concordat.v1.ListInstancesResponse
-	(*CommittedBranch)(nil),                   // 18: concordat.v1.CommittedBranch
-	(*CheckCommitsRequest)(nil),               // 19: concordat.v1.CheckCommitsRequest
-	(*CheckCommitsResponse)(nil),              // 20: concordat.v1.CheckCommitsResponse
-	(*AdmitRequest)(nil),                      // 21: concordat.v1.AdmitRequest
-	(*AdmitResponse)(nil),                     // 22: concordat.v1.AdmitResponse
-	(*Fence)(nil),                             // 23: concordat.v1.Fence
-	(*BranchRef)(nil),                         // 24: concordat.v1.BranchRef
-	(*PrepareRequest)(nil),                    // 25: concordat.v1.PrepareRequest
-	(*PrepareResponse)(nil),                   // 26: concordat.v1.PrepareResponse
-	(*CommitRequest)(nil),                     // 27: concordat.v1.CommitRequest
-	(*RollbackRequest)(nil),                   // 28: concordat.v1.RollbackRequest
-	(*SettleResponse)(nil),                    // 29: concordat.v1.SettleResponse
-	(*BranchDecision)(nil),                    // 30: concordat.v1.BranchDecision
-	(*SettleBatchRequest)(nil),                // 31: concordat.v1.SettleBatchRequest
-	(*SettleBatchResponse)(nil),               // 32: concordat.v1.SettleBatchResponse
-	(*DescribeRequest)(nil),                   // 33: concordat.v1.DescribeRequest
-	(*DescribeResponse)(nil),                  // 34: concordat.v1.DescribeResponse
-	(*Orphan)(nil),                            // 35: concordat.v1.Orphan
-	(*SettleApplicationsResponse_Result)(nil), // 36: concordat.v1.SettleApplicationsResponse.Result
-	nil,             // 37: concordat.v1.DescribeRequest.NodesEntry
-	(Outcome)(0),    // 38: concordat.v1.Outcome
-	(*Attempt)(nil), // 39: concordat.v1.Attempt
-	(Vote)(0),       // 40: concordat.v1.Vote
-	(*Reason)(nil),  // 41: concordat.v1.Reason
-	(Settled)(0),    // 42: concordat.v1.Settled
-	(*Alert)(nil),   // 43: concordat.v1.Alert
+	(StampRequest_Step)(0),                    // 2: concordat.v1.StampRequest.Step
+	(*ApplicationDecision)(nil),               // 3: concordat.v1.ApplicationDecision
+	(*SettleApplicationsRequest)(nil),         // 4: concordat.v1.SettleApplicationsRequest
+	(*SettleApplicationsResponse)(nil),        // 5: concordat.v1.SettleApplicationsResponse
+	(*ListPreparedRequest)(nil),               // 6: concordat.v1.ListPreparedRequest
+	(*ListPreparedResponse)(nil),              // 7: concordat.v1.ListPreparedResponse
+	(*PreparedBranch)(nil),                    // 8: concordat.v1.PreparedBranch
+	(*CensusRequest)(nil),                     // 9: concordat.v1.CensusRequest
+	(*PreparedTransaction)(nil),               // 10: concordat.v1.PreparedTransaction
+	(*CensusResponse)(nil),                    // 11: concordat.v1.CensusResponse
+	(*DiagnoseRequest)(nil),                   // 12: concordat.v1.DiagnoseRequest
+	(*Finding)(nil),                           // 13: concordat.v1.Finding
+	(*DiagnoseResponse)(nil),                  // 14: concordat.v1.DiagnoseResponse
+	(*ConnectionLimits)(nil),                  // 15: concordat.v1.ConnectionLimits
+	(*ListInstancesRequest)(nil),              // 16: concordat.v1.ListInstancesRequest
+	(*Instance)(nil),                          // 17: concordat.v1.Instance
+	(*ListInstancesResponse)(nil),             // 18: concordat.v1.ListInstancesResponse
+	(*CommittedBranch)(nil),                   // 19: concordat.v1.CommittedBranch
+	(*CheckCommitsRequest)(nil),               // 20: concordat.v1.CheckCommitsRequest
+	(*CheckCommitsResponse)(nil),              // 21: concordat.v1.CheckCommitsResponse
+	(*AdmitRequest)(nil),                      // 22: concordat.v1.AdmitRequest
+	(*AdmitResponse)(nil),                     // 23: concordat.v1.AdmitResponse
+	(*StampRequest)(nil),                      // 24: concordat.v1.StampRequest
+	(*StampResponse)(nil),                     // 25: concordat.v1.StampResponse
+	(*Fence)(nil),                             // 26: concordat.v1.Fence
+	(*BranchRef)(nil),                         // 27: concordat.v1.BranchRef
+	(*PrepareRequest)(nil),                    // 28: concordat.v1.PrepareRequest
+	(*PrepareResponse)(nil),                   // 29: concordat.v1.PrepareResponse
+	(*CommitRequest)(nil),                     // 30: concordat.v1.CommitRequest
+	(*RollbackRequest)(nil),                   // 31: concordat.v1.RollbackRequest
+	(*SettleResponse)(nil),                    // 32: concordat.v1.SettleResponse
+	(*BranchDecision)(nil),                    // 33: concordat.v1.BranchDecision
+	(*SettleBatchRequest)(nil),                // 34: concordat.v1.SettleBatchRequest
+	(*SettleBatchResponse)(nil),               // 35: concordat.v1.SettleBatchResponse
+	(*DescribeRequest)(nil),                   // 36: concordat.v1.DescribeRequest
+	(*DescribeResponse)(nil),                  // 37: concordat.v1.DescribeResponse
+	(*Orphan)(nil),                            // 38: concordat.v1.Orphan
+	(*SettleApplicationsResponse_Result)(nil), // 39: concordat.v1.SettleApplicationsResponse.Result
+	nil,             // 40: concordat.v1.DescribeRequest.NodesEntry
+	(Outcome)(0),    // 41: concordat.v1.Outcome
+	(*Attempt)(nil), // 42: concordat.v1.Attempt
+	(Vote)(0),       // 43: concordat.v1.Vote
+	(*Reason)(nil),  // 44: concordat.v1.Reason
+	(Settled)(0),    // 45: concordat.v1.Settled
+	(*Alert)(nil),   // 46: concordat.v1.Alert
 }
 var file_concordat_v1_participant_proto_depIdxs = []int32{
-	38, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
-	23, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
-	2,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
-	36, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
-	7,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
-	24, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
+	41, // 0: concordat.v1.ApplicationDecision.outcome:type_name -> concordat.v1.Outcome
+	26, // 1: concordat.v1.SettleApplicationsRequest.fence:type_name -> concordat.v1.Fence
+	3,  // 2: concordat.v1.SettleApplicationsRequest.decisions:type_name -> concordat.v1.ApplicationDecision
+	39, // 3: concordat.v1.SettleApplicationsResponse.results:type_name -> concordat.v1.SettleApplicationsResponse.Result
+	8,  // 4: concordat.v1.ListPreparedResponse.branches:type_name -> concordat.v1.PreparedBranch
+	27, // 5: concordat.v1.PreparedBranch.branch:type_name -> concordat.v1.BranchRef
 	0,  // 6: concordat.v1.PreparedTransaction.owner:type_name -> concordat.v1.PreparedTransaction.Owner
-	39, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
-	9,  // 8: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
+	42, // 7: concordat.v1.PreparedTransaction.attempt:type_name -> concordat.v1.Attempt
+	10, // 8: concordat.v1.CensusResponse.prepared:type_name -> concordat.v1.PreparedTransaction
 	1,  // 9: concordat.v1.Finding.level:type_name -> concordat.v1.Finding.Level
-	12, // 10: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
-	14, // 11: concordat.v1.DiagnoseResponse.connection_limits:type_name -> concordat.v1.ConnectionLimits
-	16, // 12: concordat.v1.ListInstancesResponse.instances:type_name -> concordat.v1.Instance
-	24, // 13: concordat.v1.CommittedBranch.branch:type_name -> concordat.v1.BranchRef
-	23, // 14: concordat.v1.CheckCommitsRequest.fence:type_name -> concordat.v1.Fence
-	18, // 15: concordat.v1.CheckCommitsRequest.branches:type_name -> concordat.v1.CommittedBranch
-	23, // 16: concordat.v1.AdmitRequest.fence:type_name -> concordat.v1.Fence
-	39, // 17: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
-	39, // 18: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
-	39, // 19: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
-	23, // 20: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
-	24, // 21: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
-	39, // 22: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
-	24, // 23: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
-	40, // 24: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
-	41, // 25: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
-	23, // 26: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
-	24, // 27: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
-	23, // 28: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
-	24, // 29: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
-	24, // 30: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
-	42, // 31: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
-	24, // 32: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
-	38, // 33: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
-	23, // 34: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
-	30, // 35: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
-	23, // 36: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
-	37, // 37: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
-	43, // 38: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
-	39, // 39: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
-	35, // 40: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
-	42, // 41: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
-	25, // 42: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
-	27, // 43: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
-	28, // 44: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
-	31, // 45: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
-	33, // 46: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
-	5,  // 47: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
-	3,  // 48: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
-	8,  // 49: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
-	11, // 50: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
-	15, // 51: concordat.v1.Participant.ListInstances:input_type -> concordat.v1.ListInstancesRequest
-	19, // 52: concordat.v1.Participant.CheckCommits:input_type -> concordat.v1.CheckCommitsRequest
-	21, // 53: concordat.v1.Participant.Admit:input_type -> concordat.v1.AdmitRequest
-	26, // 54: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
-	29, // 55: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
-	29, // 56: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
-	32, // 57: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
-	34, // 58: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
-	6,  // 59: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
-	4,  // 60: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
-	10, // 61: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
-	13, // 62: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
-	17, // 63: concordat.v1.Participant.ListInstances:output_type -> concordat.v1.ListInstancesResponse
-	20, // 64: concordat.v1.Participant.CheckCommits:output_type -> concordat.v1.CheckCommitsResponse
-	22, // 65: concordat.v1.Participant.Admit:output_type -> concordat.v1.AdmitResponse
-	54, // [54:66] is the sub-list for method output_type
-	42, // [42:54] is the sub-list for method input_type
-	42, // [42:42] is the sub-list for extension type_name
-	42, // [42:42] is the sub-list for extension extendee
-	0,  // [0:42] is the sub-list for field type_name
+	13, // 10: concordat.v1.DiagnoseResponse.findings:type_name -> concordat.v1.Finding
+	15, // 11: concordat.v1.DiagnoseResponse.connection_limits:type_name -> concordat.v1.ConnectionLimits
+	17, // 12: concordat.v1.ListInstancesResponse.instances:type_name -> concordat.v1.Instance
+	27, // 13: concordat.v1.CommittedBranch.branch:type_name -> concordat.v1.BranchRef
+	26, // 14: concordat.v1.CheckCommitsRequest.fence:type_name -> concordat.v1.Fence
+	19, // 15: concordat.v1.CheckCommitsRequest.branches:type_name -> concordat.v1.CommittedBranch
+	26, // 16: concordat.v1.AdmitRequest.fence:type_name -> concordat.v1.Fence
+	26, // 17: concordat.v1.StampRequest.fence:type_name -> concordat.v1.Fence
+	2,  // 18: concordat.v1.StampRequest.step:type_name -> concordat.v1.StampRequest.Step
+	42, // 19: concordat.v1.Fence.floor:type_name -> concordat.v1.Attempt
+	42, // 20: concordat.v1.Fence.finished_below:type_name -> concordat.v1.Attempt
+	42, // 21: concordat.v1.BranchRef.attempt:type_name -> concordat.v1.Attempt
+	26, // 22: concordat.v1.PrepareRequest.fence:type_name -> concordat.v1.Fence
+	27, // 23: concordat.v1.PrepareRequest.branch:type_name -> concordat.v1.BranchRef
+	42, // 24: concordat.v1.PrepareRequest.priority:type_name -> concordat.v1.Attempt
+	27, // 25: concordat.v1.PrepareResponse.branch:type_name -> concordat.v1.BranchRef
+	43, // 26: concordat.v1.PrepareResponse.vote:type_name -> concordat.v1.Vote
+	44, // 27: concordat.v1.PrepareResponse.reason:type_name -> concordat.v1.Reason
+	26, // 28: concordat.v1.CommitRequest.fence:type_name -> concordat.v1.Fence
+	27, // 29: concordat.v1.CommitRequest.branch:type_name -> concordat.v1.BranchRef
+	26, // 30: concordat.v1.RollbackRequest.fence:type_name -> concordat.v1.Fence
+	27, // 31: concordat.v1.RollbackRequest.branch:type_name -> concordat.v1.BranchRef
+	27, // 32: concordat.v1.SettleResponse.branch:type_name -> concordat.v1.BranchRef
+	45, // 33: concordat.v1.SettleResponse.settled:type_name -> concordat.v1.Settled
+	27, // 34: concordat.v1.BranchDecision.branch:type_name -> concordat.v1.BranchRef
+	41, // 35: concordat.v1.BranchDecision.outcome:type_name -> concordat.v1.Outcome
+	26, // 36: concordat.v1.SettleBatchRequest.fence:type_name -> concordat.v1.Fence
+	33, // 37: concordat.v1.SettleBatchRequest.decisions:type_name -> concordat.v1.BranchDecision
+	26, // 38: concordat.v1.DescribeRequest.fence:type_name -> concordat.v1.Fence
+	40, // 39: concordat.v1.DescribeRequest.nodes:type_name -> concordat.v1.DescribeRequest.NodesEntry
+	46, // 40: concordat.v1.DescribeResponse.alerts:type_name -> concordat.v1.Alert
+	42, // 41: concordat.v1.DescribeResponse.floor:type_name -> concordat.v1.Attempt
+	38, // 42: concordat.v1.DescribeResponse.orphans:type_name -> concordat.v1.Orphan
+	45, // 43: concordat.v1.SettleApplicationsResponse.Result.settled:type_name -> concordat.v1.Settled
+	28, // 44: concordat.v1.Participant.Prepare:input_type -> concordat.v1.PrepareRequest
+	30, // 45: concordat.v1.Participant.Commit:input_type -> concordat.v1.CommitRequest
+	31, // 46: concordat.v1.Participant.Rollback:input_type -> concordat.v1.RollbackRequest
+	34, // 47: concordat.v1.Participant.SettleBatch:input_type -> concordat.v1.SettleBatchRequest
+	36, // 48: concordat.v1.Participant.Describe:input_type -> concordat.v1.DescribeRequest
+	6,  // 49: concordat.v1.Participant.ListPrepared:input_type -> concordat.v1.ListPreparedRequest
+	4,  // 50: concordat.v1.Participant.SettleApplications:input_type -> concordat.v1.SettleApplicationsRequest
+	9,  // 51: concordat.v1.Participant.Census:input_type -> concordat.v1.CensusRequest
+	12, // 52: concordat.v1.Participant.Diagnose:input_type -> concordat.v1.DiagnoseRequest
+	16, // 53: concordat.v1.Participant.ListInstances:input_type -> concordat.v1.ListInstancesRequest
+	20, // 54: concordat.v1.Participant.CheckCommits:input_type -> concordat.v1.CheckCommitsRequest
+	22, // 55: concordat.v1.Participant.Admit:input_type -> concordat.v1.AdmitRequest
+	24, // 56: concordat.v1.Participant.Stamp:input_type -> concordat.v1.StampRequest
+	29, // 57: concordat.v1.Participant.Prepare:output_type -> concordat.v1.PrepareResponse
+	32, // 58: concordat.v1.Participant.Commit:output_type -> concordat.v1.SettleResponse
+	32, // 59: concordat.v1.Participant.Rollback:output_type -> concordat.v1.SettleResponse
+	35, // 60: concordat.v1.Participant.SettleBatch:output_type -> concordat.v1.SettleBatchResponse
+	37, // 61: concordat.v1.Participant.Describe:output_type -> concordat.v1.DescribeResponse
+	7,  // 62: concordat.v1.Participant.ListPrepared:output_type -> concordat.v1.ListPreparedResponse
+	5,  // 63: concordat.v1.Participant.SettleApplications:output_type -> concordat.v1.SettleApplicationsResponse
+	11, // 64: concordat.v1.Participant.Census:output_type -> concordat.v1.CensusResponse
+	14, // 65: concordat.v1.Participant.Diagnose:output_type -> concordat.v1.DiagnoseResponse
+	18, // 66: concordat.v1.Participant.ListInstances:output_type -> concordat.v1.ListInstancesResponse
+	21, // 67: concordat.v1.Participant.CheckCommits:output_type -> concordat.v1.CheckCommitsResponse
+	23, // 68: concordat.v1.Participant.Admit:output_type -> concordat.v1.AdmitResponse
+	25, // 69: concordat.v1.Participant.Stamp:output_type -> concordat.v1.StampResponse
+	57, // [57:70] is the sub-list for method output_type
+	44, // [44:57] is the sub-list for method input_type
+	44, // [44:44] is the sub-list for extension type_name
+	44, // [44:44] is the sub-list for extension extendee
+	0,  // [0:44] is the sub-list for field type_name
 }
 
 func init() { file_concordat_v1_participant_proto_init() }
@@ -2783,14 +2974,14 @@ func file_concordat_v1_participant_proto_init() {
 		return
 	}
 	file_concordat_v1_types_proto_init()
-	file_concordat_v1_participant_proto_msgTypes[33].OneofWrappers = []any{}
+	file_concordat_v1_participant_proto_msgTypes[35].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_concordat_v1_participant_proto_rawDesc), len(file_concordat_v1_participant_proto_rawDesc)),
-			NumEnums:      2,
-			NumMessages:   36,
+			NumEnums:      3,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

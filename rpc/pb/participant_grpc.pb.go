@@ -34,6 +34,7 @@ const (
 	Participant_ListInstances_FullMethodName      = "/concordat.v1.Participant/ListInstances"
 	Participant_CheckCommits_FullMethodName       = "/concordat.v1.Participant/CheckCommits"
 	Participant_Admit_FullMethodName              = "/concordat.v1.Participant/Admit"
+	Participant_Stamp_FullMethodName              = "/concordat.v1.Participant/Stamp"
 )
 
 // ParticipantClient is the client API for Participant service.
@@ -72,6 +73,9 @@ type ParticipantClient interface {
 	// Admit stores the fence's instance and epoch, and a new watermark, on that instance (F1, F5). It must not respond
 	// before they are durable. It fails if the instance has a later epoch, or lacks the fence's watermark.
 	Admit(ctx context.Context, in *AdmitRequest, opts ...grpc.CallOption) (*AdmitResponse, error)
+	// Stamp takes one step of a restore point on the fence's instance, which must be admitted (S6 of
+	// docs/design/pause.md). A database without this method cannot be part of a restore point.
+	Stamp(ctx context.Context, in *StampRequest, opts ...grpc.CallOption) (*StampResponse, error)
 }
 
 type participantClient struct {
@@ -202,6 +206,16 @@ func (c *participantClient) Admit(ctx context.Context, in *AdmitRequest, opts ..
 	return out, nil
 }
 
+func (c *participantClient) Stamp(ctx context.Context, in *StampRequest, opts ...grpc.CallOption) (*StampResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(StampResponse)
+	err := c.cc.Invoke(ctx, Participant_Stamp_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // ParticipantServer is the server API for Participant service.
 // All implementations must embed UnimplementedParticipantServer
 // for forward compatibility.
@@ -238,6 +252,9 @@ type ParticipantServer interface {
 	// Admit stores the fence's instance and epoch, and a new watermark, on that instance (F1, F5). It must not respond
 	// before they are durable. It fails if the instance has a later epoch, or lacks the fence's watermark.
 	Admit(context.Context, *AdmitRequest) (*AdmitResponse, error)
+	// Stamp takes one step of a restore point on the fence's instance, which must be admitted (S6 of
+	// docs/design/pause.md). A database without this method cannot be part of a restore point.
+	Stamp(context.Context, *StampRequest) (*StampResponse, error)
 	mustEmbedUnimplementedParticipantServer()
 }
 
@@ -283,6 +300,9 @@ func (UnimplementedParticipantServer) CheckCommits(context.Context, *CheckCommit
 }
 func (UnimplementedParticipantServer) Admit(context.Context, *AdmitRequest) (*AdmitResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Admit not implemented")
+}
+func (UnimplementedParticipantServer) Stamp(context.Context, *StampRequest) (*StampResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Stamp not implemented")
 }
 func (UnimplementedParticipantServer) mustEmbedUnimplementedParticipantServer() {}
 func (UnimplementedParticipantServer) testEmbeddedByValue()                     {}
@@ -521,6 +541,24 @@ func _Participant_Admit_Handler(srv interface{}, ctx context.Context, dec func(i
 	return interceptor(ctx, in, info, handler)
 }
 
+func _Participant_Stamp_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(StampRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(ParticipantServer).Stamp(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: Participant_Stamp_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(ParticipantServer).Stamp(ctx, req.(*StampRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // Participant_ServiceDesc is the grpc.ServiceDesc for Participant service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -575,6 +613,10 @@ var Participant_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Admit",
 			Handler:    _Participant_Admit_Handler,
+		},
+		{
+			MethodName: "Stamp",
+			Handler:    _Participant_Stamp_Handler,
 		},
 	},
 	Streams:  []grpc.StreamDesc{},

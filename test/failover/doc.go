@@ -13,4 +13,7 @@
 //	go test -v -form full -run TestFailover/patroni/lag     # all combinations
 //
 // With -v, each test reports how long after plain SQL the commits resumed.
+//
+// TestOneMoment uses the same transfers to test reports, dumps and restore points (docs/design/pause.md). Beyond the
+// gate it needs the programs of '.ci/deps backups'.
 package failover

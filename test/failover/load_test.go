@@ -1,6 +1,7 @@
 package failover
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"errors"
@@ -48,8 +49,9 @@ type request struct {
 // load makes requests and remembers them.
 type load struct {
 	client      *concordat.Client
-	bank, books *sql.DB // wrapped
-	plain       *sql.DB // of bank
+	bank, books *sql.DB       // wrapped
+	plain       *sql.DB       // of bank
+	interval    time.Duration // replaces pause, unless it is 0
 
 	numbers  atomic.Int64
 	stopLoad func() // waits for the requests that are running
@@ -134,7 +136,7 @@ func (s *system) startLoad() {
 
 	for _, kind := range []string{interactive, interactive, submitted, submitted, plainSQL} {
 		all.Go(func() {
-			for ; running.Err() == nil; time.Sleep(pause) {
+			for ; running.Err() == nil; time.Sleep(cmp.Or(s.interval, pause)) {
 				s.request(kind, s.bank)
 			}
 		})

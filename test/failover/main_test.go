@@ -2,6 +2,7 @@ package failover
 
 import (
 	"context"
+	"crypto/rand"
 	"errors"
 	"flag"
 	"io"
@@ -58,7 +59,8 @@ func stopped(server *dbserver.MariaDB, err error) (*dbserver.MariaDB, error) {
 }
 
 func TestMain(m *testing.M) {
-	_ = mysql.SetLogger(&mysql.NopLogger{}) // it would log every broken connection
+	_ = mysql.SetLogger(&mysql.NopLogger{})                          // it would log every broken connection
+	_ = os.Setenv("CONCORDAT_SIGNING_KEYS", rand.Text()+rand.Text()) // for the callers and services of all tests
 
 	status := cluster.Main(m, func(dir string) error {
 		if err := dbserver.Installed(); err != nil {
@@ -67,7 +69,7 @@ func TestMain(m *testing.M) {
 		if err := os.Chdir("../.."); err != nil { // build in the product's module
 			return err
 		}
-		return cluster.Build()(dir)
+		return cluster.Build("docs/examples/report")(dir)
 	})
 	for server := range sharedServers.Range {
 		if err := server.(io.Closer).Close(); err != nil {

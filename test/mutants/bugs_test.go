@@ -5,7 +5,7 @@ import "github.com/concordat-tx/concordat/test/support/overlay"
 // bug is one bug that the suites must find.
 type bug struct {
 	name        string
-	rule        string // the rule of protocol.md, interactive-protocol.md or failover.md in docs/design that it breaks
+	rule        string // the rule of protocol.md, interactive-protocol.md, failover.md or pause.md in docs/design that it breaks
 	description string
 	code        []overlay.Edit
 }
@@ -13,7 +13,7 @@ type bug struct {
 // bugs lists the seeded bugs. If an edit no longer matches the source, rewrite the bug for the new code.
 var bugs = []bug{
 	{"commit-before-decide", "P1", "the leader sends the Commits when the votes are in, before the decision is logged", []overlay.Edit{
-		overlay.Before("node/internal/coordinator/transaction.go", `t.l.Replica.ProposeThen(twophase.DecideCommand(t.shared.driver), 0, t.applied)`,
+		overlay.Before("node/internal/coordinator/transaction.go", `t.propose(twophase.DecideCommand(t.shared.driver), 0, t.applied)`,
 			`if mutants.On("commit-before-decide") && twophase.DecideCommand(t.shared.driver).GetDecide().GetCommit() { for i := range t.participants { t.settle(i, twophase.Commit) } }`),
 	}},
 	{"leader-counted-early", "P1", "a follower's acknowledgement commits an entry that the leader is still writing", []overlay.Edit{
@@ -247,5 +247,20 @@ var bugs = []bug{
 	}},
 	{"restored-check-complete", "F7", "a restored cluster believes that it knows all earlier commits", []overlay.Edit{
 		overlay.Replace("fsm/database.go", `Start: start, Forgotten: start})`, `Start: start, Forgotten: start}); if mutants.On("restored-check-complete") { m.Database(p.Name).Forgotten = d.Forgotten }`),
+	}},
+	{"pause-holds-nothing", "S2", "decisions to commit are proposed during a pause", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/pause.go", `p.covers(t) && p.since != 0 {`, `p.covers(t) && p.since != 0 && !mutants.On("pause-holds-nothing") {`),
+	}},
+	{"pause-does-not-drain", "S3", "a pause does not wait for the commits that were decided while it caught up", []overlay.Edit{
+		overlay.Before("node/internal/coordinator/pause.go", `return l.awaitCommits(ctx, p, limit)`, `if mutants.On("pause-does-not-drain") { return nil }`),
+	}},
+	{"resume-without-quorum", "S4", "a deposed leader confirms its pause", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/pause.go", `if l.Verify(ctx) == nil {`, `if mutants.On("resume-without-quorum") || l.Verify(ctx) == nil {`),
+	}},
+	{"stamped-server-checked", "S7", "the leader starts an epoch for a server with a stamp", []overlay.Edit{
+		overlay.Replace("node/internal/coordinator/failover.go", `if found.mayBeAtPoint(r.Database) {`, `if found.mayBeAtPoint(r.Database) && !mutants.On("stamped-server-checked") {`),
+	}},
+	{"inquires-at-point", "S7", "an agent without a fence commits branches on a server with a stamp", []overlay.Edit{
+		overlay.Replace("participant/internal/server/stamp.go", `if f.db == nil ||`, `if mutants.On("inquires-at-point") || f.db == nil ||`),
 	}},
 }

@@ -41,6 +41,9 @@ var (
 	batches      = suite{"./participant/internal/server", "Batch$", nil, asserted}
 	machine      = suite{"./fsm", "Test(ReusedID|NextForget)$", nil, asserted}
 	bothRestored = suite{"./test/sim", "TestNodesAndDatabaseRestored$", sim.args, simulated}
+	pausing      = suite{"./test/sim", "TestSimPauses$", databases.args, simulated}
+	resuming     = suite{"./test/inprocess", "TestResumeFailsUnlessThePauseHasLasted$", nil, asserted}
+	stamped      = suite{"./test/inprocess", "TestServerWithAStampIsLeftAlone$", nil, asserted}
 	// This one runs all its cases: with two voters, an early commit fails the test but loses nothing.
 	power = suite{"./cluster", "TestPowerFailsDuringTheLeadersWrite$", []string{"-test.failfast=false"}, regexp.MustCompile(`an acknowledged entry is lost`)}
 )
@@ -69,6 +72,8 @@ var finders = map[string]suite{
 	"old-receipt":                       databases.with("stays up"), "agent-stays-behind": databases.with("stays up"), "presumes-for-former-primary": databases.with("sleeps"),
 	"minority-chooses": databases.with("one agent"), "displaces-working-primary": databases.with("an agent stays"), "turns-to-dump": databases.with("dump"),
 	"restored-admits-any": bothRestored, "restored-check-complete": bothRestored,
+
+	"pause-holds-nothing": pausing, "pause-does-not-drain": pausing, "resume-without-quorum": resuming, "stamped-server-checked": stamped, "inquires-at-point": stamped,
 }
 
 // The faults of databases that find several bugs.
@@ -131,7 +136,7 @@ func TestBugs(t *testing.T) {
 		t.Skip("only with -prove (make soak PARTS=mutants): it takes minutes")
 	}
 	binaries := t.TempDir() + "/"
-	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg)
+	build := exec.CommandContext(t.Context(), "go", "test", "-vet=off", "-ldflags=-w", "-overlay", writeOverlay(t), "-c", "-o", binaries, sim.pkg, machine.pkg, driver.pkg, power.pkg, batches.pkg, resuming.pkg)
 	build.Dir = root
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
@@ -153,7 +158,7 @@ func TestBugs(t *testing.T) {
 		})
 	}
 	// Control: without a bug, the same binaries must pass the first seeds.
-	for _, s := range []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored} {
+	for _, s := range []suite{sim, coordinators, interactive, databases, machine, driver, power, batches, bothRestored, pausing, resuming, stamped} {
 		t.Run("none "+filepath.Base(s.pkg)+" "+strings.TrimSuffix(s.test, "$"), func(t *testing.T) {
 			t.Parallel()
 			if s.pkg == sim.pkg {

@@ -29,7 +29,7 @@ func newEnv(t *testing.T, cfg local.Config) env {
 	t.Parallel()
 	e := env{cluster.Start(t, cfg)}
 	seats := []string{"seats"}
-	e.must(e.Client.SetGrant(e.ctx(), &pb.Grant{Identity: shop.String(), Participants: seats, Read: seats, IdPrefix: "shop-"}))
+	e.must(e.Client.SetGrant(e.ctx(), &pb.Grant{Identity: shop.String(), Participants: seats, Read: seats, Pause: seats, IdPrefix: "shop-"}))
 	return e
 }
 

@@ -52,7 +52,7 @@ var requests = map[string]string{
 	"Participant.Describe":            `{"fence":{"participant":"seats"}}`,
 }
 
-var owners = map[auth.Role]string{auth.Node: "node/n1", auth.Participant: "participant/seats", auth.Client: "client/shop"}
+var owners = map[auth.Role]string{auth.Node: "node/n1", auth.Participant: "participant/seats", auth.Client: "client/shop", auth.Backup: "backup/b"}
 
 // caller is one column of the matrix.
 type caller struct {
@@ -115,6 +115,7 @@ func (m *matrix) addCallers() {
 	short, err := m.Client.CreateToken(m.ctx(), &pb.CreateTokenRequest{Identity: "operator/ann", Lifetime: durationpb.New(time.Second)})
 	m.must(short, err)
 	m.must(m.Client.SetGrant(m.ctx(), &pb.Grant{Identity: "client/bank", Participants: []string{"payments"}, IdPrefix: "bank-"}))
+	m.must(m.Client.SetGrant(m.ctx(), &pb.Grant{Identity: "backup/b", Pause: []string{"seats"}}))
 	for _, name := range strings.Fields("node/n1 node/n2 participant/seats participant/payments client/shop client/bank client/ungranted viewer/v operator/ann backup/b") {
 		id, _ := auth.ParseIdentity(name)
 		m.callers = append(m.callers, caller{name: name, id: id, certificate: certs.For(id)})

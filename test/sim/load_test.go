@@ -55,7 +55,8 @@ type load struct {
 	txns       []*txn
 	plainReads []*txn
 	runs       []*run
-	open       int // transactions in flight
+	moments    []string // the result of each pause, for the statistics
+	open       int      // transactions in flight
 }
 
 // start opens the accounts and starts the clients.
@@ -79,6 +80,9 @@ func (l *load) start() error {
 	}
 	if len(l.sim.profile.databases) > 0 {
 		l.all.Go(func() { l.startRuns(ctx) })
+	}
+	if l.sim.profile.pauses {
+		l.all.Go(func() { l.pauseOften(ctx) })
 	}
 	return nil
 }

@@ -116,6 +116,10 @@ func runSeeds(t *testing.T, minute time.Duration, workload func(profile) profile
 		t.Errorf("fewer than %d %% of the transactions committed, too few for a meaningful run", percent)
 	}
 
+	if total["refused pauses"] > 20 && total["snapshots"] == 0 && !t.Failed() {
+		t.Error("no pause has succeeded")
+	}
+
 	percent = 20             // many callers fail or die on purpose
 	if total["epochs"] > 0 { // and a database that fails over is often down, or waits for its operator
 		percent = 5
@@ -194,6 +198,9 @@ func (sim *simulation) run(l *load, kinds []fault, duration time.Duration, seen 
 	seen["failovers"], seen["transactions"] = failovers, len(l.txns)
 	for _, t := range l.txns {
 		seen[t.outcome.String()]++ // unspecified if rejected
+	}
+	for _, what := range l.moments {
+		seen[what]++
 	}
 	for _, r := range l.runs {
 		seen["runs"]++

@@ -43,6 +43,8 @@ type profile struct {
 	databases []string
 	// failovers means that the databases change their servers, and have an operator.
 	failovers bool
+	// pauses means that a caller takes snapshots and restore points of the databases.
+	pauses bool
 }
 
 func defaultProfile() profile {

@@ -70,7 +70,7 @@ func (s *Server) SetGrant(ctx context.Context, req *pb.Grant) (*pb.Grant, error)
 				return nil, rpc.Errorf(rpc.ReasonConflictingState, "the id prefix %q overlaps with %q of %s, so one client could see and abort the other's transactions; choose another --id-prefix", a, b, other.Identity)
 			}
 		}
-		if req.GetRole() != "" || hasScope(req) {
+		if req.GetRole() != "" || hasScope(req) || len(req.GetPause()) > 0 {
 			p.Grants[req.GetIdentity()] = access.GrantFrom(req)
 		}
 		return req, nil
@@ -85,7 +85,7 @@ func hasScope(g *pb.Grant) bool {
 
 // completeGrant checks a grant, and sets the default id prefix in that of a client.
 func completeGrant(g *pb.Grant) error {
-	id, err := parseIdentity(g.GetIdentity(), auth.Client, auth.Operator)
+	id, err := parseIdentity(g.GetIdentity(), auth.Client, auth.Operator, auth.Backup)
 	if (hasScope(g) || auth.Role(g.GetRole()) == auth.Client) && g.GetIdPrefix() == "" && !g.GetAllIds() {
 		g.IdPrefix = id.Name + "-"
 	}
@@ -97,12 +97,14 @@ func completeGrant(g *pb.Grant) error {
 		return rpc.FieldErrorf("role", "viewer or client, and only for an operator", "%.64q for %s", role, id)
 	case hasScope(g) && cmp.Or(role, id.Role) != auth.Client:
 		return rpc.FieldErrorf("role", "client, if participants, read, id_prefix or all_ids are set", "%s", cmp.Or(role, id.Role))
+	case len(g.GetPause()) > 0 && cmp.Or(role, id.Role) != auth.Client && id.Role != auth.Backup:
+		return rpc.FieldErrorf("role", "client or backup, if pause is set", "%s", cmp.Or(role, id.Role))
 	case prefix != "" && g.GetAllIds():
 		return rpc.FieldErrorf("id_prefix", "empty if all_ids is set", "%.64q", prefix)
 	case len(prefix) > maxIDPrefixBytes || fsm.CheckID("id_prefix", prefix+"0") != nil:
 		return rpc.FieldErrorf("id_prefix", fmt.Sprintf("1 to %d bytes of [A-Za-z0-9._-] (set it with --id-prefix; the default is NAME-)", maxIDPrefixBytes), "%.64q", prefix)
 	}
-	return cmp.Or(checkGranted("participants", g.GetParticipants()), checkGranted("read", g.GetRead()))
+	return cmp.Or(checkGranted("participants", g.GetParticipants()), checkGranted("read", g.GetRead()), checkGranted("pause", g.GetPause()))
 }
 
 func checkGranted(field string, participants []string) error {

@@ -36,6 +36,10 @@ func (l *Leadership) checkAttach(ctx context.Context, req *pb.AddParticipantRequ
 	}
 
 	registered := l.participant(req.GetName())
+	if registered != nil && registered.Returned && registered.Incarnation == d.GetIncarnation() {
+		return nil // these data have returned to a restore point for this cluster alone
+	}
+
 	detached := registered != nil && registered.Detached()
 	addedAfterBackup := registered == nil && l.generation > 1 && d.GetClusterId() != ""
 	if !detached && !addedAfterBackup {

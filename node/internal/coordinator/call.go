@@ -191,7 +191,7 @@ func (t *transaction) settle(i int, op twophase.Op) {
 	c, response := t.participants[i].settleCall(ref, b.Name(), op)
 
 	// The caller is about to settle its own branch, so the first call waits instead of competing with it.
-	c.own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0
+	c.own = slices.Contains(t.own, b.Digest) && t.shared.driver.Branch(i).Failed == 0 && !t.awaitedByPause()
 	c.done = func(err error) {
 		ack, err := t.l.readAck(ref, response, err)
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect { return t.shared.driver.OnAck(now, i, ack) })

@@ -39,9 +39,7 @@ func (p *participantClient) use(ctx context.Context, found *sighting, accept boo
 		return participantErrorf(p.name, rpc.ReasonConflictingState, "participant %s no longer has a database", p.name)
 	}
 
-	// Either means that the data were replaced under a running server.
-	contradictsLog := found.GetWatermark() < d.Watermark || found.GetEpoch() > d.Epoch
-	if found.GetName() != d.Instance || contradictsLog {
+	if found.GetName() != d.Instance || found.contradicts(d) {
 		if err := p.startEpoch(ctx, d, found); err != nil {
 			return err
 		}
@@ -55,6 +53,12 @@ func (p *participantClient) use(ctx context.Context, found *sighting, accept boo
 	}
 	p.watch.blocked.Store(false)
 	return p.raiseWatermark(ctx, found)
+}
+
+// contradicts reports whether the row disagrees with the log. If the instance is the current one, its data were
+// replaced under a running server.
+func (s *sighting) contradicts(d *fsm.Database) bool {
+	return s.GetWatermark() < d.Watermark || s.GetEpoch() > d.Epoch
 }
 
 func (p *participantClient) startEpoch(ctx context.Context, d *fsm.Database, found *sighting) error {

@@ -122,7 +122,16 @@ func (p *participantClient) watchOnce(ctx context.Context) (ok bool) {
 	if found == nil {
 		return false
 	}
+	if found.mayBeAtPoint(r.Database) {
+		p.watch.ambiguity.Store(stampAlert(p.name, found))
+		p.watch.blocked.Store(true)
+		return false
+	}
+
 	err := p.use(ctx, found, false)
+	if err == nil {
+		err = p.clearAbandonedStamp(ctx, found)
+	}
 	if err != nil && ctx.Err() == nil {
 		p.l.Log.Debug("cannot check or admit the database now, trying again later", "participant", p.name, "error", err)
 	}

@@ -51,6 +51,7 @@ type Leadership struct {
 	reports   *reports
 	unlisted  unlistedBranches
 	outages   outages
+	pauses    *pauses
 	reach     sync.Map // twophase.Reach by participant, for drivers: they must not take mu
 
 	mu           sync.Mutex // guards the fields below
@@ -62,7 +63,7 @@ type Leadership struct {
 func (c *Coordinator) newLeadership(ctx context.Context, won cluster.Leadership) *Leadership {
 	ctx, end := context.WithCancel(ctx)
 	l := &Leadership{
-		Coordinator: c, alerts: AlertSet{Log: c.Log}, reports: newReports(),
+		Coordinator: c, alerts: AlertSet{Log: c.Log}, reports: newReports(), pauses: newPauses(),
 		unlisted: unlistedBranches{latest: recent[preparedBranch]{perCaller: keptUnlisted}},
 		ctx:      ctx, end: end, Term: won.Term, continued: won.Continued, start: time.Now(), claiming: make(chan struct{}, 1), quotas: newQuotas(c.Config.Limits),
 		transactions: map[string]*transaction{}, clients: map[string]*participantClient{}, conflicts: conflictState{inOrderUntil: map[string]time.Duration{}},

@@ -241,6 +241,7 @@ func (l *Leadership) resolveLost(ctx context.Context, req *pb.ResolveRequest, re
 		if err != nil {
 			return view, err
 		}
+		l.interruptPause()
 	}
 	if rec == nil && len(waiting) > 0 {
 		r, err := l.Replica.Propose(ctx, &fsmpb.Command{Kind: &fsmpb.Command_Refuse{Refuse: &fsmpb.Refuse{

@@ -28,10 +28,12 @@ type metrics struct {
 	applications       *prometheus.CounterVec   // participant
 	unlisted           *prometheus.CounterVec   // participant
 	refusals           *prometheus.CounterVec   // cause
+	pauses             *prometheus.CounterVec   // result
+	paused             *prometheus.HistogramVec // result
 
-	restarts, leaderships                prometheus.Counter
-	leading, establishedAt, idsShort     prometheus.Gauge
-	resumed, resumedOpen, resumedSettled prometheus.Gauge
+	restarts, leaderships                     prometheus.Counter
+	leading, establishedAt, idsShort, pointAt prometheus.Gauge
+	resumed, resumedOpen, resumedSettled      prometheus.Gauge
 }
 
 // The values of the label "cause".
@@ -73,6 +75,10 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 				"A failed call causes that, and so does a copied transaction header.", "participant"),
 		refusals: counters("runs_refused_total",
 			"Refusals of runs that this node proposed as leader. Causes: released (by the caller), timed_out (an agent found a branch that nobody submitted).", "cause"),
+		pauses: counters("pauses_total", "Pauses of commits at this node as leader. Results: resumed, refused (before it held commits back), "+
+			"expired (at its limit), failed.", "result"),
+		paused:         seconds("pause_duration_seconds", "Time for which a pause has held commits back.", "result"),
+		pointAt:        gauge("restore_point_timestamp_seconds", "Unix time of the last restore point that this node has created as leader, or 0."),
 		restarts:       counter("restarts_total", "Transaction restarts caused by lock conflicts."),
 		leaderships:    counter("leaderships_total", "Times this node has become leader since it started."),
 		leading:        gauge("leader", "1 if this node is the leader and ready to serve, otherwise 0."),
@@ -92,6 +98,8 @@ func newMetrics(registry prometheus.Registerer) *metrics {
 	startAtZero(m.phases.WithLabelValues, "begin", "prepare", "decide", "complete")
 	startAtZero(m.rejected.WithLabelValues, "load", "participant", "disk")
 	startAtZero(m.refusals.WithLabelValues, causeReleased, causeTimedOut)
+	startAtZero(m.pauses.WithLabelValues, pauseResumed, pauseRefused, pauseExpired, pauseFailed)
+	startAtZero(m.paused.WithLabelValues, pauseResumed, pauseExpired, pauseFailed)
 	return m
 }
 

@@ -298,7 +298,7 @@ func (t *transaction) begin(s submission) {
 		t.handler.decideSpan = t.span.Child("decision", t.id)
 		delay = 0 // no Decide follows that could share the entry
 	}
-	t.l.Replica.ProposeThen(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: begin}}, delay, func(r fsm.Result, err error) {
+	t.propose(&fsmpb.Command{Kind: &fsmpb.Command_Begin{Begin: begin}}, delay, func(r fsm.Result, err error) {
 		t.postUrgent(func(now time.Duration) []twophase.Effect { return t.onBegin(now, attempt, r, err) })
 	})
 
@@ -425,7 +425,7 @@ func (t *transaction) decide() {
 	// decide otherwise.
 	t.handler.proposing = true
 	t.handler.decideSpan = t.span.Child("decision", t.id)
-	t.l.Replica.ProposeThen(twophase.DecideCommand(t.shared.driver), 0, t.applied)
+	t.propose(twophase.DecideCommand(t.shared.driver), 0, t.applied)
 }
 
 // applied is called with the result of a Decide, Restart or Finish.

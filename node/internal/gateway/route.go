@@ -53,6 +53,8 @@ var routes = []*route{
 	newRoute(route{method: "POST", path: "/v1/participants/{participant}:retry", rpc: pb.Coordinator_Retry_FullMethodName, summary: "retry the calls to a participant now", bodyless: true}),
 	newRoute(route{method: "GET", path: "/v1/cluster", rpc: pb.Cluster_Status_FullMethodName, summary: "get this node's view of the cluster"}),
 	newRoute(route{method: "POST", path: "/v1/cluster:transfer", rpc: pb.Cluster_TransferLeadership_FullMethodName, summary: "transfer the leadership to another node", bodyless: true}),
+	newRoute(route{method: "POST", path: "/v1/cluster:pause", rpc: pb.Cluster_Pause_FullMethodName, summary: "hold back the commits of some participants"}),
+	newRoute(route{method: "POST", path: "/v1/cluster:resume", rpc: pb.Cluster_Resume_FullMethodName, summary: "end a pause, and learn whether it has lasted"}),
 	newRoute(route{method: "GET", path: "/v1/alerts", rpc: pb.Cluster_ListAlerts_FullMethodName, summary: "list the firing alerts"}),
 	newRoute(route{method: "GET", path: "/v1/audit", rpc: pb.Access_ListAudit_FullMethodName, summary: "list the actions of operators"}),
 }

@@ -97,7 +97,7 @@ func (s *Server) inquire(ctx context.Context) {
 		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
 		s.alerts.raiseIfPrepared(alertGeneration, ref, logGeneration)
 	}
-	reached := true
+	reached := len(refs) > 0 && !s.fence.epoch.mayBeAtPoint(ctx)
 	for batch := range slices.Chunk(refs, maxBatch) {
 		var answers map[resource.Ref]pb.BranchOutcome_Answer
 		asked := s.fence.epoch.now()

@@ -28,6 +28,14 @@ type FailoverDatabase interface {
 	// Admit stores a in the participant's row, durably, and lets applications prepare branches in its epoch (F5). It
 	// returns ErrAdmission if the row does not allow that.
 	Admit(ctx context.Context, a Admission) error
+
+	// WriteStamp stores the stamp of a restore point in the participant's row, durably (S6). It returns ErrStamp unless
+	// the row names the server's instance.
+	WriteStamp(ctx context.Context, stamp string) error
+	// ClearStamp is like WriteStamp, but removes the stamp. It also returns ErrStamp if the row has another one or none.
+	ClearStamp(ctx context.Context, stamp string) error
+	// LogPosition returns a target for point-in-time recovery that includes all commits so far, and none that begins later.
+	LogPosition(ctx context.Context) (string, error)
 }
 
 // Admission is what FailoverDatabase.Admit stores.
@@ -48,3 +56,6 @@ type Admission struct {
 
 // ErrAdmission is the error of Admit on a server that is not as the leader has seen it.
 var ErrAdmission = errors.New("the server is another instance, is read-only, or has a later epoch or an earlier watermark than the leader has seen")
+
+// ErrStamp is the error of WriteStamp and ClearStamp if the participant's row is not as they expect.
+var ErrStamp = errors.New("the server is not the admitted one, or the stamp was removed meanwhile")

@@ -33,9 +33,7 @@ var caPath = regexp.MustCompile(`[?&]` + caOption + `=[^&]*`)
 // that a CA in that file has signed. Each new connection reads the file, and calls password unless that is nil.
 // The errors never quote the DSN.
 func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysql.Config, error) {
-	// The driver takes the last slash for the start of the database's name.
-	dsn = caPath.ReplaceAllStringFunc(dsn, func(option string) string { return strings.ReplaceAll(option, "/", url.QueryEscape("/")) })
-	cfg, err := mysql.ParseDSN(dsn)
+	cfg, err := parseWithCA(dsn)
 	if err != nil {
 		return nil, ErrDSN
 	}
@@ -59,6 +57,21 @@ func ParseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 		}
 		return err
 	}))
+}
+
+// parseWithCA is the driver's ParseDSN, but allows slashes in the value of caOption. The driver takes the last slash
+// for the start of the database's name.
+func parseWithCA(dsn string) (*mysql.Config, error) {
+	return mysql.ParseDSN(caPath.ReplaceAllStringFunc(dsn, func(option string) string { return strings.ReplaceAll(option, "/", url.QueryEscape("/")) }))
+}
+
+// CAFile returns the value of a DSN's option ssl-ca, or "".
+func CAFile(dsn string) string {
+	cfg, err := parseWithCA(dsn)
+	if err != nil {
+		return ""
+	}
+	return cfg.Params[caOption]
 }
 
 // checkConfig finds the mistakes that the driver accepts.

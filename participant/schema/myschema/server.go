@@ -53,6 +53,25 @@ func (s Server) Journal() string { return "concordat_" + s.Database }
 // Table returns the quoted, full name of one of Concordat's tables or procedures.
 func (s Server) Table(name string) string { return Quote(s.Journal()) + "." + name }
 
+// SQLIdentify returns a query for the session id and the name of the instance, separated by a space. The procedure
+// concordat_find_instance computes the same name, and explains it.
+func (s Server) SQLIdentify() string {
+	status, id := "performance_schema.global_status", ", @@server_uuid"
+	if s.MariaDB {
+		status, id = "information_schema.global_status", ""
+	}
+	return fmt.Sprintf("SELECT CONCAT(CONNECTION_ID(), ' ', LEFT(SHA2(X'%x', 256), 8), '/', UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',"+
+		" LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir%s), 256), 12)) FROM %s WHERE variable_name = 'Uptime' LIMIT 1", s.Database, id, status)
+}
+
+// SQLBinaryLogStatus returns MySQL's statement that shows the position of the binary log. Release 8.2 has renamed it.
+func (s Server) SQLBinaryLogStatus() string {
+	if s.atLeast(8, 2) {
+		return "SHOW BINARY LOG STATUS"
+	}
+	return "SHOW MASTER STATUS"
+}
+
 // plainName matches a name that needs no quotes and, with the prefix, fits the 32 characters of a role in MySQL.
 var plainName = regexp.MustCompile(`^\w{1,22}$`)
 

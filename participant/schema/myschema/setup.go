@@ -33,10 +33,16 @@ const sqlSession = "SET NAMES utf8mb4, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_S
 
 // Connect opens a session that installs source. If a retry may succeed, the error is participant.Transient.
 func Connect(ctx context.Context, dsn string, source schema.Source) (schema.Admin, error) {
+	return ConnectWithPassword(ctx, dsn, "", source)
+}
+
+// ConnectWithPassword is Connect with a password that replaces the DSN's, unless it is empty.
+func ConnectWithPassword(ctx context.Context, dsn, password string, source schema.Source) (schema.Admin, error) {
 	cfg, err := ParseDSN(dsn, nil)
 	if err != nil {
 		return nil, err
 	}
+	cfg.Passwd = cmp.Or(password, cfg.Passwd)
 	cfg.Timeout = cmp.Or(cfg.Timeout, 10*time.Second)
 	connector, err := mysql.NewConnector(cfg)
 	if err != nil {
@@ -133,7 +139,7 @@ func (a *admin) checkPrivileges(ctx context.Context) error {
 		"CREATE ROUTINE", "ALTER ROUTINE", "EXECUTE", "CREATE USER", "PROCESS",
 	}
 	if !a.server.MariaDB {
-		needed = append(needed, "XA_RECOVER_ADMIN")
+		needed = append(needed, "XA_RECOVER_ADMIN", "REPLICATION CLIENT")
 	}
 	missing, err := a.lacking(ctx, needed...)
 	if err == nil && len(missing) > 0 {
@@ -319,6 +325,7 @@ func (p *planner) planRole(ctx context.Context) error {
 	} else {
 		kill = "CONNECTION_ADMIN"
 		p.Add("GRANT XA_RECOVER_ADMIN ON *.* TO %s", role)
+		p.Add("GRANT REPLICATION CLIENT ON *.* TO %s", role) // for the position of a restore point
 		p.Add("GRANT SELECT ON performance_schema.data_lock_waits TO %s", role)
 	}
 

@@ -29,11 +29,17 @@ type admin struct {
 
 // Connect opens a session that installs source. If a retry may succeed, the error is participant.Transient.
 func Connect(ctx context.Context, dsn string, source schema.Source) (schema.Admin, error) {
+	return ConnectWithPassword(ctx, dsn, "", source)
+}
+
+// ConnectWithPassword is Connect with a password that replaces the DSN's, unless it is empty.
+func ConnectWithPassword(ctx context.Context, dsn, password string, source schema.Source) (schema.Admin, error) {
 	pool, err := ParseDSN(dsn)
 	if err != nil {
 		return nil, err
 	}
 	config := pool.ConnConfig
+	config.Password = cmp.Or(password, config.Password)
 	config.ConnectTimeout = cmp.Or(config.ConnectTimeout, 10*time.Second)
 	config.DefaultQueryExecMode = pgx.QueryExecModeDescribeExec
 	conn, err := pgx.ConnectConfig(ctx, config)

@@ -92,7 +92,7 @@ func TestEverySwitchIsUsed(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		for _, name := range regexp.MustCompile(`\b(BUG_[AFHP]|REACH)[A-Z0-9_]*\b`).FindAllString(string(text), -1) {
+		for _, name := range regexp.MustCompile(`\b(BUG_[AFHPS]|REACH)[A-Z0-9_]*\b`).FindAllString(string(text), -1) {
 			if !used[file+" "+name] {
 				t.Errorf("%s: nothing uses %s", file, name)
 			}
@@ -103,7 +103,7 @@ func TestEverySwitchIsUsed(t *testing.T) {
 // The specification must name every BUG_ switch, and every subtest that it names must exist.
 func TestRulesInDocs(t *testing.T) {
 	text, tests := "", map[string]bool{}
-	for _, name := range []string{"protocol.md", "interactive-protocol.md", "failover.md"} {
+	for _, name := range []string{"protocol.md", "interactive-protocol.md", "failover.md", "pause.md"} {
 		raw, err := os.ReadFile("../../../docs/design/" + name)
 		if err != nil {
 			t.Fatal(err)

@@ -87,6 +87,7 @@ type counters struct{ starts, nonces atomic.Int64 }
 type data struct {
 	binding   resource.Binding
 	admission agent.Admission                  // the participant's row
+	stamp     string                           // in that row
 	branches  map[string]Branch                // application branches, by name
 	markers   map[string]time.Time             // when each was written
 	payloads  map[string]Branch                // submitted branches, by payload

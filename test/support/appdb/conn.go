@@ -112,7 +112,7 @@ func (c *Conn) ListInstances(_ context.Context, req *pb.ListInstancesRequest) (*
 	resp := &pb.ListInstancesResponse{}
 	add := func(s *Server) error {
 		if row := s.admission; !s.stopped {
-			found := &pb.Instance{Name: s.instance, Admitted: s.admitted(), Epoch: row.Epoch, Watermark: row.Watermark, WatermarkMs: row.WatermarkMS}
+			found := &pb.Instance{Name: s.instance, Admitted: s.admitted(), Epoch: row.Epoch, Watermark: row.Watermark, WatermarkMs: row.WatermarkMS, Stamp: s.stamp}
 			resp.Instances = append(resp.Instances, found)
 		}
 		return nil

@@ -9,7 +9,7 @@ CREATE TABLE IF NOT EXISTS concordat_migration (
 
 -- One row per participant. instance is the server that may prepare branches, and epoch its number. The watermark is a
 -- position in the cluster's log up to which this server has all commits; after a failover, the cluster checks the later ones.
--- flushes is only written, to flush the log.
+-- stamp is set only while a restore point is created. flushes is only written, to flush the log.
 CREATE TABLE IF NOT EXISTS concordat_participant (
   name VARBINARY(64) NOT NULL PRIMARY KEY,
   incarnation VARBINARY(64) NOT NULL,
@@ -24,6 +24,7 @@ CREATE TABLE IF NOT EXISTS concordat_participant (
   watermark BIGINT UNSIGNED NOT NULL DEFAULT 0,
   watermark_ms BIGINT NOT NULL DEFAULT 0,
   unchecked_below INT UNSIGNED NOT NULL DEFAULT 0,
+  stamp VARBINARY(32) NOT NULL DEFAULT '',
   flushes BIGINT UNSIGNED NOT NULL DEFAULT 0
 ) ENGINE=InnoDB;
 

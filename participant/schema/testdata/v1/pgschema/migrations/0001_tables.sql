@@ -10,6 +10,7 @@ CREATE TABLE concordat.migration (
 -- admitted a first instance. closed refuses new branches while 'concordat database remove' waits for the open ones.
 -- instance is the server that may prepare branches, and epoch its number. The watermark is a position in the cluster's
 -- log up to which this server has all commits; after a failover, the cluster checks the later ones (F1 to F6).
+-- stamp is set only while a restore point is created (S6).
 CREATE TABLE concordat.participant (
 	name            text COLLATE "C" PRIMARY KEY,
 	incarnation     text NOT NULL,
@@ -22,6 +23,7 @@ CREATE TABLE concordat.participant (
 	watermark       bigint NOT NULL DEFAULT 0,
 	watermark_ms    bigint NOT NULL DEFAULT 0,
 	unchecked_below integer NOT NULL DEFAULT 0,
+	stamp           text NOT NULL DEFAULT '',
 	owner           text,
 	agent_role      name NOT NULL DEFAULT current_user,
 	closed          boolean NOT NULL DEFAULT false

@@ -1,0 +1,101 @@
+package main
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/spf13/cobra"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
+	"github.com/concordat-tx/concordat/rpc/access"
+	"github.com/concordat-tx/concordat/rpc/client"
+)
+
+func newDumpCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "dump DIR --databases-file FILE",
+		Short: "Dump several databases as of one moment",
+		Long: `Run pg_dump, mariadb-dump or mysqldump for each database in FILE, so that the dumps have
+all of a transaction or nothing. Commits wait only until the snapshots are open. DIR gets
+a file for each database and manifest.json, and exists only once the dump is complete.
+
+FILE has the form of the nodes' --databases-file. Its DSNs must lead to the primaries, with
+users that can read all data. The dump programs must be in $PATH.
+
+It needs the credentials of an operator, or of an identity with the grant --pause.
+docs/operate/consistent-backups.md says how to restore a dump.`,
+		Example: "  concordat dump monday --databases-file readers.yaml --credentials backup-nightly.pem",
+		Args:    cobra.ExactArgs(1),
+	})
+	a.clientFlags(cmd)
+	file := cmd.Flags().String("databases-file", "", "YAML `file` that lists the databases to dump")
+	limit := pauseLimitFlag(cmd)
+
+	return a.printing(cmd, func(args []string) (*output, error) {
+		if err := checkPauseLimit(*limit); err != nil {
+			return nil, err
+		}
+		databases, err := readConnections(cmd.Context(), *file)
+		if err != nil {
+			return nil, err
+		}
+
+		return a.withClient(cmd, func(_ context.Context, c *client.Client) (*output, error) {
+			// --deadline applies to each call, and not to the dump.
+			manifest, err := dump.Write(access.WithReason(cmd.Context(), a.reason), args[0], dump.Options{
+				Cluster: c.ClusterClient, Databases: databases, Limit: *limit, Deadline: a.deadline,
+				Progress: func(format string, args ...any) { fmt.Fprint(a.stderr, line("%s", fmt.Sprintf(format, args...))) },
+			})
+			if err != nil {
+				return nil, err
+			}
+
+			t := table("PARTICIPANT", "FILE", "BYTES")
+			for _, f := range manifest.Files {
+				t.row(f.Participant, f.Name, f.Bytes)
+			}
+			return show(manifest, t.line("Saved %s, as of %s.", args[0], manifest.CreatedAt.Format(time.RFC3339))), nil
+		})
+	})
+}
+
+// maxPause is the highest value of --limit.
+const maxPause = 5 * time.Second
+
+func pauseLimitFlag(cmd *cobra.Command) *time.Duration {
+	return cmd.Flags().Duration("limit", time.Second, "fail rather than hold commits back for longer; at most 5s, and beyond 1s transactions may reach their lock timeouts")
+}
+
+func checkPauseLimit(limit time.Duration) error {
+	if limit < time.Millisecond || limit > maxPause {
+		return usageErrorf("--limit: 1ms to %s, got %s", maxPause, limit)
+	}
+	return nil
+}
+
+// readConnections returns how to connect to each database of a --databases-file, sorted by name.
+func readConnections(ctx context.Context, file string) (list []dump.Database, _ error) {
+	specs, err := readDatabases(file, hclog.NewNullLogger())
+	if err != nil {
+		return nil, usageError(err)
+	}
+	if len(specs) == 0 {
+		return nil, usageErrorf("--databases-file: specify a file that lists at least one database; see 'concordat server --help'")
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(specs)) {
+		n := specs[name].(nodeAgent)
+		db := dump.Database{Participant: name, Postgres: n.postgres, MySQL: n.mysql}
+		if password := n.flags().password; password != nil {
+			if db.Password, err = password(ctx); err != nil {
+				return nil, prefixed(name, err)
+			}
+		}
+		list = append(list, db)
+	}
+	return list, nil
+}

@@ -1,0 +1,43 @@
+package dump
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
+)
+
+// Every user of a machine can read the command line of pg_dump.
+func TestWithoutPassword(t *testing.T) {
+	for dsn, want := range map[string]string{
+		"postgres://ann:secret@a:1,b:2/bank?sslmode=require":  "postgres://ann@a:1,b:2/bank?sslmode=require",
+		"postgresql://ann:se?cret@a/bank":                     "postgresql://ann@a/bank",
+		"postgres://a:1/bank?password=secret":                 "postgres://a:1/bank",
+		"postgres:///bank?user=ann&password=secret&port=1":    "postgres:///bank?user=ann&port=1",
+		`host=a password = 'se cr\'et user=x' dbname='b ank'`: "host=a dbname='b ank'",
+		`password=se\ cret user=ann`:                          "user=ann",
+	} {
+		if got := withoutPassword(dsn); got != want {
+			t.Errorf("%s: got %s, want %s", dsn, got, want)
+		}
+	}
+}
+
+func TestConnectionArgsKeepTLS(t *testing.T) {
+	for dsn, want := range map[string][2]string{ // for MariaDB and for MySQL
+		"ann@tcp(a:1)/bank?ssl-ca=/etc/ca.pem": {"--port=1 --ssl-ca=/etc/ca.pem --ssl --ssl-verify-server-cert", "--ssl-ca=/etc/ca.pem --ssl-mode=VERIFY_IDENTITY"},
+		"ann@tcp(a)/bank?tls=true":             {"--port=3306 --ssl --ssl-verify-server-cert", "--ssl-mode=VERIFY_IDENTITY"},
+		"ann@tcp(a)/bank?tls=skip-verify":      {"--ssl --skip-ssl-verify-server-cert", "--ssl-mode=REQUIRED"},
+		"ann@unix(/run/socket)/bank":           {"--user=ann --protocol=socket --socket=/run/socket", "--socket=/run/socket"},
+	} {
+		cfg, err := myschema.ParseDSN(dsn, nil)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for i, mariaDB := range []bool{true, false} {
+			if got := strings.Join(connectionArgs(cfg, myschema.CAFile(dsn), mariaDB), " "); !strings.Contains(got, want[i]) {
+				t.Errorf("%s: got %s, want %s", dsn, got, want[i])
+			}
+		}
+	}
+}

@@ -1,0 +1,92 @@
+package dump
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"regexp"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/jackc/pgx/v5"
+
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
+)
+
+// connectTimeout applies unless a DSN has its own.
+const connectTimeout = 10 * time.Second
+
+// postgres exports a snapshot during the pause. pg_dump starts afterwards, and adopts it.
+type postgres struct {
+	conn     *pgx.Conn
+	pgDump   *program
+	dsn      string // without its password
+	snapshot string
+}
+
+func connectPostgres(ctx context.Context, db Database, j *job) error {
+	pool, err := pgschema.ParseDSN(db.Postgres)
+	if err != nil {
+		return err
+	}
+	config := pool.ConnConfig
+	config.Password, config.ConnectTimeout = cmp.Or(db.Password, config.Password), cmp.Or(config.ConnectTimeout, connectTimeout)
+	config.DefaultQueryExecMode = pgx.QueryExecModeExec
+
+	// Every user of the machine can read a command line, so the password is in the environment.
+	p := &postgres{dsn: withoutPassword(db.Postgres)}
+	if p.pgDump, j.Program, err = newProgram(ctx, "pg_dump", j.output, []string{"PGPASSWORD=" + config.Password}); err != nil {
+		return err
+	}
+	if p.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
+		return pgschema.WithAdvice(err, config)
+	}
+	if err := p.conn.QueryRow(ctx, "SELECT concordat.instance()").Scan(&j.instance); err != nil {
+		return errors.Join(fmt.Errorf("identify the server, which must have the participant's database: %w", err), p.conn.Close(ctx))
+	}
+	j.source = p
+	return nil
+}
+
+func (p *postgres) openSnapshot(wait context.Context) error {
+	if _, err := p.conn.Exec(wait, "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL idle_in_transaction_session_timeout = 0"); err != nil {
+		return err
+	}
+	return p.conn.QueryRow(wait, "SELECT pg_export_snapshot()").Scan(&p.snapshot)
+}
+
+// finish leaves out Concordat's schema. So a restored copy has no identity, and no agent takes it for the original.
+func (p *postgres) finish() error {
+	args := []string{"--format=custom", "--no-password", "--exclude-schema=concordat", "--snapshot=" + p.snapshot, "--dbname=" + p.dsn}
+	if err := p.pgDump.start(args, func(string) bool { return false }); err != nil {
+		return err
+	}
+	return p.pgDump.wait()
+}
+
+func (p *postgres) close() {
+	_ = p.pgDump.wait()
+	_ = p.conn.Close(context.Background()) // the transaction has only read
+}
+
+var (
+	urlPassword = regexp.MustCompile(`^(postgres(?:ql)?://[^:@/]*):[^@/]*@`)
+	// keyAndValue matches one setting of a DSN that is no URL.
+	keyAndValue = regexp.MustCompile(`(?s)\w+\s*=\s*(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)`)
+	isPassword  = regexp.MustCompile(`^password\s*=`).MatchString
+)
+
+// withoutPassword removes the password from a valid DSN.
+func withoutPassword(dsn string) string {
+	if !strings.HasPrefix(dsn, "postgres://") && !strings.HasPrefix(dsn, "postgresql://") {
+		return strings.Join(slices.DeleteFunc(keyAndValue.FindAllString(dsn, -1), isPassword), " ")
+	}
+
+	address, query, _ := strings.Cut(urlPassword.ReplaceAllString(dsn, "$1@"), "?")
+	if query = strings.Join(slices.DeleteFunc(strings.Split(query, "&"), isPassword), "&"); query == "" {
+		return address
+	}
+	return address + "?" + query
+}

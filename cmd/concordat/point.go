@@ -1,0 +1,230 @@
+package main
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/spf13/cobra"
+	"google.golang.org/protobuf/encoding/protojson"
+
+	"github.com/concordat-tx/concordat/cluster/backup"
+	"github.com/concordat-tx/concordat/cluster/datadir"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
+	"github.com/concordat-tx/concordat/rpc/client"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+func newPointCommand(a *app) *cobra.Command {
+	return group(&cobra.Command{
+		Use:   "point",
+		Short: "Create a restore point for the physical backups of all databases, or return to one",
+		Example: `  concordat point create points/0612.json
+  concordat point restore points/0612.json --config node-n1.yaml --data-dir data/n1`,
+	}, newPointCreateCommand(a), newPointRestoreCommand(a))
+}
+
+func newPointCreateCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "create FILE",
+		Short: "Save a recovery target for each database, all of one moment",
+		Long: `Hold commits back briefly, and note a position in the log of each database. Databases
+that are recovered to these positions have all of a transaction or nothing. Run this
+every minute or so, beside your base backups and log archives: a point has no data.
+
+FILE also gets the cluster's participants, grants and tokens, but no transactions, so it
+is small. If FILE is -, the point goes to standard output and its summary to standard error.
+
+It needs the credentials of an operator, or of the role backup with the grant --pause.
+See docs/operate/consistent-backups.md.`,
+		Example: `  concordat point create points/0612.json --credentials backup-points.pem
+  concordat point create points/0612.json --exclude mailer`,
+		Args: cobra.ExactArgs(1),
+	})
+	req, limit := &pb.CreatePointRequest{}, pauseLimitFlag(cmd)
+	cmd.Flags().StringSliceVar(&req.Exclude, "exclude", nil, "participants to leave out, which will not return to the point; required for all that are no SQL database")
+
+	return a.query(cmd, func(ctx context.Context, c *client.Client, args []string) (*output, error) {
+		if err := checkPauseLimit(*limit); err != nil {
+			return nil, err
+		}
+		path := args[0]
+		if info, err := os.Lstat(path); path != "-" && err == nil && !info.Mode().IsRegular() {
+			return nil, usageErrorf("FILE: %s is not a regular file; use - for standard output", path)
+		}
+
+		req.LimitMs = uint32(limit.Milliseconds())
+		point, err := c.CreatePoint(ctx, req)
+		if err != nil {
+			return nil, err
+		}
+		file, err := protojson.MarshalOptions{UseProtoNames: true, Multiline: true}.Marshal(point)
+		if err == nil {
+			_, _, err = parsePoint(file)
+		}
+
+		switch {
+		case err != nil:
+			return nil, err
+		case path == "-":
+			_, err = a.stdout.Write(file)
+			a.stdout, path = a.stderr, "to standard output"
+		default:
+			err = datadir.ReplaceFile(path, file)
+		}
+		point.Cluster = nil
+		return show(point, targetsText(point).line("Saved %s (%d bytes). Commits were paused for %.0f ms.", path, len(file), point.GetHeldSeconds()*1000)), err
+	})
+}
+
+func targetsText(point *pb.RestorePoint) *text {
+	t := table("PARTICIPANT", "KIND", "RECOVERY TARGET")
+	for _, target := range point.GetTargets() {
+		t.row(target.GetParticipant(), target.GetKind(), target.GetPosition())
+	}
+	return t.lines("Not covered: %s", strings.Join(point.GetExcluded(), ", "))
+}
+
+// parsePoint verifies the file of a restore point, and returns it with the cluster's state.
+func parsePoint(file []byte) (*pb.RestorePoint, *fsm.Machine, error) {
+	point := &pb.RestorePoint{}
+	if protojson.Unmarshal(file, point) != nil || point.GetStamp() == "" || len(point.GetTargets()) == 0 {
+		return nil, nil, errors.New("not a file of 'concordat point create'; for one of 'concordat backup', use 'concordat restore'")
+	}
+	state, _, err := backup.Read(bytes.NewReader(point.GetCluster()))
+	if err != nil {
+		return nil, nil, err
+	}
+
+	// A database that is missing from the targets would silently stay in the present.
+	listed := append(mapped(point.GetTargets(), (*pb.RecoveryTarget).GetParticipant), point.GetExcluded()...)
+	registered := slices.DeleteFunc(state.Participants(), func(p *fsm.Participant) bool { return p.State == fsm.ParticipantRemoved })
+	if slices.Sort(listed); !slices.Equal(listed, mapped(registered, func(p *fsm.Participant) string { return p.Name })) {
+		return nil, nil, errors.New("the restore point is damaged: its participants are not those of its cluster")
+	}
+	return point, state, nil
+}
+
+// pointRestore is one run of the command point restore.
+type pointRestore struct {
+	*app
+	id, dir, databasesFile string
+}
+
+func newPointRestoreCommand(a *app) *cobra.Command {
+	cmd := a.audited(&cobra.Command{
+		Use:   "restore FILE --databases-file FILE --id ID --data-dir DIR",
+		Short: "Return the recovered databases and the cluster to a restore point",
+		Long: `First stop the applications, all nodes and all agents, and recover each database to its
+target in FILE. This command then checks that every database has stopped exactly there.
+If so, it rolls back their prepared branches, and creates the first node of the cluster in
+an empty data directory. Start that node, and the others with empty data directories.
+
+Run it for one node only. --config takes the node's file, with its --databases-file. The
+agent's user suffices. FILE may be - for standard input. If the command is interrupted,
+repeat it. See docs/operate/consistent-backups.md.`,
+		Example: `  concordat point restore points/0612.json --config node-n1.yaml --data-dir data/n1
+  concordat point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
+		Args: cobra.ExactArgs(1),
+	})
+	r := &pointRestore{app: a}
+	cmd.Flags().StringVar(&r.id, "id", "", "id of the node")
+	cmd.Flags().StringVar(&r.dir, "data-dir", "", "the node's data directory; it must not hold the data of a cluster")
+	cmd.Flags().StringVar(&r.databasesFile, "databases-file", "", "YAML `file` that lists the recovered databases, in the form of the nodes' file")
+	nodeSetting(cmd.Flags(), "id", "data-dir", "databases-file")
+	a.tlsFlags(cmd)
+
+	return a.printing(cmd, func(args []string) (*output, error) {
+		if r.id == "" || r.dir == "" {
+			return nil, usageErrorf("specify the node with --id and --data-dir")
+		}
+		point, state, err := r.readPoint(args[0])
+		if err == nil {
+			err = a.checkNotRevoked(state.Policy(), r.id)
+		}
+		if err == nil {
+			err = r.run(cmd.Context(), point, state)
+		}
+		if err != nil {
+			return nil, err
+		}
+
+		point.Cluster = nil
+		t := targetsText(point).line(`The databases and %s have returned to %s. Now:
+  1. Start %s with 'concordat server', then the other nodes with empty data directories, and any separate agents.
+  2. Repeat the revocations and grants that you made after the point. Revoke the nodes that will not return.
+  3. Start the applications.`, r.dir, timeText(point.GetCreatedAt()), r.id)
+		return show(point, t.lines("The point does not cover %s: attach each as after 'concordat restore', and repair its data.", strings.Join(point.GetExcluded(), ", "))), nil
+	})
+}
+
+func (r *pointRestore) readPoint(path string) (*pb.RestorePoint, *fsm.Machine, error) {
+	read := func() ([]byte, error) { return os.ReadFile(path) }
+	if path == "-" {
+		read = func() ([]byte, error) { return io.ReadAll(r.stdin) }
+	}
+	file, err := read()
+	if err != nil {
+		return nil, nil, err
+	}
+	point, state, err := parsePoint(file)
+	return point, state, prefixed(path, err)
+}
+
+// run changes nothing before it has checked all databases and the data directory.
+func (r *pointRestore) run(ctx context.Context, point *pb.RestorePoint, state *fsm.Machine) error {
+	databases, err := readConnections(ctx, r.databasesFile)
+	if err != nil {
+		return err
+	}
+
+	returns := map[string]*schema.Return{}
+	var problems []error
+	for _, target := range point.GetTargets() {
+		name := target.GetParticipant()
+		i := slices.IndexFunc(databases, func(db dump.Database) bool { return db.Participant == name })
+		if i < 0 {
+			return usageErrorf("--databases-file: must list all databases of the point, and lacks %s", name)
+		}
+
+		admin, err := connectDatabase(ctx, databases[i])
+		if err == nil {
+			defer admin.Close()
+			returns[name], err = schema.CheckPoint(ctx, admin, name, point.GetStamp())
+		}
+		problems = append(problems, prefixed(fmt.Sprintf("%s (target %s)", name, printable(target.GetPosition())), err))
+	}
+	if err := errors.Join(problems...); err != nil {
+		return fmt.Errorf("nothing was changed:\n%w", err)
+	}
+
+	incarnations := map[string]string{}
+	for name, ret := range returns {
+		incarnations[name] = ret.Incarnation
+	}
+	return backup.RestorePoint(state, incarnations, r.dir, r.id, r.reason, func() error {
+		for _, name := range slices.Sorted(maps.Keys(returns)) {
+			if err := returns[name].Apply(ctx); err != nil {
+				return fmt.Errorf("%s: %w; fix the cause, and repeat this command", name, err)
+			}
+		}
+		return nil
+	})
+}
+
+func connectDatabase(ctx context.Context, db dump.Database) (schema.Admin, error) {
+	if db.Postgres != "" {
+		return pgschema.ConnectWithPassword(ctx, db.Postgres, db.Password, pgschema.Current)
+	}
+	return myschema.ConnectWithPassword(ctx, db.MySQL, db.Password, myschema.Current)
+}

@@ -1,0 +1,32 @@
+package fsm
+
+import (
+	"maps"
+	"slices"
+)
+
+// This file has the cluster's part of a restore point (docs/design/pause.md).
+
+// pointAuditRecords is how many of the newest audit records a restore point has.
+const pointAuditRecords = 100
+
+// SnapshotWithoutTransactions returns the state that a restore point needs. Its size does not depend on the load.
+//
+// At a point, the databases have applied every commit, and a return rolls back all other branches. So no record has a
+// decision that they still need.
+func (m *Machine) SnapshotWithoutTransactions() *Snapshot {
+	s := m.state
+	s.nodes, s.participants, s.attempts = maps.Clone(m.nodes), maps.Clone(m.participants), slices.Clone(m.attempts)
+	s.audit = slices.Clone(m.audit[max(0, len(m.audit)-pointAuditRecords):])
+	s.txns, s.kept = nil, nil
+	s.finished, s.forgottenFinish = finishedTxns{forgottenRecord: m.index}, m.index
+	return &Snapshot{s}
+}
+
+// ReturnParticipant records that the database of a registered participant has returned to a restore point, and has a
+// new incarnation. Like any new data, it is then expected to have no earlier commit (F7). It is not a command: call it
+// only on a state that no replica runs on, after DetachParticipants.
+func (m *Machine) ReturnParticipant(name, incarnation string) {
+	old := m.participants[name]
+	m.participants[name] = &Participant{Name: name, Kind: old.Kind, State: ParticipantActive, Incarnation: incarnation, Returned: true}
+}

@@ -1,0 +1,80 @@
+package schema
+
+import (
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"strings"
+)
+
+// This file returns a recovered database to a restore point (S8 of docs/design/pause.md).
+
+// Row is the part of a participant's row that shows where a recovery has stopped.
+type Row struct {
+	Incarnation string
+	Instance    string // the last one that was admitted, or ""
+	Stamp       string
+	// ReadOnly means that the server is still in recovery, or refuses writes for another reason.
+	ReadOnly bool
+}
+
+// Return is the return of one database to a restore point.
+type Return struct {
+	// Incarnation is the participant's new one. It begins with the point's stamp, so that a repeated return recognizes it.
+	Incarnation string
+
+	admin       Admin
+	participant string
+	applied     bool
+}
+
+// CheckPoint returns an error unless a participant's database is at the restore point with the given stamp, and no
+// agent uses it. It changes nothing. A database that has returned to that point passes too, until a cluster admits it.
+func CheckPoint(ctx context.Context, admin Admin, participant, stamp string) (*Return, error) {
+	state, err := admin.Inspect(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if _, exists := state.Clusters[participant]; !exists {
+		return nil, errors.New("the database does not have this participant, or this user cannot read it: check the DSN, and that the backup includes Concordat's tables")
+	}
+	row, err := admin.ReadRow(ctx, participant)
+	if err != nil {
+		return nil, err
+	}
+
+	r := &Return{Incarnation: stamp + "." + rand.Text(), admin: admin, participant: participant}
+	if row.Stamp != stamp && strings.HasPrefix(row.Incarnation, stamp+".") {
+		r.Incarnation, r.applied = row.Incarnation, true
+	}
+	switch {
+	case row.ReadOnly:
+		return nil, errors.New("the server is read-only: wait until its recovery has reached the target, then promote it, as with SELECT pg_wal_replay_resume()")
+	case r.applied && row.Instance != "":
+		return nil, errors.New("the database has returned to this point before, and a cluster has used it since: to return again, recover it again")
+	case !r.applied && row.Stamp != stamp:
+		return nil, errors.New("the database is not at this point: its recovery has stopped too early or too late. Recover it again, and check that the archived log reaches the target")
+	}
+
+	live, err := HasLiveAgent(ctx, admin)
+	if err == nil && live {
+		err = errors.New("an agent is connected: stop all nodes and agents first")
+	}
+	return r, err
+}
+
+// Apply rolls back the prepared branches, and gives the participant its new incarnation. None of these branches had the
+// decision COMMIT at the point. The stamp goes last, so that after an interruption the database passes CheckPoint again.
+func (r *Return) Apply(ctx context.Context) error {
+	if r.applied {
+		return nil
+	}
+	if err := r.admin.Abandon(ctx); err != nil {
+		return err
+	}
+	if err := r.admin.Renew(ctx, r.participant, r.Incarnation); err != nil {
+		return fmt.Errorf("store the new incarnation: %w", err)
+	}
+	return nil
+}
