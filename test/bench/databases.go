@@ -77,8 +77,8 @@ func (b *bench) postgres() *server {
 	}
 }
 
-func (b *bench) mariaDB(ctx context.Context) *server {
-	m := must(dbserver.StartMariaDB(ctx))
+func (b *bench) mariaDB(ctx context.Context, options ...string) *server {
+	m := must(dbserver.StartMariaDB(ctx, options...))
 	b.atEnd(m.Close)
 	return &server{
 		name: "mariadb", agent: "mysql", driver: "mysql", parameter: "?", processes: m.Processes, create: m.Create,

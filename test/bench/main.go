@@ -42,7 +42,7 @@ var experiments = []experiment{
 	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
 	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
 	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
-	{"holds", holds, false}, {idleDatabasesName, idleDatabases, false},
+	{"holds", holds, false}, {idleDatabasesName, idleDatabases, false}, {pausesName, pauses, false},
 	{agentsName + "postgres", func(ctx context.Context, b *bench) { agents(ctx, b, b.postgres) }, false},
 	{agentsName + "mariadb", func(ctx context.Context, b *bench) { agents(ctx, b, func() *server { return b.mariaDB(ctx) }) }, false},
 	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
