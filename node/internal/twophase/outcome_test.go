@@ -22,10 +22,10 @@ func TestOutcomeOfUnknownAttempt(t *testing.T) {
 	} {
 		a := c.attempt
 		b := &pb.BranchRef{Id: "t", Participant: "a", Digest: make([]byte, len(fsm.Digest{})), Attempt: &pb.Attempt{Generation: a.Generation, Term: a.Term, Sequence: a.Sequence}}
-		if o := Outcome(fsm.New(), b, "a", true, attempts.View(a)); o.Answer != c.want || o.Finished != (c.want == pb.BranchOutcome_ABORT) {
+		if o := Outcome(fsm.New(), &pb.OutcomesRequest{Participant: "a"}, b, true, attempts.View(a)); o.Answer != c.want || o.Finished != (c.want == pb.BranchOutcome_ABORT) {
 			t.Errorf("an attempt %s: the leader answers %v, want %v", name, o, c.want)
 		}
-		if o := Outcome(fsm.New(), b, "a", false, attempts.View(a)); o.Answer != 0 || o.Finished {
+		if o := Outcome(fsm.New(), &pb.OutcomesRequest{Participant: "a"}, b, false, attempts.View(a)); o.Answer != 0 || o.Finished {
 			t.Errorf("an attempt %s: a follower answers %v", name, o)
 		}
 	}
