@@ -26,6 +26,7 @@ const (
 	stricterIsolation  feature = "a stricter isolation level later"
 	deferredViolation  feature = "a violated deferred constraint"
 	undeclaredSetting  feature = "a function that changes an undeclared setting"
+	readOnlyWrite      feature = "a write in a read-only session of InnoDB"
 	sharedSnapshot     feature = "a second snapshot in InnoDB"
 )
 
@@ -38,6 +39,7 @@ var refusalSays = map[feature]string{
 	stricterIsolation:  "isolation",
 	deferredViolation:  "deferred_n_key",
 	undeclaredSetting:  "declare",
+	readOnlyWrite:      "read-only",
 	sharedSnapshot:     "snapshot",
 }
 
@@ -293,12 +295,12 @@ func (l *lane) connectionState() string {
 			(SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()))`
 	}
 
-	isolation := "@@transaction_isolation"
+	characteristics := "@@transaction_isolation, @@transaction_read_only"
 	if l.Engine == MariaDB {
-		isolation = "@@tx_isolation"
+		characteristics = "@@tx_isolation, @@tx_read_only"
 	}
 	return fmt.Sprintf("SELECT CAST(concat_ws(' ', %s, @@innodb_lock_wait_timeout, @@lock_wait_timeout, @@wait_timeout, @@autocommit, %s, IS_FREE_LOCK('%d')) AS CHAR)",
-		l.tenantState(), isolation, l.firstID)
+		l.tenantState(), characteristics, l.firstID)
 }
 
 // outline prints steps with one line for each.

@@ -203,8 +203,16 @@ func (g *generator) lastingSetting() part {
 
 // readOnlySession tries to write while the session's transactions are read-only by default.
 func (g *generator) readOnlySession() part {
+	if g.Language == "java" && g.Engine == MySQL {
+		return part{} // its driver sends nothing but queries on a read-only session, not even the reset
+	}
+
 	work := []Step{g.setAccessMode("READ ONLY"), g.read(), Try(g.update()), g.setAccessMode("READ WRITE")}
-	return part{steps: []Step{onConnection(g.pool, work...)}}
+	p := part{steps: []Step{onConnection(g.pool, work...)}}
+	if !g.Engine.IsPostgres() {
+		p.feature = readOnlyWrite
+	}
+	return p
 }
 
 // Another session
