@@ -24,7 +24,9 @@ all of a transaction or nothing. Commits wait only until the snapshots are open.
 a file for each database and manifest.json, and exists only once the dump is complete.
 
 FILE has the form of the nodes' --databases-file. Its DSNs must lead to the primaries, with
-users that can read all data. The dump programs must be in $PATH.
+users that can read all data. For MariaDB and MySQL, the address must be that of exactly one
+server: a balancer could give the dump program a replica, and that would go unnoticed. The
+dump programs must be in $PATH.
 
 It needs the credentials of an operator, or of an identity with the grant --pause.
 docs/operate/consistent-backups.md says how to restore a dump.`,

@@ -8,6 +8,7 @@ import (
 	"io"
 	"maps"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -61,6 +62,9 @@ See docs/operate/consistent-backups.md.`,
 		path := args[0]
 		if info, err := os.Lstat(path); path != "-" && err == nil && !info.Mode().IsRegular() {
 			return nil, usageErrorf("FILE: %s is not a regular file; use - for standard output", path)
+		}
+		if info, err := os.Stat(filepath.Dir(path)); path != "-" && (err != nil || !info.IsDir()) {
+			return nil, usageErrorf("FILE: %s is not a directory that this user can reach; create it first", filepath.Dir(path))
 		}
 
 		req.LimitMs = uint32(limit.Milliseconds())
@@ -132,7 +136,7 @@ an empty data directory. Start that node, and the others with empty data directo
 
 Run it for one node only. --config takes the node's file, with its --databases-file. The
 agent's user suffices. FILE may be - for standard input. If the command is interrupted,
-repeat it. See docs/operate/consistent-backups.md.`,
+repeat it for the same node. See docs/operate/consistent-backups.md.`,
 		Example: `  concordat point restore points/0612.json --config node-n1.yaml --data-dir data/n1
   concordat point restore points/0612.json --databases-file databases.yaml --id n1 --data-dir data/n1`,
 		Args: cobra.ExactArgs(1),
@@ -200,7 +204,7 @@ func (r *pointRestore) run(ctx context.Context, point *pb.RestorePoint, state *f
 		admin, err := connectDatabase(ctx, databases[i])
 		if err == nil {
 			defer admin.Close()
-			returns[name], err = schema.CheckPoint(ctx, admin, name, point.GetStamp())
+			returns[name], err = schema.CheckPoint(ctx, admin, name, point.GetStamp(), r.id)
 		}
 		problems = append(problems, prefixed(fmt.Sprintf("%s (target %s)", name, printable(target.GetPosition())), err))
 	}

@@ -3,6 +3,7 @@ package schema
 import (
 	"context"
 	"crypto/rand"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"strings"
@@ -21,7 +22,8 @@ type Row struct {
 
 // Return is the return of one database to a restore point.
 type Return struct {
-	// Incarnation is the participant's new one. It begins with the point's stamp, so that a repeated return recognizes it.
+	// Incarnation is the participant's new one. It begins with the point's stamp and a hash of the first node's id, so that
+	// a repeated return recognizes it.
 	Incarnation string
 
 	admin       Admin
@@ -30,8 +32,9 @@ type Return struct {
 }
 
 // CheckPoint returns an error unless a participant's database is at the restore point with the given stamp, and no
-// agent uses it. It changes nothing. A database that has returned to that point passes too, until a cluster admits it.
-func CheckPoint(ctx context.Context, admin Admin, participant, stamp string) (*Return, error) {
+// agent uses it. It changes nothing. A database that has returned to that point passes too, until a cluster admits it,
+// but only for the same nodeID. Two first nodes would be two clusters that both may use the database.
+func CheckPoint(ctx context.Context, admin Admin, participant, stamp, nodeID string) (*Return, error) {
 	state, err := admin.Inspect(ctx)
 	if err != nil {
 		return nil, err
@@ -44,7 +47,10 @@ func CheckPoint(ctx context.Context, admin Admin, participant, stamp string) (*R
 		return nil, err
 	}
 
-	r := &Return{Incarnation: stamp + "." + rand.Text(), admin: admin, participant: participant}
+	// An incarnation has at most 64 bytes, too few for the id itself.
+	hash := sha256.Sum256([]byte(nodeID))
+	prefix := fmt.Sprintf("%s.%x.", stamp, hash[:4])
+	r := &Return{Incarnation: prefix + rand.Text(), admin: admin, participant: participant}
 	if row.Stamp != stamp && strings.HasPrefix(row.Incarnation, stamp+".") {
 		r.Incarnation, r.applied = row.Incarnation, true
 	}
@@ -53,6 +59,9 @@ func CheckPoint(ctx context.Context, admin Admin, participant, stamp string) (*R
 		return nil, errors.New("the server is read-only: wait until its recovery has reached the target, then promote it, as with SELECT pg_wal_replay_resume()")
 	case r.applied && row.Instance != "":
 		return nil, errors.New("the database has returned to this point before, and a cluster has used it since: to return again, recover it again")
+	case r.applied && !strings.HasPrefix(row.Incarnation, prefix):
+		return nil, errors.New("the database has returned to this point for another node, and only one node may be the first: " +
+			"repeat this command on that node, and start this one with an empty data directory. If that node is lost, recover the database again")
 	case !r.applied && row.Stamp != stamp:
 		return nil, errors.New("the database is not at this point: its recovery has stopped too early or too late. Recover it again, and check that the archived log reaches the target")
 	}

@@ -60,7 +60,7 @@ func TestReturnToAPoint(t *testing.T) {
 		admin := d.admin()
 		defer admin.Close()
 		check := func(participant, stamp string) (*schema.Return, error) {
-			return schema.CheckPoint(d.Context(), admin, participant, stamp)
+			return schema.CheckPoint(d.Context(), admin, participant, stamp, "n1")
 		}
 		refused := func(participant, stamp string) error { _, err := check(participant, stamp); return err }
 		d.mentions(refused("q", "A"), "does not have this participant")
@@ -85,6 +85,8 @@ func TestReturnToAPoint(t *testing.T) {
 		third, err := check("p", "A")
 		must(d, err)
 		must(d, third.Apply(d.Context()))
+		_, err = schema.CheckPoint(d.Context(), admin, "p", "A", "n2")
+		d.mentions(err, "for another node")
 
 		d.want(d.app, "SELECT n FROM item FOR UPDATE", "1")
 		d.prepareFails("admitted")

@@ -117,6 +117,7 @@ func (p *archivedPostgres) archiveAll() {
 }
 
 // recoverTo replaces the server by one that is recovered to an LSN. That one archives nothing, so it can be repeated.
+// Without pgBackRest, it also names a synchronous standby that does not exist, as the base backup of a primary would.
 func (p *archivedPostgres) recoverTo(lsn string) {
 	if p.pgBackRest {
 		must(p.t, p.Kill())
@@ -125,6 +126,7 @@ func (p *archivedPostgres) recoverTo(lsn string) {
 	} else {
 		replaceData(p.t, &p.Server, filepath.Join(p.archive, "base"))
 		settings := fmt.Sprintf("restore_command = 'cp %s/%%f %%p'\nrecovery_target_lsn = '%s'\nrecovery_target_action = promote\narchive_mode = off\n", p.archive, lsn)
+		settings += "synchronous_standby_names = 'lost'\n"
 		must(p.t, os.WriteFile(filepath.Join(p.Dir(), "postgresql.auto.conf"), []byte(settings), 0o644))
 		p.asServer("touch", filepath.Join(p.Dir(), "recovery.signal"))
 	}

@@ -213,9 +213,28 @@ func (m *moments) testReports() {
 		return nil
 	})
 
+	m.collect("the guide's query for the instance", 1, 0, m.checkInstanceQuery)
+
 	if hasControls() {
 		m.control("snapshot", func() bool { total, _ := m.imbalance(false); return total != 0 })
 	}
+}
+
+// checkInstanceQuery compares the result of the guide's query for MariaDB or MySQL with the response of Pause.
+func (m *moments) checkInstanceQuery() error {
+	pause, err := m.Client.Pause(within(m.t), &pb.PauseRequest{Participants: []string{bank}, LimitMs: 10})
+	if err != nil {
+		return err
+	}
+
+	_, statement, _ := strings.Cut(string(m.read("docs/guides/reports.md")), map[bool]string{false: "-- MariaDB\n", true: "-- MySQL\n"}[m.mysql.server.IsMySQL()])
+	statement, _, _ = strings.Cut(statement, ";")
+	var instance string
+	must(m.t, m.plain.QueryRowContext(within(m.t), statement).Scan(&instance))
+	if want := pause.GetDatabases()[0].GetInstance(); instance != want {
+		m.t.Errorf("the guide's query names the instance %s, and Pause %s", instance, want)
+	}
+	return nil
 }
 
 // control fails the test unless one of many attempts without a pause gives a wrong result.
@@ -520,6 +539,10 @@ func (m *moments) returnTo(p, other point) {
 
 	// The first run changes the databases, and its data directory is then lost, as if it had been interrupted.
 	must(m.t, restore(p, m.t.TempDir()))
+	m.awaitError("for another node", func() error {
+		_, err := m.try("point", "restore", p.file, "--databases-file", m.databasesFile, "--id", "n2", "--data-dir", m.t.TempDir())
+		return err
+	})
 	must(m.t, restore(p, dir))
 	must(m.t, restore(p, dir))
 
@@ -539,6 +562,8 @@ func (m *moments) returnTo(p, other point) {
 	}
 	m.t.Logf("returned to a point with %d transfers and %d prepared branches; its file has %d bytes", len(transfers), before, len(m.read(p.file)))
 
+	execute(m.t, m.postgres.admin, "ALTER SYSTEM RESET synchronous_standby_names")
+	execute(m.t, m.postgres.admin, "SELECT pg_reload_conf()")
 	m.restartConcordat()
 	m.startApplication(m.dsn(""), m.booksDSN())
 	m.wantToContinue()

@@ -185,7 +185,26 @@ func TestAbandonedStamp(t *testing.T) {
 				t.Errorf("%d stamps were removed, and %d are left", removed, stamps())
 			}
 		})
-		env.step("a restart before that needs one command", func() {
+		env.step("a point that reaches its limit leaves none", func() {
+			db.interrupt.Store(new(func() { elapse(200 * time.Millisecond) }))
+			_, err := env.client.CreatePoint(env.ctx(), &pb.CreatePointRequest{Exclude: []string{"seats"}, LimitMs: 100})
+			if err == nil || db.interrupt.Load() != nil || stamps() > 0 {
+				t.Errorf("%d stamps are left after the error %v", stamps(), err)
+			}
+		})
+		env.step("a point that its caller cancels leaves none", func() {
+			removed := env.logs.count("info", "removed the stamp")
+			ctx, cancel := context.WithCancel(env.ctx())
+			defer cancel()
+			db.interrupt.Store(new(func() { cancel(); elapse(100 * time.Millisecond) }))
+			_, err := env.client.CreatePoint(ctx, &pb.CreatePointRequest{Exclude: []string{"seats"}})
+
+			elapse(3 * time.Second)
+			if abandoned := env.logs.count("info", "removed the stamp") - removed + stamps(); err == nil || db.interrupt.Load() != nil || abandoned > 0 {
+				t.Errorf("%d stamps were abandoned after the error %v", abandoned, err)
+			}
+		})
+		env.step("a restart before its removal needs one command", func() {
 			db.interrupt.Store(new(db.Restart))
 			_, err := env.tryPoint()
 			env.wantError(err, rpc.ReasonParticipantUnavailable, "cache")

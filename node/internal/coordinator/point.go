@@ -26,6 +26,9 @@ import (
 // logPosition allows nothing that a shell or a terminal interprets, because operators put a position into commands.
 var logPosition = regexp.MustCompile(`^[A-Za-z0-9._/:+-]{1,512}$`)
 
+// minStampTimeout is the least time that a step of a restore point gets, however short the limit of the pause is.
+const minStampTimeout = time.Second
+
 // CreatePoint creates a restore point of all participants but the excluded ones.
 func (l *Leadership) CreatePoint(ctx context.Context, exclude []string, limit time.Duration) (*pb.RestorePoint, error) {
 	covered, excluded, err := l.coverage(exclude)
@@ -93,6 +96,9 @@ func (l *Leadership) coverage(exclude []string) (covered, excluded []string, _ e
 
 // stampAndLocate returns the position of each database's log at a time when all have the stamp (S6). Each step waits for
 // all databases, because several may share one log. If a step fails, clearAbandonedStamp removes what is left.
+//
+// A stamp prevents an automatic failover (S7). So neither the caller's cancellation nor the end of the pause interrupts a
+// step: that would skip CLEAR, or let a WRITE arrive after it. Steps that outlast the pause give no point, because Resume fails.
 func (l *Leadership) stampAndLocate(ctx context.Context, p *pause, limit time.Duration) (targets []*pb.RecoveryTarget, _ error) {
 	for _, name := range p.names() {
 		r := p.participants[name]
@@ -102,9 +108,10 @@ func (l *Leadership) stampAndLocate(ctx context.Context, p *pause, limit time.Du
 		targets = append(targets, &pb.RecoveryTarget{Participant: name, Kind: r.Kind, Instance: r.Database.Instance})
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, limit)
-	defer cancel()
 	inAll := func(step pb.StampRequest_Step) error {
+		ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), max(limit, minStampTimeout))
+		defer cancel()
+
 		errs := make([]error, len(targets))
 		var calls sync.WaitGroup
 		for i, target := range targets {

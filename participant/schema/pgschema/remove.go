@@ -61,6 +61,11 @@ func (a *admin) Abandon(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
+	// A recovered server may name synchronous standbys that do not exist yet, and a rollback would wait for them forever.
+	if _, err := a.conn.Exec(ctx, "SET synchronous_commit = local"); err != nil {
+		return err
+	}
 	for gid, role := range roles {
 		for _, statement := range []string{"SET ROLE " + quoteName(role), "ROLLBACK PREPARED '" + gid + "'", "RESET ROLE"} {
 			if _, err := a.conn.Exec(ctx, statement); err != nil {
@@ -69,7 +74,10 @@ func (a *admin) Abandon(ctx context.Context) error {
 		}
 	}
 
-	_, err = a.conn.Exec(ctx, "DELETE FROM concordat.marker")
+	if _, err := a.conn.Exec(ctx, "DELETE FROM concordat.marker"); err != nil {
+		return err
+	}
+	_, err = a.conn.Exec(ctx, "RESET synchronous_commit")
 	return err
 }
 

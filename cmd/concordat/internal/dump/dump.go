@@ -27,6 +27,8 @@ const (
 
 	// tries is how often a pause is tried. One can fail through an election or a slow moment.
 	tries = 3
+	// restFactor is how many times as long as a pause the leader rests after it (S5 of docs/design/pause.md).
+	restFactor = 9
 	// progressEvery is the interval between two reports of the progress.
 	progressEvery = 5 * time.Second
 )
@@ -44,7 +46,8 @@ type Database struct {
 type Options struct {
 	Cluster   pb.ClusterClient
 	Databases []Database
-	// Limit is the longest pause, and Deadline the longest wait for a response of the cluster.
+	// Limit is the longest pause, and Deadline the longest wait for a response of the cluster. After a failed
+	// pause, the leader's rest is added to it.
 	Limit, Deadline time.Duration
 	// Progress gets a line for people after each step, and every few seconds. It is not called concurrently.
 	Progress func(format string, args ...any)
@@ -97,6 +100,7 @@ func Write(ctx context.Context, dir string, o Options) (*Manifest, error) {
 	defer os.RemoveAll(partial) // it finds nothing after the rename
 
 	manifest, err := o.try(ctx, partial)
+	o.Deadline += restFactor * o.Limit // another pause must wait for the rest after the one that has failed
 	for try := 1; try < tries && errors.As(err, new(pauseError)) && ctx.Err() == nil; try++ {
 		o.Progress("Trying again after this error: %v", err)
 		manifest, err = o.try(ctx, partial)

@@ -20,6 +20,8 @@ const afterSnapshot = "-- Setting savepoint"
 
 // mySQL starts the dump program during the pause, because these servers cannot pass a snapshot to another session.
 // Concordat's tables are in a database of their own, so the dump lacks them.
+//
+// The program makes its own connection, whose server is not checked. So the address must lead to exactly one server.
 type mySQL struct {
 	*program
 	args []string

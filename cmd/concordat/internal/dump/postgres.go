@@ -27,6 +27,10 @@ type postgres struct {
 }
 
 func connectPostgres(ctx context.Context, db Database, j *job) error {
+	if hasKeyPassword(db.Postgres) {
+		return errors.New("the DSN has sslpassword, which every user of this machine could read in the command line of pg_dump: " +
+			"move it to a connection service file (~/.pg_service.conf), and name that service in the DSN")
+	}
 	pool, err := pgschema.ParseDSN(db.Postgres)
 	if err != nil {
 		return err
@@ -76,6 +80,8 @@ var (
 	// keyAndValue matches one setting of a DSN that is no URL.
 	keyAndValue = regexp.MustCompile(`(?s)\w+\s*=\s*(?:'(?:\\.|[^'\\])*'|(?:\\.|\S)*)`)
 	isPassword  = regexp.MustCompile(`^password\s*=`).MatchString
+	// hasKeyPassword finds the password of a TLS key in either form of DSN. libpq has no environment variable for it.
+	hasKeyPassword = regexp.MustCompile(`\bsslpassword\s*=`).MatchString
 )
 
 // withoutPassword removes the password from a valid DSN.
