@@ -58,7 +58,7 @@ var javaHoldCases = []Case{
 	{Name: "Spring/holds: beans find their holder through Spring Cloud's load balancer", Only: "*jpa*", Layer: AdapterRule, Thorough: true, Run: func(c *C) {
 		instances := JSON(map[string]string{
 			"spring.cloud.discovery.client.simple.instances.orders[0].uri": c.App.URL,
-			"spring.cloud.discovery.client.simple.instances.orders[1].uri": replica(c).URL,
+			"spring.cloud.discovery.client.simple.instances.orders[1].uri": c.Peer(c.Pools).URL,
 		})
 		caller := c.StartApp(c.Pools, "SERVICE_NAME=caller", "BALANCED=true", "SPRING_APPLICATION_JSON="+string(instances))
 
