@@ -97,7 +97,7 @@ func TestNodesLeaveIdleDatabasesAlone(t *testing.T) {
 	h.commitBothKinds()
 	h.checkLimits(map[string]int64{pg: 5, maria: 9})
 	h.awaitOutput("doctor --all", `(?s)the agents of postgres keep up to 4 .* about 15 if all are busy; its max_connections is 300`)
-	h.awaitOutput("doctor --all", `(?s)the agents of mariadb keep up to 4 .* about 27 if all are busy`)
+	h.awaitOutput("doctor --all", `(?s)the agents of mariadb keep up to 4 .* about 25 if all are busy`)
 
 	// An outage costs each node one warning a minute for each database.
 	const warning = "[WARN]"

@@ -2,6 +2,7 @@ package server_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"slices"
@@ -29,6 +30,8 @@ type failover struct {
 	calls     []string
 	admission sqldb.Admission
 }
+
+var _ sqldb.FailoverDatabase = (*failover)(nil)
 
 // runFailover runs test in virtual time, with a Server that has had a fence of epoch 1.
 func runFailover(t *testing.T, test func(d *failover)) {
@@ -96,6 +99,14 @@ func (d *failover) Admit(_ context.Context, a sqldb.Admission) error {
 	d.admission = a
 	return nil
 }
+
+// The tests of restore points are in test/inprocess.
+
+func (d *failover) WriteStamp(context.Context, string) error { return errors.ErrUnsupported }
+
+func (d *failover) ClearStamp(context.Context, string) error { return errors.ErrUnsupported }
+
+func (d *failover) LogPosition(context.Context) (string, error) { return "", errors.ErrUnsupported }
 
 func (d *failover) Bind(ctx context.Context, b resource.Binding) error {
 	d.record("Bind")
