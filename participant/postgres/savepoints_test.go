@@ -256,3 +256,16 @@ func TestLockThatIsStillHeldIsReleasedBeforeThePrepare(t *testing.T) {
 		a.want(locks, "9")
 	}
 }
+
+func TestSharedReadsMayChangeNoSetting(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('app.listed', NULL), ('app.local', 'transaction'), ('app.session', 'session')")
+	a, _ := b.newApp(true)
+
+	for _, name := range []string{"app.listed", "app.local", "app.session", "search_path"} {
+		a.begin("k").do("SAVEPOINT a", "SELECT 1", "RELEASE a", "CALL concordat.end_shared_reads()")
+		a.do("SAVEPOINT a", "SELECT set_config('"+name+"', 'changed', true)", "RELEASE a")
+		a.fails("CALL concordat.end_shared_reads()", "YC005")
+	}
+}

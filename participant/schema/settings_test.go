@@ -102,3 +102,28 @@ func TestSetupLimitsTheSettings(t *testing.T) {
 	d.options.Settings = map[string]string{"app.login": "session"}
 	d.mentions(d.setup(), "501 settings")
 }
+
+// Branches look for advisory locks that no statement shows, until the administrator declares that there are none.
+func TestAdvisoryLocksAreDeclared(t *testing.T) {
+	const mayLock = "SELECT concordat.code_may_lock()::text"
+	d := newPostgres(t)
+	a := d.setUpAndServe()
+	d.want(d.root, mayLock, "true")
+
+	for _, where := range []string{"statements", ""} { // a later setup keeps the declaration
+		d.options.AdvisoryLocks = where
+		must(d, d.setup())
+		d.want(d.root, mayLock, "false")
+	}
+
+	d.do(d.root, function("take", "PERFORM PG_ADVISORY_LOCK(1)"), "CREATE VIEW locking AS SELECT pg_try_advisory_xact_lock(1)")
+	d.mentions(d.finding(a, "advisory locks"), "ADVICE", "take()", "locking", "--advisory-locks anywhere")
+	d.mentions(d.plan().Warnings, "take()", "locking")
+
+	d.options.AdvisoryLocks = "anywhere"
+	must(d, d.setup())
+	d.want(d.root, mayLock, "true")
+
+	d.options.AdvisoryLocks = "nowhere"
+	d.mentions(d.plan().Err(), "--advisory-locks", "nowhere")
+}

@@ -128,6 +128,9 @@ func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (compl
 	f.Check(complete, pb.Finding_BROKEN, "schema concordat", fmt.Sprint("version ", installed.Version),
 		"a routine is missing or was changed", "run "+schema.SetupCommand)
 
+	if err := diagnoseAdvisoryLocks(ctx, conn, f); err != nil {
+		return false, err
+	}
 	if err := diagnoseSettings(ctx, conn, f); err != nil {
 		return false, err
 	}

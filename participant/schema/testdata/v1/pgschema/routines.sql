@@ -223,6 +223,7 @@ $$;
 -- from the transaction's, so these routines treat both alike.
 
 -- Returns the advisory locks of this session, without those of begin_branch and those in concordat.exempt_locks.
+-- PostgreSQL lists the locks of all sessions for this, so it is slow on a busy server: see code_may_lock.
 CREATE OR REPLACE FUNCTION concordat.advisory_locks()
 RETURNS text[] SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -373,6 +374,34 @@ BEGIN
 END
 $$;
 
+-- A transaction of the application that reads while another has written runs in a savepoint that is then rolled back.
+-- That would release a lock that a function has taken for it. So this precedes its statement, in that savepoint.
+CREATE OR REPLACE PROCEDURE concordat.remember_locks()
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	IF concordat.code_may_lock() THEN
+		PERFORM set_config('concordat.remembered_locks', concordat.advisory_locks()::text, true);
+	END IF;
+END
+$$;
+
+-- Follows that statement, and fails if the session has more locks than remember_locks has seen.
+CREATE OR REPLACE PROCEDURE concordat.refuse_new_locks()
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	earlier CONSTANT text[] := nullif(current_setting('concordat.remembered_locks', true), '');
+BEGIN
+	IF earlier IS NULL THEN
+		RETURN;
+	END IF;
+
+	IF NOT earlier @> concordat.advisory_locks() THEN
+		RAISE 'concordat: local transactions overlap: one has written and is still open, and a function of another has taken an advisory lock, which would end too early. Run them one after the other, or use one'
+			USING ERRCODE = 'YC004';
+	END IF;
+END
+$$;
+
 -- A caller may lend the branch a connection on which it holds locks around the whole distributed transaction. Called
 -- after begin_branch, this hides them from the routines above, and returns them for release_locks.
 CREATE OR REPLACE FUNCTION concordat.exempt_locks()
@@ -398,8 +427,8 @@ $$;
 
 -- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
 -- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome,
--- or has an advisory lock, which must last until the global commit.
-CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean)
+-- or has an advisory lock, which must last until the global commit. may_lock is false if no statement's text took one.
+CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
@@ -410,7 +439,9 @@ DECLARE
 	elapsed integer;
 BEGIN
 	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
-		IF concordat.advisory_locks() = '{}' THEN
+		IF NOT may_lock AND NOT concordat.code_may_lock() THEN
+			RETURN NULL;
+		ELSIF concordat.advisory_locks() = '{}' THEN
 			RETURN NULL;
 		END IF;
 	END IF;
@@ -451,7 +482,9 @@ BEGIN
 			concordat.name_branch(true) USING ERRCODE = 'serialization_failure';
 	END IF;
 
-	CALL concordat.refuse_session_locks();
+	IF concordat.code_may_lock() THEN
+		CALL concordat.refuse_session_locks();
+	END IF;
 
 	-- Other databases will commit because this one has prepared. So the prepare must survive a crash and, if
 	-- replication is synchronous, a failover.
@@ -526,6 +559,8 @@ RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	IF pg_current_xact_id_if_assigned() IS NULL THEN
 		RETURN false;
+	ELSIF depth = 0 THEN
+		RETURN true;
 	END IF;
 	RETURN (SELECT count(*) > depth FROM pg_locks WHERE pid = pg_backend_pid() AND locktype = 'transactionid');
 END
@@ -577,9 +612,12 @@ END
 $$;
 
 -- Finds the changes that no statement's text has explained, and treats each as its declared scope demands. It fails for
--- one without a declaration, and if overlapping, for one of the session, which the other transaction would inherit.
--- Returns the saved settings, with those that it has added.
-CREATE OR REPLACE FUNCTION concordat.classify_changes(overlapping boolean, caller_path text)
+-- one without a declaration. Returns the saved settings, with those that it has added. What ran in the savepoint is:
+--
+--   'alone'        one transaction of the application
+--   'overlapping'  one that overlaps another, which would inherit a change for the session. So that fails too
+--   'shared'       several plain reads, whose later ones have inherited any change. So every change fails
+CREATE OR REPLACE FUNCTION concordat.classify_changes(situation text, caller_path text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	-- This runs after every transaction of the application, so it does without the calls of stored_settings.
@@ -601,7 +639,10 @@ BEGIN
 		END IF;
 
 		SELECT min(scope) INTO declared FROM concordat.setting WHERE name = changed HAVING min(scope) = max(scope);
-		IF changed = 'default_transaction_read_only' AND current_setting(changed) = 'on' AND declared IS DISTINCT FROM 'transaction' THEN
+		IF situation = 'shared' THEN
+			RAISE 'concordat: a view, policy or operator has changed the setting % in a read that shared its savepoint with other reads. Run that read in a transaction of its own', changed
+				USING ERRCODE = 'YC005';
+		ELSIF changed = 'default_transaction_read_only' AND current_setting(changed) = 'on' AND declared IS DISTINCT FROM 'transaction' THEN
 			-- A savepoint ignores this default. Only a library can apply it, and none has seen the change.
 			RAISE 'concordat: a function, trigger or computed statement has made the session read-only, which the request''s later transactions would ignore. Send SET default_transaction_read_only as a statement of its own'
 				USING ERRCODE = 'YC005';
@@ -610,7 +651,7 @@ BEGIN
 				changed, changed, changed USING ERRCODE = 'YC005';
 		ELSIF declared = 'transaction' THEN
 			saved := saved || jsonb_build_object(changed, old_value);
-		ELSIF overlapping THEN
+		ELSIF situation = 'overlapping' THEN
 			RAISE 'concordat: local transactions overlap, and a function of one has changed % for the session, which they share. Run them one after the other, or use one',
 				changed USING ERRCODE = 'YC005';
 		ELSE
@@ -628,7 +669,7 @@ EXCEPTION WHEN insufficient_privilege THEN
 	END IF;
 
 	PERFORM set_config('concordat.expected_settings', readable::text, true);
-	RETURN concordat.classify_changes(overlapping, caller_path);
+	RETURN concordat.classify_changes(situation, caller_path);
 END
 $$;
 
@@ -637,7 +678,7 @@ CREATE OR REPLACE FUNCTION concordat.store_settings(local_names text, session_na
 RETURNS void SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	-- A function may have changed one of these names already. Its value must not pass for the old one.
-	saved jsonb := concordat.classify_changes(false, caller_path);
+	saved jsonb := concordat.classify_changes('alone', caller_path);
 	initial jsonb := concordat.stored_settings('concordat.initial_settings');
 	setting text;
 	present text;
@@ -664,10 +705,10 @@ END
 $$;
 
 -- Returns the values to restore when the application's transaction ends, or NULL if there are none, and forgets them.
-CREATE OR REPLACE FUNCTION concordat.take_saved_settings(overlapping boolean, caller_path text)
+CREATE OR REPLACE FUNCTION concordat.take_saved_settings(situation text, caller_path text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	saved CONSTANT jsonb := concordat.classify_changes(overlapping, caller_path);
+	saved CONSTANT jsonb := concordat.classify_changes(situation, caller_path);
 BEGIN
 	IF saved = '{}' THEN
 		RETURN NULL;
@@ -738,14 +779,20 @@ $$;
 -- Returns whether it has changed any.
 CREATE OR REPLACE FUNCTION concordat.restore_settings()
 RETURNS boolean LANGUAGE sql AS $$
-	SELECT concordat.swap_settings(concordat.take_saved_settings(false, pg_catalog.current_setting('search_path'))) IS NOT NULL
+	SELECT concordat.swap_settings(concordat.take_saved_settings('alone', pg_catalog.current_setting('search_path'))) IS NOT NULL
+$$;
+
+-- Takes the place of restore_settings after a savepoint that several plain reads have shared.
+CREATE OR REPLACE PROCEDURE concordat.end_shared_reads()
+LANGUAGE sql AS $$
+	SELECT concordat.classify_changes('shared', pg_catalog.current_setting('search_path'))
 $$;
 
 -- Sets aside the settings of an open transaction of the application, so that another one can run. It returns the state
 -- for resume_settings.
 CREATE OR REPLACE FUNCTION concordat.suspend_settings()
 RETURNS text LANGUAGE sql AS $$
-	SELECT concordat.encode_settings(concordat.swap_settings(concordat.take_saved_settings(true, pg_catalog.current_setting('search_path'))))
+	SELECT concordat.encode_settings(concordat.swap_settings(concordat.take_saved_settings('overlapping', pg_catalog.current_setting('search_path'))))
 $$;
 
 -- Undoes suspend_settings.
