@@ -79,7 +79,7 @@ func call(c *sql.Conn, arguments string) (b receipt.Branch, err error) {
 	return b, err
 }
 
-// begin is the step of that name in sdk/README.md, with the shortest lock timeout.
+// begin is the step of that name in docs/design/libraries/branch.md, with the shortest lock timeout.
 func begin(c *sql.Conn, run string, independent bool) (receipt.Branch, error) {
 	b, err := call(c, fmt.Sprintf("'%s', 60000, 1, %t, NULL", run, independent))
 	if err == nil {

@@ -19,7 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-// app is a connection of an application. It sends the statements of sdk/README.md.
+// app is a connection of an application. It sends the statements of docs/design/libraries/branch.md.
 type app struct {
 	t    testing.TB
 	conn *pgx.Conn

@@ -525,7 +525,7 @@ type SubmitRequest struct {
 	// The index of a response that a node returned before the first try of this id. If it is set and the transaction
 	// may have passed out of retention or been lost in a restore, a retry fails with EXPIRED instead of running again.
 	Since *uint64 `protobuf:"varint,6,opt,name=since,proto3,oneof" json:"since,omitempty"`
-	// The receipts of a run's application branches, each PARTICIPANT=BRANCH (sdk/README.md). They need id, run and since.
+	// The receipts of a run's application branches, each PARTICIPANT=BRANCH (docs/design/libraries/wire.md). They need id, run and since.
 	// A participant may have several, but then no payload.
 	Receipts []string `protobuf:"bytes,7,rep,name=receipts,proto3" json:"receipts,omitempty"`
 	// More receipts, of the branches that the caller settles itself. COMPLETED does not wait for them, and pending

@@ -1,7 +1,7 @@
 // Package receipt parses the names of application branches, which applications prepare on their own connections.
 // It is not public: its API may change in any release.
 //
-// The database's routines create the names; see sdk/README.md, and rule A1 of docs/design/interactive-protocol.md.
+// The database's routines create the names; see docs/design/libraries/wire.md, and rule A1 of docs/design/interactive-protocol.md.
 package receipt
 
 import (

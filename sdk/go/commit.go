@@ -127,7 +127,7 @@ func (t *transaction) release(ctx context.Context, st *status, r *request.Reques
 	}
 }
 
-// commit submits a prepared run. It follows the table "The end of a run" of sdk/README.md.
+// commit submits a prepared run. It follows the table "The end of a run" of docs/design/libraries/caller.md.
 func (t *transaction) commit(ctx context.Context, st *status, r *request.Request) (_ Result, retry bool, _ error) {
 	sum := r.Summary()
 	if nothingToCommit := len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0; nothingToCommit {

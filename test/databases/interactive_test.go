@@ -123,7 +123,7 @@ func prepareRun(ctx context.Context, c *client.Client, id string, timeout time.D
 	return req, nil
 }
 
-// prepareInPostgres runs work between the steps "begin" and "prepare" of sdk/README.md, and returns the receipt.
+// prepareInPostgres runs work between the steps "begin" and "prepare" of docs/design/libraries/branch.md, and returns the receipt.
 func prepareInPostgres(ctx context.Context, conn *sql.Conn, arguments, work string) (string, error) {
 	if err := executeAll(ctx, conn, "BEGIN", "CALL concordat.begin_branch("+arguments+")", work); err != nil {
 		return "", err

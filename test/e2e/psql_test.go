@@ -14,7 +14,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// transfer is the setting of the section "With psql and curl" in sdk/README.md.
+// transfer is the setting of the section "With psql and curl" in docs/design/libraries/README.md.
 type transfer struct {
 	t          *testing.T
 	postgres   *dbserver.Postgres
@@ -42,7 +42,7 @@ CREATE ROLE %[1]s LOGIN PASSWORD '%[2]s'; GRANT ALL ON accounts TO %[1]s; GRANT 
 		return db
 	}
 	x.bank, x.shop = open("bank"), open("shop")
-	blocks := document.Blocks(t, root, nil, "sdk/README.md")
+	blocks := document.Blocks(t, root, nil, "docs/design/libraries/README.md")
 	if len(blocks) != 2 {
 		t.Fatalf("found %d blocks, want one that commits and one that rolls back", len(blocks))
 	}
@@ -65,7 +65,7 @@ func (x *transfer) expectSettled(want string) {
 	}
 }
 
-// A transaction needs no library: the commands of sdk/README.md commit one and roll one back.
+// A transaction needs no library: the commands of docs/design/libraries/README.md commit one and roll one back.
 func TestPsqlAndCurl(t *testing.T) {
 	t.Parallel()
 	x := newTransfer(t)

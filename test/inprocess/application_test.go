@@ -432,7 +432,7 @@ func TestFailoverBeforeApplicationBranchesFinish(t *testing.T) {
 	})
 }
 
-// The calls and fields of sdk/README.md.
+// The calls and fields of docs/design/libraries/cluster.md.
 func TestApplicationBranchesOverHTTP(t *testing.T) {
 	t.Parallel()
 	inVirtualTime(t, func(t *testing.T) {

@@ -147,7 +147,7 @@ var votesNo = Payload(kv, `{"ops": [{"op": "unheard-of"}]}`)
 
 var clusterCases = slices.Concat(submitCases, endCases, nodeCases, detectorCases)
 
-// slowCases wait for the fixed times of sdk/README.md.
+// slowCases wait for the fixed times of docs/design/libraries.
 var slowCases = []Case{
 	{Name: "cluster/after 10 s a client gets a new Status, and may wait long again", Once: true, Run: func(c *C) {
 		p := proxy(c, nil)

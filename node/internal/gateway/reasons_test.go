@@ -69,7 +69,7 @@ const errorsIntroduction = `# Errors
 
 This page lists the errors of the cluster's HTTP and gRPC APIs. A call that fails has a stable *reason*. Over HTTP it is ` + "`details.reason`" + ` in the body; over gRPC it is in a ` + "`google.rpc.ErrorInfo`" + `.
 An abort is not an error: it is a response with [a code of its own](participant-protocol.md#reason).
-The libraries retry for you, and report [a few kinds of error](../../sdk/README.md#errors).
+The libraries retry for you, and report [a few kinds of error](../design/libraries/wire.md#errors).
 
 Over HTTP, an error also names the caller's next *action* in ` + "`details.action`" + `. The reasons below are grouped by the action after a *Submit*, the request that commits a transaction.
 
@@ -86,7 +86,7 @@ var errorSections = []struct {
 	{resend, "Pause, and send the same request again. Only a Submit with an id is [safe to repeat](../guides/http.md#retrying-a-request); without one, an unknown outcome has the action `FAIL`."},
 	{retry, "The request will never succeed. Run the transaction again, with a new `since`, but only if all its Submits were rejected or a Release has said `ABORT`. Otherwise its outcome is unknown.\n" +
 		"After any call other than Submit, the action is `FAIL`."},
-	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [checks the id](../../sdk/README.md#l10-a-chosen-id)."},
+	{fail, "Report the error. One exception: `ID_REUSED` has the action `RETRY` for an interactive transaction with a chosen id, whose caller then [checks the id](../design/libraries/caller.md#l10-a-chosen-id)."},
 }
 
 // docs/reference/errors.md has every reason of package rpc, with its comment, its statuses and what to do.

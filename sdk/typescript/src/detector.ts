@@ -1,6 +1,6 @@
 // A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep
 // its locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. So slow tries ask the nodes.
-// See "Following a failover" in sdk/README.md.
+// See "Following a failover" in docs/design/libraries/cluster.md.
 
 import { type Status, statusAt } from "./status.js";
 import { withAlarm } from "./time.js";

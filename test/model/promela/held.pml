@@ -1,6 +1,6 @@
 /* Held branches: several calls to one service in a run.
  *
- * Verifies H2, H3, H5 and H6 of sdk/README.md for one run. The caller makes up to CALLS calls to the services FRONT and
+ * Verifies H2, H3, H5 and H6 of docs/design/libraries/hold.md for one run. The caller makes up to CALLS calls to the services FRONT and
  * BACK. FRONT may call BACK, so there are two paths to it. A request that was sent may be executed at any later time,
  * several times or never, with EXECS executions in all. A handler may fail after its work. A sender takes any one
  * response, or gives up and continues. A hold may vanish at any time: by a crash, a timeout or a drop.

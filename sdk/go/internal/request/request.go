@@ -1,4 +1,4 @@
-// Package request is the core that the modules of the Go library share. It implements the rules of sdk/README.md.
+// Package request is the core that the modules of the Go library share. It implements the rules of docs/design/libraries.
 //
 // A [Request] is the work of one handler, or of the caller's function. It has one [Branch] in each database, which is a
 // real transaction on one connection. Each local transaction of the application is a [Tx]: a savepoint in the branch.

@@ -2,7 +2,7 @@
 
 The modules ``sqlalchemy``, ``django``, ``asgi``, ``wsgi``, ``httpx`` and ``requests`` connect the frameworks of these
 names, and ``adapters`` has the interface for others. ``testing`` needs no cluster.
-Rules such as L5 are those of the specification for libraries, ``sdk/README.md``.
+Rules such as L5 are those of the specification for libraries, ``docs/design/libraries``.
 """
 
 from ._client import Client, default_client, transaction

@@ -1,4 +1,4 @@
-"""Following a failover, as sdk/README.md describes it.
+"""Following a failover, as docs/design/libraries/cluster.md describes it.
 
 A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep its
 locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. So slow tries ask the nodes.

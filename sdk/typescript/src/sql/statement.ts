@@ -1,7 +1,7 @@
 import { type Control, type IsolationLevel, isolationIn, parseControl } from "./control.js";
 import { argumentsAt, type Dialect, keyword, outline, splitCommands, type Token, tokenize } from "./tokens.js";
 
-/** sdk/README.md explains the traits, and sdk/testdata/statements.json defines them for all libraries. */
+/** docs/design/libraries/localtx.md explains the traits, and sdk/testdata/statements.json defines them. */
 export type Trait =
   "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
 

@@ -10,7 +10,7 @@ import java.util.concurrent.Future;
  *
  * <p>A machine that dies closes no connection, so a try at it would wait for its whole timeout, and its run would keep
  * its locks. But a slow try alone proves nothing: a Submit may be waiting for a vote. See "Following a failover" in
- * sdk/README.md.
+ * docs/design/libraries/cluster.md.
  */
 final class FailureDetector {
     /** After so many milliseconds, the detector watches a try. */
