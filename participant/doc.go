@@ -53,7 +53,7 @@
 //
 // # The first transaction
 //
-// Start three nodes as in the README's quick start; 'concordat dev' is only for its own agents. PostgreSQL needs
+// Start three nodes as in docs/start/failover.md; 'concordat dev' is only for its own agents. PostgreSQL needs
 // max_prepared_transactions above 0, and the table:
 //
 //	CREATE TABLE flight (name text PRIMARY KEY, free integer NOT NULL);

@@ -8,9 +8,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"strconv"
 	"strings"
-	"syscall"
 	"testing"
 
 	"github.com/concordat-tx/concordat/test/support/cluster"
@@ -38,7 +36,7 @@ func followTutorial(t *testing.T, language string) {
 	must(t, err)
 	dir := dbserver.OpenTemp(t)
 	must(t, os.Chmod(dir, 0o777|os.ModeSticky)) // it stands in for /tmp
-	t.Cleanup(func() { stopPostgres(filepath.Join(dir, "tutorial-postgres")) })
+	t.Cleanup(func() { document.StopPostgres(filepath.Join(dir, "tutorial-postgres")) })
 
 	// Only the directory and the addresses differ from the pages, and the program is built already.
 	pages := []string{"docs/start/setup.md", "docs/start/" + language + ".md"}
@@ -103,15 +101,6 @@ type present bool
 func (p *present) UnmarshalJSON([]byte) error {
 	*p = true
 	return nil
-}
-
-// stopPostgres ends the server of a tutorial that has failed. pg_ctl has detached it from the terminal.
-func stopPostgres(dir string) {
-	text, _ := os.ReadFile(filepath.Join(dir, "postmaster.pid"))
-	first, _, _ := strings.Cut(string(text), "\n")
-	if pid, _ := strconv.Atoi(first); pid > 0 {
-		_ = syscall.Kill(pid, syscall.SIGQUIT)
-	}
 }
 
 // console calls the API of the web console as its page does.

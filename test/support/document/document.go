@@ -15,6 +15,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"strconv"
 	"strings"
 	"syscall"
 	"testing"
@@ -144,6 +145,16 @@ func NeedPrograms(t testing.TB, commands string) {
 		if strings.Contains(commands, program+" ") {
 			skip.IfMissing(t, skip.NeedsProgram(program, program))
 		}
+	}
+}
+
+// StopPostgres ends the server with this data directory, if a page has failed before its last step.
+// pg_ctl has detached it from the terminal.
+func StopPostgres(dir string) {
+	text, _ := os.ReadFile(filepath.Join(dir, "postmaster.pid"))
+	first, _, _ := strings.Cut(string(text), "\n")
+	if pid, _ := strconv.Atoi(first); pid > 0 {
+		_ = syscall.Kill(pid, syscall.SIGQUIT)
 	}
 }
 
