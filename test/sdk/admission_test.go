@@ -4,6 +4,7 @@ import (
 	"encoding/json"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
@@ -131,6 +132,49 @@ var admissionCases = []Case{
 		c.Script(Transaction(x.Exec(1)).With("max_retries", 0)).OK().Ran(1)
 		x.Is(102)
 	}},
+
+	// This is here because it stops every commit of its server for a moment.
+	{Name: "cluster/a caller accepts that its branch is busy, because the agent is committing it", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		x := c.Row("a")
+		var finish atomic.Pointer[func()]
+		p := proxy(c, on{submit: func(n int, request *Message) *Message {
+			if n == 1 {
+				f := beginCommit(c, request.Field("id"))
+				finish.Store(&f)
+			} else { // the caller has met the busy branch, and waits for the agent
+				(*finish.Load())()
+			}
+			return c.ToNode(request)
+		}})
+
+		commitsPlainly(c, p, x)
+		c.Check(len(p.sent(submit)) > 1, "the caller has not waited for the commit of its branch")
+	}},
+}
+
+// beginCommit does what an agent does with the prepared branch of an id, but waits for a standby until finish.
+// Meanwhile, PostgreSQL tells other sessions that the branch "is busy".
+func beginCommit(c *C, id string) (finish func()) {
+	requireStandbys := func(names string) {
+		c.A.Do(c, "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'")
+		c.A.Do(c, "SELECT pg_reload_conf()")
+		c.Eventually("the setting is loaded", func() bool { return c.A.Column(c, "SHOW synchronous_standby_names")[0] == names })
+		c.A.Do(c, "CHECKPOINT") // the checkpointer publishes the setting
+	}
+
+	commit := "COMMIT PREPARED '" + c.A.Column(c, "SELECT gid FROM pg_prepared_xacts WHERE starts_with(gid, '"+id+":')")[0] + "'"
+	requireStandbys("nobody")
+	committed := c.Go(func() {
+		_, err := c.A.Exec(commit)
+		c.Check(err == nil, "%s: %v", commit, err)
+	})
+	finish = sync.OnceFunc(func() { requireStandbys(""); committed() })
+	c.Cleanup(finish)
+
+	c.Eventually("the commit waits for a standby", func() bool {
+		return slices.Contains(c.A.Column(c, "SELECT query FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), commit)
+	})
+	return finish
 }
 
 // A form returns a transaction that runs first in its caller, and then does the work.

@@ -8,7 +8,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// sessionLockIsFreed waits until no session of database b has the lock with this number.
+// sessionLockIsFreed waits until no session of the server has the lock with this number.
 func sessionLockIsFreed(c *C, lock string) {
 	c.Helper()
 	holders := fmt.Sprintf(c.Dialect("SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND classid = 0 AND objid = %s", "SELECT 1 - IS_FREE_LOCK('%s')"), lock)
@@ -16,19 +16,19 @@ func sessionLockIsFreed(c *C, lock string) {
 }
 
 // advisoryLockIsTaken reports whether another transaction would have to wait for the lock.
-func advisoryLockIsTaken(c *C, key string) bool {
-	return c.B.Column(c, "SELECT pg_try_advisory_xact_lock("+key+")")[0] == "false"
+func advisoryLockIsTaken(c *C, db *Database, key string) bool {
+	return db.Column(c, "SELECT pg_try_advisory_xact_lock("+key+")")[0] == "false"
 }
 
 // lastsUntilCommit runs steps in a service. Afterwards the lock must be taken, and free after the global commit.
-func lastsUntilCommit(c *C, key string, steps ...Step) {
+func lastsUntilCommit(c *C, db *Database, key string, steps ...Step) {
 	c.Helper()
 	run := c.NewRun()
 	run.Call(steps...).OK()
-	c.Check(advisoryLockIsTaken(c, key), "the lock has ended before the global commit:\n%s", outline(steps, "    "))
+	c.Check(advisoryLockIsTaken(c, db, key), "the lock has ended before the global commit:\n%s", outline(steps, "    "))
 
 	run.Commit(1)
-	c.Eventually("the lock is free after the commit", func() bool { return !advisoryLockIsTaken(c, key) })
+	c.Eventually("the lock is free after the commit", func() bool { return !advisoryLockIsTaken(c, db, key) })
 }
 
 var sessionLockCases = []Case{
@@ -56,24 +56,24 @@ var sessionLockCases = []Case{
 		key, view := Unique(""), Unique("locking")
 		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT pg_advisory_xact_lock(%s)::text AS taken", view, key))
 
-		lastsUntilCommit(c, key, Begin("b", advisory("xact_lock", key)))
-		lastsUntilCommit(c, key, Begin("b", Query("b", "SELECT taken FROM "+view)))
+		lastsUntilCommit(c, c.B, key, Begin("b", advisory("xact_lock", key)))
+		lastsUntilCommit(c, c.B, key, Begin("b", Query("b", "SELECT taken FROM "+view)))
 	}},
 	{Name: "L6/a session lock that the request releases lasts until the global commit", On: onPostgres, Run: func(c *C) {
 		for _, key := range []string{Unique(""), Unique("-900000000000"), Unique("-7, -")} {
 			for _, mode := range []string{"", "_shared"} {
 				y := c.Row("b")
-				lastsUntilCommit(c, key, advisory("lock"+mode, key), Begin("b", y.Add(1)), advisory("unlock"+mode, key))
+				lastsUntilCommit(c, c.B, key, advisory("lock"+mode, key), Begin("b", y.Add(1)), advisory("unlock"+mode, key))
 				y.Is(101)
 			}
 		}
 
 		key := Unique("")
 		lock, unlock := advisory("lock", key), advisory("unlock", key)
-		lastsUntilCommit(c, key, lock, unlock)
-		lastsUntilCommit(c, key, lock, lock, unlock, unlock, lock, unlock)
-		lastsUntilCommit(c, key, lock, advisory("unlock_all", ""))
-		lastsUntilCommit(c, key, Query("b", "SELECT pg_try_advisory_lock("+key+")::text"), unlock)
+		lastsUntilCommit(c, c.B, key, lock, unlock)
+		lastsUntilCommit(c, c.B, key, lock, lock, unlock, unlock, lock, unlock)
+		lastsUntilCommit(c, c.B, key, lock, advisory("unlock_all", ""))
+		lastsUntilCommit(c, c.B, key, Query("b", "SELECT pg_try_advisory_lock("+key+")::text"), unlock)
 	}},
 	{Name: "L6/a session lock outlasts rollbacks to savepoints", On: onPostgres, Run: func(c *C) {
 		key, y := Unique(""), c.Row("b")
@@ -88,7 +88,7 @@ var sessionLockCases = []Case{
 			{Try(Begin("b", lock, unlock, y.Insert(7))), y.Add(1)},
 			{rolledBack("b", lock, separate(Begin("b", y.Add(1))), unlock)}, // a connection only for the lock
 		} {
-			lastsUntilCommit(c, key, steps...)
+			lastsUntilCommit(c, c.B, key, steps...)
 		}
 		y.Is(107)
 	}},
@@ -133,10 +133,50 @@ var sessionLockCases = []Case{
 			sessionLockIsFreed(c, key)
 		}
 	}},
+	{Name: "L6/a function's transaction lock in a read beside a writer fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		key, function, y := Unique(""), Unique("lock_order"), c.Row("b")
+		c.B.Define(c, "CREATE FUNCTION "+function+"() RETURNS text LANGUAGE sql AS 'SELECT pg_advisory_xact_lock("+key+")::text'")
+		beside := func(steps ...Step) Step { return Try(separate(Begin("b", steps...))) }
+
+		c.Request(Begin("b", y.Add(1), beside(Query("b", "SELECT "+function+"()")))).Fails("rollback-only", "overlap")
+		sessionLockIsFreed(c, key)
+
+		// The writer's own lock is not the reader's.
+		c.Request(Begin("b", y.Add(1), advisory("xact_lock", key), beside(y.Read()))).OK("101", "ok")
+		y.Is(101)
+	}},
+
+	// For database a, it is declared that only statements take advisory locks.
+	{Name: "L6/declared locks: the lock of a statement lasts until the global commit", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key, x := Unique(""), c.Row("a")
+		inA := func(function string) Step { return advisory(function, key).With("db", "a") }
+
+		lastsUntilCommit(c, c.A, key, Begin("a", inA("xact_lock")))
+		lastsUntilCommit(c, c.A, key, inA("xact_lock"), plainRead(x), plainRead(x))
+		lastsUntilCommit(c, c.A, key, inA("lock"), inA("unlock"))
+
+		// Only the first call of this hold shows the lock.
+		run := c.NewHoldingRun()
+		run.Call(Begin("a", inA("xact_lock"))).OK()
+		run.Call(x.Read()).OK()
+		run.End("prepare").OK()
+		c.Check(advisoryLockIsTaken(c, c.A, key), "the lock has ended before the hold's commit")
+		run.Commit(1)
+	}},
+	{Name: "L6/declared locks: a session lock that is still held fails the run, and is released", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		key, x := Unique(""), c.Row("a")
+		lock, unlock := advisory("lock", key).With("db", "a"), advisory("unlock", key).With("db", "a")
+
+		for _, steps := range [][]Step{{lock}, {x.Add(1), lock}, {lock, x.Add(1)}, {lock, lock, x.Add(1), unlock}} {
+			c.Request(steps...).Fails("rollback-only", "still held")
+			sessionLockIsFreed(c, key)
+		}
+	}},
+
 	{Name: "H3/a session lock of one call lasts until the hold commits", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		key, y := Unique(""), c.Row("b")
 		lock, unlock := advisory("lock", key), advisory("unlock", key)
-		stillTaken := c.Then(func() { c.Check(advisoryLockIsTaken(c, key), "the lock has ended with its call") })
+		stillTaken := c.Then(func() { c.Check(advisoryLockIsTaken(c, c.B, key), "the lock has ended with its call") })
 
 		c.Holding(c.Call(lock, y.Add(1), unlock), Try(c.Call(lock, y.Add(10), unlock, Fail(422))), stillTaken, c.Call(y.Add(2))).OK()
 		y.Is(103)

@@ -292,11 +292,20 @@ var submitCases = []Case{
 	}},
 }
 
+// commitsPlainly asserts that a caller which adds 1 to x does not notice that another session has settled its branch.
+func commitsPlainly(c *C, p *nodeProxy, x *Row) {
+	c.Helper()
+	r := p.transaction(x.Add(1), AfterCommit(c.Then(func() { x.Is(101) })), AfterRollback(c.Never("a rollback callback runs"))).OK().Ran(1)
+	c.Check(len(r.Pending) == 0, "want nothing pending, got %v", r.Message)
+	x.Is(101)
+}
+
 var endCases = []Case{
 	{Name: "cluster/a caller accepts that the agent has committed its branch", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message { defer x.Becomes(101); return c.ToNode(request) }})
-		p.transaction(x.Add(1)).OK()
+		commitsPlainly(c, p, x)
+		c.Check(len(p.sent(submit)) == 1, "the Submit was repeated, although the branch has committed")
 	}},
 	{Name: "cluster/a caller hands over a branch that it could not commit", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")

@@ -28,6 +28,8 @@ const (
 	undeclaredSetting  feature = "a function that changes an undeclared setting"
 	readOnlyWrite      feature = "a write in a read-only session of InnoDB"
 	sharedSnapshot     feature = "a second snapshot in InnoDB"
+	viewWrite          feature = "a failing read after a view's write"
+	viewSetting        feature = "a view that changes a setting among plain reads"
 )
 
 // refusalSays has a word of each refusal, so that a feature does not excuse a failure with another cause.
@@ -41,12 +43,21 @@ var refusalSays = map[feature]string{
 	undeclaredSetting:  "declare",
 	readOnlyWrite:      "read-only",
 	sharedSnapshot:     "snapshot",
+	viewWrite:          "a read has written",
+	viewSetting:        "shared its savepoint",
 }
 
 // testDifferential runs generated handlers with and without a global transaction, and compares what they do.
 func testDifferential(t *testing.T, shared *Target) {
 	lanes := newLanes(t, shared)
-	Concurrently(len(lanes), func(i int) { t.Run(lanes[i].name, lanes[i].test) })
+	pools := []string{"a", "b"}
+	Concurrently(len(pools), func(i int) {
+		for _, l := range lanes {
+			if l.pool == pools[i] {
+				t.Run(l.name, l.test)
+			}
+		}
+	})
 }
 
 // newLanes starts a process whose pools are so small that a lane can inspect every connection after each request.
@@ -59,16 +70,20 @@ func newLanes(t *testing.T, shared *Target, env ...string) []*lane {
 	pools := shared.Pools
 	pools.A.Size, pools.B.Size = 3, 1
 	app := shared.System.StartApp(t, shared.Language, shared.Variant, pools, env...)
-	target := &Target{System: shared.System, App: app, Engine: shared.Engine, A: shared.A, B: shared.B}
+	target := &Target{System: shared.System, App: app, Language: shared.Language, Engine: shared.Engine, A: shared.A, B: shared.B}
 	target.Run(t, warmUp, false)
 
-	return []*lane{
+	lanes := []*lane{
 		{Target: target, name: "overlapping", generate: (*generator).overlappingHandler, pool: "a", size: pools.A.Size, db: target.A},
 		{Target: target, name: "sequential", generate: (*generator).sequentialHandler, pool: "b", size: pools.B.Size, db: target.B, functions: functions},
 	}
+	if shared.Engine.IsPostgres() { // a pool of one connection cannot hold
+		lanes = append(lanes, &lane{Target: target, name: "held", generate: (*generator).heldHandler, pool: "a", size: pools.A.Size, db: target.A})
+	}
+	return lanes
 }
 
-// A lane tests one handler at a time, on a pool and rows of its own.
+// A lane tests one handler at a time, on rows of its own. Nothing else uses its pool meanwhile.
 type lane struct {
 	*Target
 	name      string
@@ -78,9 +93,11 @@ type lane struct {
 	db        *Database
 	functions storedFunctions // only for the database b in PostgreSQL
 
-	firstID int64
-	initial state
-	refusal feature // for which the library has refused the last handler, or ""
+	firstID  int64
+	views    laneViews   // only in PostgreSQL
+	inGlobal atomic.Bool // the running handler has a global transaction
+	initial  state
+	refusal  feature // for which the library has refused the last handler, or ""
 }
 
 // state is what a request leaves behind.
@@ -101,6 +118,9 @@ func (l *lane) setUp(t *testing.T) {
 	l.firstID = 1e9 + 10*serial.Add(1)
 	for _, offset := range []int64{0, firstRow, secondRow, simpleRow, absentRow + 1, sharedRow} {
 		l.db.Do(t, fmt.Sprintf("INSERT INTO accounts VALUES (%d, 100)", l.firstID+offset))
+	}
+	if l.Engine.IsPostgres() {
+		l.defineViews(t)
 	}
 	l.Run(t, Case{Run: func(c *C) { l.initial = l.inspectAndReset(c) }}, false)
 }
@@ -151,7 +171,7 @@ func (l *lane) check(c *C, handler []part) {
 // compare describes how a handler differs in a global transaction. It returns "" if the outcome is allowed.
 func (l *lane) compare(c *C, handler []part) string {
 	l.refusal = ""
-	got := outcome{inGlobalTransaction(c, stepsOf(handler)), l.inspectAndReset(c)}
+	got := outcome{l.inGlobalTransaction(c, stepsOf(handler)), l.inspectAndReset(c)}
 	difference := fmt.Sprint("with a global transaction: ", got)
 
 	failed := got.Status != http.StatusOK
@@ -168,7 +188,7 @@ func (l *lane) compare(c *C, handler []part) string {
 	references := referencesOf(handler)
 	overlaps := len(references) > 1
 	for _, reference := range references {
-		response := c.Script(reference...).Response
+		response := c.Script(inCalls(c, reference)...).Response
 		same := sameResponse(got.Response, response, overlaps)
 		if overlaps && !same { // most serial orders end here, and need no costly look at the connections
 			difference += fmt.Sprintf("\nwithout: %v\n    rows: %s", response.Message, l.readAndResetRows(c))
@@ -185,8 +205,31 @@ func (l *lane) compare(c *C, handler []part) string {
 	return difference
 }
 
-// inGlobalTransaction runs steps once, as a caller's function or a service's handler, and commits if they succeed.
-func inGlobalTransaction(c *C, steps []Step) Response {
+// nextCall is no step of the application. Among the outermost steps of a handler, it separates the calls of a hold.
+var nextCall = Op("next call")
+
+func isNextCall(s Step) bool { return s["op"] == nextCall["op"] }
+
+// inCalls returns the calls of a held handler. It leaves the steps of any other as they are.
+func inCalls(c *C, steps []Step) (calls []Step) {
+	if !slices.ContainsFunc(steps, isNextCall) {
+		return steps
+	}
+
+	for i := slices.IndexFunc(steps, isNextCall); i >= 0; i = slices.IndexFunc(steps, isNextCall) {
+		calls, steps = append(calls, c.Call(steps[:i]...)), steps[i+1:]
+	}
+	return append(calls, c.Call(steps...))
+}
+
+// inGlobalTransaction runs steps once, as a caller's function, a service's handler or the calls of a hold. It commits if they succeed.
+func (l *lane) inGlobalTransaction(c *C, steps []Step) Response {
+	l.inGlobal.Store(true)
+	defer l.inGlobal.Store(false)
+
+	if slices.ContainsFunc(steps, isNextCall) {
+		return c.Script(Holding(inCalls(c, steps)...).With("max_retries", 0)).Response
+	}
 	if !c.InService {
 		return c.Script(Transaction(steps...).With("max_retries", 0)).Response
 	}

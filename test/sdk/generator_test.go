@@ -23,6 +23,7 @@ type generator struct {
 	c        *C
 	number   int  // of the handler
 	readOnly bool // such a branch is not prepared, and so ends in another way
+	held     bool // the handler is spread over several calls
 	labels   int
 }
 
@@ -48,7 +49,15 @@ func (g *generator) some(next func() Step) (steps []Step) {
 }
 
 // sequentialHandler returns a handler that uses one connection at a time.
-func (g *generator) sequentialHandler() (parts []part) {
+func (g *generator) sequentialHandler() []part {
+	parts := g.sequentialParts()
+	if g.Engine.IsPostgres() {
+		return slices.Insert(parts, 0, g.sharedReads())
+	}
+	return parts
+}
+
+func (g *generator) sequentialParts() (parts []part) {
 	g.readOnly = g.oneIn(4)
 	for range 2 + g.IntN(3) {
 		next := oneOf(g, g.statement, g.connection, g.transaction, g.transaction)

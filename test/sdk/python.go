@@ -18,7 +18,10 @@ func init() {
 	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
 	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
 	inDependency := Skip{"L7/a callback outside a run runs at once": "an async dependency keeps a local transaction open, which the callback follows"}
-	sqlalchemy := Skip{"Django/*": "another ORM", "L2/a handled exception*callback": "FastAPI rolls back the session of its dependency, which drops the callback"}
+	sqlalchemy := Skip{
+		"Django/*": "another ORM", "L2/a handled exception*callback": "FastAPI rolls back the session of its dependency, which drops the callback",
+		"L1/shared reads: a view that*": "SQLAlchemy runs every read in a local transaction",
+	}
 	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
 	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
 	skip := func(parts ...Skip) Skip {
@@ -40,8 +43,11 @@ func init() {
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, asgi, blocking, withoutPool)},
 		},
-		Skip:  Skip{"H1/max holds without a name*": "the framework may give the name, which is known only with the first request"},
-		Cases: slices.Concat(pythonCases, pythonHoldCases),
+		Skip: Skip{
+			"H1/max holds without a name*":  "the framework may give the name, which is known only with the first request",
+			"L1/shared reads: a view that*": "not built yet", "L1/subtransactions*": "not built yet", "L6/a function's transaction lock*": "not built yet", "L6/declared locks: a session*": "not built yet",
+		},
+		Cases: slices.Concat(pythonCases, pythonHoldCases, roundTripCases("python")),
 	}
 }
 

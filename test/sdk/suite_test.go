@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -29,7 +30,7 @@ func TestMain(m *testing.M) { os.Exit(Main(m)) }
 
 // cases start in this order.
 var cases = slices.Concat(slowCases, headerCases, reasonCases, exceptionCases, signingCases, sqlCases, clusterCases, requestCases, overlapCases, localRollbackCases,
-	responseCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, sessionLockCases,
+	sharedReadCases, subtransactionCases, responseCases, secondCallCases, aloneCases, conflictCases, settingCases, tenantCases, sessionLockCases,
 	afterCommitCases, callbackCases, timeoutCases, chosenIDCases, routeCases, gatewayCases, protectedReadCases, reportCases, holdCases, loadCases)
 
 var (
@@ -64,6 +65,9 @@ func install(t *testing.T, nodes int, engines ...Engine) installation {
 	for _, server := range started {
 		name := string(server.Engine)
 		a, b := server.NewDatabase(t, name+"-a", name+"-strict"), server.NewDatabase(t, name+"-b")
+		if server.Engine == Postgres { // b keeps the default, so that the cases meet both
+			must(t, server.Process.Setup(t.Context(), a.Name, schema.Options{AgentUser: a.Name, AdvisoryLocks: "statements"}))
+		}
 		in.databases[server.Engine], list = [2]*Database{a, b}, append(list, a, b)
 	}
 	in.databases[Pgbouncer] = in.databases[Postgres]

@@ -1,0 +1,159 @@
+package sdk
+
+import (
+	"fmt"
+	"io"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+)
+
+// trips are the round trips between an application and its database for ten reads and a write, on a warm pool.
+type trips struct {
+	variant string
+	engine  Engine
+	// The request runs without a global transaction, as a caller's function, and as a service's handler.
+	without, caller, service int
+}
+
+// roundTrips has the numbers that docs/reference/performance.md quotes. A change of a library must not raise one by accident.
+var roundTrips = map[string][]trips{
+	"go": {
+		{variant: "gorm+gin", engine: Postgres, without: 11, caller: 24, service: 23},
+		{variant: "gorm+gin", engine: MariaDB, without: 11, caller: 16, service: 15},
+	},
+	"java": {
+		{variant: "jdbc+servlet+httpclient", engine: Postgres, without: 11, caller: 24, service: 23},
+		{variant: "jdbc+servlet+httpclient", engine: MariaDB, without: 11, caller: 20, service: 19},
+	},
+	"python": {
+		{variant: "django+wsgi+requests", engine: Postgres, without: 11, caller: 25, service: 24},
+		// SQLAlchemy puts each of the eleven statements into a local transaction.
+		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MariaDB, without: 33, caller: 55, service: 51},
+	},
+	"typescript": {
+		{variant: "drizzle+express", engine: Postgres, without: 11, caller: 24, service: 23},
+		{variant: "drizzle+express", engine: MariaDB, without: 11, caller: 20, service: 19},
+	},
+}
+
+// roundTripCases returns a case for each of a language's entries in roundTrips.
+func roundTripCases(language string) (cases []Case) {
+	for _, want := range roundTrips[language] {
+		name := fmt.Sprintf("round trips/ten reads and a write on %s", want.engine)
+		cases = append(cases, Case{Name: name, Only: want.variant, On: []Engine{want.engine}, Run: want.check})
+	}
+	return cases
+}
+
+func (want trips) check(c *C) {
+	// The process is this case's alone, and only one connection of it passes the counter.
+	pools := c.Pools
+	counter := countTrips(c, pools.B.Port)
+	pools.B.Port, pools.B.Size = counter.port, 1
+	app := c.StartApp(pools)
+
+	y := c.Row("b")
+	steps := append(slices.Repeat([]Step{Query("b", y.Select())}, 10), y.Exec(1))
+	requests := int64(0)
+
+	measure := func(role string, want int, request func()) {
+		got := settledCount(want, func() int {
+			before := counter.trips.Load()
+			request()
+			requests++
+
+			c.Eventually("the connection is back in its pool", func() bool {
+				n, err := app.InUse(c.Context())
+				return err == nil && n == 0
+			})
+			return int(counter.trips.Load() - before)
+		})
+		c.Logf("%s on %s, %s: %d round trips", c.Variant, c.Engine, role, got)
+		c.Check(got == want, "%s: got %d round trips, want %d. If that is intended, change roundtrips.go and performance.md", role, got, want)
+	}
+
+	measure("without a transaction", want.without, func() { c.PostTo(app, "/run", nil, steps...).OK() })
+	measure("in a caller", want.caller, func() { c.PostTo(app, "/run", nil, Transaction(steps...)).OK() })
+	measure("in a service", want.service, func() {
+		run := c.NewRun()
+		run.App = app
+		run.Call(steps...).OK()
+		run.Commit(1)
+	})
+	y.Is(100 + requests)
+}
+
+// settledCount repeats count until it has returned want three times. If it does not, the result is its lowest value.
+// A single request may need more, because a pool checks an idle connection, or a driver prepares a frequent statement.
+func settledCount(want int, count func() int) int {
+	const warmUps, enough, limit = 6, 3, 30
+	for range warmUps {
+		count()
+	}
+
+	var others []int
+	for matches := 0; matches < enough; {
+		if n := count(); n == want {
+			matches++
+		} else if others = append(others, n); len(others) == limit {
+			return slices.Min(others)
+		}
+	}
+	return want
+}
+
+// A tripCounter is a TCP proxy that counts how often a client sends after it has received.
+type tripCounter struct {
+	port  int
+	trips atomic.Int64
+}
+
+// countTrips forwards to a port until the case ends. Its clients must have ended by then.
+func countTrips(c *C, serverPort int) *tripCounter {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	c.Must(err)
+	counter := &tripCounter{port: listener.Addr().(*net.TCPAddr).Port}
+
+	var connections sync.WaitGroup
+	c.Cleanup(func() { _ = listener.Close(); connections.Wait() })
+	connections.Go(func() {
+		for {
+			client, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			connections.Go(func() { counter.forward(client, serverPort) })
+		}
+	})
+	return counter
+}
+
+func (t *tripCounter) forward(client net.Conn, serverPort int) {
+	defer client.Close()
+	server, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", serverPort))
+	if err != nil {
+		return
+	}
+	defer server.Close()
+
+	var awaitsAnswer atomic.Bool
+	go func() {
+		defer client.Close()
+		_, _ = io.Copy(client, io.TeeReader(server, onWrite(func() { awaitsAnswer.Store(false) })))
+	}()
+	_, _ = io.Copy(server, io.TeeReader(client, onWrite(func() {
+		if !awaitsAnswer.Swap(true) {
+			t.trips.Add(1)
+		}
+	})))
+}
+
+// onWrite is a writer that only tells that it was used.
+type onWrite func()
+
+func (f onWrite) Write(p []byte) (int, error) {
+	f()
+	return len(p), nil
+}

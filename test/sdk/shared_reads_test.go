@@ -1,0 +1,177 @@
+package sdk
+
+import (
+	"fmt"
+	"math"
+	"slices"
+	"strings"
+)
+
+// plainRead reads a row with raw SQL, which no ORM puts into a local transaction unless it does so with every statement.
+func plainRead(r *Row) Step { return Query(r.pool, r.Select()) }
+
+// failingReads are plain reads that PostgreSQL rejects: one when it parses the text, and one after the first row.
+func failingReads(pool string) []Step {
+	return []Step{Query(pool, "SELECT nothing"), Query(pool, "SELECT 10 / column1 FROM (VALUES (1), (0)) AS divisors")}
+}
+
+// creditThroughView returns a plain read that adds n to a row. It yields 1.
+func creditThroughView(c *C, r *Row, n int64) Step {
+	view := Unique("crediting")
+	r.db.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT credit(%d, %d) AS done", view, r.ID, n))
+	return Query(r.pool, "SELECT done FROM "+view)
+}
+
+// A survivor is something that a caught failing read must not undo.
+type survivor struct {
+	// around returns a script that does it, runs steps, and then looks whether it is still there.
+	around func(steps ...Step) []Step
+	// results are the last ones of that script.
+	results []string
+}
+
+// survivors returns things that PostgreSQL would undo at a rollback to a savepoint before them. Those that write add 1 to y.
+func survivors(c *C, y *Row) (sessions, writes []survivor) {
+	inSession := func(first Step, last ...Step) func(...Step) []Step {
+		return func(steps ...Step) []Step {
+			return []Step{onConnection("b", slices.Concat([]Step{plainRead(y), first}, steps, last)...)}
+		}
+	}
+	visible, reset := visibleDocuments("b"), Exec("b", "SET app.tenant = ''")
+	key, cursor := Unique(""), Unique("cursor")
+	declare := Exec("b", "DECLARE "+cursor+" CURSOR WITH HOLD FOR SELECT 'fetched'")
+
+	sessions = []survivor{
+		{inSession(plainRead(y), plainRead(y)), []string{"other", "100"}},
+		{inSession(Exec("b", "SET app.tenant = 'alice'"), visible, reset), []string{"other", "alice", Any}},
+		{inSession(Query("b", "SELECT set_config('app.tenant', 'alice', false)"), visible, reset), []string{"other", "alice", Any}},
+		{inSession(Query("b", "SELECT choose_customer('bob')"), visible, Query("b", "SELECT choose_customer('')")), []string{"other", "bob", Any}},
+		{inSession(advisory("lock", key), advisory("unlock", key)), []string{"other", "true"}},
+		{inSession(declare, Query("b", "FETCH 1 FROM "+cursor), Exec("b", "CLOSE "+cursor)), []string{"other", "fetched", Any}},
+	}
+
+	view := creditThroughView(c, y, 1)
+	for _, write := range [][]Step{
+		{y.Add(1)},
+		{credit(y, 1)},
+		{Begin("b", y.Add(1))},
+		{Begin("b", view)},
+		{view, Query("b", "SHOW timezone")}, // which is no plain read, and so ends the savepoint of the view
+	} {
+		around := func(steps ...Step) []Step { return slices.Concat([]Step{plainRead(y)}, write, steps) }
+		writes = append(writes, survivor{around, []string{"other"}})
+	}
+	return sessions, writes
+}
+
+// undoesNothing catches a failing read after each survivor. run returns the result of a transaction with the given work.
+func undoesNothing(c *C, run func(steps ...Step) Result) {
+	y := c.Row("b")
+	sessions, writes := survivors(c, y)
+	failing := failingReads("b")
+
+	for i, s := range slices.Concat(sessions, writes) {
+		run(s.around(plainRead(y), plainRead(y), Try(failing[i%len(failing)]))...).OK(s.results...).Ran(1)
+	}
+	y.Is(100 + int64(len(writes)))
+}
+
+var sharedReadCases = []Case{
+	{Name: "L1/shared reads: a caught failing read undoes nothing before it", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		undoesNothing(c, c.Request)
+	}},
+	{Name: "L1/shared reads: a caught failing read undoes nothing of its held call", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		read := plainRead(c.Row("b"))
+		undoesNothing(c, func(steps ...Step) Result { return c.Holding(c.Call(read, read), c.Call(steps...)) })
+	}},
+	{Name: "L1/shared reads: a caught failing read undoes nothing of an earlier call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		y := c.Row("b")
+		read, failing := plainRead(y), Try(failingReads("b")[0])
+
+		for _, write := range []Step{y.Add(1), credit(y, 1)} {
+			c.Holding(c.Call(read, write, read), c.Call(read, read, failing)).OK("other")
+		}
+		c.Holding(c.Call(read, creditThroughView(c, y, 1)), c.Call(failing, read)).OK("other", "103")
+		y.Is(103)
+	}},
+	{Name: "L1/shared reads: a caught failing read leaves a transaction lock taken", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key, read := Unique(""), plainRead(c.Row("b"))
+		lastsUntilCommit(c, c.B, key, read, advisory("xact_lock", key), read, read, Try(failingReads("b")[0]))
+	}},
+	{Name: "L1/shared reads: a caught failing read leaves an open result readable", Layer: AdapterRule, On: []Engine{Postgres}, Run: func(c *C) {
+		read := plainRead(c.Row("b"))
+		rows := Query("b", "SELECT 'first' UNION ALL SELECT 'second'", read, Try(failingReads("b")[0]))
+		c.Transaction(read, read, rows).OK("first", "100", "other", "second", "100", "other")
+	}},
+	{Name: "L1/shared reads: a write through a view commits if no later read fails", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		y := c.Row("b")
+		read, view := plainRead(y), creditThroughView(c, y, 1)
+
+		c.Request(read, view, read).OK("100", "1", "101")
+		c.Request(read, Try(failingReads("b")[0]), view, view).OK("other", "1", "1")
+		y.Is(103)
+	}},
+	{Name: "L1/shared reads: a view that writes fails the run if a later read fails", On: onPostgres, BothRoles: true, Run: func(c *C) {
+		y := c.Row("b")
+		read, view := plainRead(y), creditThroughView(c, y, 1)
+
+		for _, failing := range failingReads("b") {
+			c.Request(view, Try(failing)).Fails("rollback-only", "a read has written").Ran(1)
+			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read has written").Ran(1)
+		}
+	}},
+	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		x := c.Row("a")
+		for scope, local := range map[string]bool{"transaction": true, "session": false} {
+			change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, scope), "alice", local))
+			c.Request(plainRead(x), change).Fails("rollback-only", "shared its savepoint")
+			c.Request(change, plainRead(x), Try(x.Add(1))).Fails("rollback-only", "shared its savepoint")
+		}
+	}},
+	{Name: "L1/shared reads: a view that writes or changes a setting fails a held call too", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		x := c.Row("a")
+		read, failing := plainRead(x), Try(failingReads("a")[0])
+		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).Fails("rollback-only", "a read has written")
+
+		change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "transaction"), "alice", true))
+		c.Holding(c.Call(x.Read()), c.Call(read, change), Try(c.Call(read))).Fails("rollback-only", "shared its savepoint")
+	}},
+}
+
+var subtransactionCases = []Case{
+	{Name: "L1/a loop of 200 writes with caught errors commits", Layer: DatabaseRule, BothRoles: true, Alone: true, Run: func(c *C) {
+		x := c.Row("a")
+		fourWrites := []Step{x.Exec(1), x.Exec(1), x.Exec(1), Try(x.Insert(7))}
+		c.Request(slices.Repeat(fourWrites, 50)...).OK("other").Ran(1)
+		x.Is(250)
+	}},
+	{Name: "L1/subtransactions: 64 local transactions that write are logged once for each route", Layer: ProtocolRule, On: onPostgres, Alone: true, Run: func(c *C) {
+		warnings := func(route string) (n int) {
+			for line := range strings.Lines(c.App.Tail(math.MaxInt32)) {
+				if strings.Contains(line, "subtransactions") && strings.Contains(line, route) {
+					n++
+				}
+			}
+			return n
+		}
+		x, name := c.Row("a"), Unique("import")
+		writes := func(n int) []Step { return slices.Repeat([]Step{x.Exec(1)}, n) }
+		onRoute := func(route string, steps ...Step) Step { return Call(c.App.URL+route, steps...) }
+
+		// Reads do not count, and a local transaction counts once. No other case writes that much on these routes.
+		c.Transaction(onRoute("/idle", append(writes(62), plainRead(x), Begin("a", x.Read()), Begin("a", writes(3)...))...)).OK()
+		for range 2 {
+			c.Transaction(onRoute("/default", append(writes(63), Begin("a", x.Add(1)))...)).OK()
+			c.Script(Transaction(writes(64)...).With("name", name)).OK()
+		}
+
+		// The calls of a hold add up. This warning also shows that the log has all earlier ones.
+		c.Holding(onRoute("/required", writes(32)...), onRoute("/required", writes(32)...)).OK()
+		c.Eventually("the last warning is logged", func() bool { return warnings("/required") > 0 })
+
+		for route, want := range map[string]int{"/idle": 0, "/default": 1, name: 1} {
+			c.Check(warnings(route) == want, "%s: got %d warnings, want %d", route, warnings(route), want)
+		}
+		x.Is(100 + 65 + 5*64)
+	}},
+}
