@@ -172,6 +172,19 @@ var sessionLockCases = []Case{
 			sessionLockIsFreed(c, key)
 		}
 	}},
+	{Name: "L6/declared locks: a session lock from before the request stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		key := Unique("")
+		setSession(c, "DO 'BEGIN PERFORM pg_advisory_lock("+key+"); END'", "DO 'BEGIN PERFORM pg_advisory_unlock("+key+"); END'") // as a connect hook would
+		x := c.Row("strict")
+
+		c.Request(x.Exec(1), Fail(500)).Fails("other", "failed on purpose")
+		c.Check(advisoryLockIsTaken(c, c.A, key), "a failed request has released the lock")
+
+		c.Request(x.Exec(1)).OK()
+		c.Request(plainRead(x)).OK("101")
+		c.Check(advisoryLockIsTaken(c, c.A, key), "a successful request has released the lock")
+		x.Is(101)
+	}},
 
 	{Name: "H3/a session lock of one call lasts until the hold commits", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		key, y := Unique(""), c.Row("b")
