@@ -147,7 +147,7 @@ var admissionCases = []Case{
 			return c.ToNode(request)
 		}})
 
-		commitsPlainly(c, p, x)
+		commitsPlainly(c, p, x, "is busy")
 		c.Check(len(p.sent(submit)) > 1, "the caller has not waited for the commit of its branch")
 	}},
 }

@@ -6,9 +6,11 @@ import (
 	"crypto/x509"
 	"encoding/pem"
 	"fmt"
+	"math"
 	"net/http"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strconv"
 	"strings"
@@ -19,6 +21,7 @@ import (
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 // The calls of a library to the cluster.
@@ -293,18 +296,24 @@ var submitCases = []Case{
 }
 
 // commitsPlainly asserts that a caller which adds 1 to x does not notice that another session has settled its branch.
-func commitsPlainly(c *C, p *nodeProxy, x *Row) {
+// PostgreSQL must have logged the error that docs/operate/databases.md explains.
+func commitsPlainly(c *C, p *nodeProxy, x *Row, logged string) {
 	c.Helper()
 	r := p.transaction(x.Add(1), AfterCommit(c.Then(func() { x.Is(101) })), AfterRollback(c.Never("a rollback callback runs"))).OK().Ran(1)
 	c.Check(len(r.Pending) == 0, "want nothing pending, got %v", r.Message)
 	x.Is(101)
+
+	if server, ok := c.A.Server.Process.(*dbserver.Postgres); ok {
+		line := regexp.MustCompile(`ERROR:  prepared transaction with identifier "` + r.ID + `:\S+" ` + logged)
+		c.Eventually("PostgreSQL logs that the branch "+logged, func() bool { return line.MatchString(server.Tail(math.MaxInt32)) })
+	}
 }
 
 var endCases = []Case{
 	{Name: "cluster/a caller accepts that the agent has committed its branch", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message { defer x.Becomes(101); return c.ToNode(request) }})
-		commitsPlainly(c, p, x)
+		commitsPlainly(c, p, x, "does not exist")
 		c.Check(len(p.sent(submit)) == 1, "the Submit was repeated, although the branch has committed")
 	}},
 	{Name: "cluster/a caller hands over a branch that it could not commit", Layer: DatabaseRule, Run: func(c *C) {
