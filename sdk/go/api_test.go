@@ -6,9 +6,9 @@ import (
 	"testing"
 )
 
-// The HTTP and gRPC adapters show that the public API is enough to write one.
+// The adapters of gRPC, gin and Echo show that the public API is enough to write one.
 func TestAdaptersImportNothingInternal(t *testing.T) {
-	for _, name := range []string{"middleware.go", "frameworks.go", "transport.go", "body.go", "concordatgrpc/grpc.go", "concordatgin/gin.go", "concordatecho/echo.go"} {
+	for _, name := range []string{"concordatgrpc/grpc.go", "concordatgin/gin.go", "concordatecho/echo.go"} {
 		text, err := os.ReadFile(name)
 		must(t, err)
 		equal(t, name+" imports an internal package", strings.Contains(string(text), "/internal/"), false)

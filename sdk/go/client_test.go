@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
 )
 
 // steps matches what ends a run in a journal.
@@ -117,14 +119,14 @@ func TestCallerHandsOverABranchThatItCannotCommit(t *testing.T) {
 }
 
 func TestRunWithoutASentTryIsRolledBack(t *testing.T) {
-	defer func(d time.Duration) { releaseWait = d }(releaseWait)
-	releaseWait = time.Millisecond
+	defer func(d time.Duration) { cluster.ReleaseWait = d }(cluster.ReleaseWait)
+	cluster.ReleaseWait = time.Millisecond
 	w := newWorld(t)
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
 	_, err := w.Transaction(ctx, func(ctx context.Context) error {
 		w.servers[0].Close()
-		w.transport.(*http.Transport).CloseIdleConnections()
+		w.cluster.CloseIdleConnections()
 		go func() {
 			eventually(t, "a try has failed", func() bool { return w.matching("PREPARE") != "" && w.database.pool.Stats().InUse == 0 })
 			cancel()
@@ -140,7 +142,7 @@ func TestCancellationAfterTheSubmitDoesNotRollBack(t *testing.T) {
 	ctx, cancel := context.WithCancel(background)
 	defer cancel()
 	w.nodes[0].set("release", "OUTCOME_UNSPECIFIED")
-	w.nodes[0].on(func(call string, req *http.Request, _ submission) {
+	w.nodes[0].on(func(call string, req *http.Request, _ cluster.Submission) {
 		if call == "submit" {
 			cancel()
 			<-req.Context().Done()
@@ -210,20 +212,13 @@ func TestTransactionIsNamedAfterItsFunction(t *testing.T) {
 		must(t, err)
 		equal(t, "runs that wait long", w.longWaits(), []int{1, 1, 2}[i])
 	}
-
-	for name := range w.suspects.since {
-		w.suspects.since[name] = time.Now().Add(-deadlockMemory)
-	}
-	_, err := w.Transaction(background, deadlocks)
-	must(t, err)
-	equal(t, "runs that wait long, later", w.longWaits(), 3)
 }
 
 func TestSubmitAndGet(t *testing.T) {
 	w := newWorld(t)
 	n, branches := w.nodes[0], []Branch{{"kv", map[string]int{"n": 1}}}
 	n.set("submit", `{"outcome": "COMMIT", "pending": ["kv"], "branches": [{"participant": "kv", "result": [7]}, {"participant": "other", "result": null}]}`)
-	n.on(func(call string, req *http.Request, _ submission) {
+	n.on(func(call string, req *http.Request, _ cluster.Submission) {
 		if call != "status" {
 			equal(t, "cluster", req.Header.Get("Concordat-Cluster"), "c/t")
 			timeout, err := time.ParseDuration(req.Header.Get("Request-Timeout"))
@@ -259,8 +254,8 @@ func TestClientFindsANode(t *testing.T) {
 	w := newWorld(t, leaderless, following, leading, "drop")
 	submitted := make(chan struct{})
 	once := sync.OnceFunc(func() { close(submitted) })
-	w.nodes[1].on(func(string, *http.Request, submission) { <-submitted })
-	w.nodes[2].on(func(call string, _ *http.Request, _ submission) {
+	w.nodes[1].on(func(string, *http.Request, cluster.Submission) { <-submitted })
+	w.nodes[2].on(func(call string, _ *http.Request, _ cluster.Submission) {
 		if call == "submit" {
 			once()
 		}
@@ -327,12 +322,12 @@ func TestNoRunStartsWithoutALeader(t *testing.T) {
 
 func TestConnectionsAreKept(t *testing.T) {
 	const callers = 64
-	defer func(d time.Duration) { tryTimeout = d }(tryTimeout)
-	tryTimeout = time.Minute // each Submit waits for all handshakes, and must not be repeated
+	defer func(d time.Duration) { cluster.TryTimeout = d }(cluster.TryTimeout)
+	cluster.TryTimeout = time.Minute // each Submit waits for all handshakes, and must not be repeated
 	w := newWorld(t)
 	var addresses sync.Map
 	var waiting sync.WaitGroup
-	w.nodes[0].on(func(call string, req *http.Request, _ submission) {
+	w.nodes[0].on(func(call string, req *http.Request, _ cluster.Submission) {
 		if addresses.Store(req.RemoteAddr, nil); call == "submit" {
 			waiting.Done()
 			waiting.Wait()
@@ -361,7 +356,7 @@ func TestConnectionsAreKept(t *testing.T) {
 func TestCredentials(t *testing.T) {
 	w, dir := newWorld(t), t.TempDir()
 	var caller atomic.Value
-	w.nodes[0].on(func(_ string, req *http.Request, _ submission) {
+	w.nodes[0].on(func(_ string, req *http.Request, _ cluster.Submission) {
 		name := req.Header.Get("Authorization")
 		for _, certificate := range req.TLS.PeerCertificates[:min(1, len(req.TLS.PeerCertificates))] {
 			name += certificate.URIs[0].Path

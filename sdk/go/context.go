@@ -6,12 +6,12 @@ import (
 	"fmt"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 // InTransaction reports whether ctx belongs to a run that has not ended.
 func InTransaction(ctx context.Context) bool {
-	r := request.From(ctx)
-	return r != nil && r.Active()
+	return request.InTransaction(ctx)
 }
 
 // CurrentID returns the id of the transaction that ctx belongs to, in a caller or a service, or "" outside a run.
@@ -43,7 +43,7 @@ func SetRollbackOnly(ctx context.Context) error {
 // of these risks.
 func Independent(ctx context.Context) error {
 	if r := request.From(ctx); r != nil {
-		return r.Independent()
+		return r.Branches.Independent()
 	}
 	return nil
 }
@@ -67,7 +67,7 @@ func Local(ctx context.Context) context.Context { return request.Local(ctx) }
 // to. So in code that also serves ordinary requests, call it after that transaction's Commit.
 func AfterCommit(ctx context.Context, f func()) error {
 	if r := request.From(ctx); r != nil {
-		return r.AfterCommit(f)
+		return r.Effects.AfterCommit(f)
 	}
 	f()
 	return nil
@@ -83,7 +83,7 @@ func AfterCommit(ctx context.Context, f func()) error {
 // Outside a run it does nothing, even if a database transaction is rolled back later.
 func AfterRollback(ctx context.Context, f func()) error {
 	if r := request.From(ctx); r != nil {
-		return r.AfterRollback(f)
+		return r.Effects.AfterRollback(f)
 	}
 	return nil
 }
@@ -100,5 +100,5 @@ func AddBranch(ctx context.Context, branch Branch) error {
 	if err != nil {
 		return fmt.Errorf("concordat: the payload for %s: %w", branch.Participant, err)
 	}
-	return r.AddPayload(request.Payload{Participant: branch.Participant, Payload: payload})
+	return r.AddPayload(wire.Payload{Participant: branch.Participant, Payload: payload})
 }

@@ -1,11 +1,6 @@
 package concordat
 
-import (
-	"errors"
-	"strings"
-
-	"github.com/concordat-tx/concordat/sdk/go/internal/request"
-)
+import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
 // The kinds of errors, for [errors.Is]. Except after ErrAlreadyCommitted and ErrUnknownOutcome, a transaction that
 // returns an error has committed nothing.
@@ -13,25 +8,25 @@ var (
 	// ErrConflict means a lock timeout, a deadlock, a serialization failure, a service that has lost the work that it held,
 	// or a run that the cluster has refused, as after a database's failover. [Client.Transaction] retries, and returns it
 	// only when no retry is left.
-	ErrConflict = request.ErrConflict
+	ErrConflict = wire.ErrConflict
 	// ErrSecondCall means that two calls have used one database in separate database transactions. See [WithHold].
-	ErrSecondCall = request.ErrSecondCall
+	ErrSecondCall = wire.ErrSecondCall
 	// ErrMissingReceipt means that a call succeeded without receipts, so the service may have committed its work alone.
-	ErrMissingReceipt = request.ErrMissingReceipt
+	ErrMissingReceipt = wire.ErrMissingReceipt
 	// ErrRollbackOnly means that something else forbids the commit. The message says what.
-	ErrRollbackOnly = request.ErrRollbackOnly
+	ErrRollbackOnly = wire.ErrRollbackOnly
 	// ErrAborted means that the cluster has logged ABORT, for example because a participant rejected its payload.
-	ErrAborted = errors.New("concordat: aborted")
+	ErrAborted = wire.ErrAborted
 	// ErrAlreadyCommitted means that another call has committed the id of [WithID].
-	ErrAlreadyCommitted = errors.New("concordat: already committed")
+	ErrAlreadyCommitted = wire.ErrAlreadyCommitted
 	// ErrUnknownOutcome means that the transaction commits or rolls back completely, and [Client.Get] tells which.
 	// If its [Error.Reason] starts with HEURISTIC, a database has lost a branch or somebody has settled one by hand: the
 	// work may be done in part, and an operator must check the data.
-	ErrUnknownOutcome = errors.New("concordat: unknown outcome")
+	ErrUnknownOutcome = wire.ErrUnknownOutcome
 	// ErrNoTransaction means that the work needs a run, and its context has none or one that has ended.
-	ErrNoTransaction = request.ErrNoTransaction
+	ErrNoTransaction = wire.ErrNoTransaction
 	// ErrNotFound means that the cluster does not know the id. A delayed Submit may still begin it.
-	ErrNotFound = errors.New("concordat: not found")
+	ErrNotFound = wire.ErrNotFound
 )
 
 // Error is an error of a [Client], other than one that the transaction's function returned. It wraps its kind, if it has
@@ -50,43 +45,11 @@ type Error struct {
 	causes []error
 }
 
-func (e *Error) Error() string {
-	text := "concordat"
-	if e.kind != nil {
-		text = e.kind.Error()
-	}
-	if e.ID != "" {
-		text += ": transaction " + e.ID
-	}
-	if e.Reason != "" {
-		text += ": " + e.Reason
-		if e.Participant != "" {
-			text += " at " + e.Participant
-		}
-	}
-	if e.Message != "" {
-		text += ": " + e.Message
-	}
-	for _, cause := range e.causes {
-		if cause := strings.TrimPrefix(cause.Error(), "concordat: "); !strings.Contains(text, cause) && (e.Message == "" || !strings.Contains(cause, e.Message)) {
-			text += ": " + cause
-		}
-	}
-	return text
-}
+func (e *Error) Error() string { return e.internal().Error() }
 
 // Unwrap returns the kind and the causes.
-func (e *Error) Unwrap() []error {
-	if e.kind == nil {
-		return e.causes
-	}
-	return append([]error{e.kind}, e.causes...)
-}
+func (e *Error) Unwrap() []error { return e.internal().Unwrap() }
 
-// because adds a cause, unless it is nil.
-func (e *Error) because(cause error) *Error {
-	if cause != nil {
-		e.causes = append(e.causes, cause)
-	}
-	return e
+func (e *Error) internal() *wire.Error {
+	return &wire.Error{ID: e.ID, Reason: e.Reason, Participant: e.Participant, Message: e.Message, Kind: e.kind, Causes: e.causes}
 }

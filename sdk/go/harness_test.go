@@ -28,6 +28,8 @@ import (
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
 )
 
 func TestMain(m *testing.M) {
@@ -35,7 +37,7 @@ func TestMain(m *testing.M) {
 		os.Unsetenv("CONCORDAT_" + name)
 	}
 	os.Setenv("CONCORDAT_SIGNING_KEYS", keys[0])
-	statusTimeout, releaseWait = time.Minute, time.Minute
+	cluster.StatusTimeout, cluster.ReleaseWait = time.Minute, time.Minute
 	os.Exit(m.Run())
 }
 
@@ -167,7 +169,7 @@ type node struct {
 	mu     sync.Mutex
 	script map[string][]string
 	index  int
-	before func(call string, req *http.Request, body submission) // may be nil
+	before func(call string, req *http.Request, body cluster.Submission) // may be nil
 }
 
 const (
@@ -182,7 +184,7 @@ func (n *node) set(call string, answers ...string) {
 	n.script[call] = answers
 }
 
-func (n *node) on(before func(call string, req *http.Request, body submission)) {
+func (n *node) on(before func(call string, req *http.Request, body cluster.Submission)) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.before = before
@@ -202,7 +204,7 @@ func (n *node) ServeHTTP(w http.ResponseWriter, req *http.Request) {
 	case req.Method == http.MethodPost:
 		call = "submit"
 	}
-	var body submission
+	var body cluster.Submission
 	text, _ := io.ReadAll(req.Body)
 	_ = json.Unmarshal(text, &body)
 	n.add(call + "@" + n.name + " " + string(text))

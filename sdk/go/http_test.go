@@ -16,17 +16,17 @@ import (
 	"testing"
 	"time"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 const receipt = "1 bank=a:12345678:owner:1:0123456789ab"
 
-var keys = header.Keys{strings.Repeat("k", 32)}
+var keys = wire.Keys{strings.Repeat("k", 32)}
 
 func newHeader() string { return newHeaderFor(http.MethodGet) }
 
 func newHeaderFor(method string) string {
-	return keys.Sign(method, header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
+	return keys.Sign(method, wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}).Value
 }
 
 var services = &http.Client{Transport: Transport(nil)}
@@ -77,7 +77,7 @@ func TestMiddleware(t *testing.T) {
 			is(e, e.write(e.ctx), ErrNoTransaction)
 		}, 200, receipt, ""},
 		"large": {func(e env) {
-			_, _ = e.Write(bytes.Repeat([]byte("x"), maxBuffered))
+			_, _ = e.Write(bytes.Repeat([]byte("x"), 1<<20))
 			is(e, e.write(e.ctx), nil)
 			fmt.Fprint(e, "y")
 			is(e, e.write(e.ctx), ErrNoTransaction)

@@ -1,20 +1,10 @@
 package concordat
 
 import (
-	"cmp"
 	"context"
 	"database/sql"
-	"fmt"
-	"net/http"
-	"net/url"
-	"path"
-	"regexp"
-	"slices"
-	"strings"
-	"sync"
 	"time"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 )
 
@@ -46,6 +36,11 @@ type Route struct {
 	MaxTimeout time.Duration
 }
 
+func (r Route) internal() request.Route {
+	modes := map[Incoming]request.Mode{Accept: request.Accept, Require: request.Require, Ignore: request.Ignore}
+	return request.Route{Incoming: modes[r.Incoming], Isolation: r.Isolation, MaxTimeout: r.MaxTimeout}
+}
+
 // ServiceConfig configures a [Service]. With the zero value, no route takes part.
 type ServiceConfig struct {
 	// Name lets the service take part in transactions that call it several times; see [WithHold]. It has 1 to 64 of
@@ -69,113 +64,23 @@ type ServiceConfig struct {
 }
 
 // A Service joins the transactions of its callers. It is safe for concurrent use, and never talks to the cluster.
-type Service struct {
-	keys     header.Keys
-	holder   *request.Holder
-	tracer   Tracer
-	fallback *routeEntry
-	routes   *http.ServeMux // of *routeEntry; nil if there are none
-}
-
-// routeEntry is a route of the configuration.
-type routeEntry struct {
-	http.Handler // so that a ServeMux can find it; it is never served
-	Route
-	warned sync.Map // has the method and pattern of each request without work that was logged
-}
-
-// ambiguousPath is the route of a path that routers read in different ways. It refuses transactions.
-var ambiguousPath = &routeEntry{}
-
-// neverMatches finds the patterns that a ServeMux accepts, but that would silently apply to no request: those with a
-// host, or with a wildcard of another router.
-var neverMatches = regexp.MustCompile(`^[^/]*[^/\s]/|/[:*]`)
+type Service struct{ service *request.Service }
 
 // NewService returns an error for an invalid option, such as a short key, or a pattern with a host or with a wildcard
 // such as :id. Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts with another.
 func NewService(config ServiceConfig) (*Service, error) {
-	keys, err := header.LoadKeys(config.SigningKeys)
-	if err != nil {
-		return nil, err
-	}
-	if err := request.CheckIsolation(levelName(config.Default.Isolation)); err != nil {
-		return nil, err
-	}
-
-	holder, err := request.NewHolder(config.Name, config.MaxHolds)
-	if err != nil {
-		return nil, err
-	}
-
-	s := &Service{keys: keys, holder: holder, tracer: orNoTracer(config.Tracer), fallback: &routeEntry{Route: config.Default}}
-	if len(config.Routes) > 0 {
-		s.routes = http.NewServeMux()
-	}
+	routes := map[string]request.Route{}
 	for pattern, route := range config.Routes {
-		if err := request.CheckIsolation(levelName(route.Isolation)); err != nil {
-			return nil, err
-		}
-		if neverMatches.MatchString(pattern) {
-			return nil, fmt.Errorf("concordat: the route %q would never match; use no host, and write wildcards as {id} or {rest...}", pattern)
-		}
-
-		route.Incoming = cmp.Or(route.Incoming, config.Default.Incoming)
-		if route.Incoming == 0 {
-			return nil, fmt.Errorf("concordat: the route %q would take no part; give it Incoming: concordat.Accept, or remove it", pattern)
-		}
-		route.Isolation = cmp.Or(route.Isolation, config.Default.Isolation)
-		route.MaxTimeout = cmp.Or(route.MaxTimeout, config.Default.MaxTimeout)
-		s.routes.Handle(pattern, &routeEntry{Route: route})
-	}
-	return s, nil
-}
-
-// route finds the options of a request. Routers disagree about unusual paths, and a caller must not use that to reach a
-// route that takes no part, or to evade one that requires a transaction. So if two readings of the path have different options,
-// neither is trusted.
-func (s *Service) route(method, escapedPath string, inTransaction bool) *routeEntry {
-	// Some routers, such as gin, take %2F for a slash. Not all resolve "." and "..".
-	decoded, _ := url.PathUnescape(escapedPath)
-	if inTransaction && slices.ContainsFunc(strings.Split(decoded, "/"), isDotSegment) {
-		return ambiguousPath
-	}
-	if s.routes == nil {
-		return s.fallback
+		routes[pattern] = route.internal()
 	}
 
-	asSent, asDecoded := s.match(method, escapedPath), s.match(method, (&url.URL{Path: decoded}).EscapedPath())
-	switch {
-	case inTransaction && asSent.Route != asDecoded.Route:
-		return ambiguousPath
-	case asDecoded.Incoming == Require:
-		return asDecoded
+	service, err := request.NewService(request.ServiceConfig{
+		Name: config.Name, MaxHolds: config.MaxHolds, Tracer: config.Tracer, SigningKeys: config.SigningKeys, Default: config.Default.internal(), Routes: routes,
+	})
+	if err != nil {
+		return nil, err
 	}
-	return asSent
-}
-
-func isDotSegment(segment string) bool { return segment == "." || segment == ".." }
-
-// match ignores a doubled slash, and a trailing one unless a pattern names just that.
-func (s *Service) match(method, escapedPath string) *routeEntry {
-	find := func(escaped string) (*routeEntry, string, bool) {
-		unescaped, _ := url.PathUnescape(escaped)
-		handler, pattern := s.routes.Handler(&http.Request{Method: method, URL: &url.URL{Path: unescaped, RawPath: escaped}})
-		entry, ok := handler.(*routeEntry)
-		return entry, pattern, ok
-	}
-
-	clean := path.Clean("/" + escapedPath)
-	plain, _, hasPlain := find(clean)
-	slashed, pattern, hasSlashed := find(clean + "/")
-	slashIsMeant := strings.HasSuffix(escapedPath, "/") && strings.Count(pattern, "/") > strings.Count(clean, "/")
-
-	switch {
-	case hasSlashed && (slashIsMeant || !hasPlain):
-		return slashed
-	case hasPlain:
-		return plain
-	}
-	return s.fallback
+	return &Service{service}, nil
 }
 
 // Drain is the first step of a graceful stop. The service begins no more holds, so callers try another replica, and Drain
@@ -183,7 +88,7 @@ func (s *Service) match(method, escapedPath string) *routeEntry {
 // [http.Server.Shutdown].
 //
 // If ctx ends first, Drain rolls that work back, and returns the error of ctx. The callers then get [ErrConflict], and retry.
-func (s *Service) Drain(ctx context.Context) error { return s.holder.Drain(ctx) }
+func (s *Service) Drain(ctx context.Context) error { return s.service.Drain(ctx) }
 
 // WaitForCallbacks waits until the callbacks of [AfterCommit] and [AfterRollback] of all requests that this process has served
 // have run or were dropped. For a graceful stop, call it after [http.Server.Shutdown] and before closing the pools.

@@ -14,27 +14,3 @@ type Tracer interface {
 	// Inject adds the current span of ctx to the headers of an outgoing request, unless they have one.
 	Inject(ctx context.Context, outgoing http.Header)
 }
-
-type noTracer struct{}
-
-func (noTracer) Start(ctx context.Context, _ string, _ http.Header) (context.Context, func(map[string]any, bool)) {
-	return ctx, func(map[string]any, bool) {}
-}
-
-func (noTracer) Inject(context.Context, http.Header) {}
-
-func orNoTracer(t Tracer) Tracer {
-	if t == nil {
-		return noTracer{}
-	}
-	return t
-}
-
-// attributes returns those of the transaction's span.
-func (t *transaction) attributes() map[string]any {
-	attributes := map[string]any{"concordat.name": t.shortName(), "concordat.id": t.id, "concordat.retries": t.retries}
-	if t.lastFailure.Failure != "" {
-		attributes["concordat.failure"] = t.lastFailure.Failure
-	}
-	return attributes
-}

@@ -211,7 +211,7 @@ func wallClock(s *source) (found []string) {
 		"node/metrics.go",                    // when a leadership was established, as a metric
 		"node/internal/api/transactions.go",  // min_age of a list, against such stamps
 		"participant/tcc/sign.go",            // the stamp of a signature, which the service compares with its clock
-		"sdk/go/internal/header/header.go",   // the expiry of a transaction header, likewise
+		"sdk/go/internal/wire/signing.go",    // the expiry of a transaction header, likewise
 		// the expiry of tokens and certificates, which is a date
 		"node/internal/api/access.go", "rpc/access/caller.go", "rpc/access/policy.go", "rpc/access/token.go",
 	}

@@ -23,15 +23,15 @@ type fault struct {
 }
 
 const (
-	library = "sdk/go/"
-	core    = library + "internal/request/"
+	library = "sdk/go/internal/"
 
-	clientFile, commitFile, transactionFile = library + "client.go", library + "commit.go", library + "transaction.go"
-	detectorFile                            = library + "detector.go"
-	middlewareFile, headerFile              = library + "middleware.go", library + "internal/header/header.go"
-	requestFile, branchFile, statementFile  = core + "request.go", core + "branch.go", core + "statement.go"
-	txFile, overlapFile                     = core + "tx.go", core + "overlap.go"
-	postgresFile, mysqlFile                 = core + "postgres.go", core + "mysql.go"
+	// The folders of its parts.
+	inWire, inCluster, inBranch, inLocalTx = library + "wire/", library + "cluster/", library + "branch/", library + "localtx/"
+	inHold, inRequest, inCaller, inHTTP    = library + "hold/", library + "request/", library + "caller/", library + "adapters/nethttp/"
+
+	headerFile, detectorFile, commitFile = inWire + "signing.go", inCluster + "detector.go", inCaller + "commit.go"
+	postgresFile, mysqlFile              = inBranch + "postgres.go", inBranch + "mysql.go"
+	statementFile, txFile, overlapFile   = inLocalTx + "statement.go", inLocalTx + "savepoint.go", inLocalTx + "overlap.go"
 )
 
 // unless turns a condition off.
@@ -62,7 +62,7 @@ var faults = []fault{
 		Postgres, "headers/a header expires, but clocks may differ", "the handler runs"},
 	{"a response's signature is not checked", unless(headerFile, `!verify(s.key, responsePrefix+s.signature+"\n"+text, signature)`),
 		Postgres, "headers/a proxy cannot remove a receipt", "want an error of kind missing-receipt"},
-	{"a response without receipts is accepted", also(core+"call.go", "moved(status) && unsigned"),
+	{"a response without receipts is accepted", also(inRequest+"call.go", "wire.Moved(status) && unsigned"),
 		Postgres, "L4/a call that lost its header is an error that names URL and status", "want an error of kind missing-receipt"},
 	{"every SELECT counts as a read", also(mysqlFile, "earlier == nil"),
 		MariaDB, "SQL/a function that writes in a SELECT commits", "has 100, want 101"},
@@ -70,59 +70,59 @@ var faults = []fault{
 		Postgres, "L1/overlap: a possible lost update fails the run", "want an error of kind rollback-only"},
 	{"a dirty read is overlooked", unless(txFile, "tx.readsBeside > to.readsBeside"),
 		Postgres, "L1/overlap: a dirty read fails a run that would otherwise succeed", "want an error of kind rollback-only"},
-	{"a call outlives a local rollback", unless(core+"effect.go", "e.hasBranches && e.rolledBack"),
+	{"a call outlives a local rollback", unless(inRequest+"effects.go", "e.hasBranches && e.rolledBack"),
 		Postgres, "L1/a local rollback around a call that has written forbids the commit", "want an error of kind rollback-only"},
-	{"a transaction that is left open loses its work", replace(txFile, "; unsaved {", "; unsaved && !FAULT {"),
+	{"a transaction that is left open loses its work", replace(inLocalTx+"branch.go", "; unsaved {", "; unsaved && !FAULT {"),
 		Postgres, "L1/a local transaction that has written and is left open forbids the commit", "want an error of kind rollback-only"},
-	{"a stricter isolation level is ignored", unless(core+"isolation.go", "strictest(level, b.isolation) != b.isolation"),
+	{"a stricter isolation level is ignored", unless(inBranch+"isolation.go", "Strictest(level, b.isolation) != b.isolation"),
 		MariaDB, "L1/a stricter isolation level after the first statement is an error", "want an error"},
-	{"an error status prepares", before(middlewareFile, `for _, name := range []string{"Grpc-Status"`, "status = min(status, 200)"),
+	{"an error status prepares", before(inHTTP+"middleware.go", `for _, name := range []string{"Grpc-Status"`, "status = min(status, 200)"),
 		Postgres, "L2/a status from 400 rolls back", `receipts "none"`},
-	{"the response is not held", unless(middlewareFile, "len(b.body)+len(p) <= maxBuffered"),
+	{"the response is not held", unless(inHTTP+"response.go", "len(b.body)+len(p) <= maxBuffered"),
 		Postgres, "L2/the response is held until the handler returns", "want success"},
-	{"every call is independent", also(branchFile, "b.independent"),
+	{"every call is independent", also(inBranch+"begin.go", "b.independent"),
 		Postgres, "L3/a second call to a database fails at once, on any row", "want an error of kind second-call"},
-	{"a call in progress is overlooked", unless(requestFile, "r.calls > 0"),
+	{"a call in progress is overlooked", unless(inRequest+"finish.go", "r.Calls.inProgress.Load() > 0"),
 		Postgres, "L4/a request cannot succeed while its call is in progress", "want an error of kind rollback-only"},
-	{"a request without work is not logged", unless(library+"incoming.go", "in.shouldWork() && in.request.ExpectWork(status)"),
+	{"a request without work is not logged", unless(inRequest+"incoming.go", "in.shouldWork() && in.expectWork(status)"),
 		Postgres, "L4/a successful request that should write but does no work is logged once for each route", "the last warning is logged"},
-	{"a strict pool is not strict", also(core+"pool.go", "p.Lenient"),
+	{"a strict pool is not strict", also(inRequest+"context.go", "p.Lenient"),
 		Postgres, "L4/a strict pool refuses work outside a run", "want an error of kind no-transaction"},
-	{"a conflict that the application hides is missed", also(statementFile, "f != nil && f.Conflict == LockTimeout && s.ownWait"),
+	{"a conflict that the application hides is missed", also(statementFile, "f != nil && f.Conflict == wire.LockTimeout && s.ownWait"),
 		MariaDB, "L5/a conflict of a locking read counts too", `want status 409`},
-	{"all transactions have one name", before(transactionFile, `if t.name == ""`, `t.name = "all"`),
+	{"all transactions have one name", before(inCaller+"client.go", `if t.Name == ""`, `t.Name = "all"`),
 		Postgres, "L5/a lock timeout shortens the waits only of its own name and client", "another name"},
 	{"the session keeps the branch's timeouts", before(mysqlFile, "if p.mariaDB", "statements = statements[:len(statements)-2]"),
 		MariaDB, "L6/the session goes back to the pool as the application left it", "want the results"},
-	{"a service's callback runs before the decision", before(core+"watch.go", "switch outcome {", `outcome = "committed"`),
+	{"a service's callback runs before the decision", before(inBranch+"settle.go", "switch outcome {", `outcome = "committed"`),
 		Postgres, "L7/a service's callback waits for the decision, even if it only read", "before the decision"},
-	{"a run starts while a Submit is unanswered", unless(clientFile, "c.unanswered > 0"),
+	{"a run starts while a Submit is unanswered", unless(inCluster+"nodes.go", "c.unanswered > 0"),
 		Postgres, "L8/no run starts while a Submit is unanswered", "a run has started"},
 	{"a try waits for a dead leader", unless(detectorFile, "news.Leader != old.Leader"),
 		Postgres, "cluster/a Submit follows a failover behind a load balancer", "the try has ended only after"},
 	{"a node that lags ends a try", also(detectorFile, "news.Term > old.Term"),
 		Postgres, "cluster/slow votes share one failure detector, and are not given up", "was given up"},
-	{"a chosen id is not looked up before the first run", replace(transactionFile, "else if !t.submitted", "else if (!FAULT || t.retries > 0) && !t.submitted"),
+	{"a chosen id is not looked up before the first run", replace(inCaller+"run.go", "else if !t.submitted", "else if (!FAULT || t.retries > 0) && !t.submitted"),
 		Postgres, "L10/a chosen id commits once", "want 0 runs"},
 	{"a caller rolls back after a rejection", before(commitFile, "aborted := false", "r.Settle(false)"),
 		Postgres, "cluster/a rejection does not undo a copy of the Submit that is under way", "has 100, want 101"},
-	{"a Release ends with the waiting", replace(commitFile, "case <-time.After(releaseWait):", "case <-time.After(releaseWait): if FAULT { cancel() }"),
+	{"a Release ends with the waiting", replace(inCluster+"submit.go", "case <-time.After(ReleaseWait):", "case <-time.After(ReleaseWait): if FAULT { cancel() }"),
 		Postgres, "cluster/a Release is repeated after the caller has stopped waiting for it", "is unlocked"},
-	{"a connection is not returned", before(branchFile, "b.discard = b.discard || failed", "seeded.Once.Do(func() { b.conn = nil })"),
+	{"a connection is not returned", before(inBranch+"settle.go", "b.discard = b.discard || failed", "seeded.Once.Do(func() { b.Conn = nil })"),
 		Postgres, "load/no connection is missing after failures and cancellations", "every connection is back"},
-	{"a write may follow a protected read", before(core+"secondcall.go", "if !b.mustReportReads()", "return nil"),
+	{"a write may follow a protected read", before(inBranch+"reads.go", "if !b.mustReportReads()", "return nil"),
 		Postgres, "L3/reads: a write after a protected read fails, and names the option", "want an error of kind second-call"},
-	{"a failed call that only read is not held", also(core+"service.go", "r.keepFailedCall() != nil"),
+	{"a failed call that only read is not held", also(inRequest+"respond.go", "in.keepFailedCall() != nil"),
 		Postgres, "H2/a read that answers 404 is held", "want"},
-	{"a call whose response was lost stays in the hold", unless(core+"hold.go", "!h.rewind(i+1)"),
+	{"a call whose response was lost stays in the hold", unless(inHold+"steps.go", "!h.rewind(i+1)"),
 		MariaDB, "H3/a later call that fails, panics or loses its response leaves nothing", "want the results"},
-	{"a ticket works in another run", also(core+"holder.go", `found.run == run.ID+":"+run.Run`),
+	{"a ticket works in another run", also(inHold+"holder.go", "found.run == run.Name()"),
 		Postgres, "H3/an unknown step, or that of another run, never begins a branch", "lost-hold"},
-	{"a tenant reaches the next call", unless(core+"heldbranch.go", "b.tracksSettings()"),
+	{"a tenant reaches the next call", unless(inLocalTx+"calls.go", "b.Dialect.Settings != nil"),
 		Postgres, "H3/leaks: a session's tenant reaches neither the next call nor the pool", "want the results"},
-	{"a caller submits without the work of a hold", unless(core+"remotehold.go", "t.State != header.Done"),
+	{"a caller submits without the work of a hold", unless(inHold+"tickets.go", "t.State != wire.Done"),
 		Postgres, "H5/a caller submits only if every ticket is done", "want an error of kind rollback-only"},
-	{"any certificate of the CA passes as a node's", replace(library+"credentials.go", `return fmt.Errorf("%w: its certificate`, `if FAULT { continue }; return fmt.Errorf("%w: its certificate`),
+	{"any certificate of the CA passes as a node's", replace(inCluster+"credentials.go", `return fmt.Errorf("%w: its certificate`, `if FAULT { continue }; return fmt.Errorf("%w: its certificate`),
 		Postgres, "cluster/a client talks only to a node of its CA at the right host", "has trusted a participant"},
 }
 
@@ -133,19 +133,19 @@ var differences = []fault{
 		edits: append(
 			before(overlapFile, "b.savepoint = used", "if tx.read || slices.ContainsFunc(b.open, func(o *Tx) bool { return o.read }) { statements = nil }"),
 			before(txFile, "tx.rewind(tx.start)", "if tx.read { b.current = tx }")...)},
-	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(core+"session.go", "!needed")},
-	{name: "a failed local transaction commits", foundBy: "sequential", edits: before(txFile, `return b.send("ROLLBACK TO`, "if !tx.aborted { return nil }")},
+	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(inLocalTx+"settings.go", "!needed")},
+	{name: "a failed local transaction commits", foundBy: "sequential", edits: before(txFile, `return b.Send("ROLLBACK TO`, "if !tx.aborted { return nil }")},
 }
 
 // splits are faults that TestAllOrNothing must notice. The first is one of faults.
 var splits = []fault{
 	{name: "a response without receipts is accepted"},
-	{name: "a holder keeps the steps after the ticket's", edits: before(core+"hold.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
-	{name: "the writes of a failed call stay in its hold", edits: before(core+"hold.go", "return b.rollbackToCall(ctx, b.depth())", "return nil")},
-	{name: "a lost hold begins anew", edits: before(core+"holder.go", "return r.Fail(holdHasEnded())", "return h.begin(r)")},
-	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.b.exec(ctx, "ROLLBACK",`, `_ = p.b.exec(ctx, "CLOSE ALL", "COMMIT")`)},
+	{name: "a holder keeps the steps after the ticket's", edits: before(inHold+"steps.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
+	{name: "the writes of a failed call stay in its hold", edits: before(inRequest+"held.go", "return b.RollbackCall(ctx)", "return nil")},
+	{name: "a lost hold begins anew", edits: before(inHold+"holder.go", "return nil, scope.Failures.Fail(hasEnded())", "return h.begin(scope, cancel)")},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.b.Exec(ctx, "ROLLBACK",`, `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
-		also(clientFile, "!err.resend()"), replace(commitFile, "case !submit.sent:", "case FAULT: r.Settle(false); return result, true, err.asError(t.id, nil); case !submit.sent:")...)},
+		also(inCluster+"repeat.go", "!err.resend()"), replace(commitFile, "case !submit.Sent:", "case FAULT: r.Settle(false); return result, true, err.AsError(t.ID, nil); case !submit.Sent:")...)},
 }
 
 // patch writes the library with all faults, and returns the file for 'go build -overlay'.

@@ -18,13 +18,13 @@ import (
 	"google.golang.org/grpc/status"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
-	"github.com/concordat-tx/concordat/sdk/go/internal/header"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
 const receipt = "bank=a:12345678:q"
 
-var keys = header.Keys{strings.Repeat("k", 32)}
+var keys = wire.Keys{strings.Repeat("k", 32)}
 
 // joining returns the options of a service whose method Check has this route.
 func joining(t *testing.T, route concordat.Route) []grpc.ServerOption {
@@ -56,7 +56,7 @@ func start(t *testing.T, options []grpc.ServerOption, handler func(context.Conte
 }
 
 func run(t *testing.T) *request.Request {
-	run := header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}
+	run := wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, LockTimeout: time.Second, Expires: time.Now().Add(time.Minute)}
 	r := request.Start(context.Background(), request.Config{Run: run, Keys: keys})
 	t.Cleanup(r.Close)
 	return r
@@ -97,8 +97,8 @@ func TestCalls(t *testing.T) {
 		})
 		r := run(t)
 		_, err := service.Check(r.Context(), nil)
-		if status.Code(err) != c.code || c.code == codes.Unknown && !errors.Is(err, c.failure) || !errors.Is(r.Err(), c.failure) || fmt.Sprint(r.Summary().Receipts) != c.receipts {
-			t.Errorf("%+v: got %v, the failure %v and %v", c, err, r.Err(), r.Summary().Receipts)
+		if status.Code(err) != c.code || c.code == codes.Unknown && !errors.Is(err, c.failure) || !errors.Is(r.Err(), c.failure) || fmt.Sprint(r.Effects.Summary().Receipts) != c.receipts {
+			t.Errorf("%+v: got %v, the failure %v and %v", c, err, r.Err(), r.Effects.Summary().Receipts)
 		}
 	}
 }
@@ -169,7 +169,7 @@ func TestServerWithoutRegisterIsNamedInTheError(t *testing.T) {
 		_, signed, _ := keys.Verify("POST", metadata.ValueFromIncomingContext(ctx, transactionKey), time.Now())
 		return grpc.SetTrailer(ctx, metadata.Pairs(receiptsKey, signed.SignResponse("none;hold=orders@Holder7890123456.Step567890123456")))
 	})
-	run := header.Run{ID: "a", Run: "12345678", Timeout: time.Minute, Expires: time.Now().Add(time.Minute), Hold: true}
+	run := wire.Run{ID: "a", Run: "12345678", Timeout: time.Minute, Expires: time.Now().Add(time.Minute), Hold: true}
 	r := request.Start(context.Background(), request.Config{Run: run, Keys: keys})
 	defer r.Close()
 

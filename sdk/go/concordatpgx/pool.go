@@ -18,8 +18,10 @@ import (
 	"github.com/jackc/pgx/v5/pgxpool"
 
 	concordat "github.com/concordat-tx/concordat/sdk/go"
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
-	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
 )
 
 // A Pool runs each statement in the run of its context. Outside a run it works like the pool that it wraps.
@@ -42,7 +44,7 @@ type Pool struct {
 // concordat.TenantFrom. If the hook treats all contexts alike, pass a function that returns "".
 func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	request.HasWrapped.Store(true)
-	p := &request.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
+	p := &branch.Pool{Key: pool, KnownDriver: true, Connect: connector(pool)}
 	p.Size = func() int { return int(pool.Stat().MaxConns()) }
 	p.Open = func() int { return int(pool.Stat().TotalConns()) }
 	for _, option := range options {
@@ -127,7 +129,7 @@ func (p *Pool) Acquire(ctx context.Context) (Conn, error) {
 		return nil, err
 	}
 	if r != nil {
-		handle := &request.Handle{AcquiredWith: ctx}
+		handle := &localtx.Handle{AcquiredWith: ctx}
 		return acquired{&Pool{db: db{pool: p.db.pool, held: true, request: r, handle: handle}}, handle.Release}, nil
 	}
 
@@ -160,7 +162,7 @@ type querier interface {
 
 // db routes the statements of a pool, a connection or a transaction.
 type db struct {
-	pool *request.Pool
+	pool *branch.Pool
 	held bool // it is a connection or a transaction
 
 	// Outside a run:
@@ -169,8 +171,8 @@ type db struct {
 
 	// For a connection or a transaction in a run:
 	request   *request.Request
-	handle    *request.Handle
-	savepoint *request.Tx       // the transaction, also while a connection has one
+	handle    *localtx.Handle
+	savepoint *localtx.Tx       // the transaction, also while a connection has one
 	prepared  map[string]string // texts by name
 	closed    bool
 }
@@ -185,7 +187,7 @@ func (d *db) route(ctx context.Context) (*request.Request, error) {
 	case d.held:
 		return nil, request.Outside(ctx)
 	}
-	return d.pool.Request(ctx)
+	return request.ForPool(ctx, d.pool)
 }
 
 // translate returns the errors that pgx has for the same cases.
@@ -193,20 +195,20 @@ func translate(err error) error {
 	switch err {
 	case sql.ErrTxDone:
 		return pgx.ErrTxClosed
-	case request.ErrTxAborted:
+	case localtx.ErrTxAborted:
 		return pgx.ErrTxCommitRollback
 	}
 	return err
 }
 
 // do runs statements in the request's branch.
-func (d *db) do(ctx context.Context, r *request.Request, batch []sqltext.SQL, f func(*request.Statement, *pgx.Conn) error) error {
+func (d *db) do(ctx context.Context, r *request.Request, batch []sqltext.SQL, f func(*localtx.Statement, *pgx.Conn) error) error {
 	if d.closed {
 		return pgx.ErrTxClosed
 	}
 
-	from := request.Source{Pool: d.pool, Handle: d.handle, Tx: d.savepoint}
-	return translate(r.Do(ctx, from, batch, func(s *request.Statement) error { return f(s, s.Conn.(*session).conn.Conn()) }))
+	from := localtx.Source{Pool: d.pool, Handle: d.handle, Tx: d.savepoint}
+	return translate(r.Branches.Do(ctx, from, batch, func(s *localtx.Statement) error { return f(s, s.Conn.(*session).conn.Conn()) }))
 }
 
 // statement looks through the name of a prepared statement, which pgx accepts in place of its text.
@@ -222,7 +224,7 @@ func (d *db) Exec(ctx context.Context, sql string, args ...any) (tag pgconn.Comm
 	if r == nil {
 		return d.outside.Exec(ctx, sql, args...)
 	}
-	err = d.do(ctx, r, []sqltext.SQL{d.statement(sql, args)}, func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = d.do(ctx, r, []sqltext.SQL{d.statement(sql, args)}, func(s *localtx.Statement, conn *pgx.Conn) (err error) {
 		tag, err = conn.Exec(s.Ctx, sql, args...)
 		return err
 	})
@@ -249,7 +251,7 @@ func (d *db) QueryRow(ctx context.Context, sql string, args ...any) pgx.Row {
 // query runs a query in r, unless err is set.
 func (d *db) query(ctx context.Context, r *request.Request, err error, sql string, args []any) (result *rows) {
 	if err == nil {
-		err = d.do(ctx, r, []sqltext.SQL{d.statement(sql, args)}, func(s *request.Statement, conn *pgx.Conn) error {
+		err = d.do(ctx, r, []sqltext.SQL{d.statement(sql, args)}, func(s *localtx.Statement, conn *pgx.Conn) error {
 			live, err := conn.Query(s.Ctx, sql, args...)
 			if err == nil {
 				result = newRows(s, live, conn)
@@ -290,7 +292,7 @@ func (d *db) SendBatch(ctx context.Context, batch *pgx.Batch) pgx.BatchResults {
 		plain.Queue(q.SQL, q.Arguments...)
 		statements = append(statements, d.statement(q.SQL, q.Arguments))
 	}
-	results.err = d.do(ctx, r, statements, func(s *request.Statement, conn *pgx.Conn) error {
+	results.err = d.do(ctx, r, statements, func(s *localtx.Statement, conn *pgx.Conn) error {
 		sent := conn.SendBatch(s.Ctx, plain)
 		for range statements {
 			live, err := sent.Query()
@@ -328,7 +330,7 @@ func (d *db) CopyFrom(ctx context.Context, table pgx.Identifier, columns []strin
 	if r == nil {
 		return d.outside.CopyFrom(ctx, table, columns, source)
 	}
-	err = d.do(ctx, r, request.Copy, func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = d.do(ctx, r, localtx.Copy, func(s *localtx.Statement, conn *pgx.Conn) (err error) {
 		n, err = conn.CopyFrom(s.Ctx, table, columns, source)
 		return err
 	})

@@ -11,14 +11,14 @@ import (
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgtype"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
 )
 
 // rows is the result of a query in a run. It reads from the connection until another statement of the request needs it,
 // and from memory after that.
 type rows struct {
 	whenIdle  func(func() error) error
-	statement *request.Statement // nil in a batch
+	statement *localtx.Statement // nil in a batch
 	conn      *pgx.Conn
 	startErr  error // of Query itself
 
@@ -32,7 +32,7 @@ type rows struct {
 	err     error // after the rest
 }
 
-func newRows(s *request.Statement, live pgx.Rows, conn *pgx.Conn) *rows {
+func newRows(s *localtx.Statement, live pgx.Rows, conn *pgx.Conn) *rows {
 	return &rows{whenIdle: s.WhenIdle, conn: conn, live: live, fields: slices.Clone(live.FieldDescriptions())}
 }
 

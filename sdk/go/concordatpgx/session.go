@@ -7,14 +7,14 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 )
 
 // session is the connection of a branch.
 type session struct{ conn *pgxpool.Conn }
 
-func connector(pool *pgxpool.Pool) func(context.Context) (request.Conn, error) {
-	return func(ctx context.Context) (request.Conn, error) {
+func connector(pool *pgxpool.Pool) func(context.Context) (branch.Conn, error) {
+	return func(ctx context.Context) (branch.Conn, error) {
 		conn, err := pool.Acquire(ctx)
 		if err != nil {
 			return nil, err

@@ -9,8 +9,9 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
-	"github.com/concordat-tx/concordat/sdk/go/internal/sqltext"
 )
 
 // tx is a transaction of the application. Like that of pgx, it is not safe for concurrent use.
@@ -27,8 +28,8 @@ func (d *db) begin(ctx context.Context, r *request.Request, mode sqltext.Mode) (
 		return nil, errors.New("concordat: the connection is in a transaction already")
 	}
 
-	handle := cmp.Or(d.handle, &request.Handle{})
-	savepoint, err := r.Begin(ctx, request.Source{Pool: d.pool, Handle: handle}, mode)
+	handle := cmp.Or(d.handle, &localtx.Handle{})
+	savepoint, err := r.Branches.Begin(ctx, localtx.Source{Pool: d.pool, Handle: handle}, mode)
 	if err != nil {
 		return nil, err
 	}
@@ -93,7 +94,7 @@ func (t *tx) Prepare(ctx context.Context, name, sql string) (description *pgconn
 		return t.tx.Prepare(ctx, name, sql)
 	}
 
-	err = t.do(ctx, t.request, nil, func(s *request.Statement, conn *pgx.Conn) (err error) {
+	err = t.do(ctx, t.request, nil, func(s *localtx.Statement, conn *pgx.Conn) (err error) {
 		if description, err = conn.Prepare(s.Ctx, name, sql); err == nil {
 			t.prepared[name] = sql
 		}
@@ -116,6 +117,6 @@ func (t *tx) Conn() (conn *pgx.Conn) {
 		return t.tx.Conn()
 	}
 
-	_ = t.do(context.Background(), t.request, request.Raw, func(_ *request.Statement, c *pgx.Conn) error { conn = c; return nil })
+	_ = t.do(context.Background(), t.request, localtx.Raw, func(_ *localtx.Statement, c *pgx.Conn) error { conn = c; return nil })
 	return conn
 }

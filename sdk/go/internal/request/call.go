@@ -1,228 +1,241 @@
 package request
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"net/http"
 	"slices"
 	"strings"
+	"sync/atomic"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
+
+// Calls makes the calls of a request to other services, and collects their receipts and tickets. It is safe for concurrent use.
+type Calls struct {
+	sender          hold.Sender
+	turns           *localtx.Turns
+	effects         *Effects
+	test, inService bool
+
+	remotes    hold.Remotes
+	turn       chan struct{} // is held during a call, if the request is holding
+	inProgress atomic.Int32
+}
+
+func newCalls(scope *branch.Scope, turns *localtx.Turns, effects *Effects, config Config) *Calls {
+	cs := &Calls{turns: turns, effects: effects, test: config.Test, inService: config.inService(), turn: make(chan struct{}, 1)}
+	cs.sender = hold.Sender{Scope: scope, Header: config.Run, Keys: config.Keys, InjectTrace: config.InjectTrace}
+	cs.sender.Holding = config.Run.Hold && !cs.inService // a service's Holder decides
+	return cs
+}
 
 // Call is a call to a service. Package concordat documents its fields.
 type Call struct {
 	Method        string
 	Header        http.Header
-	Send, EndHold SendFunc
+	Send, EndHold wire.SendFunc
 	Repeatable    bool
 	Redirects     []string
 	CrossOrigin   bool
 }
 
-// Call makes a call, and records its receipts and tickets. It returns the error that must replace the response.
-func (r *Request) Call(ctx context.Context, c Call) error {
-	if err := r.Err(); err != nil {
+// Do makes the call in the run of ctx. Outside a run it only calls Send once.
+func (c Call) Do(ctx context.Context) error {
+	if r := From(ctx); r != nil {
+		c.Method = cmp.Or(c.Method, http.MethodGet)
+		return r.Calls.do(ctx, c)
+	}
+
+	if err := CheckLostContext(ctx); err != nil {
 		return err
 	}
-	if r.config.Test {
-		c.Send(ctx, Try{Header: WithoutRun(c.Header)})
+
+	var try wire.Try
+	if IsLocal(ctx) {
+		try.Header = wire.WithoutRun(c.Header)
+	}
+	c.Send(ctx, try)
+	return nil
+}
+
+// Undelivered reports that the application gets an error although Do has accepted the response with these receipts.
+func (c Call) Undelivered(ctx context.Context, receipts []string, cause error) {
+	if r := From(ctx); r != nil {
+		r.Effects.setUndelivered(slices.Concat(c.Redirects, receipts), cause)
+	}
+}
+
+// do makes a call, and records its receipts and tickets. It returns the error that must replace the response.
+func (cs *Calls) do(ctx context.Context, c Call) error {
+	if err := cs.turns.Err(); err != nil {
+		return err
+	}
+	if cs.test {
+		c.Send(ctx, wire.Try{Header: wire.WithoutRun(c.Header)})
 		return nil
 	}
-	if f := r.checkCall(c); f != nil {
-		return r.Fail(f)
+	if f := cs.checkCall(c); f != nil {
+		return cs.sender.Failures.Fail(f)
 	}
 
 	e := &effect{}
-	if err := r.change(func() error {
-		r.addEffect(e)
-		r.calls++
-		r.sum.Exposed = true
-		return nil
-	}); err != nil {
+	if err := cs.effects.add(e, func(sum *Summary) { sum.Exposed = true; cs.inProgress.Add(1) }); err != nil {
 		return err
 	}
 
-	r.SetUndelivered(c.Redirects, nil) // this call follows them, so its result decides
-	status, err := r.send(ctx, c, e)
-	if !succeeded(status) {
-		r.failRedirects(c.Redirects)
+	cs.effects.setUndelivered(c.Redirects, nil) // this call follows them, so its result decides
+	status, err := cs.send(ctx, c, e)
+	if !wire.Succeeded(status) {
+		cs.effects.failRedirects(c.Redirects)
 	}
 
 	// The call has counted as in progress until its result was recorded, so that no prepare could slip in between.
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	r.calls--
+	cs.inProgress.Add(-1)
 	return err
 }
 
 // checkCall returns why a call must not be sent, or nil.
-func (r *Request) checkCall(c Call) *Failure {
+func (cs *Calls) checkCall(c Call) *wire.Failure {
 	switch {
-	case len(r.config.Keys) == 0:
-		return RollbackOnly("a call needs a signing key; set Config.SigningKeys or "+header.KeysVariable+", which 'concordat dev' prints", nil)
+	case len(cs.sender.Keys) == 0:
+		return wire.RollbackOnly("a call needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
 	case c.CrossOrigin: // the signed header is a credential: every service of the installation would accept it from that host
-		return RollbackOnly("a redirect leads to another origin, which must not get the transaction's signed header; "+
+		return wire.RollbackOnly("a redirect leads to another origin, which must not get the transaction's signed header; "+
 			"call that URL directly, with concordat.Local if it takes no part", nil)
-	case r.holding && c.EndHold == nil:
-		return RollbackOnly("the adapter of this client cannot hold, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
+	case cs.sender.Holding && c.EndHold == nil:
+		return wire.RollbackOnly("the adapter of this client cannot hold, because it does not set Call.EndHold; use concordat.Transport, or remove WithHold", nil)
 	}
 	return nil
 }
 
 // send returns the status of the response, or 0 if there is none.
-func (r *Request) send(ctx context.Context, c Call, e *effect) (status int, err error) {
-	if r.holding { // each call needs the tickets of the one before
+func (cs *Calls) send(ctx context.Context, c Call, e *effect) (status int, err error) {
+	if cs.sender.Holding { // each call needs the tickets of the one before
 		select {
-		case r.callTurn <- struct{}{}:
-			defer func() { <-r.callTurn }()
+		case cs.turn <- struct{}{}:
+			defer func() { <-cs.turn }()
 		case <-ctx.Done():
-		case <-r.ctx.Done():
+		case <-cs.sender.Ctx.Done():
 		}
-		if err := r.mayContinue(ctx); err != nil {
+		if err := cs.turns.MayContinue(ctx); err != nil {
 			return 0, err
 		}
 	}
 
-	tickets := r.currentTickets()
-	reply, response, err := exchange{from: r, send: c.Send, method: c.Method, header: c.Header, repeatable: c.Repeatable || r.holding, tickets: tickets}.run(ctx)
-	if gaveUp := (*Failure)(nil); errors.As(err, &gaveUp) {
-		return 0, r.Fail(r.describe(gaveUp, reply, ""))
+	tickets := cs.remotes.Known()
+	reply, response, err := hold.Exchange{
+		From: &cs.sender, Send: c.Send, Method: c.Method, Header: c.Header, Repeatable: c.Repeatable || cs.sender.Holding, Tickets: tickets,
+	}.Run(ctx)
+	if gaveUp := (*wire.Failure)(nil); errors.As(err, &gaveUp) {
+		return 0, cs.fail(gaveUp, reply, "")
 	} else if err != nil {
 		return 0, err
 	}
 
-	if noResponse := reply.Status == 0 && !errors.Is(ctx.Err(), context.Canceled); noResponse || reply.isOutage() {
-		r.unavailable.Store(true)
+	if noResponse := reply.Status == 0 && !errors.Is(ctx.Err(), context.Canceled); noResponse || reply.IsOutage() {
+		cs.sender.Failures.MarkUnavailable()
 	}
 
-	r.addReads(response.Reads)
-	result, failure := r.readResponse(reply, response)
-	if failure == nil && !r.expectsTickets(result.tickets, tickets) {
+	cs.sender.Reads.Add(response.Reads)
+	result, failure := cs.readResponse(reply, response)
+	if failure == nil && !cs.sender.ExpectsTickets(result.tickets, tickets) {
 		failure = missingReceipt()
 	}
 	if failure == nil {
-		r.noteNewHold(ctx, c, result.tickets)
-		failure = r.addResult(result, e)
+		cs.noteNewHold(ctx, c, result.tickets)
+		failure = cs.addResult(result, e)
 	}
 
 	switch {
 	case failure == nil:
 		return reply.Status, nil
-	case failure.Kind == ErrConflict: // the application gets the response, and the run is retried whatever it does
+	case failure.Kind == wire.ErrConflict: // the application gets the response, and the run is retried whatever it does
 		if response.Reason != "" {
 			failure.Message = "a service reports: " + response.Reason
 		}
-		_ = r.Fail(failure)
+		_ = cs.sender.Failures.Fail(failure)
 		return reply.Status, nil
 	}
-	return reply.Status, r.Fail(r.describe(failure, reply, response.Reason))
+	return reply.Status, cs.fail(failure, reply, response.Reason)
+}
+
+// fail records a failure that a response has caused, and adds that response to its message.
+func (cs *Calls) fail(f *wire.Failure, reply wire.Reply, reason string) error {
+	return cs.sender.Failures.Fail(f.Describe(reply, reason, cs.sender.SecondCallAdvice, cs.sender.Holding))
 }
 
 // callResult is what a call adds to the run.
 type callResult struct {
 	header   string // from which it was read
 	receipts []string
-	tickets  header.Tickets
+	tickets  wire.Tickets
 	readOnly bool
 }
 
 // readResponse returns what a response adds to the run, or the failure that it causes.
-func (r *Request) readResponse(reply Reply, response header.Response) (callResult, *Failure) {
+func (cs *Calls) readResponse(reply wire.Reply, response wire.Response) (callResult, *wire.Failure) {
 	status, unsigned := reply.Status, response.Value == ""
 	verb, _, _ := strings.Cut(response.Value, " ")
 	if response.Unavailable {
-		r.unavailable.Store(true)
+		cs.sender.Failures.MarkUnavailable()
 	}
 
 	switch {
 	case verb == "failed":
-		return callResult{}, r.parseFailure(response)
-	case reply.isRefusal():
-		return callResult{}, RollbackOnly("the service has refused to join the transaction", nil)
+		return callResult{}, wire.ParseFailure(response, cs.sender.SecondCallAdvice)
+	case reply.IsRefusal():
+		return callResult{}, wire.RollbackOnly("the service has refused to join the transaction", nil)
 	case response.Malformed:
 		return callResult{}, missingReceipt()
-	case !succeeded(status) && response.ReadOnly: // a 404 is the result of a read, which must stay protected
+	case !wire.Succeeded(status) && response.ReadOnly: // a 404 is the result of a read, which must stay protected
 		return callResult{tickets: response.Tickets, readOnly: true}, nil
-	case !succeeded(status): // the application sees a failure, so nothing of this call may commit
+	case !wire.Succeeded(status): // the application sees a failure, so nothing of this call may commit
 		return callResult{}, nil
-	case moved(status) && unsigned:
+	case wire.Moved(status) && unsigned:
 		return callResult{}, nil
 	}
 
-	receipts, ok := response.Receipts(r.name())
+	receipts, ok := response.Receipts(cs.sender.Run)
 	if !ok {
 		return callResult{}, missingReceipt()
 	}
 	return callResult{reply.Receipts[0], receipts, response.Tickets, response.ReadOnly}, nil
 }
 
-func missingReceipt() *Failure {
-	return &Failure{Kind: ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
+func missingReceipt() *wire.Failure {
+	return &wire.Failure{Kind: wire.ErrMissingReceipt, Message: "the response has no valid Concordat-Receipts, so its work may have been committed alone; " +
 		"put the middleware around the service's router, let a cache in front of it pass requests with the header Concordat-Transaction, or make the call with concordat.Local"}
 }
 
 // addResult records the result of a call, and returns the failure that this causes, or nil.
-func (r *Request) addResult(result callResult, e *effect) *Failure {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	e.result = result
-	e.hasBranches = len(result.receipts) > 0 || len(result.tickets) > 0 && !result.readOnly
-	r.sum.Receipts = union(r.sum.Receipts, result.receipts)
-	r.tickets, r.newTickets = r.tickets.With(result.tickets...), r.newTickets.With(result.tickets...)
-
-	if len(r.tickets) > maxTickets {
-		return tooManyTickets()
+func (cs *Calls) addResult(result callResult, e *effect) *wire.Failure {
+	cs.effects.addResult(e, result)
+	if f := cs.remotes.AddTickets(result.tickets); f != nil {
+		return f
 	}
-	return r.writeAfterProtectedRead()
+	return cs.writeAfterProtectedRead()
 }
 
-// failRedirects is called when a request that follows redirects has failed. The application sees one failed call, so the
-// work of the earlier requests must not commit. headers has their receipts headers.
-func (r *Request) failRedirects(headers []string) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
+// ProtectedReads returns the participants in which protected reads of the request and its calls have ended.
+func (cs *Calls) ProtectedReads() []string { return cs.sender.Reads.Participants() }
 
-	for _, e := range r.effects {
-		if !e.hasBranches || e.result.header == "" || !slices.Contains(headers, e.result.header) {
-			continue
-		}
-
-		e.hasBranches = len(e.result.tickets) > 0
-		r.sum.Receipts = slices.DeleteFunc(slices.Clone(r.sum.Receipts), func(receipt string) bool { return slices.Contains(e.result.receipts, receipt) })
-		if e.hasBranches && r.veto == nil { // other calls may have built on these tickets already
-			r.veto = RollbackOnly("a call has written and then failed after a redirect, and its writes would commit; "+
-				"return the error, or do not follow the redirect", nil)
+// writeAfterProtectedRead returns a failure if the run has read and written one database in two transactions.
+func (cs *Calls) writeAfterProtectedRead() *wire.Failure {
+	sum := cs.effects.Summary()
+	for _, participant := range cs.ProtectedReads() {
+		wroteThere := func(receipt string) bool { return strings.HasPrefix(receipt, participant+"=") }
+		if slices.ContainsFunc(sum.Receipts, wroteThere) || slices.ContainsFunc(sum.Own, wroteThere) {
+			problem := "was read in one call and written in another, so its isolation level could not prevent a lost update"
+			if cs.sender.Header.Hold {
+				problem += ". " + wire.AdviceFailedCall
+			}
+			return wire.SecondCall(participant, problem, cs.sender.SecondCallAdvice)
 		}
 	}
-}
-
-// SetUndelivered records why the application has not got the responses with these receipts headers. nil takes that back.
-func (r *Request) SetUndelivered(headers []string, cause error) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	for _, e := range r.effects {
-		if e.result.header != "" && slices.Contains(headers, e.result.header) {
-			e.undelivered = cause
-		}
-	}
-}
-
-// union appends the items that list does not have yet.
-func union(list, items []string) []string {
-	for _, item := range items {
-		if !slices.Contains(list, item) {
-			list = append(list, item)
-		}
-	}
-	return list
-}
-
-func succeeded(status int) bool { return 0 < status && status < http.StatusBadRequest }
-
-// moved reports whether a status says that nothing was done, and that the request belongs elsewhere.
-func moved(status int) bool {
-	return status == http.StatusMovedPermanently || status == http.StatusTemporaryRedirect || status == http.StatusPermanentRedirect
+	return nil
 }

@@ -1,51 +1,119 @@
 package request
 
-import "slices"
+import (
+	"context"
+	"log"
+	"runtime/debug"
+	"slices"
+	"sync"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+)
 
 // AfterCommit adds a callback for the case that the work at this point of the request commits.
-func (r *Request) AfterCommit(f func()) error { return r.addCallback(f, false) }
+func (es *Effects) AfterCommit(f func()) error { return es.addCallback(f, false) }
 
 // AfterRollback adds a callback for the case that it does not.
-func (r *Request) AfterRollback(f func()) error { return r.addCallback(f, true) }
+func (es *Effects) AfterRollback(f func()) error { return es.addCallback(f, true) }
 
-func (r *Request) addCallback(f func(), onRollback bool) error {
-	return r.change(func() error {
-		r.addEffect(&effect{callback: f, onRollback: onRollback, goroutine: goroutineID()})
-		return nil
-	})
+func (es *Effects) addCallback(f func(), onRollback bool) error {
+	return es.add(&effect{callback: f, onRollback: onRollback, goroutine: localtx.GoroutineID()}, nil)
+}
+
+// inheritCallbacks adds the callbacks of a hold's steps.
+func (es *Effects) inheritCallbacks(callbacks []hold.Callback) {
+	es.mu.Lock()
+	defer es.mu.Unlock()
+	es.inherited = callbacks
 }
 
 // awaitsOutcome reports whether e is a callback that may still run.
 func (e *effect) awaitsOutcome() bool { return e.callback != nil && (e.onRollback || !e.rolledBack) }
 
-func (r *Request) hasCallbacks() bool {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-	return slices.ContainsFunc(r.effects, (*effect).awaitsOutcome)
+func (es *Effects) hasCallbacks() bool {
+	es.mu.Lock()
+	defer es.mu.Unlock()
+	return len(es.inherited) > 0 || slices.ContainsFunc(es.list, (*effect).awaitsOutcome)
 }
 
-// Callbacks wait for an outcome. They have one owner at a time: a request, a step of a hold, or a watch.
-type Callbacks []effect
+// TakeCallbacks removes the request's callbacks, so that each runs at most once. They have one owner at a time: a request,
+// a step of a hold, or a watch.
+func (es *Effects) TakeCallbacks() (callbacks []hold.Callback) {
+	es.mu.Lock()
+	defer es.mu.Unlock()
 
-// TakeCallbacks removes the request's callbacks, so that each runs at most once.
-func (r *Request) TakeCallbacks() (callbacks Callbacks) {
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	for _, e := range r.effects {
+	callbacks, es.inherited = es.inherited, nil
+	for _, e := range es.list {
 		if e.awaitsOutcome() {
-			callbacks = append(callbacks, *e)
-			e.callback = nil
+			taken := *e
+			callbacks, e.callback = append(callbacks, taken.runIfItFits), nil
 		}
 	}
 	return callbacks
 }
 
-// Run calls those that fit the outcome, in order. What a local transaction has rolled back stays so after a commit.
-func (c Callbacks) Run(committed bool) {
-	for _, e := range c {
-		if undone := !committed || e.rolledBack; undone == e.onRollback {
-			e.callback()
+// runIfItFits calls a callback that fits the outcome. What a local transaction has rolled back stays so after a commit.
+func (e *effect) runIfItFits(committed bool) {
+	if undone := !committed || e.rolledBack; undone == e.onRollback {
+		e.callback()
+	}
+}
+
+// RunCallbacks tells callbacks the outcome, in order.
+func RunCallbacks(callbacks []hold.Callback, committed bool) {
+	for _, callback := range callbacks {
+		callback(committed)
+	}
+}
+
+// watches has a channel as a key for each request of this process whose callbacks are pending. It is closed when they
+// have run or were dropped.
+var watches sync.Map
+
+// WaitForCallbacks waits for the callbacks that are pending now.
+func WaitForCallbacks(ctx context.Context) error {
+	for finished := range watches.Range {
+		select {
+		case <-finished.(chan struct{}):
+		case <-ctx.Done():
+			return ctx.Err()
 		}
 	}
+	return nil
+}
+
+// inBackground runs callbacks of a service in a goroutine for which WaitForCallbacks waits.
+func inBackground(id string, run func()) {
+	finished := make(chan struct{})
+	watches.Store(finished, nil)
+
+	go func() {
+		defer func() {
+			if p := recover(); p != nil { // as net/http does for the handler
+				log.Printf("concordat: panic in a callback of transaction %s: %v\n%s", id, p, debug.Stack())
+			}
+			watches.Delete(finished)
+			close(finished)
+		}()
+		run()
+	}()
+}
+
+// rolledBack runs the callbacks of work that a service has rolled back itself.
+func rolledBack(id string, callbacks []hold.Callback) {
+	if len(callbacks) > 0 {
+		inBackground(id, func() { RunCallbacks(callbacks, false) })
+	}
+}
+
+// watch runs the callbacks of a service in the background, once its prepared branch is settled.
+func watch(id string, b *localtx.Branch, callbacks []hold.Callback) {
+	inBackground(id, func() {
+		if committed, known := b.AwaitOutcome(); known {
+			RunCallbacks(callbacks, committed)
+		} else {
+			log.Printf("concordat: dropped the callbacks of transaction %s, because its database has not told the outcome in time", id)
+		}
+	})
 }

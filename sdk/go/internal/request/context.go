@@ -2,13 +2,12 @@ package request
 
 import (
 	"context"
-	"errors"
+	"fmt"
 	"sync/atomic"
-	"time"
-)
 
-// ErrNoTransaction means that work needs a run, and its context has none or one that has ended.
-var ErrNoTransaction = errors.New("concordat: no transaction")
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
 
 // key has one of three values in a context: a *Request, local{} or an *ordinary. Each hides those further out.
 type key struct{}
@@ -36,15 +35,37 @@ func IsLocal(ctx context.Context) bool { return ctx.Value(key{}) == local{} }
 // Ordinary returns the context for an incoming request without a transaction.
 func Ordinary(ctx context.Context) context.Context { return context.WithValue(ctx, key{}, &ordinary{}) }
 
-// Sleep waits for d, and returns false if ctx ends first.
-func Sleep(ctx context.Context, d time.Duration) bool {
-	timer := time.NewTimer(d)
-	defer timer.Stop()
+// InTransaction reports whether ctx belongs to a run that has not ended.
+func InTransaction(ctx context.Context) bool {
+	r := From(ctx)
+	return r != nil && r.Active()
+}
 
-	select {
-	case <-timer.C:
-		return ctx.Err() == nil
-	case <-ctx.Done():
-		return false
+// ForPool returns the request of ctx for a statement on p. It returns nil for work outside a run, and an error if the pool refuses that.
+func ForPool(ctx context.Context, p *branch.Pool) (*Request, error) {
+	if r := From(ctx); r != nil || IsLocal(ctx) {
+		return r, nil
 	}
+	if p.Lenient {
+		return nil, CheckLostContext(ctx)
+	}
+
+	switch handler, ok := ctx.Value(key{}).(*ordinary); {
+	case !ok:
+		return nil, fmt.Errorf("%w: the pool is strict, and this context is neither that of a request behind the middleware nor that of a transaction; "+
+			"pass that context (with gin: c.Request.Context()), or mark background work with concordat.Local. "+
+			"If much of your code passes no context, wrap the pool with the option concordat.Lenient()", wire.ErrNoTransaction)
+	case handler.runs.Load() > 0: // the transaction's function has probably captured the wrong context
+		return nil, fmt.Errorf("%w: the pool is strict, and the handler has begun a transaction; "+
+			"pass the context that the transaction's function receives, or mark the work with concordat.Local", wire.ErrNoTransaction)
+	}
+	return nil, nil
+}
+
+// Outside checks a statement of a database transaction that was begun outside a run: it must not belong to one.
+func Outside(ctx context.Context) error {
+	if r := From(ctx); r != nil {
+		return r.Failures.Fail(wire.RollbackOnly("a database transaction or connection was opened without the request's context, and would commit alone; pass the context to BeginTx or Acquire", nil))
+	}
+	return nil
 }

@@ -1,21 +1,14 @@
 package request
 
 import (
-	"bytes"
 	"context"
 	"fmt"
-	"runtime"
 	"sync"
 	"sync/atomic"
-)
 
-// goroutineID identifies the calling goroutine, as other languages identify a thread. Go gives that number only in the
-// first line of a stack trace; no frame is read. It never decides to which transaction a statement belongs.
-func goroutineID() string {
-	var buffer [40]byte // for "goroutine 123 [running]:"
-	id, _, _ := bytes.Cut(buffer[:runtime.Stack(buffer[:], false)], []byte(" ["))
-	return string(id)
-}
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
 
 // The requests by the goroutine that runs their handler or function, and their number.
 var (
@@ -25,7 +18,7 @@ var (
 
 // ClaimGoroutine says that the calling goroutine works for the request, until release is called.
 func (r *Request) ClaimGoroutine() (release func()) {
-	id := goroutineID()
+	id := localtx.GoroutineID()
 	outer, nested := claims.Swap(id, r)
 	claimCount.Add(1)
 
@@ -50,10 +43,10 @@ func CheckLostContext(ctx context.Context) error {
 		return nil
 	}
 
-	if r, claimed := claims.Load(goroutineID()); claimed && r.(*Request).Active() {
+	if r, claimed := claims.Load(localtx.GoroutineID()); claimed && r.(*Request).Active() {
 		return fmt.Errorf("%w: this statement or call lacks the context of transaction %s, and would commit outside it; pass the context that the handler or "+
 			"the transaction's function receives (with gin: c.Request.Context()), or mark the work with concordat.Local. "+
-			"Give code that takes no context, such as a session store, the pool or client that is not wrapped", ErrNoTransaction, r.(*Request).ID)
+			"Give code that takes no context, such as a session store, the pool or client that is not wrapped", wire.ErrNoTransaction, r.(*Request).ID)
 	}
 	return nil
 }

@@ -1,200 +1,157 @@
 package request
 
 import (
-	"cmp"
 	"context"
+	"errors"
+	"fmt"
 	"net/http"
 	"slices"
-	"sync/atomic"
 	"time"
 
-	"github.com/concordat-tx/concordat/sdk/go/internal/header"
+	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
-// HasWrapped says whether this process has wrapped any pool or client.
-var HasWrapped atomic.Bool
-
-// Route has the options of a service for one request. A zero field changes nothing.
-type Route struct {
-	Isolation  string
-	MaxTimeout time.Duration
+// ServiceConfig configures a Service. Package concordat documents its fields.
+type ServiceConfig struct {
+	Name        string
+	MaxHolds    *int
+	Tracer      wire.Tracer
+	SigningKeys []string
+	Default     Route
+	Routes      map[string]Route
 }
 
-// Incoming returns the header for which the request was begun. It is nil in a caller.
-func (r *Request) Incoming() *header.Signed { return r.config.Incoming }
+// A Service joins the transactions of its callers. It is safe for concurrent use.
+type Service struct {
+	keys   wire.Keys
+	router *router
+	holder *hold.Holder
+	tracer wire.Tracer
+}
 
-// Apply sets the options of a route. Each middleware that the request passes calls it.
-func (r *Request) Apply(route Route) error {
-	if err := r.RaiseIsolation(route.Isolation); err != nil {
-		return err
+// NewService returns an error for an invalid option.
+func NewService(config ServiceConfig) (_ *Service, err error) {
+	s := &Service{tracer: wire.OrNoTracer(config.Tracer)}
+	if s.keys, err = wire.LoadKeys(config.SigningKeys); err != nil {
+		return nil, err
+	}
+	if s.router, err = newRouter(config); err != nil {
+		return nil, err
+	}
+	if s.holder, err = hold.NewHolder(config.Name, config.MaxHolds, rolledBack); err != nil {
+		return nil, err
+	}
+	return s, nil
+}
+
+// Drain begins no more holds, and waits for the present ones. If ctx ends first, it rolls them back.
+func (s *Service) Drain(ctx context.Context) error { return s.holder.Drain(ctx) }
+
+// An Answer tells an adapter what to respond. Package concordat documents its fields.
+type Answer struct {
+	Status   int
+	Receipts string
+	Err      error
+}
+
+// newAnswer returns an answer with the given status, or with that of err.
+func newAnswer(status int, receipts string, err error) *Answer {
+	switch {
+	case err == nil:
+	case errors.Is(err, wire.ErrRollbackOnly): // even if a conflict has caused it
+		status = http.StatusInternalServerError
+	case errors.Is(err, wire.ErrConflict), errors.Is(err, wire.ErrSecondCall):
+		status = http.StatusConflict
+	case errors.Is(err, wire.ErrNoTransaction):
+		status = http.StatusBadRequest
+	default:
+		status = http.StatusInternalServerError
+	}
+	return &Answer{status, receipts, err}
+}
+
+// Join verifies the header of a request, and begins to serve it. Package concordat documents the results.
+func (s *Service) Join(ctx context.Context, method, path string, headers http.Header) (context.Context, *Incoming, *Answer) {
+	transaction := headers[wire.TransactionName]
+
+	// A context has a run only if it was passed on: by an adapter further out, or by code that calls a handler directly.
+	// Treating the latter as an ordinary request would commit its work alone.
+	if outer := From(ctx); outer != nil && (len(transaction) == 0 || serves(outer, transaction)) {
+		return ctx, nil, s.joinAgain(outer, method, path)
 	}
 
-	return r.change(func() error {
-		if deadline := time.Now().Add(route.MaxTimeout); route.MaxTimeout > 0 && deadline.Before(r.deadline) {
-			r.deadline = deadline
-			timer := time.AfterFunc(route.MaxTimeout, r.cancel)
-			context.AfterFunc(r.ctx, func() { timer.Stop() })
+	route := s.router.route(method, path, len(transaction) > 0)
+	if len(transaction) == 0 || route.Incoming == Ignore {
+		if route.Incoming == Require {
+			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this request must be part of one, and has no header %s", wire.ErrNoTransaction, wire.TransactionName))
 		}
-		return nil
-	})
+		return Ordinary(ctx), nil, nil
+	}
+
+	run, signed, err := s.keys.Verify(method, transaction, time.Now())
+	switch {
+	case run.End == "" && !route.takesPart(): // the end of a hold belongs to the routes that have accepted its calls
+		return ctx, nil, refusal(route.whyNot(method, path))
+	case err != nil:
+		return ctx, nil, refusal(err)
+	case run.End != "" && method != http.MethodOptions:
+		return ctx, nil, refusal(errors.New("only an OPTIONS request can end a hold"))
+	case s.holder.IsElsewhere(run):
+		return ctx, nil, &Answer{http.StatusMisdirectedRequest, signed.SignResponse("elsewhere " + s.holder.ID), hold.ErrElsewhere}
+	case run.End == wire.Drop:
+		return ctx, nil, &Answer{Status: http.StatusOK, Receipts: signed.SignResponse(s.holder.Drop(run).String())}
+	}
+
+	traced, endSpan := s.tracer.Start(ctx, "concordat.request", headers)
+	r := Start(traced, Config{Run: run, Keys: s.keys, Incoming: &signed, InjectTrace: s.tracer.Inject})
+	in := &Incoming{request: r, method: method, path: path, route: route, endSpan: endSpan}
+
+	err = in.enterHold(s.holder)
+	if err == nil && run.End == "" {
+		_ = route.apply(r) // fails only if the request has ended already, which its statements and Finish report
+		in.releaseGoroutine = r.ClaimGoroutine()
+		return r.Context(), in, nil
+	}
+	defer in.Close()
+
+	switch {
+	case errors.Is(err, hold.ErrBusy):
+		return ctx, nil, &Answer{http.StatusTooManyRequests, signed.SignResponse("busy"), err}
+	case run.End == wire.Prepare: // it reports the error of Admit too
+		receipts, err := in.prepareHold()
+		in.succeeded = err == nil
+		return ctx, nil, newAnswer(http.StatusOK, receipts, err)
+	}
+	return ctx, nil, newAnswer(0, in.Finish(http.StatusInternalServerError).Receipts, err)
 }
 
-// keptCall is what a request of a holding run has left for its caller.
-type keptCall struct {
-	tickets  header.Tickets
-	readOnly bool
-	withdraw func() // undoes its step; nil if it has none
+// serves reports whether r was begun for these values of the transaction header.
+func serves(r *Request, transaction []string) bool {
+	return r.config.Incoming != nil && slices.Equal(transaction, []string{r.config.Incoming.Value})
 }
 
-// Respond ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but
-// its work cannot commit, it also returns the error that must replace the response.
-func (r *Request) Respond(status int) (string, error) {
-	r.mu.Lock()
-	r.handlerWasClean = r.failure == nil
-	r.mu.Unlock()
+// joinAgain applies the keys and the route of this service to a request that is in a run already.
+func (s *Service) joinAgain(r *Request, method, path string) *Answer {
+	route := s.router.route(method, path, true)
 
-	if !succeeded(status) {
-		r.endFailed(status)
-		return r.failedResponse(r.Failure()), nil
+	var err error
+	if !route.takesPart() {
+		err = route.whyNot(method, path)
+	} else if signed := r.config.Incoming; signed != nil && len(s.keys) > 0 {
+		_, _, err = s.keys.Verify(signed.Method, []string{signed.Value}, time.Now())
 	}
-
-	r.awaitStatements()
-
-	if isRedirect := moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
-		r.forbidSuccess(RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
-			"Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows", nil))
-	}
-
-	keep := r.prepareAndWatch
-	if r.holding {
-		keep = r.keepCall
-	}
-	if err := r.finish(keep); err != nil {
-		return r.failedResponse(r.Failure()), err
-	}
-
-	sum := r.Summary()
-	r.readOnly = len(sum.Own)+len(sum.Receipts) == 0 && (!r.holding || r.kept.readOnly)
-	return r.successResponse(), nil
-}
-
-// WasReadOnly reports whether Respond has found nothing to commit, so that a rollback loses nothing. After a failed
-// handler it knows that only for status 500, which stands for an error that the framework may still answer with a success.
-func (r *Request) WasReadOnly() bool { return r.readOnly && r.Failure() == nil }
-
-// PrepareHold is like Respond for a request with end=prepare, which has no handler.
-func (r *Request) PrepareHold() (string, error) {
-	err := r.finish(func() error {
-		r.takeOverHold()
-		return r.prepareAndWatch()
-	})
 	if err != nil {
-		// The caller has seen the calls succeed, so it cannot go on without them as after a failed call.
-		f := cmp.Or(r.Failure(), RollbackOnly("the work of this transaction's calls could not be prepared", err))
-		return r.failedResponse(f), f
+		_ = r.SetRollbackOnly("the request has reached a route that does not join", err)
+		return refusal(err)
 	}
 
-	r.kept.tickets = r.newTickets
-	return r.successResponse(), nil
-}
-
-func (r *Request) prepareAndWatch() error {
-	if err := r.prepare(); err != nil {
-		return err
-	}
-	if callbacks := r.TakeCallbacks(); len(callbacks) > 0 {
-		r.branchToWatch().watch(callbacks)
+	if err := route.apply(r); err != nil {
+		return newAnswer(0, "", err)
 	}
 	return nil
 }
 
-// endFailed ends a request whose handler has failed. None of its writes remain.
-func (r *Request) endFailed(status int) {
-	r.mu.Lock()
-	r.ending = true
-	stillWorking := r.statements.Load() > 0 || r.calls > 0
-	r.mu.Unlock()
-
-	if stillWorking { // do not wait for the handler's goroutines
-		r.cancel()
-	}
-	r.end()
-	defer r.endTurn()
-
-	r.readOnly = status == http.StatusInternalServerError && r.failedBeforeWriting()
-
-	if r.hold == nil || r.keepFailedCall() != nil {
-		r.rollback()
-	}
-}
-
-// failedBeforeWriting is like onlyRead for a failed request, whose run may go on even if a connection is lost.
-func (r *Request) failedBeforeWriting() bool {
-	if r.Failure() != nil || r.ctx.Err() != nil || r.hasCallbacks() || r.callsHaveWritten() {
-		return false
-	}
-
-	return !slices.ContainsFunc(r.branches, func(b *Branch) bool {
-		b.closeRows()
-		return b.state != running || b.lost != nil || b.assessCall() != nil || b.mayHaveWritten
-	})
-}
-
-// Withdraw takes back a successful Respond whose header was not sent, and returns the header of a failed request.
-// f may be nil.
-func (r *Request) Withdraw(f *Failure) string {
-	r.end()
-	_ = r.each(stepTimeout, (*Branch).withdraw) // if this fails, the agents roll back
-	r.endTurn()
-
-	if r.kept.withdraw != nil && !r.kept.readOnly {
-		r.kept.withdraw()
-	}
-	return r.failedResponse(f)
-}
-
-func (r *Request) successResponse() string {
-	sum := r.Summary()
-	return r.sign(header.Response{Value: header.ReceiptList(slices.Concat(sum.Own, sum.Receipts)), Tickets: r.kept.tickets, ReadOnly: r.kept.readOnly})
-}
-
-// failedResponse returns the header of a request with nothing to commit. f is the failure of the run, or nil.
-func (r *Request) failedResponse(f *Failure) string {
-	switch {
-	case f != nil:
-		return r.sign(f.response())
-	case r.readsUnknown.Load():
-		return r.sign(unknownReads().response())
-	case r.kept.readOnly:
-		return r.successResponse()
-	}
-	return r.sign(header.Response{Value: header.ReceiptList(nil)})
-}
-
-func (r *Request) sign(response header.Response) string {
-	response.Reads, response.Unavailable = r.Summary().Reads, r.Unavailable()
-	return r.config.Incoming.SignResponse(response.String())
-}
-
-// ExpectWork is called before Respond for a request that should have changed something. It reports whether the request
-// succeeds although the library has seen no work of it. That may be correct, as when a cache had the answer.
-// But in a process that has wrapped nothing, no work can ever take part, so there it vetoes the request.
-func (r *Request) ExpectWork(status int) (missing bool) {
-	if !succeeded(status) || moved(status) {
-		return false
-	}
-	r.awaitStatements()
-
-	r.mu.Lock()
-	defer r.mu.Unlock()
-
-	if r.usedPool || r.sum.Exposed {
-		return false
-	}
-	if HasWrapped.Load() {
-		return true
-	}
-	r.veto = cmp.Or(r.veto, RollbackOnly("this service has wrapped no pool and no client, so the handler's work may have committed already; "+
-		"use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))
-	return false
+func refusal(why error) *Answer {
+	return &Answer{http.StatusForbidden, wire.Refusal(why.Error()), fmt.Errorf("concordat: transaction refused: %w", why)}
 }

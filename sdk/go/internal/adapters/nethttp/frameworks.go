@@ -1,0 +1,56 @@
+package nethttp
+
+import (
+	"context"
+	"errors"
+	"regexp"
+	"runtime"
+	"strings"
+	"sync/atomic"
+)
+
+// WatchHandler lets the adapter of a framework report a handler's failure. Package concordat documents it.
+func WatchHandler(ctx context.Context, pattern string) (failed func()) {
+	outcome, ok := ctx.Value(handlerOutcomeKey{}).(*handlerOutcome)
+	if !ok {
+		return func() {}
+	}
+
+	outcome.watched.Store(true)
+	outcome.pattern.Store(pattern)
+	return func() { outcome.failed.Store(true) }
+}
+
+// handlerOutcome is what an adapter has seen of a handler.
+type handlerOutcome struct {
+	watched, failed atomic.Bool
+	pattern         atomic.Value // a string, once it is watched
+}
+
+type handlerOutcomeKey struct{}
+
+var errHiddenFailures = errors.New("concordat: rollback-only: gin and Echo hide the failure of a handler that has written its status, so partial work could commit; " +
+	"add router.Use(concordatgin.ReportErrors) after the recovery middleware and before the routes, or call concordatecho.ReportErrors(e)")
+
+// A closure is named after the function into which it was inlined, so its file must be matched too.
+var frameworkCode = regexp.MustCompile(`github\.com/(gin-gonic/gin|labstack/echo)[./@]`)
+
+// lacksAdapter is called while a handler writes its status. It reports whether gin or Echo is between the middleware and
+// that handler, although no adapter watches it. Only the call stack shows that, and a request with an adapter never looks.
+func (o *handlerOutcome) lacksAdapter() bool {
+	if o.watched.Load() {
+		return false
+	}
+
+	var callers [64]uintptr
+	frames := runtime.CallersFrames(callers[:runtime.Callers(2, callers[:])])
+	for {
+		frame, more := frames.Next()
+		switch {
+		case !more, strings.HasSuffix(frame.Function, "/adapters/nethttp.serveWith"):
+			return false
+		case frameworkCode.MatchString(frame.Function + " " + frame.File):
+			return true
+		}
+	}
+}

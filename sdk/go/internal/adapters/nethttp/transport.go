@@ -1,0 +1,182 @@
+package nethttp
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"io"
+	"net/http"
+	"net/url"
+	"strings"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// Transport passes the run of a request's context on to services. Package concordat documents it.
+func Transport(base http.RoundTripper) http.RoundTripper {
+	request.HasWrapped.Store(true)
+	return &transport{base}
+}
+
+type transport struct{ base http.RoundTripper }
+
+func (t *transport) next() http.RoundTripper {
+	if t.base == nil {
+		return http.DefaultTransport
+	}
+	return t.base
+}
+
+// CloseIdleConnections is called by [http.Client.CloseIdleConnections].
+func (t *transport) CloseIdleConnections() {
+	(&http.Client{Transport: t.next()}).CloseIdleConnections()
+}
+
+func (t *transport) RoundTrip(req *http.Request) (*http.Response, error) {
+	c := &httpCall{next: t.next(), req: req, getBody: req.GetBody}
+	call := request.Call{Method: req.Method, Header: req.Header, Send: c.send, EndHold: holdEnder(c.next, req), Repeatable: !hasBody(req) || req.GetBody != nil}
+
+	first := req
+	for ; first.Response != nil && first.Response.Request != nil; first = first.Response.Request {
+		call.Redirects = append(call.Redirects, first.Response.Header[wire.ReceiptsName]...)
+	}
+	call.CrossOrigin = first != req && origin(first.URL) != origin(req.URL)
+
+	if err := call.Do(req.Context()); err != nil {
+		if c.resp != nil {
+			c.resp.Body.Close()
+		}
+		if !c.usedBody && req.Body != nil {
+			req.Body.Close()
+		}
+		return nil, err
+	}
+
+	if c.err == nil && request.InTransaction(req.Context()) {
+		watchBody(req.Context(), call, c.resp)
+	}
+	return c.resp, c.err
+}
+
+var defaultPorts = map[string]string{"http": "80", "https": "443"}
+
+// origin returns the scheme, host and port of a URL, for a comparison.
+func origin(u *url.URL) [3]string {
+	return [3]string{u.Scheme, strings.ToLower(u.Hostname()), cmp.Or(u.Port(), defaultPorts[u.Scheme])}
+}
+
+func hasBody(req *http.Request) bool { return req.Body != nil && req.Body != http.NoBody }
+
+// httpCall sends one request of the application, perhaps several times.
+type httpCall struct {
+	next     http.RoundTripper
+	req      *http.Request
+	usedBody bool
+	getBody  func() (io.ReadCloser, error) // may be nil
+
+	// The result of the last try.
+	resp *http.Response
+	err  error
+}
+
+func (c *httpCall) send(ctx context.Context, try wire.Try) wire.Reply {
+	if c.resp != nil {
+		readAndClose(c.resp)
+		c.resp = nil
+	}
+
+	req := c.req
+	if try.Header != nil {
+		req = req.WithContext(ctx)
+		req.Header, req.Close = try.Header, req.Close || try.NewConnection
+		if req.Body, c.err = c.body(ctx, try.KeepBody); c.err != nil {
+			return reply(req, nil, c.err)
+		}
+	}
+
+	c.resp, c.err = c.next.RoundTrip(req)
+
+	// The request after a redirect finds the earlier ones through this field. The base transport may have left it empty,
+	// or may have replaced the URL, as service discovery does.
+	if redirects := c.resp != nil && c.resp.StatusCode/100 == 3; redirects && request.InTransaction(ctx) {
+		c.resp.Request = req
+	}
+	return reply(req, c.resp, c.err)
+}
+
+// body returns the body for the next try.
+func (c *httpCall) body(ctx context.Context, keep bool) (io.ReadCloser, error) {
+	original, first := c.req.Body, !c.usedBody
+	c.usedBody = true
+
+	switch {
+	case !hasBody(c.req):
+		return original, nil
+	case !first:
+		return c.getBody()
+	case !keep || c.getBody != nil:
+		return original, nil
+	}
+
+	stop := context.AfterFunc(ctx, func() { original.Close() }) // interrupts the reading of a pipe
+	content, err := io.ReadAll(original)
+	if stop() {
+		original.Close()
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	c.getBody = func() (io.ReadCloser, error) { return io.NopCloser(bytes.NewReader(content)), nil }
+	return c.getBody()
+}
+
+// holdEnder returns a function that sends OPTIONS to the URL of a request.
+func holdEnder(next http.RoundTripper, first *http.Request) func(context.Context, wire.Try) wire.Reply {
+	if first.URL == nil { // next rejects the request
+		return nil
+	}
+	target, host := *first.URL, first.Host // the application may reuse its request
+
+	return func(ctx context.Context, try wire.Try) wire.Reply {
+		req := &http.Request{
+			Method: http.MethodOptions, URL: &target, Host: host, Header: try.Header, Close: try.NewConnection,
+			Proto: "HTTP/1.1", ProtoMajor: 1, ProtoMinor: 1,
+		}
+		resp, err := next.RoundTrip(req.WithContext(ctx))
+		if err == nil {
+			resp.Body = io.NopCloser(bytes.NewReader(readAndClose(resp)))
+		}
+		return reply(req, resp, err)
+	}
+}
+
+func reply(req *http.Request, resp *http.Response, err error) wire.Reply {
+	if err != nil {
+		return wire.Reply{Describe: func() string { return describeRequest(req) + ": " + err.Error() }}
+	}
+	return wire.Reply{Status: effectiveStatus(resp.StatusCode, resp.Header), Receipts: resp.Header[wire.ReceiptsName], Describe: func() string { return describe(req, resp) }}
+}
+
+// readAndClose returns the start of a body. Reading a short one to its end keeps the connection usable.
+func readAndClose(resp *http.Response) []byte {
+	defer resp.Body.Close()
+	start, _ := io.ReadAll(io.LimitReader(resp.Body, 2048))
+	return start
+}
+
+// describeRequest names a request in an error. It leaves out the user and the query of the URL, which may be secret.
+func describeRequest(req *http.Request) string {
+	public := url.URL{Scheme: req.URL.Scheme, Host: req.URL.Host, Path: req.URL.Path, RawPath: req.URL.RawPath}
+	return req.Method + " " + public.String()
+}
+
+// describe consumes a response that the application will not get.
+func describe(req *http.Request, resp *http.Response) string {
+	text := describeRequest(req) + ": " + resp.Status
+	if resp.StatusCode >= http.StatusBadRequest && resp.Header.Get("Content-Encoding") == "" {
+		text += ": " + strings.TrimSpace(string(readAndClose(resp)))
+	}
+	return text
+}

@@ -1,0 +1,303 @@
+package sqldb
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"strings"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// conn is a connection of a wrapped pool. In a run, it sends statements to the branch. Otherwise it borrows a real
+// connection from its first statement until database/sql puts it back, so a sql.Conn keeps its session.
+type conn struct {
+	*connector
+	loans int // how often database/sql has put it back
+
+	held        *session
+	usedOutside bool    // a statement has run on held
+	usedLocally bool    // one of them had a Local context
+	tx          *sql.Tx // on held
+	txLocal     bool    // tx was begun with a Local context
+
+	request   *request.Request // in which it was last used, or nil
+	handle    *localtx.Handle  // in that request
+	savepoint *localtx.Tx      // the transaction, in a run
+	byText    bool             // the statement BEGIN has begun it
+}
+
+// route returns the request that a statement belongs to, or nil. A transaction decides for its statements.
+func (c *conn) route(ctx context.Context) (*request.Request, error) {
+	switch {
+	case c.savepoint != nil:
+		return c.request, nil
+	case c.tx != nil && c.txLocal:
+		return nil, nil
+	case c.tx != nil:
+		return nil, request.Outside(ctx)
+	}
+
+	// A sql.Conn promises one session, but work inside and outside a run uses two.
+	const advice = "a sql.Conn was used both inside and outside the transaction, and would lose the state of its session, such as a schema or role; " +
+		"take one connection inside the transaction, and another for other work"
+
+	if c.request != nil && c.handle.ChangedSession() {
+		if request.IsLocal(ctx) {
+			return nil, c.request.Failures.Fail(wire.RollbackOnly(advice, nil))
+		}
+		return c.request, nil // a deferred reset often has another context, and must still reach this session
+	}
+
+	// The same holds for work outside a run. Refusing its reset as a lost context would leave a tenant or a lock in the pool.
+	c.usedLocally = c.usedLocally || request.IsLocal(ctx)
+	switch {
+	case request.From(ctx) != nil:
+	case c.usedLocally:
+		return nil, nil
+	case c.usedOutside:
+		return nil, request.CheckLostContext(ctx)
+	}
+
+	r, err := request.ForPool(ctx, &c.pool)
+	if r != nil && c.usedOutside {
+		return nil, r.Failures.Fail(wire.RollbackOnly(advice, nil))
+	}
+	return r, err
+}
+
+// source describes the connection to a request.
+func (c *conn) source(r *request.Request) localtx.Source {
+	if c.request != r {
+		c.request, c.handle = r, &localtx.Handle{}
+	}
+	return localtx.Source{Pool: &c.pool, Handle: c.handle, Tx: c.savepoint}
+}
+
+// outside calls f with the connection or transaction for work outside a run.
+func (c *conn) outside(ctx context.Context, f func(target) error) error {
+	switch {
+	case c.tx != nil:
+		return f(c.tx)
+	case c.held != nil:
+		return f(c.held.Conn)
+	}
+	// A retry of database/sql only gets a new conn, so this loop must get past the idle connections that have broken.
+	for stale := -1; ; stale-- {
+		held, err := c.db.Conn(ctx)
+		if err != nil {
+			return err
+		}
+		c.held = &session{Conn: held}
+		if err = f(held); !errors.Is(err, driver.ErrBadConn) {
+			return err
+		}
+		if stale < 0 {
+			stale = c.db.Stats().Idle
+		}
+		if stale == 0 {
+			return err
+		}
+		c.giveBack(true)
+	}
+}
+
+func (c *conn) giveBack(discard bool) {
+	if c.held != nil {
+		c.held.Release(discard)
+		c.held = nil
+	}
+}
+
+// IsValid is called whenever database/sql puts the connection back.
+func (c *conn) IsValid() bool {
+	c.putBack(false)
+	return true
+}
+
+func (c *conn) Close() error {
+	c.putBack(true)
+	return nil
+}
+
+func (c *conn) putBack(discard bool) {
+	c.loans++
+	c.giveBack(discard)
+	c.usedOutside, c.usedLocally = false, false
+
+	if c.savepoint != nil {
+		_ = c.request.Failures.Fail(wire.RollbackOnly("a connection went back to the pool after BEGIN, without COMMIT or ROLLBACK; use BeginTx", nil))
+		c.savepoint, c.byText = nil, false
+	}
+	if c.request != nil {
+		c.handle.Release()
+		c.request, c.handle = nil, nil
+	}
+}
+
+// ResetSession is left to the application's pool. With this method, database/sql keeps the connection after a
+// cancelled transaction.
+func (c *conn) ResetSession(context.Context) error { return nil }
+
+// CheckNamedValue leaves the arguments to the real driver.
+func (c *conn) CheckNamedValue(*driver.NamedValue) error { return nil }
+
+func arguments(named []driver.NamedValue) []any {
+	args := make([]any, len(named))
+	for i, v := range named {
+		if args[i] = v.Value; v.Name != "" {
+			args[i] = sql.Named(v.Name, v.Value)
+		}
+	}
+	return args
+}
+
+func (c *conn) Ping(ctx context.Context) error {
+	if r := request.From(ctx); r != nil && r.Branches.HasConnection(ctx, &c.pool) {
+		return nil // the pool may have no second connection
+	}
+	return c.outside(ctx, func(target) error { return c.held.PingContext(ctx) })
+}
+
+func (c *conn) Begin() (driver.Tx, error) { return c.BeginTx(context.Background(), driver.TxOptions{}) }
+
+func (c *conn) BeginTx(ctx context.Context, options driver.TxOptions) (driver.Tx, error) {
+	if c.tx != nil || c.savepoint != nil {
+		return nil, errors.New("concordat: the connection is in a transaction already")
+	}
+	r, err := c.route(ctx)
+	if err != nil {
+		return nil, err
+	}
+	level := sql.IsolationLevel(options.Isolation)
+	if r == nil {
+		c.txLocal = request.IsLocal(ctx)
+		return c, c.outside(ctx, func(target) (err error) {
+			c.tx, err = c.held.BeginTx(ctx, &sql.TxOptions{Isolation: level, ReadOnly: options.ReadOnly})
+			return err
+		})
+	}
+
+	c.savepoint, err = r.Branches.Begin(ctx, c.source(r), sqltext.Mode{Isolation: branch.LevelName(level), ReadOnly: options.ReadOnly})
+	return c, err
+}
+
+func (c *conn) Commit() error   { return c.end(true) }
+func (c *conn) Rollback() error { return c.end(false) }
+
+func (c *conn) end(commit bool) error {
+	tx, savepoint := c.tx, c.savepoint
+	c.tx, c.savepoint, c.byText = nil, nil, false
+	switch {
+	case savepoint != nil:
+		return savepoint.End(commit)
+	case commit:
+		return tx.Commit()
+	}
+	return tx.Rollback()
+}
+
+func (c *conn) ExecContext(ctx context.Context, text string, args []driver.NamedValue) (driver.Result, error) {
+	return c.exec(ctx, text, nil, arguments(args))
+}
+
+func (c *conn) QueryContext(ctx context.Context, text string, args []driver.NamedValue) (driver.Rows, error) {
+	return c.query(ctx, text, nil, arguments(args))
+}
+
+// exec runs a statement. s is nil unless the application has prepared it.
+func (c *conn) exec(ctx context.Context, text string, s *stmt, args []any) (result driver.Result, err error) {
+	r, err := c.route(ctx)
+	if err != nil {
+		return nil, err
+	}
+	if r != nil {
+		control, ok := sqltext.ParseControl(text)
+		switch {
+		case ok && control.Begin && c.savepoint == nil:
+			c.savepoint, err = r.Branches.Begin(ctx, c.source(r), control.Mode)
+			c.byText = err == nil
+			return driver.RowsAffected(0), err
+		case ok && !control.Begin && c.byText:
+			return driver.RowsAffected(0), c.end(control.Commit)
+		}
+	}
+	err = c.send(ctx, r, text, args, s, func(ctx context.Context, t target, prepared *sql.Stmt, _ *localtx.Statement) (err error) {
+		if prepared != nil {
+			result, err = prepared.ExecContext(ctx, args...)
+		} else {
+			result, err = t.ExecContext(ctx, text, args...)
+		}
+		return err
+	})
+	return result, err
+}
+
+func (c *conn) query(ctx context.Context, text string, s *stmt, args []any) (driver.Rows, error) {
+	if strings.EqualFold(text, "SELECT VERSION()") && request.From(ctx) == nil {
+		ctx = request.Local(ctx) // GORM asks this when it opens, with a context that the application cannot mark
+	}
+	r, err := c.route(ctx)
+	if err != nil {
+		return nil, err
+	}
+	result := &rows{}
+	err = c.send(ctx, r, text, args, s, func(ctx context.Context, t target, prepared *sql.Stmt, statement *localtx.Statement) (err error) {
+		if prepared != nil {
+			result.live, err = prepared.QueryContext(ctx, args...)
+		} else {
+			result.live, err = t.QueryContext(ctx, text, args...)
+		}
+		if err == nil {
+			result.open(statement)
+		}
+		return err
+	})
+	if err != nil {
+		return nil, err
+	}
+	return result, nil
+}
+
+// send calls f with the place where a statement must run: a prepared statement, or else a target.
+func (c *conn) send(ctx context.Context, r *request.Request, text string, args []any, s *stmt, f func(context.Context, target, *sql.Stmt, *localtx.Statement) error) error {
+	if r != nil {
+		return r.Branches.Do(ctx, c.source(r), []sqltext.SQL{{Text: text, Args: args}}, func(statement *localtx.Statement) (err error) {
+			on := statement.Conn.(*session)
+			var prepared *sql.Stmt
+			// Preparing pays only for the statements of a transaction, and COPY of lib/pq needs it.
+			if s != nil && c.savepoint != nil && s.loan == c.loans {
+				if prepared, err = s.bind(statement.Ctx, on, on.Conn, statement); err != nil {
+					return err
+				}
+			}
+			on.panicked = true
+			err = f(statement.Ctx, on.Conn, prepared, statement)
+			on.panicked = false
+			return err
+		})
+	}
+	if s != nil && c.held == nil && s.loan != c.loans { // a statement of the pool, not of a sql.Conn
+		prepared, err := s.shared.get(ctx, c.db, text)
+		if err != nil {
+			return err
+		}
+		return f(ctx, nil, prepared, nil)
+	}
+
+	c.usedOutside = true
+	return c.outside(ctx, func(t target) (err error) {
+		var prepared *sql.Stmt
+		if s != nil {
+			if prepared, err = s.bind(ctx, c.held, t, nil); err != nil {
+				return err
+			}
+		}
+		return f(ctx, t, prepared, nil)
+	})
+}

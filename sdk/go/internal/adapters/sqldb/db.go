@@ -1,0 +1,174 @@
+// Package sqldb is the adapter for database/sql. It is a driver whose connections send a statement to the branch of its
+// request, or outside a run to the application's own pool.
+package sqldb
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"fmt"
+	"math"
+	"reflect"
+	"slices"
+	"sync"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// Wrap returns a pool whose statements take part in the run of their context. configure sets the options.
+func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
+	request.HasWrapped.Store(true)
+
+	c := &connector{db: db, shared: map[string]*sharedStmt{}}
+	c.pool.Key, c.pool.Connect = db, c.connectBranch
+	c.pool.Size = func() int { return db.Stats().MaxOpenConnections }
+	c.pool.Open = func() int { return db.Stats().OpenConnections }
+	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
+	configure(&c.pool)
+
+	wrapped := sql.OpenDB(c)
+	wrapped.SetMaxIdleConns(math.MaxInt) // an idle one holds no real connection
+	return wrapped
+}
+
+// Raw calls f with the connection of the real driver.
+func Raw(ctx context.Context, c *sql.Conn, f func(driverConn any) error) error {
+	return c.Raw(func(driverConn any) error {
+		wrapped, ok := driverConn.(*conn)
+		if !ok {
+			return f(driverConn)
+		}
+
+		r, err := wrapped.route(ctx)
+		if err != nil {
+			return err
+		}
+		if r == nil {
+			wrapped.usedOutside = true
+			return wrapped.outside(ctx, func(target) error { return wrapped.held.Raw(f) })
+		}
+		return r.Branches.Do(ctx, wrapped.source(r), localtx.Raw, func(s *localtx.Statement) error { return s.Conn.(*session).Raw(f) })
+	})
+}
+
+// connector is the driver of a wrapped pool.
+type connector struct {
+	db   *sql.DB
+	pool branch.Pool
+
+	mu     sync.Mutex
+	shared map[string]*sharedStmt // by text
+}
+
+func (c *connector) Connect(context.Context) (driver.Conn, error) { return &conn{connector: c}, nil }
+func (c *connector) Driver() driver.Driver                        { return c.db.Driver() }
+func (c *connector) Close() error                                 { return c.db.Close() }
+
+// connectBranch takes the connection for a branch.
+func (c *connector) connectBranch(ctx context.Context) (branch.Conn, error) {
+	taken, err := c.db.Conn(ctx)
+	if err != nil {
+		return nil, err
+	}
+
+	err = taken.Raw(func(driverConn any) error {
+		if _, wrapped := driverConn.(*conn); wrapped { // its statements would wait for the branch that sends them
+			return wire.RollbackOnly("the pool was wrapped twice; call WrapDB once", nil)
+		}
+		return nil
+	})
+	if err != nil {
+		_ = taken.Close()
+		return nil, err
+	}
+	return &session{Conn: taken}, nil
+}
+
+// target is a *sql.Conn or a *sql.Tx.
+type target interface {
+	ExecContext(context.Context, string, ...any) (sql.Result, error)
+	QueryContext(context.Context, string, ...any) (*sql.Rows, error)
+	PrepareContext(context.Context, string) (*sql.Stmt, error)
+}
+
+// session is a connection of the application's pool, with the statements that are prepared on it.
+type session struct {
+	*sql.Conn
+	stmts    sync.Map // the keys are *sql.Stmt
+	panicked bool
+}
+
+func (s *session) Exec(ctx context.Context, text string) error {
+	_, err := s.ExecContext(ctx, text)
+	return err
+}
+
+func (s *session) Query(ctx context.Context, text string, args ...any) (values []string, err error) {
+	rows, err := s.QueryContext(ctx, text, args...)
+	if err != nil {
+		return nil, err
+	}
+	defer rows.Close()
+	columns, err := rows.Columns()
+	if err != nil {
+		return nil, err
+	}
+	var last sql.NullString
+	into := make([]any, len(columns))
+	for i := range into {
+		into[i] = &last
+	}
+	for rows.Next() {
+		if err := rows.Scan(into...); err != nil {
+			return nil, err
+		}
+		values = append(values, last.String)
+	}
+	if err := rows.Err(); err != nil {
+		return nil, err
+	}
+	return values, rows.Close()
+}
+
+func (s *session) Begin(ctx context.Context, isolation string) (func(commit bool) error, error) {
+	var options sql.TxOptions
+	for options.Isolation < sql.LevelSerializable && branch.LevelName(options.Isolation) != isolation {
+		options.Isolation++
+	}
+
+	tx, err := s.BeginTx(ctx, &options)
+	if err != nil {
+		return nil, err
+	}
+	return func(commit bool) error {
+		if commit {
+			return tx.Commit()
+		}
+		return tx.Rollback()
+	}, nil
+}
+
+func (s *session) Physical() (physical any) {
+	_ = s.Raw(func(conn any) error {
+		if reflect.ValueOf(conn).Comparable() {
+			physical = conn // it is only compared, never used
+		}
+		return nil
+	})
+	return physical
+}
+
+func (s *session) Release(discard bool) {
+	if s.panicked { // after a panic in a query, database/sql never lets go of the connection
+		go s.Close()
+		return
+	}
+	s.stmts.Range(func(stmt, _ any) bool { _ = stmt.(*sql.Stmt).Close(); return true })
+	if discard {
+		_ = s.Raw(func(any) error { return driver.ErrBadConn })
+	}
+	_ = s.Close()
+}

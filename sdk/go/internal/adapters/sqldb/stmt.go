@@ -1,0 +1,134 @@
+package sqldb
+
+import (
+	"context"
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"sync/atomic"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+)
+
+// sharedStmt is a statement of the application's pool, which prepares it once on each real connection.
+type sharedStmt struct {
+	users int // guarded by connector.mu
+	stmt  atomic.Pointer[sql.Stmt]
+}
+
+func (s *sharedStmt) get(ctx context.Context, db *sql.DB, text string) (*sql.Stmt, error) {
+	if s.stmt.Load() == nil {
+		stmt, err := db.PrepareContext(ctx, text)
+		if err != nil {
+			return nil, err
+		}
+		if !s.stmt.CompareAndSwap(nil, stmt) {
+			_ = stmt.Close()
+		}
+	}
+	return s.stmt.Load(), nil
+}
+
+// stmt is a prepared statement of a conn. The context of each execution decides where it runs.
+type stmt struct {
+	conn   *conn
+	text   string
+	loan   int // conn.loans when it was prepared
+	shared *sharedStmt
+
+	// The statement on one real connection, and where that is.
+	bound   *sql.Stmt
+	session *session
+	target  target
+	inRun   *localtx.Statement // for which it was prepared; nil outside a run
+}
+
+func (c *conn) Prepare(text string) (driver.Stmt, error) {
+	return c.PrepareContext(context.Background(), text)
+}
+
+// PrepareContext sends nothing in a run, where the first execution reports a faulty statement.
+func (c *conn) PrepareContext(ctx context.Context, text string) (_ driver.Stmt, err error) {
+	c.mu.Lock()
+	if c.shared[text] == nil {
+		c.shared[text] = &sharedStmt{}
+	}
+	s := &stmt{conn: c, text: text, loan: c.loans, shared: c.shared[text]}
+	s.shared.users++
+	c.mu.Unlock()
+	switch {
+	case c.savepoint != nil, c.tx == nil && request.From(ctx) != nil:
+	case c.held == nil:
+		_, err = s.shared.get(ctx, c.db, text)
+	default:
+		err = c.outside(ctx, func(t target) error { _, err := s.bind(ctx, c.held, t, nil); return err })
+	}
+	if err != nil {
+		_ = s.Close()
+		return nil, err
+	}
+	return s, nil
+}
+
+// bind returns the statement prepared at t, which is the session or its transaction.
+func (s *stmt) bind(ctx context.Context, on *session, t target, inRun *localtx.Statement) (_ *sql.Stmt, err error) {
+	if s.bound != nil && s.target == t {
+		return s.bound, nil
+	}
+	if s.inRun == nil { // otherwise the branch closes it
+		_ = s.unbind()
+	}
+	var bound *sql.Stmt
+	if tx, ok := t.(*sql.Tx); ok && s.shared.stmt.Load() != nil {
+		bound = tx.StmtContext(ctx, s.shared.stmt.Load())
+	} else if bound, err = t.PrepareContext(ctx, s.text); err != nil {
+		return nil, err
+	}
+	s.bound, s.session, s.target, s.inRun = bound, on, t, inRun
+	on.stmts.Store(bound, nil)
+	return bound, nil
+}
+
+func (s *stmt) unbind() error {
+	bound := s.bound
+	if s.bound = nil; bound == nil {
+		return nil
+	}
+	s.session.stmts.Delete(bound)
+	return bound.Close()
+}
+
+func (s *stmt) Close() (err error) {
+	c := s.conn
+	if s.inRun == nil {
+		err = s.unbind()
+	} else if s.loan == c.loans { // otherwise, or if this fails, the branch closes it when the request ends
+		_ = s.inRun.WhenIdle(func() error { err = s.unbind(); return nil })
+	}
+	c.mu.Lock()
+	s.shared.users--
+	last := s.shared.users == 0
+	if last {
+		delete(c.shared, s.text)
+	}
+	c.mu.Unlock()
+	if shared := s.shared.stmt.Load(); last && shared != nil {
+		return errors.Join(err, shared.Close())
+	}
+	return err
+}
+
+func (s *stmt) NumInput() int { return -1 }
+
+func (s *stmt) ExecContext(ctx context.Context, args []driver.NamedValue) (driver.Result, error) {
+	return s.conn.exec(ctx, s.text, s, arguments(args))
+}
+
+func (s *stmt) QueryContext(ctx context.Context, args []driver.NamedValue) (driver.Rows, error) {
+	return s.conn.query(ctx, s.text, s, arguments(args))
+}
+
+// database/sql calls only the two methods above.
+func (s *stmt) Exec([]driver.Value) (driver.Result, error) { return nil, errors.ErrUnsupported }
+func (s *stmt) Query([]driver.Value) (driver.Rows, error)  { return nil, errors.ErrUnsupported }

@@ -1,0 +1,115 @@
+package branch
+
+import (
+	"context"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// Options describe a new branch.
+type Options struct {
+	Test        bool // it is an ordinary transaction
+	Independent bool // it may run beside others of the run in the same database
+
+	// The isolation levels of the request and of its first local transaction. Both may be empty.
+	Declared, Asked string
+
+	// MayBlockOthers says that the run may have a connection or a lock already, for which others could be waiting.
+	MayBlockOthers bool
+	// TakePlace waits until the pool may have one more held branch. It is nil unless the branch is held.
+	TakePlace func(context.Context) (free func(), err error)
+	// Savepoints returns the SQL that follows the begin, in the same round trip if the dialect allows that.
+	Savepoints func(*Dialect) []string
+}
+
+// Begin takes a connection with ctx, and begins a branch on it.
+func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
+	// Nothing has run yet, so the next connection may replace one that broke while it was idle.
+	for tries := 1; ; tries++ {
+		b := &Branch{Pool: p, scope: scope, independent: options.Independent, connectCtx: ctx}
+		b.chooseIsolation(options.Declared, options.Asked)
+		if options.TakePlace != nil {
+			b.Depth = 1
+		}
+
+		if err := b.connect(ctx, options); err != nil {
+			return nil, err
+		}
+		err := b.chooseDialect(scope.Ctx, options.Test)
+		if err == nil {
+			err = b.protocol.begin(scope.Ctx, options.Savepoints(b.Dialect))
+		}
+		if err == nil {
+			b.begun = true
+			return b, nil
+		}
+
+		cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), StepTimeout)
+		b.Rollback(cleanup)
+		cancel()
+		if !errors.Is(err, driver.ErrBadConn) || tries == 100 {
+			return nil, b.explain(err, "begin")
+		}
+	}
+}
+
+// connect takes a connection. Pools can deadlock as locks do, so a run that may hold something else waits only briefly.
+func (b *Branch) connect(ctx context.Context, options Options) (err error) {
+	limited, limit := ctx, b.scope.ConnectionTimeout()
+	if options.MayBlockOthers {
+		var cancel func()
+		limited, cancel = context.WithTimeout(ctx, limit)
+		defer cancel()
+	}
+
+	if b.IsHeld() {
+		b.freePlace, err = options.TakePlace(limited)
+	}
+	if err == nil {
+		b.tenant = b.Pool.tenant(ctx)
+		b.Conn, err = b.Pool.Connect(limited)
+	}
+	if err == nil {
+		return nil
+	}
+	b.Release()
+
+	var refusal *wire.Failure
+	switch {
+	case errors.As(err, &refusal):
+		return b.scope.Failures.Fail(refusal)
+	case limited.Err() != nil && ctx.Err() == nil:
+		return b.Fail(&wire.Failure{Kind: wire.ErrConflict, Conflict: wire.LockTimeout, Message: fmt.Sprintf("the pool had no free connection for %v: %v", limit.Round(time.Millisecond), err)})
+	case !errors.Is(ctx.Err(), context.Canceled):
+		b.scope.Failures.MarkUnavailable()
+	}
+	return Final(err)
+}
+
+// schemaVersion is the version of the database's routines that this library needs.
+const schemaVersion = 1
+
+// beginArguments returns the arguments of the routine begin_branch.
+func (b *Branch) beginArguments() string {
+	participant := "NULL"
+	if b.Pool.Participant != "" {
+		participant = "'" + b.Pool.Participant + "'"
+	}
+	timeout, lockTimeout := wire.Millis(b.scope.Remaining()), wire.Millis(b.scope.LockTimeout)
+	return fmt.Sprintf("('%s', %s, %s, %t, %s, %d)", b.scope.Run, timeout, lockTimeout, b.independent, participant, schemaVersion)
+}
+
+func (b *Branch) setReceipt(text string) error {
+	var ok bool
+	if b.receipt, ok = wire.ParseReceipt(text, b.scope.Run); !ok {
+		return fmt.Errorf("the database returned the malformed receipt %q", text)
+	}
+
+	participant := b.receipt.Participant
+	b.Pool.name.Store(&participant)
+	return nil
+}

@@ -1,0 +1,118 @@
+package branch
+
+import (
+	"database/sql"
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// levels are the isolation levels, from the weakest.
+var levels = []string{"READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"}
+
+// CheckIsolation returns an error unless level is empty or the SQL name of an isolation level.
+func CheckIsolation(level string) error {
+	if level != "" && !slices.Contains(levels, level) {
+		return fmt.Errorf("concordat: unsupported isolation level %s", level)
+	}
+	return nil
+}
+
+// Strictest returns the stricter of two levels. An empty one is the weakest.
+func Strictest(a, b string) string {
+	if slices.Index(levels, a) > slices.Index(levels, b) {
+		return a
+	}
+	return b
+}
+
+// LevelName returns the SQL name of an isolation level, or "" for the default.
+func LevelName(level sql.IsolationLevel) string {
+	switch level {
+	case sql.LevelDefault:
+		return ""
+	case sql.LevelSnapshot:
+		level = sql.LevelRepeatableRead
+	}
+	return strings.ToUpper(level.String())
+}
+
+// chooseIsolation sets the level of a branch that starts; see Options.
+func (b *Branch) chooseIsolation(declared, asked string) {
+	b.isolation = Strictest(asked, declared)
+	b.maybeLowered = declared == "" && asked != "" && asked != "SERIALIZABLE"
+}
+
+// InheritIsolation is called when a held branch passes to a later request, which has declared a level or "".
+func (b *Branch) InheritIsolation(declared string) error {
+	b.maybeLowered = declared == "" && b.isolation != "" && b.isolation != "SERIALIZABLE"
+	return b.RequireIsolation(declared)
+}
+
+// Isolation returns the branch's level, and asks the database if necessary. An error loses the branch.
+func (b *Branch) Isolation() (_ string, err error) {
+	if b.isolation == "" {
+		b.isolation, err = b.askIsolation(b.Dialect.selectIsolation)
+	}
+	return b.isolation, err
+}
+
+// PreventsLostUpdates reports whether the branch's level promises that.
+func (b *Branch) PreventsLostUpdates() (bool, error) {
+	if _, err := b.Isolation(); err != nil {
+		return false, err
+	}
+
+	switch {
+	case b.isolation == "READ UNCOMMITTED", b.isolation == "READ COMMITTED":
+		return false, nil
+	case b.isolation == "REPEATABLE READ" && b.Dialect.selectSnapshotIsolation != "":
+		value, err := b.Ask(b.Dialect.selectSnapshotIsolation)
+		return value == "ON", b.LoseAfter(err)
+	}
+	return true, nil
+}
+
+// RequireIsolation fails the run if the branch has a weaker level: no database changes that of a running transaction.
+func (b *Branch) RequireIsolation(level string) error {
+	if level == "" {
+		return nil
+	}
+
+	if _, err := b.Isolation(); b.isolation == "" {
+		return err
+	}
+	if Strictest(level, b.isolation) != b.isolation {
+		advice := "set the level from the start, with Route.Isolation in a service or WithIsolation in a caller"
+		if b.HasEarlierCalls {
+			advice = "the first call decides, so set the level for the whole service, with ServiceConfig.Default.Isolation"
+		}
+		return b.Fail(wire.RollbackOnly(fmt.Sprintf("the request runs at isolation level %s already, and cannot change to %s; %s", b.isolation, level, advice), nil))
+	}
+	return nil
+}
+
+// RequireDefaultIsolation is for a transaction that names no level, and so expects that of the session.
+func (b *Branch) RequireDefaultIsolation() error {
+	if !b.maybeLowered {
+		return nil
+	}
+	b.maybeLowered = false
+
+	level, err := b.askIsolation(b.Dialect.selectDefaultIsolation)
+	if err != nil {
+		return err
+	}
+	return b.RequireIsolation(level)
+}
+
+// askIsolation returns a level. In test mode it is empty if the database, or the mock, does not tell.
+func (b *Branch) askIsolation(query string) (string, error) {
+	value, err := b.Ask(query)
+	if b.Dialect.mayBeMock {
+		err = nil
+	}
+	return strings.ToUpper(strings.ReplaceAll(value, "-", " ")), b.LoseAfter(err)
+}

@@ -1,0 +1,204 @@
+package branch
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// SHOW VARIABLES would change MySQL's write counters.
+const selectMySQLIsolation = "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */"
+
+var mysqlDialect = Dialect{
+	Syntax: MySQLSyntax,
+
+	SharesSnapshot: true,
+	CountsWrites:   true,
+
+	SelectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */",
+	SessionLockAdvice:     "a session lock would be released before the global commit; use a row lock (SELECT … FOR UPDATE)",
+
+	selectIsolation:         selectMySQLIsolation,
+	selectDefaultIsolation:  selectMySQLIsolation,
+	selectSnapshotIsolation: "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */", // only MariaDB has it
+}
+
+// mysqlProtocol makes a branch an XA transaction of MariaDB or MySQL.
+type mysqlProtocol struct {
+	b        *Branch
+	mariaDB  bool
+	database string
+	xid      string // once the branch has a name
+}
+
+// showCounters returns the session's write counters. Only they tell whether a stored function has written.
+const showCounters = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
+
+// call returns the statement for a procedure with its arguments. Those of the database bank are in concordat_bank.
+func (p *mysqlProtocol) call(procedure string) string {
+	return "CALL `concordat_" + strings.ReplaceAll(p.database, "`", "``") + "`.concordat_" + procedure
+}
+
+// showStatementCounters returns how many statements that write the session has run, also inside stored routines.
+const showStatementCounters = "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace|load)'"
+
+func (p *mysqlProtocol) begin(ctx context.Context, then []string) error {
+	b := p.b
+	if b.Pool.database.Load() == nil {
+		database, err := first(b.Conn.Query(ctx, "SELECT COALESCE(DATABASE(), '')"))
+		if err != nil {
+			return err
+		}
+		b.Pool.database.Store(&database)
+	}
+	p.database = *b.Pool.database.Load()
+
+	receipt, err := first(b.Conn.Query(ctx, p.call("begin_branch"+b.beginArguments())))
+	if err != nil {
+		return err
+	}
+	if err := b.setReceipt(receipt); err != nil {
+		return err
+	}
+	p.xid = "'" + b.receipt.Run + "','" + b.receipt.Qualifier + "'"
+
+	var statements []string
+	if b.isolation != "" {
+		statements = append(statements, "SET TRANSACTION ISOLATION LEVEL "+b.isolation)
+	}
+	statements = append(statements, "XA START "+p.xid)
+	if b.IsHeld() { // otherwise a rollback to the first savepoint would end the locks and the snapshot of the branch's reads
+		statements = append(statements, p.call("hold_branch()"))
+	}
+	return b.Exec(ctx, append(statements, then...)...)
+}
+
+func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {
+	if p.b.Writes.Wrote || p.b.Watched {
+		return true, nil
+	}
+	return p.hasWritten(ctx, nil)
+}
+
+func (p *mysqlProtocol) prepare(ctx context.Context, closing []string) error {
+	return p.end(ctx, append(closing, p.call(fmt.Sprintf("mark_branch(%t)", p.b.Watched)), "XA END "+p.xid, "XA PREPARE "+p.xid)...)
+}
+
+func (p *mysqlProtocol) endRead(ctx context.Context, closing []string) error {
+	return p.end(ctx, append(closing, "XA END "+p.xid, "XA ROLLBACK "+p.xid)...)
+}
+
+func (p *mysqlProtocol) rollback(ctx context.Context) error {
+	if p.xid == "" {
+		return p.end(ctx)
+	}
+
+	_ = p.b.Exec(ctx, "XA END "+p.xid) // fails after a deadlock
+	err := p.end(ctx, "XA ROLLBACK "+p.xid)
+	if err != nil {
+		p.kill(ctx)
+	}
+	return err
+}
+
+// end runs the statements that end the transaction, and restores the session. MariaDB takes them in one round trip.
+func (p *mysqlProtocol) end(ctx context.Context, statements ...string) error {
+	statements = append(statements, p.call("end_branch()"), p.call("refuse_session_locks()"))
+	if p.mariaDB {
+		return p.b.Exec(ctx, "BEGIN NOT ATOMIC "+strings.Join(statements, "; ")+"; END")
+	}
+	return p.b.Exec(ctx, statements...)
+}
+
+// kill ends the branch's session, if it still exists. A driver interrupts a statement by closing the connection, but
+// the server goes on with the statement, and keeps the locks.
+func (p *mysqlProtocol) kill(ctx context.Context) {
+	p.b.discard = true
+	p.b.Release() // the pool may have no other connection
+
+	ctx, cancel := context.WithTimeout(ctx, time.Second)
+	defer cancel()
+	if conn, err := p.b.connectAgain(ctx); err == nil {
+		_ = conn.Exec(ctx, "KILL IS_USED_LOCK('"+p.b.receipt.Qualifier+"')")
+		conn.Release(false)
+	}
+}
+
+func (p *mysqlProtocol) settle(ctx context.Context, commit bool) error {
+	if commit {
+		return p.b.Exec(ctx, "XA COMMIT "+p.xid)
+	}
+	return p.b.Exec(ctx, "XA ROLLBACK "+p.xid)
+}
+
+func (p *mysqlProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
+	return first(conn.Query(ctx, p.call("branch_outcome('"+p.b.receipt.Branch()+"')")))
+}
+
+func (p *mysqlProtocol) protectedReads(ctx context.Context, level string) (string, error) {
+	return first(p.b.Conn.Query(ctx, p.call("protected_reads("+level+")")))
+}
+
+// restoreVariables restores the user variables, which a stored routine or trigger may have set.
+func (p *mysqlProtocol) restoreVariables() []string { return []string{p.call("end_call()")} }
+
+// counterQuery returns the query that shows whether tx, or with nil the request, has written. MySQL's write counters
+// include the temporary tables of a query. That only costs a needless prepare, but must not fail a read-only transaction.
+func (p *mysqlProtocol) counterQuery(tx *Writes) string {
+	if tx != nil && tx.ReadOnly && !p.mariaDB {
+		return showStatementCounters
+	}
+	return showCounters
+}
+
+func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Writes) (err error) {
+	b := p.b
+	forBranch := b.Writes.counters == nil && !b.Writes.Wrote
+	if forBranch {
+		if b.Writes.counters, err = b.Conn.Query(ctx, showCounters); err != nil {
+			return err
+		}
+	}
+
+	switch forTx := tx != nil && tx.counters == nil && !tx.Wrote; {
+	case forTx && forBranch && p.counterQuery(tx) == showCounters:
+		tx.counters = b.Writes.counters
+	case forTx:
+		tx.counters, err = b.Conn.Query(ctx, p.counterQuery(tx))
+	}
+	return err
+}
+
+func (p *mysqlProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, error) {
+	earlier := p.b.Writes.counters
+	if tx != nil {
+		earlier = tx.counters
+	}
+	if earlier == nil { // no statement has run
+		return false, nil
+	}
+
+	counters, err := p.b.Conn.Query(ctx, p.counterQuery(tx))
+	return !slices.Equal(counters, earlier), err
+}
+
+// mysqlFailure returns the failure of the run that an error with a number means, or nil.
+func mysqlFailure(number int, err error) *wire.Failure {
+	switch number {
+	case numberLockWaitTimeout, numberLockNowait:
+		return wire.Conflict(wire.LockTimeout, err)
+	case numberDeadlock, numberXADeadlock:
+		return wire.Conflict(wire.Deadlock, err)
+	case numberRecordChanged:
+		return wire.Conflict(wire.Serialization, err)
+	case numberXATimeout:
+		return wire.Conflict("", err)
+	case numberNotInXA:
+		return wire.RollbackOnly("the statement would end the branch's transaction, as DDL does; run it with concordat.Local", err)
+	}
+	return nil
+}

@@ -1,0 +1,161 @@
+package branch
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"slices"
+	"strings"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+var postgresDialect = Dialect{
+	Syntax: PostgresSyntax,
+
+	NestsSavepoints:        true,
+	ErrorAborts:            true,
+	RollbackReleasesLocks:  true,
+	RollbackUndoesSettings: true,
+
+	SetReadOnly: "SET LOCAL transaction_read_only = on",
+	ApplyReadOnlyDefault: "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)" +
+		" WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool",
+
+	Settings: postgresSettings{},
+	Locks:    postgresLocks{},
+	SessionLockAdvice: "this text takes and releases a session lock, which would end before the global commit; " +
+		"send the lock and the unlock as statements of their own, or use pg_advisory_xact_lock",
+
+	batchesStatements:      true,
+	selectIsolation:        "SHOW transaction_isolation", // as it was at the begin, whatever the application has set since
+	selectDefaultIsolation: "SHOW default_transaction_isolation",
+	selectParticipant:      "SELECT pg_catalog.min(name) FROM concordat.participant",
+}
+
+type postgresSettings struct{}
+
+func (postgresSettings) Save(local, session []string) string {
+	return fmt.Sprintf("CALL concordat.save_settings('%s', '%s')", strings.Join(local, " "), strings.Join(session, " "))
+}
+
+func (postgresSettings) Keep(session []string) string {
+	return fmt.Sprintf("CALL concordat.keep_settings('%s')", strings.Join(session, " "))
+}
+
+func (postgresSettings) Resume(values string) string {
+	return "CALL concordat.resume_settings('" + values + "')"
+}
+
+func (postgresSettings) Restore() string { return "SELECT concordat.restore_settings()" }
+func (postgresSettings) Suspend() string { return "SELECT concordat.suspend_settings()" }
+func (postgresSettings) EndCall() string { return "CALL concordat.end_call()" }
+
+type postgresLocks struct{}
+
+func (postgresLocks) Keep() string { return "SELECT concordat.keep_locks($1)" }
+
+func (postgresLocks) Transfer(kept string) string {
+	return "CALL concordat.transfer_locks('" + strings.ReplaceAll(kept, "'", "''") + "')"
+}
+
+// postgresProtocol makes a branch a prepared transaction of PostgreSQL.
+type postgresProtocol struct{ b *Branch }
+
+func (p postgresProtocol) begin(ctx context.Context, then []string) error {
+	b := p.b
+	begin := "BEGIN"
+	if b.isolation != "" {
+		begin += " ISOLATION LEVEL " + b.isolation
+	}
+	return b.Exec(ctx, append([]string{begin, "CALL concordat.begin_branch" + b.beginArguments()}, then...)...)
+}
+
+func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
+	b := p.b
+
+	// Building the receipt from the connection's last one saves a round trip. mark_branch checks that it is still right.
+	physical := b.Conn.Physical()
+	if last, ok := b.Pool.receipts.get(physical); ok && b.RanDML {
+		owner, _, _ := strings.Cut(last.Qualifier, ":")
+		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.scope.Run, owner, wire.Millis(b.scope.Remaining()), rand.Uint64()>>16))
+	}
+
+	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t)", b.Watched)))
+	if text == "" {
+		return false, err
+	}
+	if err := b.setReceipt(text); err != nil {
+		return false, err
+	}
+	b.Pool.receipts.put(physical, b.receipt, b.Pool.Open())
+	return true, nil
+}
+
+func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
+	b := p.b
+	err := p.keep(ctx, closing, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.Watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
+	if err != nil {
+		b.Pool.receipts.clear() // of all connections, because a retry may get another one
+	}
+	return err
+}
+
+// endRead commits, because a rollback would undo the application's changes to the session.
+func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
+	return p.keep(ctx, closing, "CALL concordat.end_read_only_branch()", "COMMIT")
+}
+
+// keep runs the statements that end the transaction and keep its work.
+func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
+	return p.b.Exec(ctx, slices.Concat(closing, statements)...)
+}
+
+// rollback also releases the session's locks, which must not stay in the pool. It does so in the same round trip, because
+// a pooler may give the next one to another session.
+func (p postgresProtocol) rollback(ctx context.Context) error {
+	return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
+}
+
+func (p postgresProtocol) settle(ctx context.Context, commit bool) error {
+	if commit {
+		return p.b.Exec(ctx, "COMMIT PREPARED '"+p.b.receipt.Branch()+"'")
+	}
+	return p.b.Exec(ctx, "ROLLBACK PREPARED '"+p.b.receipt.Branch()+"'")
+}
+
+// outcome uses a parameter: with a literal, each branch would take a place in the driver's statement cache.
+func (p postgresProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
+	return first(conn.Query(ctx, "SELECT concordat.branch_outcome($1)", p.b.receipt.Branch()))
+}
+
+func (p postgresProtocol) protectedReads(ctx context.Context, level string) (string, error) {
+	return first(p.b.Conn.Query(ctx, "SELECT concordat.protected_reads("+level+")"))
+}
+
+func (p postgresProtocol) restoreVariables() []string { return nil }
+
+func (p postgresProtocol) beforeRead(context.Context, *Writes) error { return nil }
+
+func (p postgresProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, error) {
+	depth := p.b.Depth
+	if tx != nil {
+		depth++
+	}
+
+	answer, err := first(p.b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.savepoint_has_written(%d)::pg_catalog.text", depth)))
+	return answer != "false", err
+}
+
+// postgresFailure returns the failure of the run that an error with a SQLSTATE and no number means, or nil.
+func postgresFailure(state string, err error) *wire.Failure {
+	switch state {
+	case stateLockNotAvailable:
+		return wire.Conflict(wire.LockTimeout, err)
+	case stateDeadlock:
+		return wire.Conflict(wire.Deadlock, err)
+	case stateSerializationFailure:
+		return wire.Conflict(wire.Serialization, err)
+	}
+	return nil
+}

@@ -1,0 +1,42 @@
+package branch
+
+import "context"
+
+// Prepare prepares the branch, or ends it if it only read. closing is the SQL that ends the work of its user.
+func (b *Branch) Prepare(ctx context.Context, closing []string) error {
+	needed, err := b.protocol.needsPrepare(ctx)
+	if err != nil {
+		return b.explain(err, "prepare")
+	}
+	if !needed {
+		return b.endRead(ctx, closing)
+	}
+
+	b.mayBePrepared = true
+	if err := b.protocol.prepare(ctx, closing); err != nil {
+		return b.explain(err, "prepare")
+	}
+	b.state = prepared
+	return nil
+}
+
+// MayBePrepared reports whether Prepare has asked the database to prepare. Even after an error it may have done so.
+func (b *Branch) MayBePrepared() bool { return b.mayBePrepared }
+
+// Receipt returns the receipt of a branch that is prepared and not yet settled.
+func (b *Branch) Receipt() (_ string, ok bool) { return b.receipt.String(), b.state == prepared }
+
+// endRead ends a branch that has nothing to commit.
+func (b *Branch) endRead(ctx context.Context, closing []string) error {
+	if err := b.protocol.endRead(ctx, closing); err != nil {
+		return b.explain(err, "prepare")
+	}
+	b.state = done
+	defer b.Release()
+
+	if err := b.reportReads(ctx); err != nil {
+		b.discard = true
+		return b.explain(err, "prepare")
+	}
+	return nil
+}

@@ -1,0 +1,184 @@
+package branch
+
+import (
+	"database/sql"
+	"database/sql/driver"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// The SQLSTATEs of Concordat's routines, and of PostgreSQL.
+const (
+	stateProbe          = "YC000"
+	stateSecondCall     = "YC001"
+	stateNotReady       = "YC002"
+	stateBranchEnded    = "YC003"
+	stateSessionLock    = "YC004"
+	stateSettingChanged = "YC005"
+
+	stateNotSupported         = "0A000"
+	stateReadOnly             = "25006"
+	stateInFailedTransaction  = "25P02"
+	stateIdleTimeout          = "25P03"
+	stateUndefinedSchema      = "3F000"
+	stateSerializationFailure = "40001"
+	stateDeadlock             = "40P01"
+	stateUndefinedObject      = "42704"
+	stateUndefinedFunction    = "42883"
+	stateOutOfMemory          = "53200" // also: max_prepared_transactions is reached
+	stateLockNotAvailable     = "55P03"
+)
+
+// The error numbers of MariaDB and MySQL.
+const (
+	numberRecordChanged    = 1020
+	numberLockWaitTimeout  = 1205
+	numberDeadlock         = 1213
+	numberUndefinedRoutine = 1305
+	numberRoutineDenied    = 1370
+	numberUnknownXID       = 1397
+	numberNotInXA          = 1399 // the statement would commit implicitly
+	numberXATimeout        = 1613
+	numberXADeadlock       = 1614
+	numberConnectionKilled = 1927
+	numberLockNowait       = 3572
+	numberIdleTimeout      = 4031
+)
+
+// codes returns the SQLSTATE of a database's error, and its number in MariaDB and MySQL. database/sql has no interface
+// for them, and this module imports no driver.
+func codes(err error) (state string, number int) {
+	const codeField = 'C' // of PostgreSQL's ErrorResponse
+
+	for ; err != nil; err = errors.Unwrap(err) {
+		switch e := err.(type) {
+		case interface{ SQLState() string }: // pgx, lib/pq
+			return e.SQLState(), 0
+		case interface{ Get(byte) string }: // older versions of lib/pq
+			return e.Get(codeField), 0
+		case interface{ Field(byte) string }: // bun
+			return e.Field(codeField), 0
+		}
+		if n, _ := fmt.Sscanf(err.Error(), "Error %d (%5s)", &number, &state); n > 0 { // go-sql-driver/mysql
+			return state, number
+		}
+	}
+	return "", 0
+}
+
+func hasState(err error, want string) bool {
+	state, _ := codes(err)
+	return state == want
+}
+
+// SQLState returns the SQLSTATE of a database's error. It is empty for an error of the driver.
+func SQLState(err error) string {
+	state, _ := codes(err)
+	return state
+}
+
+// IsSessionLock reports whether a routine has refused a session lock.
+func IsSessionLock(err error) bool { return hasState(err, stateSessionLock) }
+
+// IsWriteInReadOnly reports whether a statement has tried to write in a read-only savepoint.
+func IsWriteInReadOnly(err error) bool { return hasState(err, stateReadOnly) }
+
+// IsAborted reports whether a statement was refused because an earlier one had failed.
+func IsAborted(err error) bool { return hasState(err, stateInFailedTransaction) }
+
+// FailureOf returns the failure of the run that a database's error means, or nil for an ordinary error.
+// The error itself shows from which database it comes, so this also works before the dialect is known, and with a mock.
+func (b *Branch) FailureOf(err error) *wire.Failure {
+	state, number := codes(err)
+	f := mysqlFailure(number, err)
+	if number == 0 {
+		f = postgresFailure(state, err)
+	}
+
+	switch {
+	case f != nil:
+		return f
+	case state == stateSecondCall:
+		_, rest, _ := strings.Cut(err.Error(), "second call to participant ")
+		participant, _, _ := strings.Cut(rest, ":")
+		return wire.SecondCall(participant, "already has work of this transaction, which this call could not see", b.scope.SecondCallAdvice)
+	case state == stateBranchEnded:
+		return wire.RollbackOnly("the application has ended the branch's transaction itself; use the pool's BeginTx", err)
+	case state == stateSessionLock:
+		return wire.RollbackOnly("the database refuses a session lock", err)
+	case state == stateSettingChanged:
+		return settingChanged(err)
+	}
+	return nil
+}
+
+// explain turns the error of the step "begin" or "prepare" into one for the application, and records a failure.
+func (b *Branch) explain(err error, step string) error {
+	var f *wire.Failure
+	if errors.As(err, &f) {
+		return b.scope.Failures.Fail(f)
+	}
+
+	state, number := codes(err)
+	err = Final(err)
+	f = b.FailureOf(err)
+	if cannotBegin := step == "begin" && f == nil && b.scope.Ctx.Err() == nil; cannotBegin || state == stateNotReady {
+		b.scope.Failures.MarkUnavailable()
+	}
+
+	switch {
+	case f != nil:
+		return b.Fail(f)
+	case b.HasEarlierCalls && sessionHasEnded(state, number):
+		return b.Fail(LostConnection(err))
+	case step == "prepare" && state == stateOutOfMemory:
+		return b.Fail(&wire.Failure{Kind: wire.ErrConflict, Message: "the database has no room for another prepared transaction", Cause: err})
+	case step == "prepare" && state == stateNotSupported && strings.Contains(err.Error(), "NOTIFY"):
+		return b.Fail(wire.RollbackOnly("a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; "+AdviceNotify, err))
+	case step == "prepare" && state == stateNotSupported:
+		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; "+
+			"release session locks before the request ends, and move the others out of the transaction", err))
+	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
+		return b.Fail(wire.RollbackOnly("the branch was lost before it was prepared", err))
+	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
+		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
+		return fmt.Errorf("concordat: the database is not set up for this user; run 'concordat database setup' with --app-user: %w", err)
+	}
+	return fmt.Errorf("concordat: cannot %s the branch: %w", step, err)
+}
+
+// AdviceNotify is the remedy for a notification, which no branch can send.
+const AdviceNotify = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues"
+
+// sessionHasEnded reports whether an error is the driver's, or the last words of a database that closes the connection.
+func sessionHasEnded(state string, number int) bool {
+	const connectionException, operatorIntervention = "08", "57P"
+
+	return state == "" || state == stateIdleTimeout || strings.HasPrefix(state, connectionException) || strings.HasPrefix(state, operatorIntervention) ||
+		number == numberConnectionKilled || number == numberIdleTimeout
+}
+
+// LostConnection is the failure of a held branch that has lost its connection.
+func LostConnection(cause error) *wire.Failure {
+	return wire.HoldLost("the database connection with the work of this transaction's earlier calls was lost", cause)
+}
+
+// IsBadConn reports whether database/sql would repeat a statement after err.
+func IsBadConn(err error) bool {
+	return errors.Is(err, driver.ErrBadConn) || errors.Is(err, sql.ErrConnDone)
+}
+
+// Final hides the errors after which database/sql would repeat a statement on another connection.
+func Final(err error) error {
+	if IsBadConn(err) {
+		return errors.New(err.Error())
+	}
+	return err
+}
+
+func settingChanged(cause error) *wire.Failure {
+	return wire.RollbackOnly("a setting was changed in a way that no statement's text shows", cause)
+}

@@ -1,0 +1,36 @@
+package branch
+
+import (
+	"errors"
+	"fmt"
+	"testing"
+)
+
+// These have the methods of the errors of bun's pgdriver, and of lib/pq 1.10.0.
+type (
+	bunError   struct{ error }
+	oldPQError struct{ error }
+)
+
+func (bunError) Field(name byte) string { return map[byte]string{'C': "55P03"}[name] }
+func (oldPQError) Get(name byte) string { return map[byte]string{'C': "YC001"}[name] }
+
+func TestErrorsOfDrivers(t *testing.T) {
+	for err, want := range map[error]string{
+		errors.New("Error 1213 (40001): Deadlock found"):                 "failed conflict deadlock",
+		errors.New("Error 1205: Lock wait timeout"):                      "failed conflict lock-timeout",
+		errors.New("Error 1644 (40001): signalled"):                      "",
+		errors.New("Error 1062 (23000): Error 1213"):                     "",
+		errors.New("invalid connection"):                                 "",
+		bunError{errors.New("canceling statement")}:                      "failed conflict lock-timeout",
+		oldPQError{errors.New("second call to participant bank: merge")}: "failed second-call bank",
+	} {
+		var got string
+		if f := (&Branch{scope: &Scope{}}).FailureOf(fmt.Errorf("traced: %w", err)); f != nil {
+			got = f.Response().Value
+		}
+		if got != want {
+			t.Errorf("%v: got %q, want %q", err, got, want)
+		}
+	}
+}

@@ -1,0 +1,24 @@
+package branch
+
+import (
+	"context"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// CheckTenant fails the run if the pool would have set up a connection for another tenant in ctx. The pool's hooks
+// cannot run again instead: they expect a connection without a transaction, and may reset or replace it.
+func (b *Branch) CheckTenant(ctx context.Context) error {
+	if b.Pool.tenant(ctx) == b.tenant {
+		return nil
+	}
+	return b.scope.Failures.Fail(wire.RollbackOnly("the tenant of the context (concordat.TenantFrom) has changed since this transaction took its one connection; "+
+		"use one tenant in all statements and calls, or set the tenant with SET LOCAL", nil))
+}
+
+func (p *Pool) tenant(ctx context.Context) string {
+	if p.TenantFrom == nil {
+		return ""
+	}
+	return p.TenantFrom(ctx)
+}

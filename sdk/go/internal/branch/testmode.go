@@ -1,0 +1,57 @@
+package branch
+
+import (
+	"context"
+	"errors"
+)
+
+// testDialect returns the dialect of a database without the agent's routines. Unless it is PostgreSQL it may be anything,
+// even a mock, so the library relies on no more than savepoints.
+func testDialect(postgres bool) *Dialect {
+	d := mysqlDialect
+	if postgres {
+		d = postgresDialect
+	}
+
+	d.Settings, d.Locks, d.selectParticipant = nil, nil, ""
+	d.SharesSnapshot, d.CountsWrites, d.SelectReadOnlyDefault = false, false, ""
+	d.mayBeMock = true
+	return &d
+}
+
+// testProtocol makes a branch an ordinary transaction, which stays open until it is settled. It needs none of the
+// agent's routines, so it knows about writes only from the text of the statements.
+type testProtocol struct {
+	b   *Branch
+	end func(commit bool) error // nil until the transaction has begun
+}
+
+func (p *testProtocol) begin(ctx context.Context, then []string) (err error) {
+	if p.end, err = p.b.Conn.Begin(context.WithoutCancel(ctx), p.b.isolation); err != nil {
+		return err
+	}
+	return p.b.Exec(ctx, then...)
+}
+
+func (p *testProtocol) rollback(context.Context) error {
+	if p.end == nil {
+		return nil
+	}
+	return p.end(false)
+}
+
+func (p *testProtocol) needsPrepare(context.Context) (bool, error)        { return true, nil }
+func (p *testProtocol) prepare(context.Context, []string) error           { return nil }
+func (p *testProtocol) endRead(context.Context, []string) error           { return p.end(true) }
+func (p *testProtocol) settle(_ context.Context, commit bool) error       { return p.end(commit) }
+func (p *testProtocol) restoreVariables() []string                        { return nil }
+func (p *testProtocol) beforeRead(context.Context, *Writes) error         { return nil }
+func (p *testProtocol) hasWritten(context.Context, *Writes) (bool, error) { return false, nil }
+
+func (p *testProtocol) outcome(context.Context, Conn) (string, error) {
+	return "", errors.ErrUnsupported
+}
+
+func (p *testProtocol) protectedReads(context.Context, string) (string, error) {
+	return "", errors.ErrUnsupported
+}

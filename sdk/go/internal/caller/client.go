@@ -1,0 +1,82 @@
+// Package caller runs the application's function as a transaction. Each execution is a run, with a request of its own.
+// The caller submits a run that may commit, retries one that has had a conflict, and reports one that has rolled back.
+package caller
+
+import (
+	"context"
+	"fmt"
+	"reflect"
+	"runtime"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
+	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// A Client runs transactions. It is safe for concurrent use.
+type Client struct {
+	cluster  *cluster.Client // nil in test mode
+	test     *testCluster    // nil except in test mode
+	keys     wire.Keys
+	tracer   wire.Tracer
+	suspects suspects
+}
+
+// NewClient returns a client that commits at a cluster, and signs its calls with the first of keys.
+func NewClient(at *cluster.Client, keys wire.Keys, tracer wire.Tracer) *Client {
+	return &Client{cluster: at, keys: keys, tracer: tracer}
+}
+
+// Options configure one transaction. Package concordat documents them, as the functions that set them.
+type Options struct {
+	ID         string // of the present run, unless it is chosen
+	ChosenID   bool
+	Timeout    time.Duration
+	MaxRetries int
+	Name       string
+	Isolation  string
+	Hold       bool
+}
+
+// Transaction runs f until it commits, or joins the run of ctx.
+func (c *Client) Transaction(ctx context.Context, f func(ctx context.Context) error, options Options) (cluster.Result, error) {
+	t := &transaction{Client: c, Options: options}
+	if err := branch.CheckIsolation(t.Isolation); err != nil {
+		return cluster.Result{}, (&wire.Error{Reason: "INVALID_ARGUMENT"}).Because(err)
+	}
+	if r := request.From(ctx); r != nil {
+		return cluster.Result{ID: r.ID}, t.join(ctx, r, f)
+	}
+
+	if t.Name == "" {
+		t.Name = runtime.FuncForPC(reflect.ValueOf(f).Pointer()).Name()
+	}
+	return t.execute(ctx, f)
+}
+
+// Submit commits the payloads that add adds to its context, in a transaction without any other work.
+func (c *Client) Submit(ctx context.Context, add func(context.Context) error, options Options) (cluster.Result, error) {
+	t := &transaction{Client: c, Options: options, submitted: true}
+	return t.execute(ctx, add)
+}
+
+// Get returns the result of a committed transaction, and otherwise an error that says what is known.
+func (c *Client) Get(ctx context.Context, id string) (cluster.Result, error) {
+	if !wire.ValidID(id) {
+		return cluster.Result{ID: id}, invalidID(id)
+	}
+	if c.test != nil {
+		return c.test.get(id)
+	}
+
+	ctx, cancel := contexts.WithDefaultTimeout(ctx, defaultDeadline)
+	defer cancel()
+	return c.cluster.Get(ctx, id)
+}
+
+func invalidID(id string) error {
+	return &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("an id must be 1 to 48 of [A-Za-z0-9._-], not only dots; got %.64q", id)}
+}

@@ -1,0 +1,92 @@
+package caller
+
+// The cluster logs nothing about a transaction that rolls back before its Submit. So the caller reports it, for
+// 'concordat tx list' and the console. A report has no SQL values and no messages, because those may be personal data.
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const maxReportedName = 100 // characters
+
+var (
+	failureNames = map[error]string{
+		wire.ErrConflict: "OTHER_CONFLICT", wire.ErrSecondCall: "SECOND_CALL", wire.ErrMissingReceipt: "MISSING_RECEIPT", wire.ErrRollbackOnly: "ROLLBACK_ONLY",
+	}
+	conflictNames = map[string]string{
+		wire.Deadlock: "DEADLOCK", wire.LockTimeout: "LOCK_TIMEOUT", wire.Serialization: "SERIALIZATION_FAILURE", wire.LostHold: "LOST_HOLD",
+	}
+)
+
+// classify names the failure of a run that has ended before its Submit.
+func classify(ctx context.Context, r *request.Request) string {
+	switch f := r.Failures.Failure(); {
+	case f != nil && f.Kind == wire.ErrRollbackOnly && r.Failures.Unavailable():
+		return "UNAVAILABLE"
+	case f != nil:
+		return cmp.Or(conflictNames[f.Conflict], failureNames[f.Kind])
+	case canceled(ctx):
+		return "CANCELED"
+	case r.Remaining() <= 0 || over(ctx):
+		return "RUN_TIMEOUT"
+	case r.Failures.Unavailable():
+		return "UNAVAILABLE"
+	}
+	return "APPLICATION_ERROR"
+}
+
+func canceled(ctx context.Context) bool { return errors.Is(ctx.Err(), context.Canceled) }
+
+// noteFailure records a run that was rolled back before its Submit.
+func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failure string) {
+	t.unlogged, t.lastFailure = st, cluster.FailureReport{Failure: failure}
+	if f := r.Failures.Failure(); f != nil {
+		t.lastFailure.Participant = f.Participant()
+	}
+}
+
+// noteCommitFailure records a run whose Submit has failed.
+func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status, err error) {
+	t.unlogged, t.lastFailure = st, cluster.FailureReport{Failure: "CLUSTER_ERROR"}
+	if mayBeLogged := errors.Is(err, wire.ErrAborted) || errors.Is(err, wire.ErrUnknownOutcome) || errors.Is(err, wire.ErrAlreadyCommitted); mayBeLogged {
+		t.unlogged = nil
+	}
+
+	var e *wire.Error
+	if errors.As(err, &e) && (e.Kind == wire.ErrConflict || e.Reason == "CONFLICT") {
+		t.lastFailure = cluster.FailureReport{Failure: failureNames[wire.ErrConflict], Participant: e.Participant}
+	} else if canceled(ctx) {
+		t.lastFailure.Failure = "CANCELED"
+	}
+}
+
+// shortName keeps the end of the name, because that of a function starts with the path of its package.
+func (t *transaction) shortName() string {
+	name := []rune(t.Name)
+	return string(name[max(len(name)-maxReportedName, 0):])
+}
+
+func (t *transaction) report() *cluster.Report {
+	return &cluster.Report{Name: t.shortName(), Duration: cluster.Seconds(time.Since(t.begun)), Retries: t.retries, FailureReport: t.lastFailure}
+}
+
+// reportRollback sends the report if the cluster knows nothing else about the end of the transaction.
+func (t *transaction) reportRollback(ctx context.Context) {
+	st := t.unlogged
+	if st == nil || t.submitted {
+		return
+	}
+
+	if canceled(ctx) {
+		go t.cluster.Report(ctx, st, t.ID, t.report())
+	} else {
+		t.cluster.Report(ctx, st, t.ID, t.report()) // the process may be about to exit
+	}
+}

@@ -1,0 +1,112 @@
+package caller
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// run is one run. If retry is true, the error is an *Error, and another run may succeed.
+func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_ cluster.Result, retry bool, _ error) {
+	if t.test != nil {
+		return t.runInTestMode(ctx, f)
+	}
+
+	st, notReady := t.cluster.Ready(ctx)
+	if notReady != nil {
+		notReady.ID = t.ID
+		return cluster.Result{ID: t.ID}, false, notReady
+	}
+
+	if !t.ChosenID {
+		t.ID = st.IDPrefix + wire.Random(20)
+	} else if !t.submitted {
+		if err := t.cluster.CheckID(ctx, st, t.ID); err != nil {
+			t.unlogged = nil // the id may belong to another call's transaction
+			return cluster.Result{ID: t.ID}, false, err
+		}
+	}
+
+	deadline, _ := ctx.Deadline()
+	timeout := min(cmp.Or(t.Timeout, defaultTimeout), time.Until(deadline))
+	lockTimeout, suspicious := t.lockTimeout(timeout)
+	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
+	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, InjectTrace: t.tracer.Inject})
+	defer r.Close()
+
+	retry, err := t.work(ctx, r, f, func() {
+		if failure := r.Failures.Failure(); suspicious && failure != nil && failure.Conflict == wire.LockTimeout {
+			t.suspects.add(t.Name)
+		}
+		failure := classify(ctx, r) // before the rollback takes time
+		t.abandon(ctx, st, r)
+		t.noteFailure(st, r, failure)
+		runCallbacks(r, false)
+	})
+	if err != nil {
+		return cluster.Result{ID: t.ID}, retry, err
+	}
+
+	result, retry, err := t.commit(ctx, st, r)
+	if err != nil {
+		t.noteCommitFailure(ctx, st, err)
+		if !errors.Is(err, wire.ErrUnknownOutcome) {
+			runCallbacks(r, false)
+		}
+		return result, retry, err
+	}
+
+	t.committed, t.unlogged = true, nil
+	runCallbacks(r, true)
+	return result, false, nil
+}
+
+func runCallbacks(r *request.Request, committed bool) {
+	r.Close() // they may need its connections
+	request.RunCallbacks(r.Effects.TakeCallbacks(), committed)
+}
+
+// work calls f and prepares. After an error or a panic, it calls rollback.
+func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func()) (retry bool, err error) {
+	prepared := false
+	defer func() {
+		if !prepared {
+			rollback()
+		}
+	}()
+
+	release := r.ClaimGoroutine()
+	defer release()
+
+	own := f(r.Context())
+	if own == nil {
+		if err = r.Prepare(); err == nil {
+			prepared = true
+			return false, nil
+		}
+	}
+
+	// A failure of the run takes precedence, because the function's error is probably only its consequence.
+	if failure := r.Failures.Failure(); failure != nil {
+		retry = failure.Kind == wire.ErrConflict
+		if t.repeatedCalls < maxRepeatedCall && looksRepeated(failure, r) {
+			t.repeatedCalls, retry = t.repeatedCalls+1, true
+		}
+		return retry, (&wire.Error{ID: t.ID, Participant: failure.Participant(), Message: failure.Message, Kind: failure.Kind}).Because(failure.Cause).Because(own)
+	}
+
+	if r.Remaining() <= 0 && !over(ctx) {
+		message := fmt.Sprintf("the run took longer than its timeout of %v and was rolled back; raise it with WithTimeout, to at most 60s", cmp.Or(t.Timeout, defaultTimeout))
+		return false, (&wire.Error{ID: t.ID, Message: message}).Because(context.DeadlineExceeded).Because(own)
+	}
+	if own != nil {
+		return false, own
+	}
+	return false, (&wire.Error{ID: t.ID}).Because(err)
+}

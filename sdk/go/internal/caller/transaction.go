@@ -1,0 +1,90 @@
+package caller
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
+	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const (
+	defaultTimeout  = 10 * time.Second
+	defaultDeadline = 30 * time.Second
+)
+
+// transaction is one call of Transaction or Submit.
+type transaction struct {
+	*Client
+	Options
+	submitted bool // it has only payloads
+
+	begun         time.Time
+	retries       int
+	repeatedCalls int
+
+	committed   bool
+	unlogged    *cluster.Status       // with which the last run began, if it was rolled back without an entry in the log
+	lastFailure cluster.FailureReport // of the last run that failed
+}
+
+// join runs f as a part of the request r.
+func (t *transaction) join(ctx context.Context, r *request.Request, f func(context.Context) error) (err error) {
+	if err := r.Err(); err != nil {
+		return err
+	}
+
+	err = errors.New("it panicked")
+	defer func() {
+		if err != nil {
+			_ = r.SetRollbackOnly("the function of a nested Transaction failed", err)
+		}
+	}()
+
+	if t.ChosenID && t.ID != r.ID {
+		return &wire.Error{ID: r.ID, Message: "a nested Transaction joins the run, so it cannot have the id " + t.ID + "; remove WithID, or use a context of concordat.Local"}
+	}
+	if t.Hold && !r.AskedToHold() && t.test == nil {
+		return r.Failures.Fail(wire.RollbackOnly("a nested Transaction has the option hold, but joins a transaction without it; set WithHold on the outermost one", nil))
+	}
+	if err := r.Branches.RaiseIsolation(t.Isolation); err != nil {
+		return err
+	}
+	return f(ctx)
+}
+
+// execute is the whole transaction, with its span and its report.
+func (t *transaction) execute(ctx context.Context, f func(context.Context) error) (cluster.Result, error) {
+	switch {
+	case t.ChosenID && !wire.ValidID(t.ID):
+		return cluster.Result{}, invalidID(t.ID)
+	case t.Timeout < 0 || t.Timeout > wire.MaxTimeout:
+		return cluster.Result{}, &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithTimeout must be 0 to 60s, got %v", t.Timeout)}
+	case t.MaxRetries < 0:
+		return cluster.Result{}, &wire.Error{Reason: "INVALID_ARGUMENT", Message: fmt.Sprintf("WithMaxRetries must not be negative, got %d", t.MaxRetries)}
+	}
+
+	ctx, cancel := contexts.WithDefaultTimeout(ctx, max(defaultDeadline, t.Timeout+cluster.TryTimeout))
+	defer cancel()
+	t.begun = time.Now()
+
+	ctx, endSpan := t.tracer.Start(ctx, "concordat.transaction", nil)
+	defer func() { // also after a panic
+		t.reportRollback(ctx)
+		endSpan(t.attributes(), !t.committed)
+	}()
+	return t.repeat(ctx, f)
+}
+
+// attributes returns those of the transaction's span.
+func (t *transaction) attributes() map[string]any {
+	attributes := map[string]any{"concordat.name": t.shortName(), "concordat.id": t.ID, "concordat.retries": t.retries}
+	if t.lastFailure.Failure != "" {
+		attributes["concordat.failure"] = t.lastFailure.Failure
+	}
+	return attributes
+}

@@ -1,0 +1,96 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"crypto/tls"
+	"crypto/x509"
+	"encoding/pem"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"time"
+)
+
+// dialError means that no connection could be made, so nothing was sent.
+type dialError struct{ error }
+
+func (e dialError) Unwrap() error { return e.error }
+
+// errNotNode means that the server's certificate has another role.
+var errNotNode = errors.New("the server is not a node")
+
+// dial connects to a node. It reads the credentials each time, because they are renewed.
+func (c Config) dial(ctx context.Context, network, address string, secure bool) (conn net.Conn, err error) {
+	dialer := &net.Dialer{Timeout: 3 * time.Second}
+	var config *tls.Config
+	if !secure {
+		conn, err = dialer.DialContext(ctx, network, address)
+	} else if config, err = c.tls(); err == nil {
+		conn, err = (&tls.Dialer{NetDialer: dialer, Config: config}).DialContext(ctx, network, address)
+	}
+	if err != nil {
+		return nil, dialError{err}
+	}
+	return conn, nil
+}
+
+func (c Config) tls() (*tls.Config, error) {
+	config := &tls.Config{MinVersion: tls.VersionTLS12, VerifyConnection: verifyRole}
+	var authorities []byte
+	if c.Credentials != "" {
+		identity, cas, err := readCredentials(c.Credentials)
+		if err != nil {
+			return nil, fmt.Errorf("read the credentials: %w", err)
+		}
+		certificate, err := tls.X509KeyPair(identity, identity)
+		if err != nil {
+			return nil, fmt.Errorf("read the credentials %s: %w", c.Credentials, err)
+		}
+		if c.Token == "" {
+			config.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &certificate, nil }
+		}
+		if authorities = cas; cas == nil {
+			for _, der := range certificate.Certificate[1:] {
+				authorities = append(authorities, pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})...)
+			}
+		}
+	}
+	if c.CA != "" {
+		var err error
+		if authorities, err = os.ReadFile(c.CA); err != nil {
+			return nil, fmt.Errorf("read the CAs: %w", err)
+		}
+	}
+	if authorities != nil {
+		if config.RootCAs = x509.NewCertPool(); !config.RootCAs.AppendCertsFromPEM(authorities) {
+			return nil, fmt.Errorf("%s has no CA certificate in PEM", cmp.Or(c.CA, c.Credentials))
+		}
+	}
+	return config, nil
+}
+
+// readCredentials returns the certificates and the key in PEM, and the CAs if they have a file of their own.
+func readCredentials(path string) (identity, authorities []byte, err error) {
+	if info, err := os.Stat(path); err != nil || !info.IsDir() {
+		identity, err = os.ReadFile(path)
+		return identity, nil, err
+	}
+	certificate, err1 := os.ReadFile(filepath.Join(path, "tls.crt"))
+	key, err2 := os.ReadFile(filepath.Join(path, "tls.key"))
+	authorities, err3 := os.ReadFile(filepath.Join(path, "ca.crt"))
+	return append(append(certificate, '\n'), key...), authorities, cmp.Or(err1, err2, err3)
+}
+
+// verifyRole rejects a participant or client on the node's host, whose certificate has the same CA.
+func verifyRole(state tls.ConnectionState) error {
+	for _, uri := range state.PeerCertificates[0].URIs {
+		if parts := strings.Split(uri.Path, "/"); uri.Scheme == "spiffe" && len(parts) == 3 && parts[1] != "node" {
+			return fmt.Errorf("%w: its certificate names %s", errNotNode, uri)
+		}
+	}
+	return nil
+}

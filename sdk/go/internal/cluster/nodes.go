@@ -1,0 +1,180 @@
+package cluster
+
+import (
+	"context"
+	"net/http"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const statusAge = 10 * time.Second // after which the client asks again
+
+// Status is what the node in use has said about the cluster.
+type Status struct {
+	Index     string `json:"index"`
+	IDPrefix  string `json:"id_prefix"`
+	Leader    string `json:"leader"`
+	Term      uint64 `json:"term,string"`
+	Ready     bool   `json:"ready"`
+	ClusterID string `json:"cluster_id"`
+	Timeline  string `json:"timeline"`
+
+	address string // the URL that has answered, which may be a load balancer's
+	at      time.Time
+}
+
+// search is one round of asking the nodes, which concurrent callers share.
+type search struct {
+	done   chan struct{}
+	status *Status
+	err    *TryError
+}
+
+// node returns a recent Status that names a leader. It asks the nodes at most once.
+func (c *Client) node(ctx context.Context) (*Status, *TryError) {
+	c.mu.Lock()
+	if st := c.status; st != nil && time.Since(st.at) <= statusAge {
+		c.mu.Unlock()
+		return st, nil
+	}
+	if c.search == nil {
+		c.search = &search{done: make(chan struct{})}
+		go c.ask(c.search, c.failed)
+	}
+	s := c.search
+	c.mu.Unlock()
+
+	select {
+	case <-s.done:
+		return s.status, s.err
+	case <-ctx.Done():
+		return nil, &TryError{Message: "no node has answered", cause: dialError{ctx.Err()}}
+	}
+}
+
+// ask asks all nodes at once. It prefers the leader, and any other node to the one that has just failed.
+func (c *Client) ask(s *search, failed string) {
+	type answer struct {
+		status *Status
+		err    *TryError
+	}
+	answers := make(chan answer, len(c.nodes))
+	for _, node := range c.nodes {
+		go func() {
+			st, err := c.statusAt(node)
+			answers <- answer{st, err}
+		}()
+	}
+
+	var enough <-chan time.Time // a node that hangs must not delay every run
+	for waiting := len(c.nodes); waiting > 0; waiting-- {
+		select {
+		case <-enough:
+			waiting = 0
+		case a := <-answers:
+			switch {
+			case a.err != nil:
+				if s.err == nil || s.err.permanent() || a.err.status != 0 && !a.err.permanent() {
+					s.err = a.err
+				}
+			case a.status.Ready && a.status.address != failed:
+				s.status, waiting = a.status, 0
+			case s.status == nil || s.status.address == failed:
+				s.status, enough = a.status, time.After(100*time.Millisecond)
+			}
+		}
+	}
+
+	if s.status != nil {
+		s.err = nil
+	}
+	c.mu.Lock()
+	c.status, c.search, c.failed = s.status, nil, ""
+	c.mu.Unlock()
+	close(s.done)
+}
+
+// statusAt asks one address for its Status. It fails unless that node can take a call to a leader.
+func (c *Client) statusAt(address string) (*Status, *TryError) {
+	st := &Status{address: address, at: time.Now()}
+	if err := c.try(context.Background(), StatusTimeout, address+"/v1/cluster", "", nil, st); err != nil {
+		return st, err
+	}
+
+	err := &TryError{status: http.StatusServiceUnavailable}
+	switch {
+	case st.Leader == "" && !st.Ready:
+		err.Message, err.Details.Reason = address+" knows no leader", "NO_LEADER"
+	case st.ClusterID == "": // it has not applied its log yet, and every node would reject a call without the id
+		err.Message, err.Details.Reason = address+" is still starting", "NOT_READY"
+	default:
+		return st, nil
+	}
+	return st, err
+}
+
+// forget makes the client ask the nodes again, unless it has done so since st; it then returns false. failed is a node
+// to avoid, or empty.
+func (c *Client) forget(st *Status, failed string) bool {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.status != st {
+		return false
+	}
+	c.status, c.failed = nil, failed
+	return true
+}
+
+// Refresh makes the next run begin with a Status that is newer than st.
+func (c *Client) Refresh(st *Status) { c.forget(st, "") }
+
+// Ready waits until the cluster has a leader that answers, and returns the Status for a run. A run that started earlier
+// would prepare branches that nothing can decide, and they would keep their locks.
+func (c *Client) Ready(ctx context.Context) (*Status, *wire.Error) {
+	var last *TryError
+	for tries := 0; ; tries++ {
+		if c.closed.Err() != nil {
+			return nil, &wire.Error{Message: "the client is closed"}
+		}
+
+		c.mu.Lock()
+		blocked, answered := c.unanswered > 0, c.answered
+		c.mu.Unlock()
+		if blocked {
+			select {
+			case <-answered:
+				continue
+			case <-ctx.Done():
+				return nil, (&wire.Error{Reason: "NO_LEADER", Message: "no run was started, because the cluster has not answered an earlier Submit"}).Because(ctx.Err())
+			}
+		}
+
+		st, err := c.node(ctx)
+		if err == nil {
+			return st, nil
+		}
+		if last == nil || ctx.Err() == nil {
+			last = err
+		}
+		if err.permanent() || !pause(ctx, tries) {
+			return nil, last.AsError("", nil).Because(ctx.Err())
+		}
+	}
+}
+
+// block counts a Submit that is being repeated, until the returned function is called.
+func (c *Client) block() (unblock func()) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.unanswered++; c.unanswered == 1 {
+		c.answered = make(chan struct{})
+	}
+	return func() {
+		c.mu.Lock()
+		defer c.mu.Unlock()
+		if c.unanswered--; c.unanswered == 0 {
+			close(c.answered)
+		}
+	}
+}

@@ -1,0 +1,112 @@
+package cluster
+
+import (
+	"cmp"
+	"context"
+	"encoding/json"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// Result describes a transaction. Package concordat documents its fields.
+type Result struct {
+	ID        string
+	Committed bool
+	Pending   []string
+	Results   map[string]json.RawMessage
+}
+
+// Response is the response to a Submit, a Release, a Get or a Check.
+type Response struct {
+	Outcome   string
+	Heuristic string
+	Reason    struct{ Code, Participant, Message string }
+	Pending   []string
+	Branches  []struct {
+		Participant string
+		Result      json.RawMessage
+		Base64      json.RawMessage `json:"result_base64"`
+	}
+
+	// A Check has one of these.
+	Free        bool
+	Transaction *Response
+}
+
+// IsHeuristic reports whether a branch has not followed the outcome.
+func (r *Response) IsHeuristic() bool { return r.Heuristic != "" && r.Heuristic != "HEURISTIC_NONE" }
+
+// Result returns what the application gets for the response.
+func (r *Response) Result(id string) (Result, error) {
+	result := Result{ID: id}
+	if r.IsHeuristic() {
+		return result, &wire.Error{ID: id, Reason: r.Heuristic, Kind: wire.ErrUnknownOutcome, Message: "the decision is " + r.Outcome +
+			", but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain " + id + "'"}
+	}
+	switch r.Outcome {
+	case "COMMIT":
+	case "ABORT":
+		return result, &wire.Error{ID: id, Reason: r.Reason.Code, Participant: r.Reason.Participant, Message: r.Reason.Message, Kind: wire.ErrAborted}
+	default:
+		return result, &wire.Error{ID: id, Message: "it is not decided yet", Kind: wire.ErrUnknownOutcome}
+	}
+	result.Committed = true
+	if len(r.Pending) > 0 {
+		result.Pending = r.Pending
+	}
+	for _, b := range r.Branches {
+		if b.Result == nil {
+			b.Result = b.Base64
+		}
+		if text := string(b.Result); text != "" && text != "null" && text != `""` {
+			if result.Results == nil {
+				result.Results = map[string]json.RawMessage{}
+			}
+			result.Results[b.Participant] = b.Result
+		}
+	}
+	return result, nil
+}
+
+// Get returns the result of a committed transaction, and otherwise an error that says what is known.
+func (c *Client) Get(ctx context.Context, id string) (Result, error) {
+	st, notReady := c.Ready(ctx)
+	if notReady != nil {
+		notReady.ID = id
+		return Result{ID: id}, notReady
+	}
+	var resp Response
+	switch err := c.do(ctx, st, &call{path: "/v1/transactions/" + id}, &resp); {
+	case err == nil:
+		return resp.Result(id)
+	case err.reason() == "NOT_FOUND":
+		return Result{ID: id}, err.AsError(id, wire.ErrNotFound)
+	case err.reason() == "MAY_HAVE_COMMITTED":
+		return Result{ID: id}, err.AsError(id, wire.ErrUnknownOutcome)
+	default:
+		return Result{ID: id}, err.AsError(id, nil)
+	}
+}
+
+// CheckID returns nil if the chosen id is free.
+func (c *Client) CheckID(ctx context.Context, st *Status, id string) error {
+	for tries := 0; ; tries++ {
+		var resp Response
+		err := c.do(ctx, st, &call{path: "/v1/transactions/" + id + ":check", body: struct{}{}}, &resp)
+		found, seenUndecided := cmp.Or(resp.Transaction, &Response{}), tries > 0
+
+		switch {
+		case err.reason() == "MAY_HAVE_COMMITTED", err != nil && seenUndecided:
+			return err.AsError(id, wire.ErrUnknownOutcome)
+		case err != nil:
+			return err.AsError(id, nil)
+		case resp.Free:
+			return nil
+		case found.Outcome == "COMMIT" && !found.IsHeuristic():
+			return wire.AlreadyCommitted(id)
+		case found.Outcome == "ABORT", found.IsHeuristic(), !pause(ctx, tries):
+			_, err := found.Result(id)
+			return err
+		}
+	}
+}

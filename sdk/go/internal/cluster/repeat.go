@@ -1,0 +1,85 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
+)
+
+// Delivery is what became of the tries of a request.
+type Delivery struct {
+	Sent       bool // one may have reached a node
+	Unanswered bool // one may still take effect
+}
+
+// call is a request to the cluster, with what became of its tries.
+type call struct {
+	path     string
+	body     any    // nil for a GET
+	repeated func() // is called after each failed try that will be repeated; may be nil
+
+	Delivery
+}
+
+// do repeats a call until it has an answer that another try would not change, or ctx ends. st is the Status to begin with.
+func (c *Client) do(ctx context.Context, st *Status, call *call, out *Response) *TryError {
+	var body []byte
+	if call.body != nil {
+		var err error
+		if body, err = json.Marshal(call.body); err != nil {
+			return &TryError{cause: err}
+		}
+	}
+
+	var last *TryError
+	for tries := 0; ; tries++ {
+		now, err := c.node(ctx)
+		if err == nil {
+			if now.ClusterID == st.ClusterID { // another cluster must reject the call
+				st = now
+			}
+			*out = Response{}
+			watched, stop := c.watch(ctx, now)
+			err = c.try(watched, TryTimeout, now.address+call.path, st.ClusterID+"/"+st.Timeline, body, out)
+			stop()
+			if err == nil {
+				call.Sent = true
+				return nil
+			}
+
+			// A try that was sent and not rejected may still take effect, whatever later tries say.
+			call.Sent = call.Sent || err.sent()
+			call.Unanswered = call.Unanswered || err.sent() && !err.rejected()
+			if !err.resend() {
+				return err
+			}
+			if !errors.Is(ctx.Err(), context.Canceled) {
+				c.forget(now, now.address)
+			}
+		}
+
+		if last == nil || ctx.Err() == nil {
+			last = err
+		}
+		if call.repeated != nil && ctx.Err() == nil {
+			call.repeated()
+		}
+		if !pause(ctx, tries) {
+			ended := *last
+			ended.cause = ctx.Err()
+			if last.cause != nil && !errors.Is(last.cause, ctx.Err()) {
+				ended.cause = fmt.Errorf("%w: %w", last.cause, ctx.Err())
+			}
+			return &ended
+		}
+	}
+}
+
+// pause waits between tries, and returns false if ctx ends first.
+func pause(ctx context.Context, tries int) bool {
+	return contexts.Sleep(ctx, min(10*time.Millisecond<<min(tries, 6), 500*time.Millisecond))
+}

@@ -1,0 +1,115 @@
+package cluster
+
+import (
+	"context"
+	"encoding/json"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const reportTimeout = time.Second
+
+// Submission is the body of a Submit, a Release or a Report.
+type Submission struct {
+	ID          string         `json:"id,omitempty"`
+	Run         string         `json:"run,omitempty"`
+	Since       string         `json:"since,omitempty"`
+	Wait        string         `json:"wait,omitempty"`
+	Timeout     string         `json:"timeout,omitempty"`
+	ChosenID    bool           `json:"chosen_id,omitempty"`
+	Receipts    []string       `json:"receipts,omitempty"`
+	OwnReceipts []string       `json:"own_receipts,omitempty"`
+	Branches    []wire.Payload `json:"branches,omitempty"`
+	Held        bool           `json:"held,omitempty"`
+	Report      *Report        `json:"report,omitempty"`
+	Participant string         `json:"participant,omitempty"` // only in a Release
+}
+
+// A Report tells the cluster how a transaction has fared, for its list of transactions.
+type Report struct {
+	Name     string `json:"name"`
+	Duration string `json:"duration"`
+	Retries  int    `json:"retries"`
+	FailureReport
+}
+
+// FailureReport says why and where a run has failed.
+type FailureReport struct {
+	Failure     string `json:"failure,omitempty"`
+	Participant string `json:"participant,omitempty"`
+}
+
+// Seconds formats a duration for the cluster.
+func Seconds(d time.Duration) string { return fmt.Sprintf("%.3fs", d.Seconds()) }
+
+// Submit repeats a Submit until it has an answer, and calls repeated after each try that has failed. An answer has an outcome.
+//
+// While the Submit is unanswered and being repeated, the client starts no run: each would leave prepared branches that
+// nothing can decide. One with payloads may only be waiting for a vote, which must not stop the runs that do not need that
+// participant.
+func (c *Client) Submit(ctx context.Context, st *Status, body *Submission, repeated func()) (*Response, Delivery, *TryError) {
+	var unblock func()
+	submit := &call{path: "/v1/transactions", body: body}
+	submit.repeated = func() {
+		repeated()
+		if submit.Unanswered && len(body.Branches) == 0 && unblock == nil {
+			unblock = c.block()
+		}
+	}
+
+	var resp Response
+	err := c.do(ctx, st, submit, &resp)
+	if unblock != nil {
+		unblock()
+	}
+
+	if err == nil && resp.Outcome != "COMMIT" && resp.Outcome != "ABORT" {
+		err, submit.Unanswered = &TryError{Message: "the response has no outcome"}, true
+	}
+	return &resp, submit.Delivery, err
+}
+
+// AwaitBranches repeats the Submit of a committed run, which only waits for its branches. It returns nil if that fails.
+func (c *Client) AwaitBranches(ctx context.Context, st *Status, body *Submission) *Response {
+	ctx, cancel := context.WithTimeout(ctx, TryTimeout)
+	defer cancel()
+
+	var resp Response
+	if c.do(ctx, st, &call{path: "/v1/transactions", body: body}, &resp) != nil || resp.Outcome != "COMMIT" {
+		return nil
+	}
+	return &resp
+}
+
+// Release gives up a run, and returns its outcome if that is certain. The tries go on after it has stopped waiting,
+// or the locks would stay until the run's timeout.
+func (c *Client) Release(ctx context.Context, st *Status, id string, body *Submission) string {
+	release := &call{path: "/v1/transactions/" + id + ":release", body: body}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*ReleaseWait)
+	outcome := make(chan string, 1)
+	go func() {
+		defer cancel()
+		var resp Response
+		err := c.do(ctx, st, release, &resp)
+		if err != nil {
+			resp.Outcome = ""
+		}
+		outcome <- resp.Outcome
+	}()
+
+	select {
+	case o := <-outcome:
+		return o
+	case <-time.After(ReleaseWait):
+		return ""
+	}
+}
+
+// Report tells the cluster about a transaction that it has not logged. That is only a diagnosis, so it gets one try.
+func (c *Client) Report(ctx context.Context, st *Status, id string, report *Report) {
+	body, _ := json.Marshal(Submission{Report: report}) // strings and numbers always work
+	_ = c.try(context.WithoutCancel(ctx), reportTimeout, st.address+"/v1/transactions/"+id+":report", st.ClusterID+"/"+st.Timeline, body, &struct{}{})
+}

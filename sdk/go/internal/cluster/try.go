@@ -1,0 +1,124 @@
+package cluster
+
+import (
+	"bytes"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"slices"
+	"strconv"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const maxResponse = 32 << 20
+
+// TryError is why a try has failed.
+type TryError struct {
+	Message string `json:"message"`
+	Details struct {
+		Reason      string `json:"reason"`
+		Action      string `json:"action"` // RESEND, RETRY or FAIL; empty if the network or a proxy has failed
+		Rejected    string `json:"rejected"`
+		Participant string `json:"participant"`
+	} `json:"details"`
+
+	status int   // 0 without a response
+	cause  error // without a response
+}
+
+func (e *TryError) reason() string {
+	if e == nil {
+		return ""
+	}
+	return e.Details.Reason
+}
+
+func (e *TryError) sent() bool { return !errors.As(e.cause, &dialError{}) }
+
+// rejected reports whether the node says that the try has had no effect. A status alone may be a proxy's.
+func (e *TryError) rejected() bool { return e.Details.Rejected == "true" }
+
+// resend reports whether the same request should be sent again.
+func (e *TryError) resend() bool {
+	if e.Details.Action != "" {
+		return e.Details.Action == "RESEND"
+	}
+	return slices.Contains([]int{0, 429, 502, 503, 504}, e.status)
+}
+
+// permanent reports whether a failed Status needs another configuration, not more time.
+func (e *TryError) permanent() bool {
+	var verification *tls.CertificateVerificationError
+	var alert *net.OpError
+	clientError := 400 <= e.status && e.status < 499
+	return clientError && !e.resend() || errors.Is(e.cause, errNotNode) || errors.As(e.cause, &verification) ||
+		errors.As(e.cause, &alert) && alert.Op == "remote error"
+}
+
+// AsError returns the error for the application. kind may be nil.
+func (e *TryError) AsError(id string, kind error) *wire.Error {
+	return (&wire.Error{ID: id, Reason: e.reason(), Participant: e.Details.Participant, Message: e.Message, Kind: kind}).Because(e.cause)
+}
+
+// try sends one request, and decodes the response into out. Without a body it is a GET.
+func (c *Client) try(ctx context.Context, timeout time.Duration, url, cluster string, body []byte, out any) *TryError {
+	if ctx.Err() != nil {
+		return &TryError{cause: dialError{ctx.Err()}}
+	}
+
+	ctx, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+
+	method, content := http.MethodGet, io.Reader(nil)
+	if body != nil {
+		method, content = http.MethodPost, bytes.NewReader(body)
+	}
+	req, err := http.NewRequestWithContext(ctx, method, url, content)
+	if err != nil {
+		return &TryError{cause: dialError{err}}
+	}
+
+	deadline, _ := ctx.Deadline()
+	req.Header["Request-Timeout"] = []string{strconv.FormatInt(max(time.Until(deadline).Milliseconds()*9/10, 1), 10) + "ms"}
+	if body != nil {
+		req.Header["Content-Type"] = []string{"application/json"}
+	}
+	if cluster != "" {
+		req.Header["Concordat-Cluster"] = []string{cluster}
+	}
+	if c.token != "" {
+		req.Header["Authorization"] = []string{"Bearer " + c.token}
+	}
+	c.tracer.Inject(ctx, req.Header)
+
+	resp, err := c.transport.RoundTrip(req)
+	if err != nil {
+		return &TryError{Message: url, cause: err}
+	}
+	defer resp.Body.Close()
+
+	var text bytes.Buffer
+	text.Grow(int(min(max(resp.ContentLength, 0), maxResponse)) + bytes.MinRead)
+	if _, err = text.ReadFrom(io.LimitReader(resp.Body, maxResponse)); err == nil && resp.StatusCode == http.StatusOK {
+		err = json.Unmarshal(text.Bytes(), out)
+	}
+	if err != nil {
+		return &TryError{Message: url, cause: err}
+	}
+	if resp.StatusCode == http.StatusOK {
+		return nil
+	}
+
+	e := &TryError{status: resp.StatusCode}
+	if json.Unmarshal(text.Bytes(), e) != nil || e.Message == "" {
+		e.Message = fmt.Sprintf("%s: %s: %.200s", url, resp.Status, bytes.TrimSpace(text.Bytes()))
+	}
+	return e
+}

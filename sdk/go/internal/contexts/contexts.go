@@ -1,0 +1,38 @@
+// Package contexts has the few operations on a context that the standard library lacks.
+package contexts
+
+import (
+	"context"
+	"time"
+)
+
+// Sleep waits for d, and returns false if ctx ends first.
+func Sleep(ctx context.Context, d time.Duration) bool {
+	timer := time.NewTimer(d)
+	defer timer.Stop()
+
+	select {
+	case <-timer.C:
+		return ctx.Err() == nil
+	case <-ctx.Done():
+		return false
+	}
+}
+
+// WithValues returns a context that ends with ctx, and has the values of another.
+func WithValues(ctx, values context.Context) context.Context { return withValues{ctx, values} }
+
+type withValues struct {
+	context.Context
+	values context.Context
+}
+
+func (c withValues) Value(key any) any { return context.WithoutCancel(c.values).Value(key) }
+
+// WithDefaultTimeout gives ctx a deadline if it has none.
+func WithDefaultTimeout(ctx context.Context, d time.Duration) (context.Context, func()) {
+	if _, ok := ctx.Deadline(); ok {
+		return ctx, func() {}
+	}
+	return context.WithTimeout(ctx, d)
+}

@@ -1,0 +1,114 @@
+package hold
+
+import (
+	"context"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// A miss is a try that has reached a replica other than the holder.
+const (
+	maxMisses      = 256
+	unpausedMisses = 32
+	// stickyTries is how many tries in a row must fail in the same way before the connection gets the blame.
+	stickyTries = 4
+)
+
+// A Sender is all that the calls of a request know about it. Its fields do not change once the application's code runs.
+type Sender struct {
+	*branch.Scope
+	Header      wire.Run // the request's own, from which those of its calls are made
+	Keys        wire.Keys
+	Holding     bool                               // its calls ask services to hold
+	InjectTrace func(context.Context, http.Header) // may be nil
+}
+
+// An Exchange sends a request until it reaches a process that serves it: the holder of its ticket, or one that is not busy.
+type Exchange struct {
+	From       *Sender
+	Send       wire.SendFunc
+	Method     string
+	Header     http.Header // the application's
+	Repeatable bool
+	Tickets    wire.Tickets
+
+	end string // wire.Prepare, wire.Drop, or empty for an ordinary call
+}
+
+// Run returns the last reply, with its verified header. The error is a *Failure if it gave up, and otherwise that of ctx.
+func (e Exchange) Run(ctx context.Context) (wire.Reply, wire.Response, error) {
+	var (
+		misses, missesInARow, refusals int
+		lastMiss                       string
+		newConnection                  bool
+	)
+	giveUpAt := e.From.Remaining() / 2 // the rest of the time is for a retry
+
+	for {
+		reply, response := e.try(ctx, newConnection)
+
+		var pause time.Duration
+		switch {
+		case reply.Status == http.StatusMisdirectedRequest && strings.HasPrefix(response.Value, "elsewhere ") && e.From.Holding:
+			if misses++; misses == maxMisses {
+				return reply, response, wire.HoldLost(fmt.Sprintf("%d tries have not reached the replica that holds this transaction's work. Its process has ended, "+
+					"or the load balancer must hash the header %s, or two services have the same name", misses, wire.RunName), nil)
+			}
+			if response.Value != lastMiss {
+				lastMiss, missesInARow = response.Value, 0
+			}
+			missesInARow++
+			if misses >= unpausedMisses { // callers that move in step could keep missing behind a round-robin balancer
+				pause = rand.N(2 * time.Millisecond)
+			}
+
+		case reply.Status == http.StatusTooManyRequests && response.Value == "busy":
+			if !e.Repeatable || e.From.Remaining() < giveUpAt {
+				return reply, response, &wire.Failure{Kind: wire.ErrConflict, Message: "the service is busy: it is stopping, or has no free thread for this transaction"}
+			}
+			pause = min(2*time.Millisecond<<min(refusals, 5), 50*time.Millisecond)
+			pause = pause/2 + rand.N(pause)
+			refusals++
+
+		default:
+			return reply, response, nil
+		}
+
+		// A balancer that works on connections sends everything on this one to the same replica.
+		newConnection = newConnection || max(missesInARow, refusals) >= stickyTries
+		if !contexts.Sleep(ctx, pause) {
+			return reply, response, ctx.Err()
+		}
+	}
+}
+
+// try signs a new header each time, so that the response to one try cannot pass for that of another.
+func (e Exchange) try(ctx context.Context, newConnection bool) (wire.Reply, wire.Response) {
+	from := e.From
+	run := from.Header
+	run.Timeout, run.Hold, run.Tickets, run.End = from.Remaining(), from.Holding, e.Tickets, e.end
+	signed := from.Keys.Sign(e.Method, run)
+
+	headers := wire.WithoutRun(e.Header)
+	headers.Set(wire.TransactionName, signed.Value)
+	if from.Holding {
+		headers.Set(wire.RunName, from.Run)
+	}
+	if from.InjectTrace != nil {
+		from.InjectTrace(ctx, headers)
+	}
+
+	reply := e.Send(ctx, wire.Try{Header: headers, KeepBody: from.Holding, NewConnection: newConnection})
+	if reply.IsRefusal() {
+		reason, _ := wire.ParseRefusal(reply.Receipts)
+		return reply, wire.Response{Reason: reason}
+	}
+	return reply, wire.ParseResponse(signed.VerifyResponse(reply.Receipts))
+}

@@ -1,0 +1,46 @@
+package hold
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const (
+	maxSteps        = 256 // of one hold
+	maxTickets      = 32  // of one run
+	defaultMaxHolds = 8   // for a pool without a limit
+)
+
+func tooManyTickets() *wire.Failure {
+	return wire.RollbackOnly(fmt.Sprintf("more than %d services would hold work for this transaction; split it", maxTickets), nil)
+}
+
+func tooManySteps() *wire.Failure {
+	return wire.RollbackOnly(fmt.Sprintf("the transaction has called this service more than %d times; do more in each call", maxSteps), nil)
+}
+
+// takePlace waits until the pool may have one more held branch. limit is negative for the default, which leaves some
+// connections to ordinary requests.
+func takePlace(ctx context.Context, p *branch.Pool, limit int) (free func(), err error) {
+	if limit < 0 {
+		limit = defaultMaxHolds
+		if size := p.Size(); size > 0 {
+			limit = size * 3 / 4
+		}
+	}
+	if limit == 0 {
+		return nil, wire.RollbackOnly("this service cannot hold work between calls, because that would take the only connection of its pool; "+
+			"raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
+	}
+
+	places := p.Places(limit)
+	select {
+	case places <- struct{}{}:
+		return func() { <-places }, nil
+	case <-ctx.Done():
+		return nil, fmt.Errorf("it has reached its max holds of %d (ServiceConfig.MaxHolds): %w", limit, ctx.Err())
+	}
+}

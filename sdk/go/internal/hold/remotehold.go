@@ -1,0 +1,79 @@
+package hold
+
+// This is the sender's side of held branches. The request whose call has begun a hold also ends it, because only that
+// request knows an address of the service.
+
+import (
+	"context"
+	"maps"
+	"net/http"
+	"regexp"
+	"sync"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/contexts"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+const dropTimeout = time.Second // after which a hold is left to the agents
+
+// A Remote is a hold that a call has begun in another service.
+type Remote struct {
+	begunBy *Sender
+	ticket  wire.Ticket // its first
+	send    wire.SendFunc
+	header  http.Header
+}
+
+// callOnly matches the headers that describe a body, a condition or an idempotency key. They would be wrong in the request
+// that ends a hold: a gateway might wait for the body, or answer from its cache.
+var callOnly = regexp.MustCompile(`(?i)^(content-.*|transfer-encoding|trailer|expect|(repr-)?digest|if-.*|range|.*idempotency.*)$`)
+
+// NewRemote remembers how to reach the service that has answered a call with its first ticket. ctx and headers are those of
+// the call, and send sends OPTIONS to its URL.
+func NewRemote(ctx context.Context, from *Sender, ticket wire.Ticket, headers http.Header, send wire.SendFunc) *Remote {
+	h := &Remote{begunBy: from, ticket: ticket, header: headers.Clone()}
+	maps.DeleteFunc(h.header, func(name string, _ []string) bool { return callOnly.MatchString(name) })
+
+	// The client may take credentials or a route from the context of the call.
+	h.send = func(later context.Context, try wire.Try) wire.Reply {
+		return send(contexts.WithValues(later, ctx), try)
+	}
+	return h
+}
+
+// Name returns that of the service.
+func (h *Remote) Name() string { return h.ticket.Name }
+
+// Prepare asks the service to prepare the work of its ticket. The results are those of Exchange.Run.
+func (h *Remote) Prepare(from *Sender, tickets wire.Tickets) (wire.Reply, wire.Response, error) {
+	return h.ending(from, tickets, wire.Prepare).Run(from.Ctx)
+}
+
+func (h *Remote) ending(from *Sender, tickets wire.Tickets, end string) Exchange {
+	return Exchange{From: from, Send: h.send, Method: http.MethodOptions, Header: h.header, Repeatable: true, Tickets: tickets, end: end}
+}
+
+// DropAll asks services to roll back their holds. It waits for the longer of patience and dropTimeout, and the agents
+// end what it cannot reach. The request that has begun a hold learns of its protected reads.
+func DropAll(holds []*Remote, patience time.Duration) {
+	var group sync.WaitGroup
+	for _, h := range holds {
+		group.Add(1)
+		go func() {
+			defer group.Done()
+			ctx, cancel := context.WithTimeout(context.WithoutCancel(h.begunBy.Ctx), max(patience, dropTimeout))
+			defer cancel()
+
+			_, response, _ := h.ending(h.begunBy, wire.Tickets{h.ticket}, wire.Drop).Run(ctx)
+			switch {
+			case !h.begunBy.Reads.WriteMayFollow():
+			case response.Value == wire.ReceiptList(nil) && !response.Malformed:
+				h.begunBy.Reads.Add(response.Reads)
+			default:
+				h.begunBy.Reads.MarkUnknown()
+			}
+		}()
+	}
+	group.Wait()
+}

@@ -1,0 +1,102 @@
+package hold
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+func (h *Hold) indexOf(id string) int {
+	return slices.IndexFunc(h.steps, func(s step) bool { return s.id == id })
+}
+
+// resume lets a request continue from the end of a step. It then has the turn.
+func (h *Hold) resume(scope *branch.Scope, cancel func(), id string) error {
+	if !h.takeTurn(scope.Ctx) {
+		if err := scope.Ctx.Err(); err != nil {
+			return err
+		}
+		return scope.Failures.Fail(hasEnded())
+	}
+
+	// The sender has not seen the later steps succeed, so they must leave nothing.
+	i := h.indexOf(id)
+	if i < 0 || h.ctx.Err() != nil || !h.rewind(i+1) {
+		h.endTurn()
+		return scope.Failures.Fail(hasEnded())
+	}
+	h.serve(scope, cancel)
+	return nil
+}
+
+// AddStep records the request as a step, after EndCall. remaining is the request's time, which limits a new hold.
+//
+// It returns the step's ticket, and a function that undoes the step if that ticket is never sent. It returns neither if
+// there is nothing to hold.
+func (h *Hold) AddStep(work Work, remaining time.Duration) (_ wire.Tickets, withdraw func()) {
+	if len(h.steps)+len(h.branches)+len(work.Remotes) == 0 {
+		return nil, nil
+	}
+
+	ticket := h.holder.issue(h)
+	h.steps = append(h.steps, step{ticket.Step, work})
+	if h.timer == nil {
+		h.deadline, h.timer = time.Now().Add(remaining), time.AfterFunc(remaining, h.cancel)
+	}
+	return wire.Tickets{ticket}, func() { h.withdraw(ticket.Step) }
+}
+
+// UndoCall rolls back what the request has done. If a branch cannot do that, it undoes everything, and returns false.
+func (h *Hold) UndoCall() bool { return h.rewind(len(h.steps)) }
+
+// UndoAll rolls back the work of all calls.
+func (h *Hold) UndoAll() { h.rewind(0) }
+
+// TakeOver gives the work of all steps to the request with end=prepare, as if that had done it. done is the ticket for
+// its response.
+func (h *Hold) TakeOver(scope *localtx.Scope) (branches []*localtx.Branch, work Work, done wire.Ticket) {
+	for _, b := range h.branches {
+		b.joinCalls(scope)
+		branches = append(branches, b.Branch)
+	}
+
+	work = workOf(h.steps)
+	h.steps, h.branches = nil, nil
+	return branches, work, wire.Ticket{Name: h.holder.name, State: wire.Done}
+}
+
+// rewind undoes all work after the first n steps. If a branch cannot do that, it undoes everything, and returns false.
+func (h *Hold) rewind(n int) bool {
+	ctx, cancel := context.WithTimeout(context.Background(), branch.StepTimeout)
+	defer cancel()
+
+	for _, b := range h.branches {
+		if b.rewind(ctx, n) != nil {
+			h.rewind(0) // cannot fail, because it may close connections
+			return false
+		}
+	}
+	h.branches = slices.DeleteFunc(h.branches, (*heldBranch).IsDone)
+
+	undone := workOf(h.steps[n:])
+	h.steps = h.steps[:n]
+	DropAll(undone.Remotes, time.Duration(h.dropPatience.Load()))
+	h.holder.rolledBack(h.run, undone.Callbacks)
+	return true
+}
+
+// withdraw undoes a step whose ticket was never sent.
+func (h *Hold) withdraw(id string) {
+	if !h.takeTurn(h.ctx) {
+		return
+	}
+	defer h.endTurn()
+
+	if i := h.indexOf(id); i >= 0 {
+		h.rewind(i)
+	}
+}

@@ -1,0 +1,36 @@
+package localtx
+
+// At REPEATABLE READ, the default of MariaDB and MySQL, the first plain read fixes the snapshot of the whole branch.
+// But a local transaction expects a snapshot of its own: if it locks a row and then reads, it must see what the lock's
+// last holder has committed. Nothing shows whether it relies on that, so the application must declare a level.
+
+import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
+
+// checkSnapshot refuses a statement of a transaction that would inherit a snapshot unasked.
+func (s *Statement) checkSnapshot() error {
+	b, tx, traits := s.branch, s.tx, s.traits
+	if !b.Dialect.SharesSnapshot || !traits.Read && !traits.Write {
+		return nil
+	}
+
+	if b.firstReader == nil {
+		plainRead, call := !traits.Write, !traits.Read && !traits.DML
+		if plainRead || call {
+			b.firstReader = tx
+		}
+		return nil
+	}
+	if tx == b.firstReader || tx.implicit || b.scope.Isolation() == "REPEATABLE READ" {
+		return nil
+	}
+
+	if level, err := b.Isolation(); err != nil || level != "REPEATABLE READ" {
+		return err
+	}
+	option := "with Route.Isolation in a service or WithIsolation in a caller"
+	if b.HasEarlierCalls {
+		option = "for the whole service, with ServiceConfig.Default.Isolation"
+	}
+	return b.scope.Failures.Fail(wire.RollbackOnly("at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; "+
+		"declare the isolation level READ COMMITTED, or REPEATABLE READ to share that snapshot, "+option, nil))
+}

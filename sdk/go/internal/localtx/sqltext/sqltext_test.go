@@ -1,0 +1,129 @@
+package sqltext
+
+import (
+	"encoding/json"
+	"fmt"
+	"os"
+	"slices"
+	"testing"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+)
+
+// words returns the names of the traits in statements.json.
+func (t Traits) words() (words []string) {
+	switch {
+	case t.Control:
+		return []string{"control"}
+	case t.Notify:
+		return []string{"notify"}
+	case t.SessionLock:
+		return []string{"session-lock"}
+	}
+
+	for word, has := range map[string]bool{"write": t.Write, "session": t.Session, "own-wait": t.OwnWait, "advisory-lock": t.AdvisoryLock, "advisory-unlock": t.AdvisoryUnlock} {
+		if has {
+			words = append(words, word)
+		}
+	}
+	slices.Sort(words)
+	return words
+}
+
+func (t Traits) settings() string {
+	if t.UnknownSetting {
+		return fmt.Sprint([]string{"?"}, t.SessionSettings)
+	}
+	return fmt.Sprint(t.LocalSettings, t.SessionSettings)
+}
+
+func syntaxOf(database string) branch.Syntax {
+	if database == "postgres" {
+		return branch.PostgresSyntax
+	}
+	return branch.MySQLSyntax
+}
+
+func TestSharedCases(t *testing.T) {
+	var file struct {
+		Cases []struct {
+			SQL                        string
+			On, Traits, Local, Session []string
+		}
+	}
+	text, err := os.ReadFile("../../../../testdata/statements.json")
+	if err == nil {
+		err = json.Unmarshal(text, &file)
+	}
+	if err != nil || len(file.Cases) == 0 {
+		t.Fatal("no cases: ", err)
+	}
+
+	for _, c := range file.Cases {
+		slices.Sort(c.Traits)
+		for _, database := range c.On {
+			got := Analyze(syntaxOf(database), SQL{Text: c.SQL})
+			if !slices.Equal(got.words(), c.Traits) || got.settings() != fmt.Sprint(c.Local, c.Session) {
+				t.Errorf("%s, %q: got %v %s, want %v %v %v", database, c.SQL, got.words(), got.settings(), c.Traits, c.Local, c.Session)
+			}
+
+			// An unfinished text must not cause a panic.
+			for end := range len(c.SQL) {
+				Analyze(syntaxOf(database), SQL{Text: c.SQL[:end]})
+				ParseControl(c.SQL[:end])
+			}
+		}
+	}
+}
+
+func TestSettingsInParameters(t *testing.T) {
+	for _, c := range []struct {
+		args []any
+		want string
+	}{
+		{[]any{"App.Tenant", "a", true}, "[app.tenant] []"},
+		{[]any{"app.tenant", "a", false}, "[] [app.tenant]"},
+		{[]any{"a'); COMMIT; --b", "a", true}, "[?] []"},
+		{[]any{nil}, "[?] []"},
+	} {
+		if got := Analyze(branch.PostgresSyntax, SQL{"SELECT set_config($1, $2, $3)", c.args}).settings(); got != c.want {
+			t.Errorf("%v: got %s, want %s", c.args, got, c.want)
+		}
+	}
+}
+
+func TestParseControl(t *testing.T) {
+	for text, want := range map[string]Control{
+		"/* x */ begin;": {Begin: true},
+		"END WORK":       {Commit: true},
+		"ROLLBACK":       {},
+		"START TRANSACTION READ ONLY, ISOLATION LEVEL REPEATABLE READ": {Begin: true, Mode: Mode{Isolation: "REPEATABLE READ", ReadOnly: true}},
+	} {
+		if got, ok := ParseControl(text); !ok || got != want {
+			t.Errorf("%q: got %+v, %t", text, got, ok)
+		}
+	}
+
+	for _, text := range []string{"", "SELECT 1", "ROLLBACK TO a", "COMMIT AND CHAIN", "BEGIN; DELETE FROM t", "BEGIN NOT ATOMIC DO 1; END"} {
+		if _, ok := ParseControl(text); ok {
+			t.Errorf("%q does more than begin or end a transaction", text)
+		}
+	}
+}
+
+func TestIsolationInSet(t *testing.T) {
+	for text, want := range map[string]string{
+		"SET TRANSACTION READ ONLY, ISOLATION LEVEL SERIALIZABLE":                    "SERIALIZABLE",
+		"SET SESSION TRANSACTION ISOLATION LEVEL SERIALIZABLE":                       "SERIALIZABLE",
+		"SET SESSION CHARACTERISTICS AS TRANSACTION ISOLATION LEVEL REPEATABLE READ": "REPEATABLE READ",
+		"SET default_transaction_isolation TO serializable":                          "SERIALIZABLE",
+		"SET @@session.tx_isolation = 'REPEATABLE-READ'":                             "REPEATABLE READ",
+		"SET transaction_isolation = DEFAULT":                                        "",
+	} {
+		for _, syntax := range []branch.Syntax{branch.PostgresSyntax, branch.MySQLSyntax} {
+			if got := Analyze(syntax, SQL{Text: text}).Isolation; got != want {
+				t.Errorf("%q: got %q, want %q", text, got, want)
+			}
+		}
+	}
+}

@@ -1,0 +1,193 @@
+package sqltext
+
+import "strings"
+
+type kind int
+
+const (
+	none       kind = iota // before the first token, or after the last
+	word                   // a keyword, name or number, in lower case
+	quotedName             // without its quotes
+	literal                // without its quotes
+	parameter              // the digits of $1
+	symbol                 // one character
+)
+
+type token struct {
+	kind kind
+	text string
+}
+
+// is reports whether t is one of these keywords or symbols. Quoted text never is.
+func (t token) is(texts ...string) bool {
+	if t.kind == word || t.kind == symbol {
+		for _, text := range texts {
+			if t.text == text {
+				return true
+			}
+		}
+	}
+	return false
+}
+
+// name returns the token as a name in lower case, or "" if it is none.
+func (t token) name() string {
+	if t.kind == word || t.kind == quotedName {
+		return strings.ToLower(t.text)
+	}
+	return ""
+}
+
+type tokens []token
+
+// at and from allow looking beyond the ends.
+func (ts tokens) at(i int) token {
+	if i < 0 || i >= len(ts) {
+		return token{}
+	}
+	return ts[i]
+}
+
+func (ts tokens) from(i int) tokens { return ts[min(i, len(ts)):] }
+
+// cut removes a sequence of keywords from the start, and reports whether it was there.
+func (ts *tokens) cut(keywords ...string) bool {
+	for i, keyword := range keywords {
+		if !ts.at(i).is(keyword) {
+			return false
+		}
+	}
+	*ts = ts.from(len(keywords))
+	return true
+}
+
+// tokenize splits text by the lexical rules of its database, and drops spaces and comments.
+func tokenize(text string, g grammar) tokens {
+	s := scanner{rest: text}
+	result := make(tokens, 0, 32)
+	for s.rest != "" {
+		if t := g.next(&s); t.kind != none {
+			result = append(result, t)
+		}
+	}
+	return result
+}
+
+type scanner struct {
+	rest         string
+	inExecutable bool // inside /*! */, whose content MariaDB and MySQL execute
+}
+
+func (s *scanner) unquoted() token {
+	if text := s.takeWhile(func(c byte) bool { return inWord(c) || c == '$' }); text != "" {
+		return token{word, strings.ToLower(text)}
+	}
+	if text := s.take(1); text > " " {
+		return token{symbol, text}
+	}
+	return token{}
+}
+
+// quoted reads up to the closing quote. It leaves escapes as they are.
+func (s *scanner) quoted(quote byte, backslashEscapes bool) string {
+	for i := 0; i < len(s.rest); i++ {
+		switch c := s.rest[i]; {
+		case c == '\\' && backslashEscapes, c == quote && i+1 < len(s.rest) && s.rest[i+1] == quote:
+			i++
+		case c == quote:
+			return s.take(i + 1)[:i]
+		}
+	}
+	return s.take(len(s.rest))
+}
+
+// afterDollar reads the rest of a parameter or of a dollar-quoted literal.
+func (s *scanner) afterDollar() token {
+	if digits := s.takeWhile(isDigit); digits != "" {
+		return token{parameter, digits}
+	}
+
+	tag := s.takeWhile(inWord)
+	if !s.skip("$") {
+		return token{symbol, "$"}
+	}
+	var body string
+	body, s.rest, _ = strings.Cut(s.rest, "$"+tag+"$")
+	return token{literal, body}
+}
+
+func (s *scanner) skipNestedComment() {
+	for depth := 1; depth > 0 && s.rest != ""; {
+		switch {
+		case s.skip("/*"):
+			depth++
+		case s.skip("*/"):
+			depth--
+		default:
+			s.take(1)
+		}
+	}
+}
+
+func (s *scanner) skip(prefix string) (found bool) {
+	s.rest, found = strings.CutPrefix(s.rest, prefix)
+	return found
+}
+
+func (s *scanner) take(n int) (text string) {
+	text, s.rest = s.rest[:n], s.rest[n:]
+	return text
+}
+
+func (s *scanner) takeWhile(accept func(byte) bool) string {
+	n := 0
+	for n < len(s.rest) && accept(s.rest[n]) {
+		n++
+	}
+	return s.take(n)
+}
+
+func isDigit(c byte) bool { return '0' <= c && c <= '9' }
+
+func inWord(c byte) bool {
+	return 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || isDigit(c) || c == '_' || c > 127
+}
+
+// statements splits at semicolons, except in the body of CREATE FUNCTION … BEGIN ATOMIC … END.
+func (ts tokens) statements() (result []tokens) {
+	start, depth := 0, 0
+	for i, t := range ts {
+		switch {
+		case t.is("begin") && ts.at(i+1).is("atomic") && ts.at(start).is("create"), depth > 0 && t.is("case"):
+			depth++
+		case depth > 0 && t.is("end"):
+			depth--
+		case depth == 0 && t.is(";"):
+			result = append(result, ts[start:i])
+			start = i + 1
+		}
+	}
+	if start < len(ts) {
+		result = append(result, ts[start:])
+	}
+	return result
+}
+
+// arguments splits what follows the opening parenthesis of a function call.
+func (ts tokens) arguments() (result []tokens) {
+	start, depth := 0, 0
+	for i, t := range ts {
+		switch {
+		case t.is("(", "["):
+			depth++
+		case depth > 0 && t.is(")", "]"):
+			depth--
+		case depth == 0 && t.is(")"):
+			return append(result, ts[start:i])
+		case depth == 0 && t.is(","):
+			result = append(result, ts[start:i])
+			start = i + 1
+		}
+	}
+	return nil
+}

@@ -1,0 +1,227 @@
+package request
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"sync"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx/sqltext"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// Branches are the branches of a request, one in each pool that it has used. The exported methods are safe for concurrent
+// use, and the others need the request's turn.
+type Branches struct {
+	scope           *localtx.Scope
+	effects         *Effects
+	test, inService bool
+
+	// The turn guards these.
+	list []*localtx.Branch
+	hold *hold.Hold // that the request is a call of, until it ends; may be nil
+
+	mu          sync.Mutex
+	isolation   string // that the route or the transaction's function has declared
+	independent bool
+	usedPool    bool
+}
+
+func newBranches(scope *branch.Scope, turns *localtx.Turns, effects *Effects, config Config) *Branches {
+	bs := &Branches{effects: effects, test: config.Test, inService: config.inService(), isolation: config.Isolation}
+	bs.scope = &localtx.Scope{Scope: scope, Turns: turns, Effects: effects, Isolation: bs.declaredIsolation, Branch: bs.get}
+	return bs
+}
+
+// Begin begins a local transaction.
+func (bs *Branches) Begin(ctx context.Context, from localtx.Source, mode sqltext.Mode) (*localtx.Tx, error) {
+	return bs.scope.Begin(ctx, from, mode)
+}
+
+// Do runs statements of the application; see localtx.Scope.Do.
+func (bs *Branches) Do(ctx context.Context, from localtx.Source, batch []sqltext.SQL, send func(*localtx.Statement) error) error {
+	if other := From(ctx); other != nil && other.Branches != bs {
+		return other.Failures.Fail(wire.RollbackOnly("a statement of this request used a connection or database transaction of another request or run; "+
+			"take it from the pool inside the handler or the transaction's function", nil))
+	}
+	return bs.scope.Do(ctx, from, batch, send)
+}
+
+// get is the function of localtx.Scope.Branch.
+func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (b *localtx.Branch, err error) {
+	if b := bs.find(p); b != nil {
+		return b, b.MakeIdle()
+	}
+	if err := p.Check(); err != nil {
+		return nil, err
+	}
+
+	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
+	bs.mu.Lock()
+	bs.usedPool, options.Independent, options.Declared = true, bs.independent, bs.isolation
+	bs.mu.Unlock()
+
+	if bs.hold != nil {
+		b, err = bs.hold.Borrow(ctx, bs.scope, p, options)
+	} else {
+		b, err = localtx.BeginBranch(ctx, bs.scope, p, options)
+	}
+	if b != nil {
+		bs.list = append(bs.list, b)
+	}
+	return b, err
+}
+
+func (bs *Branches) find(p *branch.Pool) *localtx.Branch {
+	for _, b := range bs.list {
+		if b.Pool.SameAs(p) {
+			return b
+		}
+	}
+	return nil
+}
+
+func (bs *Branches) isEmpty() bool {
+	return len(bs.list) == 0 && (bs.hold == nil || !bs.hold.HasBranches())
+}
+
+// HasConnection reports whether the request has a connection of p.
+func (bs *Branches) HasConnection(ctx context.Context, p *branch.Pool) (has bool) {
+	_ = bs.scope.Turns.InTurn(ctx, func() error {
+		has = bs.find(p) != nil || bs.hold != nil && bs.hold.HasBranchIn(p)
+		return nil
+	})
+	return has
+}
+
+func (bs *Branches) hasUsedPool() bool {
+	bs.mu.Lock()
+	defer bs.mu.Unlock()
+	return bs.usedPool
+}
+
+// Independent allows branches beside others of the run in the same database.
+func (bs *Branches) Independent() error {
+	return bs.scope.Turns.IfActive(func() error {
+		bs.mu.Lock()
+		defer bs.mu.Unlock()
+
+		if bs.usedPool && !bs.independent {
+			return errors.New("concordat: call Independent before the first statement of the request")
+		}
+		bs.independent = true
+		return nil
+	})
+}
+
+func (bs *Branches) declaredIsolation() string {
+	bs.mu.Lock()
+	defer bs.mu.Unlock()
+	return bs.isolation
+}
+
+// RaiseIsolation makes level, unless it is empty, the minimum for all branches of the request.
+func (bs *Branches) RaiseIsolation(level string) error {
+	if level == "" {
+		return nil
+	}
+
+	return bs.scope.Turns.InTurn(bs.scope.Ctx, func() error {
+		for _, b := range bs.list {
+			b.CompleteStatement()
+			if err := b.RequireIsolation(level); err != nil {
+				return err
+			}
+		}
+
+		bs.mu.Lock()
+		bs.isolation = branch.Strictest(bs.isolation, level)
+		bs.mu.Unlock()
+		return bs.scope.Turns.Err()
+	})
+}
+
+// endWork ends the application's use of the branches, and returns why one of them cannot be prepared, or nil.
+func (bs *Branches) endWork() (lost *wire.Failure) {
+	for _, b := range bs.list {
+		b.EndWork()
+		lost = cmp.Or(lost, b.Lost)
+	}
+	return lost
+}
+
+func (bs *Branches) prepare() error {
+	return bs.each(max(bs.scope.Remaining(), branch.StepTimeout), func(b *localtx.Branch, ctx context.Context) error {
+		err := b.Prepare(ctx)
+		bs.effects.addOwn(b.Branch)
+
+		// A caller keeps the connection for its commit: the others may all wait for the locks of this branch.
+		if err == nil && bs.inService {
+			b.Release()
+		}
+		return err
+	})
+}
+
+// rollback undoes the request's work. In a hold, that of earlier calls stays unless the run has failed.
+func (bs *Branches) rollback() {
+	if bs.hold == nil {
+		_ = bs.each(branch.StepTimeout, func(b *localtx.Branch, ctx context.Context) error { b.Rollback(ctx); return nil })
+		return
+	}
+	defer bs.leaveHold()
+
+	if bs.scope.Failures.RunHasFailed() {
+		bs.hold.UndoAll()
+	} else if !bs.hold.UndoCall() {
+		_ = bs.scope.Failures.Fail(branch.LostConnection(nil))
+	}
+}
+
+func (bs *Branches) leaveHold() {
+	bs.hold.Leave()
+	bs.hold, bs.list = nil, nil
+}
+
+// toWatch prefers a branch that has written, because any other may be on a read replica, which cannot prepare.
+func (bs *Branches) toWatch() *localtx.Branch {
+	for _, b := range bs.list {
+		if b.Writes.Wrote {
+			return b
+		}
+	}
+	return bs.list[0]
+}
+
+// each calls f in parallel for the branches that are not done, and returns the first error.
+func (bs *Branches) each(timeout time.Duration, f func(*localtx.Branch, context.Context) error) error {
+	var open []*localtx.Branch
+	for _, b := range bs.list {
+		if !b.IsDone() {
+			open = append(open, b)
+		}
+	}
+	if len(open) == 0 {
+		return nil
+	}
+
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(bs.scope.Ctx), timeout)
+	defer cancel()
+
+	errs := make([]error, len(open))
+	var group sync.WaitGroup
+	for i := 1; i < len(open); i++ {
+		group.Add(1)
+		go func() {
+			defer group.Done()
+			errs[i] = f(open[i], ctx)
+		}()
+	}
+	errs[0] = f(open[0], ctx)
+	group.Wait()
+	return cmp.Or(errs...)
+}

@@ -1,0 +1,141 @@
+package request
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// MaxReceipts is the most branches that a run may have.
+const MaxReceipts = 64
+
+// Prepare ends the request's work and prepares its branches. After an error, the branches that are not prepared are
+// rolled back.
+func (r *Request) Prepare() error { return r.finish(r.prepare) }
+
+// finish ends the work of a request that has succeeded, and calls keep if nothing forbids its commit.
+func (r *Request) finish(keep func() error) error {
+	r.scope.Turns.AwaitStatements()
+	r.scope.Turns.End()
+	defer r.scope.Turns.EndTurn()
+
+	err := r.check()
+	if err == nil {
+		err = keep()
+	}
+	if err != nil {
+		r.rollback()
+	}
+
+	if f := r.Failures.Failure(); f != nil {
+		return f
+	}
+	return err
+}
+
+// check returns why the request must not be prepared, or nil.
+func (r *Request) check() error {
+	lost := r.Branches.endWork()
+	// This comes first: a call that has ended has recorded its failure and its effect, and no further one can begin.
+	callInProgress := r.Calls.inProgress.Load() > 0
+	unnoticed := r.Effects.unnoticedCall()
+
+	var f *wire.Failure
+	switch earlier, veto := r.Failures.Failure(), r.Failures.Veto(); {
+	case earlier != nil:
+		return earlier
+	case r.Remaining() <= 0:
+		return context.DeadlineExceeded
+	case r.Context().Err() != nil:
+		return r.Context().Err()
+	case lost != nil, veto != nil:
+		f = cmp.Or(lost, veto)
+	case callInProgress: // its receipts would be missing from the commit
+		f = wire.RollbackOnly("a call is still in progress; wait for all calls before you return", nil)
+	case r.Effects.any((*effect).wouldCommitAlone):
+		f = wire.RollbackOnly("a local transaction or savepoint was rolled back, but a call or payload inside it would commit; "+
+			"return an error, make the call outside that transaction, or declare the transaction ReadOnly", nil)
+	case unnoticed != nil:
+		f = wire.RollbackOnly("a call has returned an error after its service had succeeded, so its writes would commit; "+
+			"return that error instead of going on or repeating the call", unnoticed)
+	case r.config.inService() && r.Effects.hasCallbacks() && r.Branches.isEmpty():
+		f = wire.RollbackOnly("AfterCommit and AfterRollback need a statement on a wrapped pool, because a service learns the outcome from its database", nil)
+	default:
+		return r.checkBranchCount()
+	}
+	return r.Failures.FailIfFirst(f)
+}
+
+// checkBranchCount keeps the response of a service within the limit of its header.
+func (r *Request) checkBranchCount() error {
+	if r.config.inService() && len(r.Effects.Summary().Receipts)+len(r.Branches.list) > MaxReceipts {
+		return r.Failures.Fail(wire.RollbackOnly(fmt.Sprintf("the request has more than %d branches; merge its calls", MaxReceipts), nil))
+	}
+	return nil
+}
+
+func (r *Request) prepare() error {
+	if err := r.Calls.prepareRemoteHolds(); err != nil {
+		return err
+	}
+	if err := r.checkBranchCount(); err != nil {
+		return err
+	}
+
+	// A service learns the outcome for its callbacks from one of its branches, which must therefore leave a marker.
+	if r.config.inService() && r.Effects.hasCallbacks() {
+		r.Branches.toWatch().Watched = true
+	}
+	if err := r.Branches.prepare(); err != nil {
+		return err
+	}
+
+	// Only now is it known in which databases the request itself has written.
+	if f := r.Calls.writeAfterProtectedRead(); f != nil {
+		return r.Failures.Fail(f)
+	}
+	return nil
+}
+
+// Rollback ends the request's work, and rolls back the branches that are not prepared.
+func (r *Request) Rollback() {
+	r.scope.Turns.End()
+	defer r.scope.Turns.EndTurn()
+	r.rollback()
+}
+
+func (r *Request) rollback() {
+	r.Branches.rollback()
+	hold.DropAll(r.Calls.remotes.Take(), 0)
+}
+
+// Settle commits or rolls back the prepared branches. The agents settle those for which it fails.
+func (r *Request) Settle(commit bool) error {
+	r.scope.Turns.End()
+	defer r.scope.Turns.EndTurn()
+	return r.Branches.each(branch.StepTimeout, func(b *localtx.Branch, ctx context.Context) error { return b.Settle(ctx, commit) })
+}
+
+// Close cancels the context, rolls back what is not prepared, and returns all connections to their pools. Settle still
+// works afterwards, on other connections.
+func (r *Request) Close() {
+	r.unwatch()
+	r.cancel()
+	r.scope.Turns.End()
+	defer r.scope.Turns.EndTurn()
+
+	r.rollback()
+	for _, b := range r.Branches.list {
+		b.Release()
+	}
+
+	// A service that has succeeded has passed its callbacks on. Any other has returned no receipt, so nothing can commit.
+	if r.config.inService() {
+		rolledBack(r.ID, r.Effects.TakeCallbacks())
+	}
+}

@@ -1,0 +1,144 @@
+package request
+
+import (
+	"cmp"
+	"net/http"
+	"slices"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/localtx"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+// keptCall is what a request of a holding run has left for its caller.
+type keptCall struct {
+	tickets  wire.Tickets
+	readOnly bool
+	withdraw func() // undoes its step; nil if it has none
+}
+
+// respond ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but
+// its work cannot commit, it also returns the error that must replace the response.
+func (in *Incoming) respond(status int) (string, error) {
+	in.request.Failures.HandlerReturned()
+
+	if !wire.Succeeded(status) {
+		in.endFailed(status)
+		return in.failedResponse(in.request.Failures.Failure()), nil
+	}
+
+	in.request.scope.Turns.AwaitStatements()
+
+	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && in.request.config.Run.NoRedirect {
+		in.request.Failures.ForbidSuccess(wire.RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
+			"Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows", nil))
+	}
+
+	keep := in.prepareAndWatch
+	if in.request.Calls.sender.Holding {
+		keep = in.keepCall
+	}
+	if err := in.request.finish(keep); err != nil {
+		return in.failedResponse(in.request.Failures.Failure()), err
+	}
+
+	sum := in.request.Effects.Summary()
+	in.readOnly = len(sum.Own)+len(sum.Receipts) == 0 && (!in.request.Calls.sender.Holding || in.kept.readOnly)
+	return in.successResponse(), nil
+}
+
+// wasReadOnly reports whether respond has found nothing to commit, so that a rollback loses nothing. After a failed
+// handler it knows that only for status 500, which stands for an error that the framework may still answer with a success.
+func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failures.Failure() == nil }
+
+// prepareHold is like respond for a request with end=prepare, which has no handler.
+func (in *Incoming) prepareHold() (string, error) {
+	err := in.request.finish(func() error {
+		in.takeOverHold()
+		return in.prepareAndWatch()
+	})
+	if err != nil {
+		// The caller has seen the calls succeed, so it cannot go on without them as after a failed call.
+		f := cmp.Or(in.request.Failures.Failure(), wire.RollbackOnly("the work of this transaction's calls could not be prepared", err))
+		return in.failedResponse(f), f
+	}
+
+	in.kept.tickets = in.request.Calls.remotes.Returned()
+	return in.successResponse(), nil
+}
+
+func (in *Incoming) prepareAndWatch() error {
+	if err := in.request.prepare(); err != nil {
+		return err
+	}
+	if callbacks := in.request.Effects.TakeCallbacks(); len(callbacks) > 0 {
+		watch(in.request.ID, in.request.Branches.toWatch(), callbacks)
+	}
+	return nil
+}
+
+// endFailed ends a request whose handler has failed. None of its writes remain.
+func (in *Incoming) endFailed(status int) {
+	stillWorking := in.request.scope.Turns.StopAdmitting() || in.request.Calls.inProgress.Load() > 0
+	if stillWorking { // do not wait for the handler's goroutines
+		in.request.cancel()
+	}
+	in.request.scope.Turns.End()
+	defer in.request.scope.Turns.EndTurn()
+
+	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
+
+	if in.request.Branches.hold == nil || in.keepFailedCall() != nil {
+		in.request.rollback()
+	}
+}
+
+// failedBeforeWriting is like onlyRead for a failed request, whose run may go on even if a connection is lost.
+func (in *Incoming) failedBeforeWriting() bool {
+	if in.request.Failures.Failure() != nil || in.request.Context().Err() != nil || in.request.Effects.hasCallbacks() || in.request.Effects.callsHaveWritten() {
+		return false
+	}
+
+	return !slices.ContainsFunc(in.request.Branches.list, func(b *localtx.Branch) bool {
+		b.CloseRows()
+		if !b.IsRunning() || b.Lost != nil {
+			return true
+		}
+		wrote, err := b.MayHaveWritten()
+		return wrote || err != nil
+	})
+}
+
+// withdraw takes back a successful respond whose header was not sent, and returns the header of a failed request.
+// f may be nil.
+func (in *Incoming) withdraw(f *wire.Failure) string {
+	in.request.scope.Turns.End()
+	_ = in.request.Branches.each(branch.StepTimeout, (*localtx.Branch).Withdraw) // if this fails, the agents roll back
+	in.request.scope.Turns.EndTurn()
+
+	if in.kept.withdraw != nil && !in.kept.readOnly {
+		in.kept.withdraw()
+	}
+	return in.failedResponse(f)
+}
+
+func (in *Incoming) successResponse() string {
+	sum := in.request.Effects.Summary()
+	return in.sign(wire.Response{Value: wire.ReceiptList(slices.Concat(sum.Own, sum.Receipts)), Tickets: in.kept.tickets, ReadOnly: in.kept.readOnly})
+}
+
+// failedResponse returns the header of a request with nothing to commit. f is the failure of the run, or nil.
+func (in *Incoming) failedResponse(f *wire.Failure) string {
+	switch f := cmp.Or(f, in.request.scope.Reads.Failure()); {
+	case f != nil:
+		return in.sign(f.Response())
+	case in.kept.readOnly:
+		return in.successResponse()
+	}
+	return in.sign(wire.Response{Value: wire.ReceiptList(nil)})
+}
+
+func (in *Incoming) sign(response wire.Response) string {
+	response.Reads, response.Unavailable = in.request.Calls.ProtectedReads(), in.request.Failures.Unavailable()
+	return in.request.config.Incoming.SignResponse(response.String())
+}

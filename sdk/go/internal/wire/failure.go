@@ -1,0 +1,112 @@
+package wire
+
+import (
+	"slices"
+	"strings"
+)
+
+// A later kind takes precedence over an earlier one. words has their names in a
+var (
+	kinds = []error{ErrConflict, ErrSecondCall, ErrMissingReceipt, ErrRollbackOnly}
+	words = []string{"conflict", "second-call", "missing-receipt", "rollback-only"}
+)
+
+// The kinds of conflicts, as a header names them.
+const (
+	LockTimeout   = "lock-timeout"
+	Deadlock      = "deadlock"
+	Serialization = "serialization"
+	LostHold      = "lost-hold"
+)
+
+var conflictMessages = map[string]string{
+	LockTimeout:   "a branch waited longer than its lock timeout",
+	Deadlock:      "a branch had a deadlock",
+	Serialization: "a branch had a serialization failure",
+	LostHold:      "a service has lost the hold with the work of earlier calls",
+}
+
+// Failure is why a run cannot commit.
+type Failure struct {
+	Kind     error
+	Conflict string // the kind of conflict, if it is known
+	Message  string
+	Cause    error // may be nil
+
+	// Either may say where it has happened. A pool may learn its participant only after the rollback.
+	At   string
+	Pool interface{ ParticipantName() string }
+}
+
+// Participant returns where the failure has happened, or "".
+func (f *Failure) Participant() string {
+	if f.At == "" && f.Pool != nil {
+		return f.Pool.ParticipantName()
+	}
+	return f.At
+}
+
+func (f *Failure) Error() string { return f.Kind.Error() + ": " + f.reason() }
+
+func (f *Failure) reason() string {
+	if f.Cause == nil {
+		return f.Message
+	}
+	return f.Message + ": " + f.Cause.Error()
+}
+
+func (f *Failure) Is(target error) bool { return target == f.Kind }
+
+func (f *Failure) Unwrap() error { return f.Cause }
+
+// RollbackOnly returns a failure of that kind.
+func RollbackOnly(message string, cause error) *Failure {
+	return &Failure{Kind: ErrRollbackOnly, Message: message, Cause: cause}
+}
+
+// Conflict returns a failure for a kind of conflict, which may be unknown.
+func Conflict(kind string, cause error) *Failure {
+	message, known := conflictMessages[kind]
+	if !known {
+		kind, message = "", "a branch had a temporary failure"
+	}
+	return &Failure{Kind: ErrConflict, Conflict: kind, Message: message, Cause: cause}
+}
+
+// HoldLost returns the conflict of a service that no longer has the work of earlier calls.
+func HoldLost(message string, cause error) *Failure {
+	return &Failure{Kind: ErrConflict, Conflict: LostHold, Message: message, Cause: cause}
+}
+
+func (f *Failure) outranks(other *Failure) bool {
+	if f.Kind == other.Kind {
+		return f.Conflict == LockTimeout && other.Conflict != LockTimeout
+	}
+	return slices.Index(kinds, f.Kind) > slices.Index(kinds, other.Kind)
+}
+
+// Response returns the header that passes the failure on to the sender of a request.
+func (f *Failure) Response() Response {
+	value := "failed " + words[slices.Index(kinds, f.Kind)] + " "
+	if f.Kind == ErrSecondCall {
+		return Response{Value: value + f.At, Reason: f.reason()}
+	}
+	return Response{Value: strings.TrimSpace(value + f.Conflict), Participant: f.Participant(), Reason: f.reason()}
+}
+
+// ParseFailure is the inverse of Failure.Response. advice is as for SecondCall.
+func ParseFailure(response Response, advice string) (f *Failure) {
+	switch kind, detail, _ := strings.Cut(strings.TrimPrefix(response.Value, "failed "), " "); {
+	case kind == "second-call" && ValidParticipant(detail):
+		return SecondCall(detail, "would need a second database transaction for this call", advice)
+	case kind == "conflict":
+		f = Conflict(detail, nil)
+	case kind == "missing-receipt":
+		f = &Failure{Kind: ErrMissingReceipt, Message: "a call of the service succeeded without receipts"}
+	default:
+		f = RollbackOnly("the service cannot commit", nil)
+	}
+
+	f.At = response.Participant
+	return f
+}

@@ -1,0 +1,74 @@
+package wire
+
+import (
+	"crypto/rand"
+	"encoding/json"
+	"strings"
+)
+
+// valid reports whether s has least to most characters, each an ASCII letter, a digit or one of extra.
+// A name that passes is safe in a SQL literal.
+func valid(s string, least, most int, extra string) bool {
+	return least <= len(s) && len(s) <= most && !strings.ContainsFunc(s, func(c rune) bool {
+		return !('a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' || strings.ContainsRune(extra, c))
+	})
+}
+
+// ValidID reports whether id has the form of a transaction's id.
+func ValidID(id string) bool { return valid(id, 1, 48, "._-") && strings.Trim(id, ".") != "" }
+
+// ValidParticipant reports whether name has the form of a participant's name.
+func ValidParticipant(name string) bool {
+	return valid(name, 1, 64, "-") && name == strings.ToLower(name)
+}
+
+// Receipt names a prepared branch.
+type Receipt struct {
+	Participant string
+	Run         string // ID:RUN
+	Qualifier   string
+}
+
+// ParseReceipt reports whether text is a valid receipt of the run ID:RUN.
+func ParseReceipt(text, run string) (Receipt, bool) {
+	participant, branch, _ := strings.Cut(text, "=")
+	qualifier, ofThisRun := strings.CutPrefix(branch, run+":")
+	if !ofThisRun || !ValidParticipant(participant) || !valid(qualifier, 1, 64, "._:-") {
+		return Receipt{}, false
+	}
+	return Receipt{participant, run, qualifier}, true
+}
+
+// Branch returns the name of the branch.
+func (r Receipt) Branch() string { return r.Run + ":" + r.Qualifier }
+
+func (r Receipt) String() string { return r.Participant + "=" + r.Branch() }
+
+// Payload is a branch that its participant prepares.
+type Payload struct {
+	Participant string          `json:"participant"`
+	Payload     json.RawMessage `json:"payload"`
+}
+
+// Participants returns the participant of each receipt.
+func Participants(receipts []string) (names []string) {
+	for _, receipt := range receipts {
+		name, _, _ := strings.Cut(receipt, "=")
+		names = append(names, name)
+	}
+	return names
+}
+
+// Random returns n unpredictable characters of [a-z2-7].
+func Random(n int) string {
+	const alphabet = "abcdefghijklmnopqrstuvwxyz234567"
+
+	text := make([]byte, n)
+	if _, err := rand.Read(text); err != nil {
+		panic(err) // as crypto/rand itself does since Go 1.24
+	}
+	for i := range text {
+		text[i] = alphabet[text[i]%32]
+	}
+	return string(text)
+}

@@ -1,0 +1,91 @@
+package wire
+
+import (
+	"slices"
+	"strconv"
+	"strings"
+)
+
+// Response is what a response header says.
+type Response struct {
+	Value       string   // such as "none", "1 RECEIPT" or "failed conflict"; empty without a valid header
+	Reads       []string // the participants in which protected reads have ended
+	Participant string   // where a failure has happened
+	Reason      string   // of a failure or refusal; only for people to read
+	Tickets     Tickets
+	ReadOnly    bool // the tickets stand for no new writes
+	Unavailable bool // a database or service could not take part in the request or its calls
+
+	Malformed bool // Reads or Tickets could not be parsed
+}
+
+// Union appends the items that a list of receipts or participants does not have yet.
+func Union(list, items []string) []string {
+	for _, item := range items {
+		if !slices.Contains(list, item) {
+			list = append(list, item)
+		}
+	}
+	return list
+}
+
+// ReceiptList returns the Value that lists these receipts.
+func ReceiptList(receipts []string) string {
+	if len(receipts) == 0 {
+		return "none"
+	}
+	return strconv.Itoa(len(receipts)) + " " + strings.Join(receipts, " ")
+}
+
+// Receipts is the inverse of ReceiptList. All receipts must be of the run ID:RUN.
+func (r Response) Receipts(run string) (receipts []string, ok bool) {
+	receipts = strings.Split(r.Value, " ")[1:]
+	for _, receipt := range receipts {
+		if _, ok := ParseReceipt(receipt, run); !ok {
+			return nil, false
+		}
+	}
+	return receipts, len(receipts) <= maxItems && r.Value == ReceiptList(receipts)
+}
+
+// String returns the text to sign.
+func (r Response) String() string {
+	text := r.Value
+	if len(r.Reads) > 0 {
+		text += ";read=" + strings.Join(r.Reads, "+")
+	}
+	if r.Participant != "" {
+		text += ";participant=" + r.Participant
+	}
+	if r.Unavailable {
+		text += ";unavailable"
+	}
+	if len(r.Tickets) > 0 {
+		text += ";hold=" + r.Tickets.String()
+		if r.ReadOnly {
+			text += ";read-only"
+		}
+	}
+	if reason := Printable(r.Reason); reason != "" {
+		text += ";reason=" + reasonEncoder.Replace(reason)
+	}
+	return text
+}
+
+// ParseResponse is the inverse of String.
+func ParseResponse(text string) Response {
+	value, parameters := split(text)
+	r := Response{Value: value, ReadOnly: parameters["read-only"] != nil, Unavailable: parameters["unavailable"] != nil}
+	if name := strings.Join(parameters["participant"], ","); ValidParticipant(name) {
+		r.Participant = name
+	}
+	r.Reason = Printable(reasonDecoder.Replace(strings.Join(parameters["reason"], " ")))
+
+	tickets, ticketsOK := parameters.tickets()
+	reads, readsOK := parameters.list("read")
+	r.Malformed = !ticketsOK || !readsOK || slices.ContainsFunc(reads, func(name string) bool { return !ValidParticipant(name) })
+	if !r.Malformed {
+		r.Tickets, r.Reads = tickets, reads
+	}
+	return r
+}

@@ -1,0 +1,230 @@
+// Package wire has what callers and services tell each other and the application: names, signed headers, tickets,
+// failures and errors. It opens no connection. sdk/testdata/headers.json has test vectors.
+package wire
+
+import (
+	"crypto/hmac"
+	"crypto/sha256"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"net/http"
+	"os"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+)
+
+// The names of the headers.
+const (
+	TransactionName = "Concordat-Transaction"
+	RunName         = "Concordat-Run"      // for a load balancer to hash
+	ReceiptsName    = "Concordat-Receipts" // of a response
+)
+
+// The ways to end a hold.
+const (
+	Prepare = "prepare"
+	Drop    = "drop"
+)
+
+const (
+	// KeysVariable has the signing keys, unless the application passes them.
+	KeysVariable = "CONCORDAT_SIGNING_KEYS"
+	// MaxTimeout is the longest timeout of a run.
+	MaxTimeout = time.Minute
+
+	refused      = "refused"
+	clockSkew    = 30 * time.Second // tolerated between a caller and a service
+	minKeyLength = 32
+	maxItems     = 64 // of a list
+
+	// Each direction has its own prefix, so that a signature for one is useless for the other.
+	requestPrefix  = "concordat-request\n"
+	responsePrefix = "concordat-response\n"
+)
+
+// Keys are signing keys. The first signs requests, and each verifies them.
+type Keys []string
+
+// LoadKeys checks the given keys, or else those of the environment. Having none is no error.
+func LoadKeys(given []string) (Keys, error) {
+	if value := strings.TrimSpace(os.Getenv(KeysVariable)); len(given) == 0 && value != "" {
+		given = strings.Split(value, ",")
+	}
+
+	var keys Keys
+	for i, key := range given {
+		key = strings.TrimSpace(key)
+		if len(key) < minKeyLength || strings.ContainsFunc(key, func(c rune) bool { return c < ' ' || c > '~' || c == ',' }) {
+			return nil, fmt.Errorf("concordat: key %d of SigningKeys or %s must be at least %d printable ASCII characters without a comma; "+
+				"create one with 'openssl rand -hex 32'", i+1, KeysVariable, minKeyLength)
+		}
+		keys = append(keys, key)
+	}
+	return keys, nil
+}
+
+func sign(key, message string) string {
+	mac := hmac.New(sha256.New, []byte(key))
+	mac.Write([]byte(message))
+	return hex.EncodeToString(mac.Sum(nil))
+}
+
+func verify(key, message, signature string) bool {
+	return hmac.Equal([]byte(sign(key, message)), []byte(signature))
+}
+
+// Run is what a request header says.
+type Run struct {
+	ID, Run     string
+	Timeout     time.Duration // the time that is left
+	LockTimeout time.Duration
+	Expires     time.Time // by the caller's clock
+
+	NoRedirect bool // the sender's client could follow a redirect unseen; this library never sends it
+
+	Hold    bool // the service is asked to hold its branches
+	Tickets Tickets
+	End     string // Prepare, Drop or empty
+}
+
+// Name returns ID:RUN.
+func (r Run) Name() string { return r.ID + ":" + r.Run }
+
+// Signed is a request header with a valid signature. It signs and verifies the response to that one request.
+type Signed struct {
+	Method, Value  string
+	key, signature string
+}
+
+// Sign returns the header for one call with this HTTP method. There must be a key.
+func (keys Keys) Sign(method string, run Run) Signed {
+	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
+		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
+	if run.Hold {
+		text += ";hold=" + run.Tickets.String()
+	}
+	if run.End != "" {
+		text += ";end=" + run.End
+	}
+
+	signature := sign(keys[0], requestMessage(method, text))
+	return Signed{method, text + ";sig=" + signature, keys[0], signature}
+}
+
+// requestMessage includes the method, so that the header of a POST is useless in a gateway's GET subrequest.
+// It leaves out the URL, which gateways rewrite.
+func requestMessage(method, text string) string { return requestPrefix + method + "\n" + text }
+
+// Verify checks the values of a request header. Its errors are for the sender, who may be a stranger.
+func (keys Keys) Verify(method string, values []string, now time.Time) (Run, Signed, error) {
+	if len(keys) == 0 {
+		return Run{}, Signed{}, errors.New("this service has no signing key; give it the " + KeysVariable + " of its callers")
+	}
+	if len(values) != 1 {
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction must appear once")
+	}
+
+	text, signature, _ := strings.Cut(values[0], ";sig=")
+	signer := slices.IndexFunc(keys, func(key string) bool { return verify(key, requestMessage(method, text), signature) })
+	if signer < 0 {
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction has no valid signature; the caller's first key must be among the " + KeysVariable + " of this service, " +
+			"and no gateway or redirect may change the method. If a gateway has copied the header to a subrequest, give this route Incoming: concordat.Ignore")
+	}
+
+	run, ok := parse(text)
+	if !ok {
+		return Run{}, Signed{}, errors.New("the header Concordat-Transaction is malformed; it must be ID:RUN;timeout=MS;lock-timeout=MS;expires=TIME;call=NONCE[;hold=TICKETS[;end=prepare|drop]];sig=SIGNATURE")
+	}
+
+	// A header can be replayed by anyone who has seen it. So it works only for about as long as its run can last.
+	validFrom, validUntil := run.Expires.Add(-MaxTimeout-clockSkew), run.Expires.Add(clockSkew)
+	if now.Before(validFrom) || !now.Before(validUntil) {
+		return Run{}, Signed{}, fmt.Errorf("the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and service differ by less than %v", clockSkew)
+	}
+	run.Timeout = min(run.Timeout, validUntil.Sub(now))
+
+	return run, Signed{method, values[0], keys[signer], signature}, nil
+}
+
+// parameters has the values of each ";name=value" of a header.
+type parameters map[string][]string
+
+func split(text string) (value string, _ parameters) {
+	parts, p := strings.Split(text, ";"), parameters{}
+	for _, part := range parts[1:] {
+		name, value, _ := strings.Cut(part, "=")
+		p[name] = append(p[name], value)
+	}
+	return parts[0], p
+}
+
+// list returns the items of an optional parameter.
+func (p parameters) list(name string) (items []string, ok bool) {
+	if values := p[name]; len(values) != 1 || values[0] == "" {
+		return nil, len(values) <= 1
+	}
+	if items = strings.Split(p[name][0], "+"); len(items) > maxItems {
+		return nil, false
+	}
+	return items, true
+}
+
+func parse(text string) (run Run, ok bool) {
+	name, parameters := split(text)
+	run.ID, run.Run, _ = strings.Cut(name, ":")
+	ok = ValidID(run.ID) && valid(run.Run, 8, 15, "") && len(parameters["call"]) == 1 && valid(parameters["call"][0], 16, 16, "")
+
+	number := func(name string, most int64) int64 {
+		n, err := strconv.ParseUint(strings.Join(parameters[name], ","), 10, 63) // fails unless there is one value
+		ok = ok && err == nil && 1 <= n && int64(n) <= most
+		return int64(n)
+	}
+	run.Timeout = time.Duration(number("timeout", MaxTimeout.Milliseconds())) * time.Millisecond
+	run.LockTimeout = time.Duration(number("lock-timeout", MaxTimeout.Milliseconds())) * time.Millisecond
+	run.Expires = time.UnixMilli(number("expires", 1<<53))
+
+	run.NoRedirect = parameters["no-redirect"] != nil
+
+	tickets, ticketsOK := parameters.tickets()
+	run.Hold, run.Tickets, run.End = parameters["hold"] != nil, tickets, strings.Join(parameters["end"], ",")
+	endOK := parameters["end"] == nil || run.End == Prepare || run.End == Drop
+	return run, ok && ticketsOK && endOK
+}
+
+// SignResponse appends the signature to the text of a response header.
+func (s Signed) SignResponse(text string) string {
+	return text + ";sig=" + sign(s.key, responsePrefix+s.signature+"\n"+text)
+}
+
+// VerifyResponse returns the text of the response header, or "" unless there is exactly one with a valid signature.
+func (s Signed) VerifyResponse(values []string) string {
+	if len(values) != 1 {
+		return ""
+	}
+
+	text, signature, _ := strings.Cut(values[0], ";sig=")
+	if !verify(s.key, responsePrefix+s.signature+"\n"+text, signature) {
+		return ""
+	}
+	return text
+}
+
+// Millis formats a timeout for a header or a routine. It rounds up, so that the caller is the first to reach it.
+func Millis(d time.Duration) string {
+	return strconv.FormatInt(min(max(d+time.Millisecond-1, time.Millisecond), MaxTimeout).Milliseconds(), 10)
+}
+
+// WithoutRun returns a copy of a call's headers without those of a run, which a proxy may have copied from its own request.
+func WithoutRun(headers http.Header) http.Header {
+	if headers == nil {
+		return http.Header{}
+	}
+
+	headers = headers.Clone()
+	headers.Del(TransactionName)
+	headers.Del(RunName)
+	return headers
+}

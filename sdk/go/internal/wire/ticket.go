@@ -1,0 +1,87 @@
+package wire
+
+import (
+	"slices"
+	"strings"
+)
+
+// The states of a ticket that names no step.
+const (
+	Busy = "busy" // the service is waiting for the call that carries this ticket
+	Done = "done" // its hold is prepared
+)
+
+// A Ticket stands for the work that a service holds: everything up to the end of one call, its step.
+type Ticket struct {
+	Name         string // of the service
+	Holder, Step string // empty if it has a State
+	State        string // Busy, Done or empty
+}
+
+// ValidServiceName reports whether name may appear in a ticket.
+func ValidServiceName(name string) bool { return valid(name, 1, 64, "._-") }
+
+func (t Ticket) String() string {
+	if t.State != "" {
+		return t.Name + "@" + t.State
+	}
+	return t.Name + "@" + t.Holder + "." + t.Step
+}
+
+func parseTicket(text string) (Ticket, bool) {
+	name, rest, _ := strings.Cut(text, "@")
+	if rest == Busy || rest == Done {
+		return Ticket{Name: name, State: rest}, ValidServiceName(name)
+	}
+
+	holder, step, _ := strings.Cut(rest, ".")
+	return Ticket{Name: name, Holder: holder, Step: step}, ValidServiceName(name) && valid(holder, 16, 16, "") && valid(step, 16, 16, "")
+}
+
+// Tickets has at most one ticket for each service. A value is never changed, so it can be shared.
+type Tickets []Ticket
+
+func (ts Tickets) index(name string) int {
+	return slices.IndexFunc(ts, func(t Ticket) bool { return t.Name == name })
+}
+
+// Find returns the ticket of a service.
+func (ts Tickets) Find(name string) (Ticket, bool) {
+	if i := ts.index(name); i >= 0 {
+		return ts[i], true
+	}
+	return Ticket{}, false
+}
+
+// With returns a copy in which each of newer replaces the ticket of its service, or else is appended.
+func (ts Tickets) With(newer ...Ticket) Tickets {
+	ts = slices.Clone(ts)
+	for _, t := range newer {
+		if i := ts.index(t.Name); i >= 0 {
+			ts[i] = t
+		} else {
+			ts = append(ts, t)
+		}
+	}
+	return ts
+}
+
+func (ts Tickets) String() string {
+	texts := make([]string, len(ts))
+	for i, t := range ts {
+		texts[i] = t.String()
+	}
+	return strings.Join(texts, "+")
+}
+
+func (p parameters) tickets() (ts Tickets, ok bool) {
+	texts, ok := p.list("hold")
+	for _, text := range texts {
+		t, wellFormed := parseTicket(text)
+		if !wellFormed || ts.index(t.Name) >= 0 {
+			return nil, false
+		}
+		ts = append(ts, t)
+	}
+	return ts, ok
+}

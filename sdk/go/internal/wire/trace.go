@@ -1,0 +1,28 @@
+package wire
+
+import (
+	"context"
+	"net/http"
+)
+
+// A Tracer records spans, and passes them on in headers. Package concordat documents its methods.
+type Tracer interface {
+	Start(ctx context.Context, name string, incoming http.Header) (_ context.Context, end func(attributes map[string]any, failed bool))
+	Inject(ctx context.Context, outgoing http.Header)
+}
+
+type noTracer struct{}
+
+func (noTracer) Start(ctx context.Context, _ string, _ http.Header) (context.Context, func(map[string]any, bool)) {
+	return ctx, func(map[string]any, bool) {}
+}
+
+func (noTracer) Inject(context.Context, http.Header) {}
+
+// OrNoTracer replaces nil by a tracer that does nothing.
+func OrNoTracer(t Tracer) Tracer {
+	if t == nil {
+		return noTracer{}
+	}
+	return t
+}
