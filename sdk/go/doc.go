@@ -179,6 +179,7 @@
 // With gin, pass c.Request.Context() to statements, not c.
 //
 // An adapter for anything else needs only [Service.Join], [Call] and [InTransaction].
+// That API for adapters is unstable: it may change in any release.
 //
 // # Patches and guesses
 //
