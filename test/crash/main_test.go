@@ -2,6 +2,18 @@
 
 // Package crash kills the processes of a real cluster at every crash point (see test/support/failpoint), that is, before
 // and after each durable step and each message. With -pairs it also crashes two processes at a time.
+//
+// A crash is a SIGKILL. After each, the test restarts the process and checks that:
+//
+//   - every outcome that a client received is unchanged, and matches the data of every participant;
+//   - a transaction whose client received no outcome has the same outcome everywhere;
+//   - nothing was aborted because a node died;
+//   - no branch is in doubt, no lock is held, and the nodes' states are equal, byte for byte, at the same index;
+//   - later transactions commit.
+//
+// The points of interactive transactions are crashed with PostgreSQL. Afterwards, a refused run must still be refused,
+// no marker may be left, and no heuristic may be reported. TestWindows in test/databases stops the branches of submitted
+// transactions in the SQL agents.
 package crash
 
 import (

@@ -39,6 +39,15 @@ type testCase struct{ role, point string }
 
 func (c testCase) String() string { return c.role + "/" + c.point }
 
+// explain logs where the process crashes, and what must be true afterwards.
+func (c testCase) explain(t *testing.T) {
+	for _, p := range failpoint.Points() {
+		if p.Name == c.point {
+			t.Logf("crash: %s. Expected: %s", p.Meaning, p.Holds)
+		}
+	}
+}
+
 // at reports whether the point's name has one of the prefixes.
 func (c testCase) at(prefixes ...string) bool {
 	return slices.ContainsFunc(prefixes, func(p string) bool { return strings.HasPrefix(c.point, p) })
@@ -73,6 +82,7 @@ func TestEveryPoint(t *testing.T) {
 				h = startInteractiveHarness(t)
 			}
 			t.Run(c.String(), func(t *testing.T) {
+				c.explain(t)
 				h.Cluster = h.For(t)
 				h.runInteractiveCase(c)
 			})
@@ -88,6 +98,7 @@ func TestEveryPoint(t *testing.T) {
 					h = startHarness(t)
 				}
 				t.Run(c.String(), func(t *testing.T) {
+					c.explain(t)
 					if c.firstStart() {
 						newHarness(t).firstStart(c)
 						return

@@ -10,7 +10,7 @@ type Call struct {
 	Forwarded bool
 	// From names the caller, To the receiver and Name the call in the names of the points.
 	From, To, Name string
-	// Description appears in test/crash/POINTS.md.
+	// Description says what the call carries. It is a part of Point.Meaning.
 	Description string
 }
 

@@ -5,19 +5,11 @@ import (
 	"strings"
 )
 
-// Kind is the kind of operation that a point precedes or follows.
-type Kind string
-
-// The kinds.
-const (
-	Durable Kind = "durable step"
-	Message Kind = "message"
-)
-
 // Point is a place where a test can crash a process.
 type Point struct {
+	// Name begins with the process. A candidate and a voter are nodes in an election, and a dialer and a listener two
+	// nodes in a handshake. "send" and "answer" are the caller's view of a call, "receive" and "answer" the receiver's.
 	Name string
-	Kind Kind
 	// Roles are the roles that reach it: leader, follower, participant, agent or client.
 	Roles []string
 	// Meaning describes the place; Holds describes the expected state after a crash there.
@@ -138,13 +130,13 @@ func Points() []Point {
 			roles = starting
 		}
 		list = append(list,
-			Point{d.name + ".before", Durable, roles, "before " + d.step, d.before},
-			Point{d.name + ".after", Durable, roles, "after " + d.step, d.after})
+			Point{d.name + ".before", roles, "before " + d.step, d.before},
+			Point{d.name + ".after", roles, "after " + d.step, d.after})
 	}
 	for _, c := range append([]*Call{Hello, Verdict}, Calls...) {
 		for s := range stages {
 			if answer := s == ReturnBefore || s == ReturnAfter || s == AnswerBefore || s == AnswerAfter; (c != Verdict || !answer) && c.part(s) != library {
-				list = append(list, Point{c.At(s), Message, rolesOf(c.part(s)), c.Description + ": " + meanings[s].at, meanings[s].holds})
+				list = append(list, Point{c.At(s), rolesOf(c.part(s)), c.Description + ": " + meanings[s].at, meanings[s].holds})
 			}
 		}
 	}
