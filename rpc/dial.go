@@ -77,7 +77,6 @@ type DialOption func(*dialConfig)
 type dialConfig struct {
 	dialer      func(ctx context.Context, addr string) (net.Conn, error)
 	interceptor grpc.UnaryClientInterceptor
-	threshold   int64 // see mux.Client.Threshold
 
 	credentials    *auth.Credentials
 	hasCredentials bool // WithCredentials was used, possibly with nil
@@ -88,7 +87,7 @@ func newDialConfig(opts []DialOption) dialConfig {
 	dialTCP := func(ctx context.Context, addr string) (net.Conn, error) {
 		return new(net.Dialer).DialContext(ctx, "tcp", addr)
 	}
-	cfg := dialConfig{dialer: dialTCP, peer: auth.AnyNode, threshold: muxThreshold}
+	cfg := dialConfig{dialer: dialTCP, peer: auth.AnyNode}
 	for _, o := range opts {
 		o(&cfg)
 	}
@@ -131,18 +130,13 @@ func WithInterceptor(i grpc.UnaryClientInterceptor) DialOption {
 	return func(d *dialConfig) { d.interceptor = i }
 }
 
-// AlwaysMultiplex multiplexes a call even if no other is in flight. It is meant for tests with few callers.
-func AlwaysMultiplex() DialOption {
-	return func(d *dialConfig) { d.threshold = 0 }
-}
-
 // Dial returns a connection to addr (host:port) without blocking. It connects on first use and reconnects 20 to
 // 250 ms after a failure. It uses TLS only with WithCredentials. The caller must close it.
 //
 // If WithPeer names a participant, addr may also be an endpoint inside a node. The server must then be that node.
 func Dial(addr string, opts ...DialOption) (*Conn, error) {
 	cfg := newDialConfig(opts)
-	m := &mux.Client{Threshold: cfg.threshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
+	m := &mux.Client{Threshold: muxThreshold, MaxRequestBytes: MaxRequestBytes, Intercepted: cfg.interceptor != nil}
 	server := cfg.peer
 	if node, address := SplitEndpoint(addr); node != "" && cfg.peer.Role == auth.Participant {
 		addr, server, m.Metadata = address, auth.Node.Named(node), []string{agentKey, cfg.peer.Name}

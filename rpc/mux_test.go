@@ -271,7 +271,7 @@ func TestCallsAreBoundedOverAllStreams(t *testing.T) {
 // A request that cannot be encoded fails only its own call and leaves the frame intact.
 func TestFrameAfterAFailure(t *testing.T) {
 	withServer(t, func(f *fixture) {
-		f.redial(AlwaysMultiplex())
+		f.conn.mux.Threshold = 0
 		f.expect("fine", codes.OK)
 		_, err := pb.NewParticipantClient(f.conn).Prepare(f.Context(), &pb.PrepareRequest{Branch: &pb.BranchRef{Id: "\xff"}})
 		f.expectCode(err, codes.Internal)

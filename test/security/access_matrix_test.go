@@ -213,7 +213,7 @@ func (m *matrix) checkGRPC(address string) {
 		m.must(stock, err)
 		conns := map[string]grpc.ClientConnInterface{address: stock}
 		if c.id.Role != "" {
-			conns[address+" multiplexed"] = m.dial(address, c.certificate, rpc.AlwaysMultiplex())
+			conns[address+" multiplexed"] = multiplexed{m.dial(address, c.certificate)}
 		}
 		for where, conn := range conns {
 			for name, d := range methods {

@@ -63,7 +63,7 @@ func falseFences(t *testing.T, e env) {
 
 func clientScope(t *testing.T, e env) {
 	c, token := e.clientOf(shop), e.token(shop)
-	follower := e.dial(e.Follower().RPC, certs.For(shop), rpc.AlwaysMultiplex())
+	follower := multiplexed{e.dial(e.Follower().RPC, certs.For(shop))}
 	watch, err := pb.NewCoordinatorClient(follower).Watch(e.ctx(), &pb.WatchRequest{})
 	e.must(watch, err)
 	event, err := watch.Recv()

@@ -191,9 +191,9 @@ func manyStreams(t *testing.T, c target) {
 	if err := carry(c.as(auth.Admin).grpc(t, node)); err != nil {
 		t.Errorf("another identity: %v", err)
 	}
-	conn := must(rpc.Dial(node, rpc.WithCredentials(certs.For(mallory)), rpc.AlwaysMultiplex()))
+	conn := must(rpc.Dial(node, rpc.WithCredentials(certs.For(mallory))))
 	defer conn.Close()
-	must(pb.NewClusterClient(conn).Status(c.ctx(), &pb.StatusRequest{}))
+	must(pb.NewClusterClient(multiplexed{conn}).Status(c.ctx(), &pb.StatusRequest{}))
 }
 
 // The lists of one identity wait for each other, and those of another identity pass them.

@@ -15,9 +15,11 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/certs"
@@ -162,4 +164,14 @@ func must[T any](value T, err error) T {
 		panic(err)
 	}
 	return value
+}
+
+// multiplexed sends every unary call over the multiplexed stream, which a connection does by itself only for concurrent calls.
+type multiplexed struct{ *rpc.Conn }
+
+func (m multiplexed) Invoke(ctx context.Context, method string, req, reply any, _ ...grpc.CallOption) error {
+	done := make(chan error, 1)
+	cancel := m.InvokeAsync(method, req.(proto.Message), reply.(proto.Message), 0, func(err error) { done <- err })
+	defer context.AfterFunc(ctx, cancel)()
+	return <-done
 }

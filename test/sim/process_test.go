@@ -73,9 +73,6 @@ func (p *process) fatal(err error) {
 
 func (p *process) dialOptions() []rpc.DialOption {
 	options := []rpc.DialOption{rpc.WithDialer(p.sim.net.Dialer(p.host))}
-	if p.sim.profile.multiplexed {
-		options = append(options, rpc.AlwaysMultiplex())
-	}
 	if !p.sim.profile.multiplexed || !p.isNode() {
 		// An interceptor forces one goroutine per call. Multiplexing nodes run without it to cover the
 		// asynchronous path, so they lose calls only when a connection fails.

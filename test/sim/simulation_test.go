@@ -36,7 +36,7 @@ type profile struct {
 	faultInterval time.Duration
 	// snapshotEvery is the snapshot threshold in log entries. Half as many are kept as trailing logs.
 	snapshotEvery uint64
-	// multiplexed forces multiplexing of all calls; by default only concurrent calls are multiplexed.
+	// multiplexed lets the nodes multiplex all asynchronous calls, as in production. Otherwise only concurrent calls are multiplexed.
 	multiplexed bool
 	// databases are the names of databases, and the hosts of their first agents. If there are any, callers run
 	// interactive transactions.

@@ -14,7 +14,7 @@ import (
 var messages = []overlay.Edit{
 	overlay.Replace("rpc/dial.go", `grpc.WithTransportCredentials(transport),`,
 		`grpc.WithTransportCredentials(failpoint.Credentials(transport)), grpc.WithChainUnaryInterceptor(failpoint.Client),`),
-	overlay.Replace("rpc/dial.go", `threshold: muxThreshold}`, `threshold: failpoint.CarryFrom(muxThreshold)}`),
+	overlay.Replace("rpc/dial.go", `Threshold: muxThreshold,`, `Threshold: failpoint.CarryFrom(muxThreshold),`),
 	overlay.Replace("rpc/internal/mux/client.go", `!c.unsupported.Load()`, `!c.unsupported.Load() && !failpoint.CarryNothing()`),
 	overlay.Before("rpc/internal/mux/client.go", "a.finish(err)\n}\n\nfunc (a *asyncCall) finish(", `if err == nil { failpoint.Returned(a.method) }`),
 	overlay.Before("rpc/serve.go", `interceptor := chain(`,
