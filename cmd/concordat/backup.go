@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"os"
+	"path/filepath"
 	"slices"
 	"strings"
 	"time"
@@ -43,8 +44,8 @@ It needs the credentials of an operator, or of the role backup.`,
 			_, sum, err := a.readBackup(path)
 			return show(sum, backupText(sum).line("%s is intact.", path)), err
 		}
-		if info, err := os.Lstat(path); path != "-" && err == nil && !info.Mode().IsRegular() {
-			return nil, usageErrorf("FILE: %s is not a regular file; use - for standard output", path)
+		if err := checkDestination(path); err != nil {
+			return nil, err
 		}
 		return a.withClient(cmd, func(ctx context.Context, c *client.Client) (*output, error) {
 			file, err := c.Backup(ctx)
@@ -52,18 +53,39 @@ It needs the credentials of an operator, or of the role backup.`,
 				return nil, err
 			}
 			_, sum, err := backup.Read(bytes.NewReader(file))
-			switch {
-			case err != nil:
+			if err != nil {
 				return nil, err
-			case path == "-":
-				_, err = a.stdout.Write(file)
-				a.stdout, path = a.stderr, "to standard output"
-			default:
-				err = datadir.ReplaceFile(path, file)
 			}
-			return show(sum, backupText(sum).line("Verified and saved %s (%d bytes).", path, len(file))), err
+
+			where, err := a.save(path, file)
+			return show(sum, backupText(sum).line("Verified and saved %s (%d bytes).", where, len(file))), err
 		})
 	})
+}
+
+// checkDestination checks the argument FILE of a command that will call save, before it asks anything of the cluster.
+func checkDestination(path string) error {
+	if path == "-" {
+		return nil
+	}
+	if info, err := os.Lstat(path); err == nil && !info.Mode().IsRegular() {
+		return usageErrorf("FILE: %s is not a regular file; use - for standard output", path)
+	}
+	if info, err := os.Stat(filepath.Dir(path)); err != nil || !info.IsDir() {
+		return usageErrorf("FILE: %s is not a directory that this user can reach; create it first", filepath.Dir(path))
+	}
+	return nil
+}
+
+// save replaces a file atomically, and returns how a summary names it. If path is "-", the content goes to standard
+// output, and all later output to standard error.
+func (a *app) save(path string, content []byte) (where string, err error) {
+	if path != "-" {
+		return path, datadir.ReplaceFile(path, content)
+	}
+	_, err = a.stdout.Write(content)
+	a.stdout = a.stderr
+	return "to standard output", err
 }
 
 // readBackup loads the backup in a file, or in standard input if path is "-".

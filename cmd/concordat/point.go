@@ -8,7 +8,6 @@ import (
 	"io"
 	"maps"
 	"os"
-	"path/filepath"
 	"slices"
 	"strings"
 
@@ -16,7 +15,6 @@ import (
 	"google.golang.org/protobuf/encoding/protojson"
 
 	"github.com/concordat-tx/concordat/cluster/backup"
-	"github.com/concordat-tx/concordat/cluster/datadir"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/schema"
@@ -60,11 +58,8 @@ See docs/operate/consistent-backups.md.`,
 			return nil, err
 		}
 		path := args[0]
-		if info, err := os.Lstat(path); path != "-" && err == nil && !info.Mode().IsRegular() {
-			return nil, usageErrorf("FILE: %s is not a regular file; use - for standard output", path)
-		}
-		if info, err := os.Stat(filepath.Dir(path)); path != "-" && (err != nil || !info.IsDir()) {
-			return nil, usageErrorf("FILE: %s is not a directory that this user can reach; create it first", filepath.Dir(path))
+		if err := checkDestination(path); err != nil {
+			return nil, err
 		}
 
 		req.LimitMs = uint32(limit.Milliseconds())
@@ -76,18 +71,13 @@ See docs/operate/consistent-backups.md.`,
 		if err == nil {
 			_, _, err = parsePoint(file)
 		}
-
-		switch {
-		case err != nil:
+		if err != nil {
 			return nil, err
-		case path == "-":
-			_, err = a.stdout.Write(file)
-			a.stdout, path = a.stderr, "to standard output"
-		default:
-			err = datadir.ReplaceFile(path, file)
 		}
+
+		where, err := a.save(path, file)
 		point.Cluster = nil
-		return show(point, targetsText(point).line("Saved %s (%d bytes). Commits were paused for %.0f ms.", path, len(file), point.GetHeldSeconds()*1000)), err
+		return show(point, targetsText(point).line("Saved %s (%d bytes). Commits were paused for %.0f ms.", where, len(file), point.GetHeldSeconds()*1000)), err
 	})
 }
 
