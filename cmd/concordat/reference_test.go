@@ -57,18 +57,32 @@ func reference(t *testing.T) string {
 	t.Helper()
 	var b strings.Builder
 	b.WriteString(referenceHead)
-	all := everyCommand(newRootCommand(quietApp()))
+	commands := slices.DeleteFunc(everyCommand(newRootCommand(quietApp())), (*cobra.Command).HasSubCommands)
+
 	b.WriteString("## Commands\n\n| command | what it does |\n|---|---|\n")
-	for _, cmd := range all {
-		if !cmd.HasSubCommands() {
-			fmt.Fprintf(&b, "| [`%s`](#%s) | %s |\n", cmd.CommandPath(), strings.ReplaceAll(cmd.CommandPath(), " ", "-"), cmd.Short)
-		}
+	for _, cmd := range commands {
+		fmt.Fprintf(&b, "| [`%s`](#%s) | %s |\n", cmd.CommandPath(), anchor(cmd.CommandPath()), cmd.Short)
 	}
-	for _, cmd := range all {
-		if !cmd.HasSubCommands() {
-			writeCommand(t, &b, cmd)
-		}
+
+	common := commonFlags(commands)
+	b.WriteString("\n## Common flags\n\nEach command names those that it takes.\n")
+	writeFlags(&b, common)
+
+	families := []*family{
+		{title: "Flags of nodes", members: []string{"server", "cluster join", "cluster replace"}},
+		{title: "Flags of agents", members: []string{"agent postgres", "agent mysql", "agent kv", "agent http"}},
 	}
+	for _, f := range families {
+		f.findFlags(commands, common)
+		fmt.Fprintf(&b, "\n## %s\n\nEach of `%s` takes all of these.\n", f.title, strings.Join(f.members, "`, `"))
+		writeFlags(&b, f.flags)
+	}
+
+	for _, cmd := range commands {
+		writeCommand(&b, cmd, common, families)
+		writeOutput(t, &b, cmd)
+	}
+
 	b.WriteString("\n## Fields\n\nFields that can be absent are marked optional. Integers that may need more than 53 bits are decimal strings.\n")
 	for _, s := range shapes() {
 		fmt.Fprintf(&b, "\n### %s\n\n%s\n\n| field | type | |\n|---|---|---|\n", s.name, s.about)
@@ -79,15 +93,15 @@ func reference(t *testing.T) string {
 	return b.String()
 }
 
-func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
-	fmt.Fprintf(b, "\n## %s\n\n", cmd.CommandPath())
-	about := cmp.Or(cmd.Long, cmd.Short+".")
-	fmt.Fprintf(b, "    %s\n\n```text\n%s\n```\n\n```sh\n%s\n```\n\n", cmd.UseLine(), about, unindent(cmd.Example))
-	b.WriteString("| flag | variable | default | |\n|---|---|---|---|\n")
+// flagRow is a row of a table of flags. Two commands share a flag only if their rows are equal.
+type flagRow struct{ name, text string }
+
+func flagsOf(cmd *cobra.Command) (rows []flagRow) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if f.Hidden || f.Name == "help" {
 			return
 		}
+
 		name := "--" + f.Name
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
@@ -98,12 +112,98 @@ func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 		if slices.Contains(settingsOf(cmd), f) {
 			variable = "`" + variableOf(f.Name) + "`"
 		}
-		fmt.Fprintf(b, "| `%s` | %s | %s | %s |\n", strings.TrimSpace(name+" "+kind), variable, value, strings.ReplaceAll(usage, "|", "\\|"))
+
+		text := fmt.Sprintf("| `%s` | %s | %s | %s |\n", strings.TrimSpace(name+" "+kind), variable, value, strings.ReplaceAll(usage, "|", "\\|"))
+		rows = append(rows, flagRow{f.Name, text})
 	})
+	return rows
+}
+
+// commonFlags returns the flags that at least five commands share.
+func commonFlags(commands []*cobra.Command) (rows []flagRow) {
+	uses := map[flagRow]int{}
+	for _, cmd := range commands {
+		for _, row := range flagsOf(cmd) {
+			if uses[row]++; uses[row] == 5 {
+				rows = append(rows, row)
+			}
+		}
+	}
+	slices.SortStableFunc(rows, func(a, b flagRow) int { return strings.Compare(a.name, b.name) })
+	return rows
+}
+
+// family is a few commands that run the same kind of process, and so share most of their flags.
+type family struct {
+	title   string
+	members []string
+	flags   []flagRow // those that all members have, except the common ones
+}
+
+func (f *family) has(cmd *cobra.Command) bool { return slices.Contains(f.members, shortPath(cmd)) }
+
+func (f *family) findFlags(commands []*cobra.Command, common []flagRow) {
+	uses := map[flagRow]int{}
+	for _, cmd := range commands {
+		if !f.has(cmd) {
+			continue
+		}
+		for _, row := range flagsOf(cmd) {
+			if uses[row]++; uses[row] == len(f.members) && !slices.Contains(common, row) {
+				f.flags = append(f.flags, row)
+			}
+		}
+	}
+}
+
+func writeFlags(b *strings.Builder, rows []flagRow) {
+	if len(rows) > 0 {
+		b.WriteString("\n| flag | variable | default | |\n|---|---|---|---|\n")
+	}
+	for _, row := range rows {
+		b.WriteString(row.text)
+	}
+}
+
+// writeCommand writes a command's help and its own flags, and refers to those that it shares.
+func writeCommand(b *strings.Builder, cmd *cobra.Command, common []flagRow, families []*family) {
+	fmt.Fprintf(b, "\n## %s\n\n", cmd.CommandPath())
+	about := cmp.Or(cmd.Long, cmd.Short+".")
+	fmt.Fprintf(b, "    %s\n\n```text\n%s\n```\n\n```sh\n%s\n```\n", cmd.UseLine(), about, unindent(cmd.Example))
+
+	var ownFamily family
+	for _, f := range families {
+		if f.has(cmd) {
+			ownFamily = *f
+		}
+	}
+
+	var own []flagRow
+	var commonNames []string
+	for _, row := range flagsOf(cmd) {
+		switch {
+		case slices.Contains(common, row):
+			commonNames = append(commonNames, "`--"+row.name+"`")
+		case !slices.Contains(ownFamily.flags, row):
+			own = append(own, row)
+		}
+	}
+
+	writeFlags(b, own)
+	if ownFamily.title != "" {
+		fmt.Fprintf(b, "\nIt takes all [%s](#%s).\n", strings.ToLower(ownFamily.title), anchor(ownFamily.title))
+	}
+	if len(commonNames) > 0 {
+		fmt.Fprintf(b, "\n[Common flags](#common-flags): %s.\n", strings.Join(commonNames, ", "))
+	}
+}
+
+// writeOutput names the shapes of a command's JSON, if it prints any.
+func writeOutput(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 	if cmd.Flags().Lookup("output") == nil {
 		return
 	}
-	p, ok := outputs[strings.TrimPrefix(cmd.CommandPath(), "concordat ")]
+	p, ok := outputs[shortPath(cmd)]
 	if !ok {
 		t.Errorf("%s prints JSON that is not documented: add it to outputs and shapes", cmd.CommandPath())
 		return
@@ -116,6 +216,10 @@ func writeCommand(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
 	}
 }
 
-func link(name string) string { return "[" + name + "](#" + strings.ToLower(name) + ")" }
+func link(name string) string { return "[" + name + "](#" + anchor(name) + ")" }
+
+func anchor(heading string) string { return strings.ReplaceAll(strings.ToLower(heading), " ", "-") }
+
+func shortPath(cmd *cobra.Command) string { return strings.TrimPrefix(cmd.CommandPath(), "concordat ") }
 
 func unindent(s string) string { return strings.ReplaceAll(strings.TrimPrefix(s, "  "), "\n  ", "\n") }
