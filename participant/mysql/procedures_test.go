@@ -28,8 +28,10 @@ func stateOf(t testing.TB, c *sql.Conn) map[string]string {
 	return state
 }
 
+var routinesOfBothServers = myschema.Current.Routines + myschema.Current.ServerRoutines["mariadb"] + myschema.Current.ServerRoutines["mysql"]
+
 // userVariables omits @concordat_instance, which describes the server and stays for the session's next branch.
-var userVariables = strings.Join(slices.DeleteFunc(regexp.MustCompile(`@concordat_\w+`).FindAllString(myschema.Current.Routines, -1),
+var userVariables = strings.Join(slices.DeleteFunc(regexp.MustCompile(`@concordat_\w+`).FindAllString(routinesOfBothServers, -1),
 	func(name string) bool { return name == "@concordat_instance" }), ", ")
 
 func mustHaveState(t testing.TB, c *sql.Conn, want map[string]string) {
@@ -357,7 +359,7 @@ func TestCallersCannotReachTheObjectsOfApplications(t *testing.T) {
 	t.Parallel()
 	a := newApplication(t)
 	statements := []string{"DELETE FROM `concordat_marker`", "UPDATE /*!50000concordat_owner*/ SET owner = ''", "CALL CÖNCORDAT_ÉND_BRANCH()"}
-	for _, p := range regexp.MustCompile(`PROCEDURE (\w+)`).FindAllStringSubmatch(myschema.Current.Routines, -1) {
+	for _, p := range regexp.MustCompile(`PROCEDURE (\w+)`).FindAllStringSubmatch(routinesOfBothServers, -1) {
 		statements = append(statements, fmt.Sprintf("CALL %s.%s()", a.m.server.Journal(), p[1]))
 	}
 	for _, statement := range statements {

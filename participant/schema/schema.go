@@ -3,7 +3,7 @@
 //
 // Only an administrator's command changes a schema. Agents check it, and refuse one that does not fit.
 //
-// To change the schema after a release, add a file to the directory migrations, also if only routines.sql changes.
+// To change the schema after a release, add a file to the directory migrations, also if only a routine changes.
 // The file ends by recording its number, and the oldest version whose agents still work. A released migration is never
 // edited, and a released routine keeps its signature, because services upgrade their libraries months after the database.
 package schema
@@ -12,6 +12,7 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
+	"strings"
 )
 
 // SetupCommand is the command that errors advise.
@@ -26,9 +27,11 @@ type Source struct {
 	Migrations []string
 	// Routines creates or replaces the routines. It follows the migrations, and may be repeated.
 	Routines string
+	// ServerRoutines has the further routines of each kind of server, such as "mariadb", if several kinds share the schema.
+	ServerRoutines map[string]string
 }
 
-// MustLoad reads migrations/*.sql, in the order of their names, and routines.sql. It panics if that fails.
+// MustLoad reads migrations/*.sql, in the order of their names, routines.sql and routines_SERVER.sql. It panics if that fails.
 func MustLoad(files fs.FS) Source {
 	read := func(name string) string {
 		text, err := fs.ReadFile(files, name)
@@ -38,8 +41,14 @@ func MustLoad(files fs.FS) Source {
 		return string(text)
 	}
 
-	source := Source{Routines: read("routines.sql")}
-	names, _ := fs.Glob(files, "migrations/*.sql") // the pattern is valid
+	source := Source{Routines: read("routines.sql"), ServerRoutines: map[string]string{}}
+	names, _ := fs.Glob(files, "routines_*.sql") // the patterns are valid
+	for _, name := range names {
+		server := strings.TrimSuffix(strings.TrimPrefix(name, "routines_"), ".sql")
+		source.ServerRoutines[server] = read(name)
+	}
+
+	names, _ = fs.Glob(files, "migrations/*.sql")
 	for _, name := range names {
 		source.Migrations = append(source.Migrations, read(name))
 	}

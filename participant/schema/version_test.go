@@ -3,6 +3,7 @@ package schema_test
 import (
 	"flag"
 	"fmt"
+	"maps"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -22,8 +23,9 @@ func (d *database) laterSource(oldestAgent int) schema.Source {
 	version, prefix := d.source.Version()+1, either(d, "concordat.", "concordat_")
 	migration := fmt.Sprintf("ALTER TABLE %soverlay ADD added_in_%d int;\nINSERT INTO %[1]smigration (version, oldest_agent) VALUES (%[2]d, %[3]d);\n", prefix, version, oldestAgent)
 	return schema.Source{
-		Migrations: append(slices.Clone(d.source.Migrations), migration),
-		Routines:   regexp.MustCompile(`(schema_version (CONSTANT integer :=|INT DEFAULT)) \d+`).ReplaceAllString(d.source.Routines, fmt.Sprint("$1 ", version)),
+		Migrations:     append(slices.Clone(d.source.Migrations), migration),
+		ServerRoutines: d.source.ServerRoutines,
+		Routines:       regexp.MustCompile(`(schema_version (CONSTANT integer :=|INT DEFAULT)) \d+`).ReplaceAllString(d.source.Routines, fmt.Sprint("$1 ", version)),
 	}
 }
 
@@ -72,6 +74,9 @@ func TestReleasedVersionsAreUnchanged(t *testing.T) {
 			must(t, os.RemoveAll(dir))
 			must(t, os.CopyFS(filepath.Join(dir, "migrations"), os.DirFS(filepath.Join(dialect, "migrations"))))
 			must(t, os.WriteFile(filepath.Join(dir, "routines.sql"), []byte(current.Routines), 0o644))
+			for server, routines := range current.ServerRoutines {
+				must(t, os.WriteFile(filepath.Join(dir, "routines_"+server+".sql"), []byte(routines), 0o644))
+			}
 		}
 
 		const advice = "If that version is released, undo the change and add a migration. Otherwise run this test with -update"
@@ -83,7 +88,8 @@ func TestReleasedVersionsAreUnchanged(t *testing.T) {
 			if !slices.Equal(frozen.Migrations, current.Migrations[:version]) {
 				t.Errorf("%s: a migration of version %d has changed. %s", dialect, version, advice)
 			}
-			if version == current.Version() && frozen.Routines != current.Routines {
+			sameRoutines := frozen.Routines == current.Routines && maps.Equal(frozen.ServerRoutines, current.ServerRoutines)
+			if version == current.Version() && !sameRoutines {
 				t.Errorf("%s: the routines of version %d have changed. %s", dialect, version, advice)
 			}
 		}

@@ -7,10 +7,8 @@ package myschema
 
 import (
 	"context"
-	"crypto/sha256"
 	"embed"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 
@@ -19,42 +17,11 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-//go:embed migrations routines.sql
+//go:embed migrations routines*.sql
 var files embed.FS
 
 // Current is the schema of this release.
 var Current = schema.MustLoad(files)
-
-// createProcedure matches a statement of routines.sql: its comment, its head, the name within that, and its body.
-var createProcedure = regexp.MustCompile(`(?ms)((?:^--[^\n]*\n)*)^(CREATE .*? PROCEDURE (\w+).*?)^(BEGIN$.*?^END)//`)
-
-// procedure is a stored procedure of routines.sql.
-type procedure struct {
-	name   string
-	create string // its COMMENT is a digest, because the server does not keep the exact text of a procedure
-}
-
-// outdatedProcedures returns the procedures of source that the database lacks, or has in another form.
-func (s Server) outdatedProcedures(ctx context.Context, db Querier, source schema.Source) (list []procedure, err error) {
-	installed, err := column(ctx, db, "SELECT CONCAT_WS(' ', routine_name, routine_comment, security_type) FROM information_schema.routines"+
-		" WHERE routine_schema = ?", s.Journal())
-
-	for _, match := range createProcedure.FindAllStringSubmatch(source.Routines, -1) {
-		comment, head, name, body := match[1], match[2], match[3], match[4]
-		digest := fmt.Sprintf("Concordat %.8x", sha256.Sum256([]byte(head+body)))
-
-		// ALTER PROCEDURE can change whose privileges apply, and keep the digest.
-		security := "INVOKER"
-		if !s.MariaDB && strings.Contains(head, "DEFINER") {
-			security = "DEFINER"
-		}
-
-		if !slices.Contains(installed, name+" "+digest+" "+security) {
-			list = append(list, procedure{name, comment + head + "COMMENT '" + digest + "'\n" + body})
-		}
-	}
-	return list, err
-}
 
 // readInstalled returns the schema's version. It first looks for views and triggers, through which another user's code
 // would run in our session. These servers record no owner of a table, and a plain table has no code.
@@ -100,11 +67,11 @@ func (s Server) Diagnose(ctx context.Context, db Querier, f *sqlbranch.Findings)
 		return err
 	}
 
-	outdated, err := s.outdatedProcedures(ctx, db, Current)
+	updates, err := s.updateProcedures(ctx, db, Current)
 	if err != nil {
 		return err
 	}
-	f.Check(len(outdated) == 0 || installed.Version > Current.Version(), pb.Finding_BROKEN, "schema", fmt.Sprint("version ", installed.Version),
+	f.Check(len(updates) == 0 || installed.Version > Current.Version(), pb.Finding_BROKEN, "schema", fmt.Sprint("version ", installed.Version),
 		"a procedure is missing or was changed", "run "+schema.SetupCommand)
 
 	if s.MariaDB {

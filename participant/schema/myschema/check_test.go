@@ -1,6 +1,9 @@
 package myschema
 
 import (
+	"regexp"
+	"slices"
+	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -22,5 +25,32 @@ func TestSupportedVersions(t *testing.T) {
 
 	if _, err := parseVersion("ten"); err == nil {
 		t.Error("an invalid version was accepted")
+	}
+}
+
+// Each server gets complete procedures in plain SQL, and both get the same signatures.
+func TestBothServersGetTheSameProcedures(t *testing.T) {
+	signatures := func(s Server) (list []string) {
+		routines := s.routines(Current)
+		if strings.Contains(routines, "/*") {
+			t.Error("the routines have a block comment, which may be executable: put a server's own code into its file")
+		}
+
+		if line := regexp.MustCompile(`(?m)^ *INCLUDE .*`).FindString(routines); line != "" {
+			t.Errorf("MariaDB = %v: the server's file has no block for %s", s.MariaDB, line)
+		}
+
+		for _, match := range createProcedure.FindAllStringSubmatch(routines, -1) {
+			signature, _, _ := strings.Cut(match[2], "SQL SECURITY")
+			list = append(list, signature)
+		}
+		if want := strings.Count(routines, "END//"); len(list) != want {
+			t.Errorf("setup finds %d of %d procedures", len(list), want)
+		}
+		return list
+	}
+
+	if mariaDB, mySQL := signatures(Server{MariaDB: true}), signatures(Server{}); !slices.Equal(mariaDB, mySQL) {
+		t.Errorf("MariaDB gets\n%s\nbut MySQL gets\n%s", mariaDB, mySQL)
 	}
 }

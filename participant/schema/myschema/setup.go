@@ -92,11 +92,11 @@ func (a *admin) Inspect(ctx context.Context) (state schema.State, err error) {
 		return state, err
 	}
 
-	outdated, err := s.outdatedProcedures(ctx, a.conn, a.source)
+	updates, err := s.updateProcedures(ctx, a.conn, a.source)
 	if err != nil {
 		return state, err
 	}
-	state.UpToDate = state.Version > a.source.Version() || state.Version == a.source.Version() && len(outdated) == 0
+	state.UpToDate = state.Version > a.source.Version() || state.Version == a.source.Version() && len(updates) == 0
 
 	if state.Clusters, err = pairs(ctx, a.conn, "SELECT name, cluster_id FROM "+s.Table("concordat_participant")); err != nil {
 		return state, err
@@ -284,13 +284,9 @@ func (p *planner) planSchema(ctx context.Context) error {
 		p.Statements = append(p.Statements, strings.Split(strings.TrimSuffix(migration, ";\n"), ";\n")...)
 	}
 
-	outdated, err := s.outdatedProcedures(ctx, p.conn, p.source)
-	for _, procedure := range outdated {
-		if !s.MariaDB { // MySQL cannot replace a procedure
-			p.Add("DROP PROCEDURE IF EXISTS %s", procedure.name)
-		}
-		p.Add("%s", procedure.create)
-	}
+	updates, err := s.updateProcedures(ctx, p.conn, p.source)
+	p.Statements = append(p.Statements, updates...)
+
 	p.Add("UPDATE concordat_owner SET closed = FALSE WHERE closed")
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
 		p.Add("INSERT IGNORE INTO concordat_participant (name, incarnation) VALUES ('%s', '%s')", name, rand.Text())
@@ -307,9 +303,14 @@ func (a *admin) otherTables(ctx context.Context) ([]string, error) {
 // planRole gives the agent's privileges to a role, which a session drops while it runs the work of a submitted transaction.
 func (p *planner) planRole(ctx context.Context) error {
 	s, role := p.server, p.server.Role()
-	namesakes, err := p.accounts(ctx, "SELECT User, Host FROM mysql.user WHERE User = ? /*M! AND FALSE */ /*!80000 AND account_locked = 'N' */", role)
-	if err != nil {
-		return err
+
+	// In MySQL, a role is a locked account, so a user can have taken its name.
+	var namesakes []Account
+	if !s.MariaDB {
+		var err error
+		if namesakes, err = p.accounts(ctx, "SELECT User, Host FROM mysql.user WHERE User = ? AND account_locked = 'N'", role); err != nil {
+			return err
+		}
 	}
 	p.Require(len(namesakes) == 0 && role != p.agents[0].Name, "Concordat needs the name %s for a role: give that user another name", role)
 

@@ -1,0 +1,110 @@
+-- The code that is MariaDB's own. Read routines.sql first: its procedures call the two here, and include the blocks.
+
+DELIMITER //
+
+-- Replaces name by that of the session's next user variable, or by NULL after the last. It skips Concordat's own.
+CREATE PROCEDURE concordat_next_variable(INOUT name VARBINARY(256))
+SQL SECURITY INVOKER
+BEGIN
+  SELECT MIN(CAST(variable_name AS BINARY)) INTO name FROM information_schema.user_variables
+    WHERE CAST(variable_name AS BINARY) > name AND LEFT(variable_name, 10) <> 'concordat_' LIMIT 1;
+END//
+
+-- Sets @concordat_instance to the name of this instance of the database: DATABASE/START.SERVER. The start has only
+-- seconds, so a hash of settings that cannot change while the server runs tells apart those that started together.
+-- Reading the status is slow, and no session outlives its server. So this one variable stays after the branch.
+CREATE PROCEDURE concordat_find_instance(application VARBINARY(256))
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE data VARBINARY(9) DEFAULT CONCAT(LEFT(SHA2(application, 256), 8), '/');
+
+  IF NOT (LEFT(@concordat_instance, 9) <=> data) THEN
+    SELECT CAST(CONCAT(data, UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',
+        LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir), 256), 12)) AS BINARY)
+      INTO @concordat_instance FROM information_schema.global_status WHERE variable_name = 'Uptime' LIMIT 1;
+  END IF;
+END//
+
+-- Saves the session's settings, and lowers its timeouts to timeout_ms and lock_timeout_ms. Shorter ones stay.
+adjust_session: BEGIN
+  DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
+  DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, 0); -- with 0, a statement does not wait
+
+  SET @concordat_row_wait = @@innodb_lock_wait_timeout,
+    @concordat_table_wait = @@lock_wait_timeout,
+    @concordat_idle = @@wait_timeout,
+    @concordat_statement = @@max_statement_time,
+    @concordat_idle_any = @@idle_transaction_timeout,
+    @concordat_idle_read = @@idle_readonly_transaction_timeout,
+    @concordat_idle_write = @@idle_write_transaction_timeout,
+    @concordat_detaches = @@pseudo_slave_mode; -- concordat_mark_branch sets it
+
+  SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, lock_seconds) AS UNSIGNED),
+    lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, lock_seconds) AS UNSIGNED),
+    wait_timeout = LEAST(@@wait_timeout, seconds),
+    max_statement_time = IF(@@max_statement_time = 0, seconds, LEAST(@@max_statement_time, seconds));
+
+  -- In a transaction, these idle timeouts replace wait_timeout unless they are 0.
+  IF @concordat_idle_any + @concordat_idle_read + @concordat_idle_write > 0 THEN
+    SET SESSION idle_transaction_timeout = LEAST(@@idle_transaction_timeout, seconds),
+      idle_readonly_transaction_timeout = LEAST(@@idle_readonly_transaction_timeout, seconds),
+      idle_write_transaction_timeout = LEAST(@@idle_write_transaction_timeout, seconds);
+  END IF;
+END//
+
+-- Restores the settings that concordat_begin_branch has saved, if any, and forgets them.
+restore_session: BEGIN
+  -- The server warns when pseudo_slave_mode ends.
+  DECLARE CONTINUE HANDLER FOR SQLWARNING BEGIN END;
+
+  IF @concordat_row_wait IS NOT NULL THEN
+    SET SESSION innodb_lock_wait_timeout = @concordat_row_wait,
+      lock_wait_timeout = @concordat_table_wait,
+      wait_timeout = @concordat_idle,
+      max_statement_time = @concordat_statement;
+    IF @concordat_idle_any + @concordat_idle_read + @concordat_idle_write > 0 THEN
+      SET SESSION idle_transaction_timeout = @concordat_idle_any,
+        idle_readonly_transaction_timeout = @concordat_idle_read,
+        idle_write_transaction_timeout = @concordat_idle_write;
+    END IF;
+    IF @concordat_detaches <> @@pseudo_slave_mode THEN
+      SET SESSION pseudo_slave_mode = 0;
+    END IF;
+
+    SET @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL,
+      @concordat_idle_any = NULL, @concordat_idle_read = NULL, @concordat_idle_write = NULL, @concordat_detaches = NULL;
+  END IF;
+END//
+
+-- Inserts the marker of the session's branch.
+insert_marker: BEGIN
+  -- Without unique_checks, the server may lock a whole table that is empty.
+  SET STATEMENT unique_checks = 1 FOR
+  INSERT INTO concordat_marker (branch, participant, independent, watched, deadline)
+    VALUES (@concordat_branch, @concordat_participant, @concordat_independent, watched IS TRUE, @concordat_deadline);
+
+  -- The agent can finish a prepared branch only if XA PREPARE has detached it from this session, as it does in this mode.
+  SET SESSION pseudo_slave_mode = 1;
+END//
+
+-- Sets prevents_lost_updates for the isolation level in level, or for the session's if that is NULL.
+check_level: BEGIN
+  DECLARE chosen VARCHAR(32) CHARACTER SET ascii DEFAULT REPLACE(@@tx_isolation, '-', ' ');
+  SET chosen = LOWER(COALESCE(level, chosen));
+
+  -- Older releases lack this setting (error 1193), and could not create a procedure that names it directly.
+  BEGIN
+    DECLARE CONTINUE HANDLER FOR 1193 BEGIN END;
+    EXECUTE IMMEDIATE 'SET @concordat_snapshots = @@innodb_snapshot_isolation';
+  END;
+
+  SET prevents_lost_updates = chosen = 'serializable' OR (chosen = 'repeatable read' AND @concordat_snapshots IS TRUE);
+  SET @concordat_snapshots = NULL;
+END//
+
+-- Cuts problem to a length that SIGNAL accepts.
+shorten_problem: BEGIN
+  SET problem = LEFT(problem, 255);
+END//
+
+DELIMITER ;

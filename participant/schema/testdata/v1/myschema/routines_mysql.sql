@@ -1,0 +1,97 @@
+-- The code that is MySQL's own. Read routines.sql first: its procedures call the two here, and include the blocks.
+
+DELIMITER //
+
+-- Replaces name by that of the session's next user variable, or by NULL after the last. It skips Concordat's own.
+-- MySQL lists variables only in a table that shows those of all sessions, so applications get no access to it,
+-- and this procedure runs with the privileges of the administrator who has created it.
+CREATE PROCEDURE concordat_next_variable(INOUT name VARBINARY(256))
+SQL SECURITY DEFINER
+BEGIN
+  DECLARE thread BIGINT UNSIGNED;
+  IF @@performance_schema THEN
+    SET thread = PS_CURRENT_THREAD_ID();
+  END IF;
+
+  SELECT MIN(CAST(variable_name AS BINARY)) INTO name FROM performance_schema.user_variables_by_thread
+    WHERE CAST(variable_name AS BINARY) > name AND LEFT(variable_name, 10) <> 'concordat_' AND thread_id = thread LIMIT 1;
+END//
+
+-- Sets @concordat_instance to the name of this instance of the database: DATABASE/START.SERVER. The start has only
+-- seconds, so a hash of settings that cannot change while the server runs tells apart those that started together.
+-- Reading the status is slow, and no session outlives its server. So this one variable stays after the branch.
+CREATE PROCEDURE concordat_find_instance(application VARBINARY(256))
+SQL SECURITY INVOKER
+BEGIN
+  DECLARE data VARBINARY(9) DEFAULT CONCAT(LEFT(SHA2(application, 256), 8), '/');
+
+  IF NOT (LEFT(@concordat_instance, 9) <=> data) THEN
+    SELECT CAST(CONCAT(data, UNIX_TIMESTAMP() - CAST(variable_value AS SIGNED), '.',
+        LEFT(SHA2(CONCAT_WS(' ', @@hostname, @@port, @@datadir, @@server_uuid), 256), 12)) AS BINARY)
+      INTO @concordat_instance FROM performance_schema.global_status WHERE variable_name = 'Uptime' LIMIT 1;
+  END IF;
+END//
+
+-- Saves the session's settings, and lowers its timeouts to timeout_ms and lock_timeout_ms. Shorter ones stay.
+adjust_session: BEGIN
+  DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
+  DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, 1); -- the least that MySQL accepts
+
+  SET @concordat_row_wait = @@innodb_lock_wait_timeout,
+    @concordat_table_wait = @@lock_wait_timeout,
+    @concordat_idle = @@wait_timeout,
+    @concordat_statement = @@max_execution_time,
+    @concordat_detaches = @@xa_detach_on_prepare;
+
+  SET SESSION innodb_lock_wait_timeout = CAST(LEAST(@@innodb_lock_wait_timeout, lock_seconds) AS UNSIGNED),
+    lock_wait_timeout = CAST(LEAST(@@lock_wait_timeout, lock_seconds) AS UNSIGNED),
+    wait_timeout = LEAST(@@wait_timeout, seconds),
+    max_execution_time = CAST(IF(@@max_execution_time = 0, timeout_ms, LEAST(@@max_execution_time, timeout_ms)) AS UNSIGNED);
+
+  -- The agent can finish a prepared branch only if XA PREPARE has detached it from this session.
+  IF NOT @concordat_detaches THEN
+    BEGIN
+      -- Error 1227: the user may not change the setting.
+      DECLARE EXIT HANDLER FOR 1227 SIGNAL SQLSTATE 'YC002'
+        SET MESSAGE_TEXT = 'concordat: xa_detach_on_prepare is OFF: as an administrator, run SET PERSIST xa_detach_on_prepare = ON, then reconnect';
+      SET SESSION xa_detach_on_prepare = 1;
+    END;
+  END IF;
+END//
+
+-- Restores the settings that concordat_begin_branch has saved, if any, and forgets them.
+restore_session: BEGIN
+  IF @concordat_row_wait IS NOT NULL THEN
+    SET SESSION innodb_lock_wait_timeout = @concordat_row_wait,
+      lock_wait_timeout = @concordat_table_wait,
+      wait_timeout = @concordat_idle,
+      max_execution_time = @concordat_statement;
+    IF @concordat_detaches <> @@xa_detach_on_prepare THEN
+      SET SESSION xa_detach_on_prepare = 0;
+    END IF;
+
+    SET @concordat_row_wait = NULL, @concordat_table_wait = NULL, @concordat_idle = NULL, @concordat_statement = NULL,
+      @concordat_detaches = NULL;
+  END IF;
+END//
+
+-- Inserts the marker of the session's branch.
+insert_marker: BEGIN
+  INSERT INTO concordat_marker (branch, participant, independent, watched, deadline)
+    VALUES (@concordat_branch, @concordat_participant, @concordat_independent, watched IS TRUE, @concordat_deadline);
+END//
+
+-- Sets prevents_lost_updates for the isolation level in level, or for the session's if that is NULL.
+check_level: BEGIN
+  DECLARE chosen VARCHAR(32) CHARACTER SET ascii DEFAULT REPLACE(@@transaction_isolation, '-', ' ');
+  SET chosen = LOWER(COALESCE(level, chosen));
+
+  SET prevents_lost_updates = chosen = 'serializable';
+END//
+
+-- Cuts problem to a length that SIGNAL accepts.
+shorten_problem: BEGIN
+  SET problem = LEFT(problem, 128);
+END//
+
+DELIMITER ;
