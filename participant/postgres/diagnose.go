@@ -52,6 +52,32 @@ func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.
 	return nil
 }
 
+// sqlSubtransactions lists the connected physical standbys. Of a WAL sender, any role may see the name and the database,
+// and only those of logical replication have a database. PostgreSQL's own backup tools read the log too, but serve no queries.
+const sqlSubtransactions = `SELECT current_setting('wal_level') = 'logical',
+	EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_type = 'logical'),
+	ARRAY(SELECT a.application_name FROM pg_catalog.pg_stat_replication JOIN pg_catalog.pg_stat_activity a USING (pid)
+		WHERE a.datid IS NULL AND a.application_name NOT IN ('pg_basebackup', 'pg_receivewal') ORDER BY 1)`
+
+// checkSubtransactions warns of slow reads on standbys. Branches write in savepoints, and with wal_level = logical
+// a single one can make a standby's snapshots overflow. See "Subtransactions" in docs/operate/databases.md.
+func checkSubtransactions(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	var logical, hasLogicalSlots bool
+	var standbys []string
+	if err := conn.QueryRow(ctx, sqlSubtransactions).Scan(&logical, &hasLogicalSlots, &standbys); err != nil {
+		return fmt.Errorf("list the standbys: %w", err)
+	}
+
+	problem := fmt.Sprintf("wal_level is logical, and standbys are connected: %q. While a transaction that has written stays open here, "+
+		"the savepoints of applications' branches slow down the queries on them", standbys)
+	hint := "if a standby serves queries, keep the transactions that write on this server short; see Subtransactions in docs/operate/databases.md"
+	if !hasLogicalSlots { // with such a slot, the server would refuse to start at a lower level
+		hint += ". Or, if nothing needs logical decoding: ALTER SYSTEM SET wal_level = replica, then restart the server"
+	}
+	f.Check(!logical || len(standbys) == 0, pb.Finding_ADVICE, "subtransactions", "wal_level is not logical, or no standby is connected", problem, hint)
+	return nil
+}
+
 // Diagnose checks the server's version and settings, the role, and the prepared transactions.
 func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	var f sqlbranch.Findings
@@ -71,6 +97,9 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
 			"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_reload_conf()")
 		if err := s.checkStandbys(ctx, conn, &f); err != nil {
+			return err
+		}
+		if err := checkSubtransactions(ctx, conn, &f); err != nil {
 			return err
 		}
 		f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",
