@@ -28,11 +28,13 @@ func TenantFrom(tenant func(context.Context) string) DBOption {
 }
 
 // WithParticipant names the pool's participant. It is needed only if several agents share the database.
+// Wrapping panics unless the name has 1 to 64 of [a-z0-9-].
 func WithParticipant(name string) DBOption { return func(p *branch.Pool) { p.Participant = name } }
 
 // WrapDB returns a pool whose statements take part in the run of their context. Outside a run it works like db.
 // The database must be PostgreSQL (pgx, lib/pq or bun's pgdriver), MariaDB or MySQL (go-sql-driver/mysql 1.7 or later).
-// A driver whose error codes cannot be read is refused at its first use in a run.
+// WrapDB panics for a well-known driver of another database, such as SQLite, unless a test has called [NewTestClient].
+// Any other driver that does not fit, or whose error codes cannot be read, is refused at its first use in a run.
 //
 // The pool is strict, unless it has the option [Lenient]: a statement that has lost its context fails with
 // [ErrNoTransaction], instead of committing outside the transaction. It accepts the context of a run, that of any request

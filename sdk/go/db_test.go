@@ -6,6 +6,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"log"
 	"net/http"
 	"regexp"
 	"strings"
@@ -37,7 +38,8 @@ func play(ctx context.Context, db *sql.DB, script string) {
 }
 
 // TestRoundTrips shows each round trip of a branch before its prepare. "+NAME" sets a savepoint, "!NAME" releases it,
-// "-NAME" rolls back to it, and "?" asks whether it has written. FAIL is a statement that fails.
+// "-NAME" rolls back to it, and "?" asks whether it has written. "ever?" asks whether the branch has.
+// FAIL and "TABLE fail" are statements that fail, and "TABLE writes" is a read that writes.
 func TestRoundTrips(t *testing.T) {
 	for _, c := range []struct {
 		script, want string
@@ -69,11 +71,21 @@ func TestRoundTrips(t *testing.T) {
 		{"SELECT; notify a", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 		{"LISTEN a", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 		{"SELECT pg_catalog.PG_NOTIFY($1,$2)", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
+		{"SELECT, SELECT, SELECT, UPDATE, SELECT, SELECT", "BEGIN; +tx | SELECT | SELECT | SELECT | !tx; end-shared; +tx | UPDATE | !tx; restore; +tx | SELECT | !tx; restore; +tx | SELECT", nil},
+		{"SELECT f(), SELECT, SELECT, SELECT", "BEGIN; +tx | SELECT f() | !tx; restore; +tx | SELECT | ever? | SELECT | SELECT", nil},
+		{"SELECT, SELECT, a+, a: SELECT, a: SELECT, a!, SELECT", "BEGIN; +tx | SELECT | SELECT | !tx; end-shared; +tx | SELECT | SELECT | !tx; restore; +tx | SELECT", nil},
+		{"a+, a: TABLE writes, a!, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SELECT | ever? | !tx; restore; +tx | TABLE fail | -tx", nil},
+		{"SELECT, TABLE fail, SELECT, SELECT", "BEGIN; +tx | SELECT | TABLE fail | -tx | ever? | !tx; +tx | SELECT | SELECT", nil},
+		{"TABLE fail, SELECT, SELECT", "BEGIN; +tx | TABLE fail | -tx | !tx; +tx | SELECT | ever? | SELECT", nil},
+		{"TABLE writes, TABLE fail", "BEGIN; +tx | TABLE writes | TABLE fail | -tx | ever? | ROLLBACK", ErrRollbackOnly},
+		{"TABLE writes, SHOW a, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SHOW a | !tx; restore; +tx | SELECT | ever? | !tx; restore; +tx | TABLE fail | -tx", nil},
+		{"a+, b+, a: UPDATE, b: SELECT, b!, a!", "BEGIN; +tx | UPDATE | +read; suspend; remember; read-only | SELECT | suspend | refuse-new; -read; !read", nil},
 		{"UPDATE notify", "BEGIN; +tx | UPDATE notify", nil},
 		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 	} {
 		w := newWorld(t)
 		w.database.fail("FAIL", postgresError("23505"))
+		w.database.fail("TABLE fail", postgresError("22012"))
 		_, err := w.Transaction(background, func(ctx context.Context) error {
 			play(ctx, w.db, c.script)
 			return nil
@@ -82,10 +94,57 @@ func TestRoundTrips(t *testing.T) {
 		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
 		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
 			"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
-			"; SELECT pg_catalog.pg_advisory_unlock_all()", "").Replace(got)
+			"SELECT concordat.savepoint_has_written(0)::pg_catalog.text", "ever?", "CALL concordat.end_shared_reads()", "end-shared",
+			"CALL concordat.remember_locks()", "remember", "CALL concordat.refuse_new_locks()", "refuse-new",
+			"; SELECT pg_catalog.pg_advisory_unlock_all() WHERE concordat.code_may_lock()", "").Replace(got)
 		got = regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1")
 		equal(t, c.script, got, c.want)
 	}
+}
+
+func TestDatabaseIsToldOfPossibleLocks(t *testing.T) {
+	for script, want := range map[string]string{
+		"SELECT":                             "name_branch(false, false)",
+		"UPDATE":                             "name_branch(false, true)",
+		"SELECT pg_advisory_lock(1)":         "name_branch(false, true) | transfer_locks",
+		"SELECT pg_advisory_lock(1), COMMIT": "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()",
+		"UPDATE, COMMIT":                     "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all() WHERE concordat.code_may_lock()",
+	} {
+		w := newWorld(t)
+		_, _ = w.Transaction(background, func(ctx context.Context) error { play(ctx, w.db, script); return nil })
+		equal(t, script, w.matching(`name_branch.*|transfer_locks|ROLLBACK;.*`), want)
+	}
+
+	w := newWorld(t)
+	w.database.fail("BEGIN", postgresError("3F000"))
+	_, _ = w.Transaction(background, w.write)
+	equal(t, "after a failed begin", w.matching("sql ROLLBACK.*"), "sql ROLLBACK")
+}
+
+func TestManySubtransactionsAreLoggedOnceForEachName(t *testing.T) {
+	w := newWorld(t)
+	var logged strings.Builder
+	defer log.SetOutput(log.Writer())
+	log.SetOutput(&logged)
+
+	for _, c := range []struct {
+		name, script string
+		warnings     int
+	}{
+		{"few", strings.Repeat("UPDATE, SELECT, ", 63) + "SELECT", 0},
+		{"one", "a+, " + strings.Repeat("a: UPDATE, ", 70) + "a!", 0},
+		{"loop", strings.Repeat("UPDATE, ", 63) + "UPDATE", 1},
+		{"loop", strings.Repeat("UPDATE, ", 63) + "UPDATE", 1},
+	} {
+		_, err := w.Transaction(background, func(ctx context.Context) error { play(ctx, w.db, c.script); return nil }, WithName(c.name))
+		must(t, err)
+		equal(t, "warnings for "+c.name, strings.Count(logged.String(), "transaction "+c.name), c.warnings)
+	}
+}
+
+func TestInvalidParticipantIsRefusedAtTheStart(t *testing.T) {
+	defer func() { equal(t, "names the option", strings.Contains(fmt.Sprint(recover()), "WithParticipant"), true) }()
+	openDatabase(t, &journal{}, "bank", WithParticipant("Bank"))
 }
 
 // A new connection may lead to a server that has restarted since the last receipt.

@@ -112,6 +112,9 @@
 // for its end, as for a lock. After the run's lock timeout, a write fails with [ErrConflict], and a query runs. Such a
 // query sees the uncommitted writes of the open transaction, and so does one of that transaction's own goroutine.
 //
+// In PostgreSQL, each write outside a local transaction has a savepoint too. Many of them slow down other sessions, so the
+// library logs a warning at the 64th. Put one local transaction around such a loop.
+//
 // A savepoint cannot imitate everything. These fail the run with [ErrRollbackOnly], and the error says what to do:
 //
 //   - a write with db.ExecContext or a second transaction, while the goroutine's first transaction has uncommitted writes;
@@ -133,7 +136,8 @@
 // # Unit tests
 //
 // [NewTestClient] needs no cluster, and works with your test database or a mock. With ForceRetry it runs each function
-// twice, so the test notices a side effect that a retry would repeat:
+// twice, so the test notices a side effect that a retry would repeat. Call it before you make a service without a key, or
+// wrap a pool of SQLite:
 //
 //	client := concordat.NewTestClient(concordat.TestConfig{ForceRetry: true})
 //	if _, err := client.Transaction(ctx, shop.Checkout); err != nil || len(mailer.Sent) != 1 {

@@ -337,7 +337,8 @@ func (d *database) Driver() driver.Driver                        { return nil }
 type fakeConn struct {
 	driver.Conn
 	*database
-	run string
+	run   string
+	wrote bool // through a view
 }
 
 func (c *fakeConn) Close() error              { return nil }
@@ -352,7 +353,9 @@ func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.Name
 	c.add("sql " + text)
 	if _, rest, ok := strings.Cut(text, "begin_branch('"); ok {
 		c.run, _, _ = strings.Cut(rest, "'")
+		c.wrote = false
 	}
+	c.wrote = c.wrote || text == "TABLE writes"
 	if text == "SLEEP" {
 		<-ctx.Done()
 		return nil, ctx.Err()
@@ -391,7 +394,7 @@ func (c *fakeConn) QueryContext(ctx context.Context, text string, _ []driver.Nam
 	case strings.Contains(text, "name_branch"):
 		return &fakeRows{c.participant + "=" + c.run + ":owner:1:0123456789ab"}, nil
 	case strings.Contains(text, "savepoint_has_written"):
-		return &fakeRows{"false"}, nil
+		return &fakeRows{fmt.Sprint(c.wrote)}, nil
 	case strings.Contains(text, "suspend_settings"):
 		return &fakeRows{"ab"}, nil
 	case strings.Contains(text, "branch_outcome"):

@@ -53,7 +53,7 @@ type ServiceConfig struct {
 	Tracer Tracer
 	// SigningKeys are the secrets that callers and services share (CONCORDAT_SIGNING_KEYS, separated by commas). Each has
 	// at least 32 printable ASCII characters. All verify incoming transactions, and the first signs the service's own
-	// calls. Without a key, the service refuses every transaction.
+	// calls. A service needs one if any route accepts or requires transactions.
 	SigningKeys []string
 	// Default applies to the requests that match none of Routes. With its zero value they refuse transactions, and with
 	// Route{Incoming: Accept} all routes take part.
@@ -66,8 +66,9 @@ type ServiceConfig struct {
 // A Service joins the transactions of its callers. It is safe for concurrent use, and never talks to the cluster.
 type Service struct{ service *request.Service }
 
-// NewService returns an error for an invalid option, such as a short key, or a pattern with a host or with a wildcard
-// such as :id. Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts with another.
+// NewService returns an error for an invalid option, such as a missing or short key, or a pattern with a host or with a
+// wildcard such as :id. A test needs no key if it has called [NewTestClient] before.
+// Like [http.ServeMux.Handle], it panics if a pattern is malformed or conflicts with another.
 func NewService(config ServiceConfig) (*Service, error) {
 	routes := map[string]request.Route{}
 	for pattern, route := range config.Routes {

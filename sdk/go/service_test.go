@@ -66,6 +66,24 @@ func TestRouteWithoutIncomingIsRejected(t *testing.T) {
 	mentions(t, err, "Incoming")
 }
 
+func TestServiceWithoutAKeyIsRejected(t *testing.T) {
+	t.Setenv("CONCORDAT_SIGNING_KEYS", "")
+	request.TestMode.Store(false)
+
+	accepting := ServiceConfig{Routes: map[string]Route{"/orders": {Incoming: Accept}}}
+	for _, config := range []ServiceConfig{accepting, {Default: Route{Incoming: Require}}} {
+		_, err := NewService(config)
+		mentions(t, err, "CONCORDAT_SIGNING_KEYS")
+	}
+
+	_, err := NewService(ServiceConfig{Default: Route{Incoming: Ignore}})
+	must(t, err)
+
+	NewTestClient(TestConfig{})
+	_, err = NewService(accepting)
+	must(t, err)
+}
+
 func TestServiceThatHasWrappedNothingFails(t *testing.T) {
 	defer request.HasWrapped.Store(true)
 

@@ -17,6 +17,8 @@ type TestConfig struct {
 // NewTestClient returns a client for the application's tests. It needs no cluster, agent or key, and works with any
 // database that has savepoints, and with mocks of database/sql. Nothing else turns this mode on.
 //
+// Call it before [NewService] and [WrapDB], which from then on accept a missing key and any driver in this process.
+//
 // A run is an ordinary transaction in each wrapped pool. If the function succeeds, they commit independently, which is
 // not atomic, and the callbacks run. Calls have no header and need no receipts. To test a handler in a transaction, call
 // its ServeHTTP in the function, with a request that has the function's context.

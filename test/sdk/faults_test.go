@@ -143,7 +143,7 @@ var splits = []fault{
 	{name: "a holder keeps the steps after the ticket's", edits: before(inHold+"steps.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
 	{name: "the writes of a failed call stay in its hold", edits: before(inRequest+"held.go", "return b.RollbackCall(ctx)", "return nil")},
 	{name: "a lost hold begins anew", edits: before(inHold+"holder.go", "return nil, scope.Failures.Fail(hasEnded())", "return h.begin(scope, cancel)")},
-	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `return p.b.Exec(ctx, "ROLLBACK",`, `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `statements := []string{"ROLLBACK"}`, `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
 		also(inCluster+"repeat.go", "!err.resend()"), replace(commitFile, "case !submit.Sent:", "case FAULT: r.Settle(false); return result, true, err.AsError(t.ID, nil); case !submit.Sent:")...)},
 }

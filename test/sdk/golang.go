@@ -21,9 +21,6 @@ func init() {
 			{Name: "pgx+http", On: []Engine{Postgres, Pgbouncer}, Skip: Skip{throws: onlyGin}},
 			{Name: "sqlc-pgx+gin", On: []Engine{Postgres}},
 		},
-		Skip: Skip{
-			"L1/shared reads: a view that*": "not built yet", "L1/subtransactions*": "not built yet", "L6/a function's transaction lock*": "not built yet", "L6/declared locks: a session*": "not built yet",
-		},
 		Cases: slices.Concat(goCases, roundTripCases("go")),
 	}
 }

@@ -20,7 +20,7 @@ type trips struct {
 // roundTrips has the numbers that docs/reference/performance.md quotes. A change of a library must not raise one by accident.
 var roundTrips = map[string][]trips{
 	"go": {
-		{variant: "gorm+gin", engine: Postgres, without: 11, caller: 24, service: 23},
+		{variant: "gorm+gin", engine: Postgres, without: 11, caller: 15, service: 14},
 		{variant: "gorm+gin", engine: MariaDB, without: 11, caller: 16, service: 15},
 	},
 	"java": {

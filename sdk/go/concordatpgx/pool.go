@@ -50,6 +50,9 @@ func Wrap(pool *pgxpool.Pool, options ...concordat.DBOption) *Pool {
 	for _, option := range options {
 		option(p)
 	}
+	if err := p.Check(); err != nil {
+		panic(err.Error())
+	}
 
 	config := pool.Config()
 	//lint:ignore SA1019 applications still set BeforeAcquire

@@ -34,6 +34,8 @@ type Branch struct {
 	// The user of the branch says what it has sent.
 	RanDML          bool // an INSERT, UPDATE or DELETE has succeeded
 	Queried         bool // a statement of any other kind was sent
+	SentWrite       bool // a statement has looked like a write
+	SentSessionLock bool // a statement has taken or released a session lock, as far as its text tells
 	Depth           int  // the savepoints of calls that are open around all others; 0 unless it is held
 	HasEarlierCalls bool // it has work that a ticket stands for
 	callState
@@ -121,8 +123,8 @@ func (b *Branch) LoseAfter(err error) error {
 	}
 	switch {
 	case b.Lost != nil:
-	case hasState(err, stateSettingChanged):
-		b.Lost = settingChanged(err)
+	case hasState(err, stateSettingChanged), hasState(err, stateSessionLock):
+		b.Lost = b.FailureOf(err)
 		_ = b.Fail(b.Lost)
 	case b.HasEarlierCalls && sessionHasEnded(codes(err)):
 		b.Lost = LostConnection(Final(err))

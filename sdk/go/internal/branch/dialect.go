@@ -28,6 +28,10 @@ type Dialect struct {
 	SharesSnapshot         bool // at REPEATABLE READ, its default, the first read that takes no lock fixes the branch's snapshot
 	CountsWrites           bool // Branch.HasWritten needs no savepoint to answer for a local transaction
 
+	// CachedSubtransactions is how many savepoints with writes a transaction can have before it slows others down, or 0.
+	CachedSubtransactions int
+
+	SelectHasEverWritten  string // returns "false" unless the branch has written, even in a savepoint that was rolled back
 	SetReadOnly           string // makes the present savepoint read-only
 	ApplyReadOnlyDefault  string // does that if it is the session's default
 	SelectReadOnlyDefault string // returns "1" if it is; for a database without read-only savepoints
@@ -53,6 +57,8 @@ type SettingRoutines interface {
 	Keep(session []string) string
 	// Restore ends the settings of a local transaction. It fails if a function has changed one without a declared scope.
 	Restore() string
+	// EndSharedReads replaces Restore after several reads in one savepoint. It fails if they have changed any setting.
+	EndSharedReads() string
 	// Suspend is like Restore, and returns the transaction's values in hexadecimal.
 	Suspend() string
 	// Resume takes those values.
@@ -67,6 +73,10 @@ type LockRoutines interface {
 	Keep() string
 	// Transfer leaves the locks of that result to the transaction.
 	Transfer(kept string) string
+	// Remember notes the session's locks, until the end of the present savepoint.
+	Remember() string
+	// RefuseNew fails if the session has more than those.
+	RefuseNew() string
 }
 
 // A protocol is the SQL that begins and ends one branch: in PostgreSQL, in MariaDB and MySQL, or in test mode.

@@ -18,7 +18,10 @@ var postgresDialect = Dialect{
 	RollbackReleasesLocks:  true,
 	RollbackUndoesSettings: true,
 
-	SetReadOnly: "SET LOCAL transaction_read_only = on",
+	CachedSubtransactions: 64,
+
+	SelectHasEverWritten: "SELECT concordat.savepoint_has_written(0)::pg_catalog.text",
+	SetReadOnly:          "SET LOCAL transaction_read_only = on",
 	ApplyReadOnlyDefault: "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)" +
 		" WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool",
 
@@ -47,13 +50,16 @@ func (postgresSettings) Resume(values string) string {
 	return "CALL concordat.resume_settings('" + values + "')"
 }
 
-func (postgresSettings) Restore() string { return "SELECT concordat.restore_settings()" }
-func (postgresSettings) Suspend() string { return "SELECT concordat.suspend_settings()" }
-func (postgresSettings) EndCall() string { return "CALL concordat.end_call()" }
+func (postgresSettings) Restore() string        { return "SELECT concordat.restore_settings()" }
+func (postgresSettings) EndSharedReads() string { return "CALL concordat.end_shared_reads()" }
+func (postgresSettings) Suspend() string        { return "SELECT concordat.suspend_settings()" }
+func (postgresSettings) EndCall() string        { return "CALL concordat.end_call()" }
 
 type postgresLocks struct{}
 
-func (postgresLocks) Keep() string { return "SELECT concordat.keep_locks($1)" }
+func (postgresLocks) Keep() string      { return "SELECT concordat.keep_locks($1)" }
+func (postgresLocks) Remember() string  { return "CALL concordat.remember_locks()" }
+func (postgresLocks) RefuseNew() string { return "CALL concordat.refuse_new_locks()" }
 
 func (postgresLocks) Transfer(kept string) string {
 	return "CALL concordat.transfer_locks('" + strings.ReplaceAll(kept, "'", "''") + "')"
@@ -81,7 +87,8 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 		return true, b.setReceipt(fmt.Sprintf("%s=%s:%s:%s:%012x", last.Participant, b.scope.Run, owner, wire.Millis(b.scope.Remaining()), rand.Uint64()>>16))
 	}
 
-	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t)", b.Watched)))
+	mayLock := b.SentWrite || b.SentSessionLock
+	text, err := first(b.Conn.Query(ctx, fmt.Sprintf("SELECT concordat.name_branch(%t, %t)", b.Watched, mayLock)))
 	if text == "" {
 		return false, err
 	}
@@ -114,7 +121,17 @@ func (p postgresProtocol) keep(ctx context.Context, closing []string, statements
 // rollback also releases the session's locks, which must not stay in the pool. It does so in the same round trip, because
 // a pooler may give the next one to another session.
 func (p postgresProtocol) rollback(ctx context.Context) error {
-	return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
+	const unlock = "SELECT pg_catalog.pg_advisory_unlock_all()"
+
+	statements := []string{"ROLLBACK"}
+	switch {
+	case !p.b.begun:
+	case p.b.SentSessionLock:
+		statements = append(statements, unlock)
+	default: // unless a function may have taken a lock, any that the session has is older than the branch, and must stay
+		statements = append(statements, unlock+" WHERE concordat.code_may_lock()")
+	}
+	return p.b.Exec(ctx, statements...)
 }
 
 func (p postgresProtocol) settle(ctx context.Context, commit bool) error {

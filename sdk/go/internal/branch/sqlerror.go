@@ -80,9 +80,6 @@ func SQLState(err error) string {
 	return state
 }
 
-// IsSessionLock reports whether a routine has refused a session lock.
-func IsSessionLock(err error) bool { return hasState(err, stateSessionLock) }
-
 // IsWriteInReadOnly reports whether a statement has tried to write in a read-only savepoint.
 func IsWriteInReadOnly(err error) bool { return hasState(err, stateReadOnly) }
 
@@ -110,7 +107,7 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 	case state == stateSessionLock:
 		return wire.RollbackOnly("the database refuses a session lock", err)
 	case state == stateSettingChanged:
-		return settingChanged(err)
+		return wire.RollbackOnly("a setting was changed in a way that no statement's text shows", err)
 	}
 	return nil
 }
@@ -177,8 +174,4 @@ func Final(err error) error {
 		return errors.New(err.Error())
 	}
 	return err
-}
-
-func settingChanged(cause error) *wire.Failure {
-	return wire.RollbackOnly("a setting was changed in a way that no statement's text shows", cause)
 }

@@ -13,7 +13,7 @@ func testDialect(postgres bool) *Dialect {
 		d = postgresDialect
 	}
 
-	d.Settings, d.Locks, d.selectParticipant = nil, nil, ""
+	d.Settings, d.Locks, d.SelectHasEverWritten, d.selectParticipant = nil, nil, "", ""
 	d.SharesSnapshot, d.CountsWrites, d.SelectReadOnlyDefault = false, false, ""
 	d.mayBeMock = true
 	return &d

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"reflect"
 	"runtime"
+	"sync"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
@@ -23,6 +24,7 @@ type Client struct {
 	keys     wire.Keys
 	tracer   wire.Tracer
 	suspects suspects
+	warned   sync.Map // the keys are the names of the transactions whose subtransactions were logged
 }
 
 // NewClient returns a client that commits at a cluster, and signs its calls with the first of keys.

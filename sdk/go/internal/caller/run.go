@@ -72,6 +72,15 @@ func runCallbacks(r *request.Request, committed bool) {
 	request.RunCallbacks(r.Effects.TakeCallbacks(), committed)
 }
 
+func (t *transaction) warnOfSubtransactions(r *request.Request) {
+	if !r.Branches.HasManySubtransactions() {
+		return
+	}
+	if _, warned := t.warned.LoadOrStore(t.Name, true); !warned {
+		request.WarnOfSubtransactions("the transaction " + t.Name)
+	}
+}
+
 // work calls f and prepares. After an error or a panic, it calls rollback.
 func (t *transaction) work(ctx context.Context, r *request.Request, f func(context.Context) error, rollback func()) (retry bool, err error) {
 	prepared := false
@@ -85,6 +94,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 	defer release()
 
 	own := f(r.Context())
+	t.warnOfSubtransactions(r)
 	if own == nil {
 		if err = r.Prepare(); err == nil {
 			prepared = true

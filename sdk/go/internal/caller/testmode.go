@@ -13,6 +13,7 @@ import (
 // NewTestClient returns a client without a cluster, whose branches are ordinary transactions. Package concordat documents the
 // arguments, as the fields of TestConfig.
 func NewTestClient(forceRetry bool, onPayload func(wire.Payload)) *Client {
+	request.TestMode.Store(true)
 	return &Client{tracer: wire.OrNoTracer(nil), test: &testCluster{forceRetry: forceRetry, onPayload: onPayload}}
 }
 

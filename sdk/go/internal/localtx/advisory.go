@@ -3,8 +3,6 @@ package localtx
 // An application releases a session lock of PostgreSQL when it believes that its work has committed. In a branch that is
 // too early, so the routine keep_locks takes the lock once more, and the prepare turns it into a transaction lock.
 
-import "github.com/concordat-tx/concordat/sdk/go/internal/branch"
-
 // advisoryLocks tracks the session locks of a branch, over all its calls.
 type advisoryLocks struct {
 	kept    string // the last result of keep_locks
@@ -23,21 +21,26 @@ func (s *Statement) keepLocks(from *Handle) error {
 	}
 
 	changes := s.traits.AdvisoryLock || s.traits.AdvisoryUnlock
+	b.SentSessionLock = b.SentSessionLock || changes
 	if !changes && !locks.changed || s.tx.aborted || b.Dialect.Locks == nil {
 		return nil
 	}
 
 	kept, err := b.Ask(b.Dialect.Locks.Keep(), locks.kept)
-	if branch.IsSessionLock(err) {
-		return b.Fail(b.FailureOf(err))
-	}
 	locks.kept, locks.changed = kept, changes
 	return b.LoseAfter(err)
 }
 
+// watchesLocks reports whether the database must check that a read beside a writer takes no lock. The rollback after the
+// read would release one that a function has taken for a transaction that goes on. keepLocks sees to those that the text shows.
+func (s *Statement) watchesLocks() bool {
+	return s.branch.Dialect.Locks != nil && !s.tx.implicit && !s.traits.AdvisoryLock && !s.traits.AdvisoryUnlock
+}
+
 // transferLocks returns the SQL that leaves the kept locks to the transaction, just before it is prepared.
 func (b *Branch) transferLocks() []string {
-	if b.locks.kept == "" {
+	// Even if none is kept yet, the last statement may have taken one.
+	if !b.SentSessionLock || b.Dialect.Locks == nil {
 		return nil
 	}
 	return []string{b.Dialect.Locks.Transfer(b.locks.kept)}

@@ -9,6 +9,7 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"sync/atomic"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -25,6 +26,9 @@ type Scope struct {
 	// Branch returns the request's branch in a pool with an idle connection. If there is none, it begins one with at least
 	// the given isolation level. It is called in turn.
 	Branch func(ctx context.Context, p *branch.Pool, isolation string) (*Branch, error)
+
+	// ManySubtransactions is set when so many local transactions have written in one branch that other sessions suffer.
+	ManySubtransactions atomic.Bool
 }
 
 // Effects is the list of a request's work that the rollback to a savepoint does not undo, such as calls and callbacks.
@@ -44,6 +48,9 @@ type Branch struct {
 	deferred    []string // what must follow the release of that savepoint, to end the settings of its transaction or call
 	session     sessionState
 	locks       advisoryLocks
+	shared      sharedReads
+	history     writeHistory
+	writers     int // the local transactions that have sent a write
 	firstReader *Tx // whose statement may have fixed the snapshot, or nil
 
 	// LostLocks says that an earlier call has returned rows that its caller believes to be locked, and that nothing protects.

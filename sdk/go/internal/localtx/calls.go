@@ -77,7 +77,7 @@ func (b *Branch) RewindCalls(ctx context.Context, depth int, keepSavepoint bool)
 func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) error {
 	b.CloseRows()
 	b.PassTo(b.scope)
-	b.savepoint, b.deferred = absent, nil
+	b.savepoint, b.deferred, b.shared = absent, nil, sharedReads{}
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false
 	}

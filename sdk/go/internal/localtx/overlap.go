@@ -160,6 +160,9 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 		if b.Dialect.Settings != nil { // the reader must not have the writer's tenant or role
 			statements = append(statements, b.Dialect.Settings.Suspend())
 		}
+		if s.watchesLocks() {
+			statements = append(statements, b.Dialect.Locks.Remember())
+		}
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
 
@@ -192,6 +195,9 @@ func (s *Statement) endBeside() {
 	case tx.aborted:
 	case !tx.implicit:
 		_ = tx.suspend()
+		if s.watchesLocks() {
+			statements = []string{b.Dialect.Locks.RefuseNew()}
+		}
 	case b.Dialect.Settings != nil: // it fails if the rollback would undo a change for the session
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}

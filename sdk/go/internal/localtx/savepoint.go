@@ -41,9 +41,10 @@ type Tx struct {
 	nested    []savepoint // that the application has set, as GORM and pgx do for nested transactions
 
 	branch.Writes
-	read     bool
-	aborted  bool // a statement has failed, and the database accepts only a rollback
-	settings localSettings
+	sentWrite bool // a statement has had the trait Write
+	read      bool
+	aborted   bool // a statement has failed, and the database accepts only a rollback
+	settings  localSettings
 
 	lockingRead bool // in a held branch whose rollback would release them, it has taken locks with SELECT … FOR UPDATE or the like
 	changedRows bool // there, another statement has looked like a write
@@ -199,6 +200,20 @@ func (tx *Tx) rewind(to savepoint) {
 	}
 }
 
+// countWriter is called before each statement that looks like a write. Its savepoint then becomes a subtransaction that
+// other sessions must look up.
+func (tx *Tx) countWriter() {
+	if tx.sentWrite {
+		return
+	}
+	tx.sentWrite = true
+
+	b := tx.branch
+	if b.writers++; b.writers == b.Dialect.CachedSubtransactions {
+		tx.scope.ManySubtransactions.Store(true)
+	}
+}
+
 // presetTxSavepoint returns the SQL that saves the next local transaction a round trip, if each one needs a savepoint.
 func (b *Branch) presetTxSavepoint(d *branch.Dialect) []string {
 	if !d.ErrorAborts {
@@ -213,7 +228,7 @@ func (b *Branch) releaseTxSavepoint() (statements []string) {
 	if b.Dialect.NestsSavepoints && b.savepoint != absent {
 		statements = []string{"RELEASE SAVEPOINT " + txSavepoint}
 	}
-	statements = append(statements, b.deferred...)
+	statements = slices.Concat(statements, b.closeSharedReads(), b.deferred)
 
 	b.savepoint, b.deferred = absent, nil
 	return statements

@@ -70,9 +70,9 @@ func (tx *Tx) suspendSettings() error {
 }
 
 // endSettings ends the settings of the current transaction, which commits. That waits for the round trip of the next
-// savepoint or of the prepare.
+// savepoint or of the prepare. Shared reads end theirs together.
 func (tx *Tx) endSettings() {
-	if b := tx.branch; b.Dialect.Settings != nil {
+	if b := tx.branch; b.Dialect.Settings != nil && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())
 	}
 }

@@ -164,7 +164,7 @@ func (s *Statement) enter(writer *Tx) (err error) {
 	case writer != nil:
 		statements, err = s.beginBeside(writer)
 	default:
-		statements, err = tx.becomeCurrent()
+		statements, err = s.enterSavepoint()
 	}
 	if err != nil {
 		return err
@@ -186,13 +186,16 @@ func (s *Statement) record() error {
 	b.session.readOnlyMayDiffer = b.session.readOnlyMayDiffer || mayChangeReadOnlyDefault(traits, b.Dialect)
 	b.Queried = b.Queried || traits.NonDML
 	tx.read = tx.read || traits.Read
+	s.noteInHistory()
+
 	if traits.Write {
 		if tx.needsReadOnlyCheck() {
 			if err := b.BeforeRead(&tx.Writes); err != nil {
 				return err
 			}
 		}
-		tx.Wrote, b.Writes.Wrote = true, true
+		tx.Wrote, b.Writes.Wrote, b.SentWrite = true, true, true
+		tx.countWriter()
 		return nil
 	}
 	if alone := tx.implicit && !tx.ReadOnly && len(b.open) == 0; alone { // no rule will ask whether it has written
@@ -253,6 +256,7 @@ func (b *Branch) CompleteStatement() {
 			b.unseen = append(b.unseen, s)
 		}
 		tx.Wrote, b.statementFailed = !s.beside, true
+		b.history = max(b.history, mayHaveWritten)
 		s.assessError()
 	default:
 		b.RanDML = b.RanDML || s.traits.DML
@@ -265,6 +269,8 @@ func (b *Branch) CompleteStatement() {
 	case b.Lost != nil:
 	case s.beside:
 		s.endBeside()
+	case s.mayShare():
+		s.endSharedRead()
 	case tx.implicit:
 		_ = tx.commit() // rolls back if it is aborted
 	}

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"log"
 	"sync"
 	"time"
 
@@ -56,9 +57,6 @@ func (bs *Branches) get(ctx context.Context, p *branch.Pool, isolation string) (
 	if b := bs.find(p); b != nil {
 		return b, b.MakeIdle()
 	}
-	if err := p.Check(); err != nil {
-		return nil, err
-	}
 
 	options := branch.Options{Test: bs.test, Asked: isolation, MayBlockOthers: bs.inService || len(bs.list) > 0 || bs.effects.Summary().Exposed}
 	bs.mu.Lock()
@@ -96,6 +94,16 @@ func (bs *Branches) HasConnection(ctx context.Context, p *branch.Pool) (has bool
 		return nil
 	})
 	return has
+}
+
+// HasManySubtransactions reports whether the request has given a branch so many savepoints with writes that other sessions suffer.
+func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtransactions.Load() }
+
+// WarnOfSubtransactions logs that for a route or a transaction's name.
+func WarnOfSubtransactions(who string) {
+	log.Printf("concordat: %s has written in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. "+
+		"Until it ends, the snapshots of other sessions are slower, above all on standbys: "+
+		"put one local transaction around the loop, or write in a batch. This is logged once", who)
 }
 
 func (bs *Branches) hasUsedPool() bool {

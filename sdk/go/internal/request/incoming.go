@@ -36,6 +36,9 @@ func (in *Incoming) Finish(status int) Answer {
 	if in.shouldWork() && in.expectWork(status) {
 		in.warnOfNoWork()
 	}
+	if in.request.Branches.HasManySubtransactions() && in.isFirstWarning("subtransactions") {
+		WarnOfSubtransactions(in.method + " " + in.path)
+	}
 
 	receipts, err := in.respond(status)
 	in.succeeded = err == nil && status < http.StatusBadRequest
@@ -70,9 +73,14 @@ func (in *Incoming) expectWork(status int) (missing bool) {
 // Matched reports the pattern that the framework's router has matched.
 func (in *Incoming) Matched(pattern string) { in.pattern = pattern }
 
-// warnOfNoWork logs once for each method and pattern. Without a pattern, the route of the configuration counts.
+// isFirstWarning is true once for each topic, method and pattern. Without a pattern, the route of the configuration counts.
+func (in *Incoming) isFirstWarning(topic string) bool {
+	_, warned := in.route.warned.LoadOrStore([3]string{topic, in.method, in.pattern}, true)
+	return !warned
+}
+
 func (in *Incoming) warnOfNoWork() {
-	if _, warned := in.route.warned.LoadOrStore(in.method+" "+in.pattern, true); warned {
+	if !in.isFirstWarning("no work") {
 		return
 	}
 	log.Printf("concordat: %s %s has succeeded in transaction %s without a wrapped pool or a call. If it has written, that has committed outside the transaction: "+

@@ -55,7 +55,7 @@ func (route Route) apply(r *Request) error {
 type routeEntry struct {
 	http.Handler // so that a ServeMux can find it; it is never served
 	Route
-	warned sync.Map // has the method and pattern of each request without work that was logged
+	warned sync.Map // see Incoming.isFirstWarning
 }
 
 // ambiguousPath is the route of a path that routers read in different ways. It refuses transactions.

@@ -4,8 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"net/http"
 	"slices"
+	"sync/atomic"
 	"time"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/hold"
@@ -21,6 +23,14 @@ type ServiceConfig struct {
 	Default     Route
 	Routes      map[string]Route
 }
+
+func (c ServiceConfig) takesPart() bool {
+	return c.Default.takesPart() || slices.ContainsFunc(slices.Collect(maps.Values(c.Routes)), Route.takesPart)
+}
+
+// TestMode says whether this process has made a test client. Its services then need no key, and its pools no supported database.
+// That only waives the checks at the start: a real transaction still fails without either.
+var TestMode atomic.Bool
 
 // A Service joins the transactions of its callers. It is safe for concurrent use.
 type Service struct {
@@ -38,6 +48,10 @@ func NewService(config ServiceConfig) (_ *Service, err error) {
 	}
 	if s.router, err = newRouter(config); err != nil {
 		return nil, err
+	}
+	if len(s.keys) == 0 && config.takesPart() && !TestMode.Load() {
+		return nil, errors.New("concordat: a route accepts or requires transactions, but the service has no signing key; set ServiceConfig.SigningKeys or " +
+			wire.KeysVariable + ", which 'concordat dev' prints. A test needs none if it calls concordat.NewTestClient first")
 	}
 	if s.holder, err = hold.NewHolder(config.Name, config.MaxHolds, rolledBack); err != nil {
 		return nil, err

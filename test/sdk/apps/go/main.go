@@ -106,6 +106,11 @@ func newService() (*concordat.Service, error) {
 	if n, err := strconv.Atoi(os.Getenv("MAX_HOLDS")); err == nil {
 		config.MaxHolds = &n
 	}
+
+	// Only the test mode lets a service start without a key. A case checks that it then joins nothing.
+	if os.Getenv("CONCORDAT_SIGNING_KEYS") == "" {
+		concordat.NewTestClient(concordat.TestConfig{})
+	}
 	return concordat.NewService(config)
 }
 

@@ -3,6 +3,7 @@
 package sqldb
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"database/sql/driver"
@@ -19,6 +20,7 @@ import (
 )
 
 // Wrap returns a pool whose statements take part in the run of their context. configure sets the options.
+// It panics for an invalid option or an unsupported driver.
 func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	request.HasWrapped.Store(true)
 
@@ -28,6 +30,9 @@ func Wrap(db *sql.DB, configure func(*branch.Pool)) *sql.DB {
 	c.pool.Open = func() int { return db.Stats().OpenConnections }
 	c.pool.KnownDriver = slices.Contains([]string{"*stdlib.Driver", "*pq.Driver"}, fmt.Sprintf("%T", db.Driver()))
 	configure(&c.pool)
+	if err := cmp.Or(c.pool.Check(), checkDriver(packageOf(db.Driver()))); err != nil {
+		panic(err.Error())
+	}
 
 	wrapped := sql.OpenDB(c)
 	wrapped.SetMaxIdleConns(math.MaxInt) // an idle one holds no real connection

@@ -54,4 +54,7 @@ func (mysql) call(a *analysis, function string, _ tokens) {
 	a.SessionLock = a.SessionLock || function == "get_lock"
 }
 
+// isPlainRead is false, because a statement outside a local transaction needs no savepoint there.
+func (mysql) isPlainRead(tokens) bool { return false }
+
 func (mysql) savepointName(name string) string { return "`" + strings.ToLower(name) + "`" }

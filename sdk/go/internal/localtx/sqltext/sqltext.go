@@ -22,6 +22,7 @@ type Traits struct {
 	Notify      bool // uses PostgreSQL's notifications
 	SessionLock bool // takes a session lock that cannot be kept until the global commit
 	Read        bool // is a query
+	PlainRead   bool // only queries, and calls nothing but a few built-in functions; sdk/testdata/plain-reads.json defines it
 	Write       bool // may write or lock
 	DML         bool // starts with INSERT, UPDATE, DELETE or REPLACE
 	NonDML      bool // starts with anything else; several statements can have both traits
@@ -59,11 +60,13 @@ const (
 // Analyze returns the combined traits of all statements.
 func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 	a := analysis{grammar: grammars[syntax]}
+	onlyPlainReads := true
 	for _, sql := range batch {
 		a.args = sql.Args
 		for _, statement := range tokenize(sql.Text, a.grammar).statements() {
 			a.command(statement)
 			a.clauses(statement)
+			onlyPlainReads = onlyPlainReads && a.grammar.isPlainRead(statement)
 		}
 	}
 
@@ -74,6 +77,8 @@ func Analyze(syntax branch.Syntax, batch ...SQL) Traits {
 
 	// It also keeps locks only between texts.
 	a.SessionLock = a.SessionLock || a.AdvisoryLock && a.AdvisoryUnlock
+
+	a.PlainRead = onlyPlainReads && a.Read && !a.hasEffect()
 	return a.Traits
 }
 
@@ -87,6 +92,8 @@ type grammar interface {
 	clause(a *analysis, ts tokens, i int)
 	// call looks at a function call. rest follows its opening parenthesis.
 	call(a *analysis, function string, rest tokens)
+	// isPlainRead reports whether the words of a statement allow the trait PlainRead.
+	isPlainRead(ts tokens) bool
 	// savepointName returns a name as for Savepoint.Name.
 	savepointName(name string) string
 }

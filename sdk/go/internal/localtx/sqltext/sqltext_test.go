@@ -76,6 +76,26 @@ func TestSharedCases(t *testing.T) {
 	}
 }
 
+func TestPlainReads(t *testing.T) {
+	var file struct{ Words, Plain, Other []string }
+	text, err := os.ReadFile("../../../../testdata/plain-reads.json")
+	if err == nil {
+		err = json.Unmarshal(text, &file)
+	}
+	if err != nil || len(file.Plain) == 0 || len(file.Other) == 0 {
+		t.Fatal("no cases: ", err)
+	}
+
+	if !slices.Equal(harmlessWords, file.Words) || !slices.IsSorted(harmlessWords) {
+		t.Errorf("the words are %v, want %v in order", harmlessWords, file.Words)
+	}
+	for _, text := range slices.Concat(file.Plain, file.Other) {
+		if got := Analyze(branch.PostgresSyntax, SQL{Text: text}).PlainRead; got != slices.Contains(file.Plain, text) {
+			t.Errorf("%q: PlainRead is %t", text, got)
+		}
+	}
+}
+
 func TestSettingsInParameters(t *testing.T) {
 	for _, c := range []struct {
 		args []any

@@ -1,0 +1,35 @@
+package sqldb
+
+import (
+	"database/sql/driver"
+	"fmt"
+	"reflect"
+	"regexp"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/request"
+)
+
+// otherDatabases finds the packages of well-known drivers for databases that cannot take part. Any other driver may wrap
+// one that can, as those for tracing do, so only its first use in a run shows that.
+var otherDatabases = regexp.MustCompile(`^(modernc\.org/sqlite|github\.com/[^/]+/(go-sqlite3?|go-mssqldb|godror|go-ora|clickhouse-go|go-duckdb|duckdb-go))(/|$)`)
+
+// packageOf returns the import path of a driver's type, or "".
+func packageOf(d driver.Driver) string {
+	t := reflect.TypeOf(d)
+	if t == nil {
+		return ""
+	}
+	if t.Kind() == reflect.Pointer {
+		t = t.Elem()
+	}
+	return t.PkgPath()
+}
+
+// checkDriver returns an error if the driver in this package is known to be for an unsupported database.
+func checkDriver(importPath string) error {
+	if !otherDatabases.MatchString(importPath) || request.TestMode.Load() {
+		return nil
+	}
+	return fmt.Errorf("concordat: WrapDB needs a pool of PostgreSQL, MariaDB or MySQL, but its driver is %s. "+
+		"A test may use it if it calls concordat.NewTestClient first", importPath)
+}

@@ -1,0 +1,48 @@
+package sqltext
+
+import (
+	"slices"
+	"strings"
+)
+
+// harmlessWords are the keywords and built-in functions that may precede a parenthesis in a plain read, in order.
+// sdk/testdata/plain-reads.json has the same list.
+var harmlessWords = strings.Fields(`
+	abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat count cube
+	date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group grouping having
+	ilike in intersect join json_agg json_build_array json_build_object jsonb_agg jsonb_build_array jsonb_build_object
+	lateral least length like limit lower materialized max min not now nullif numeric offset on or over rank rollup round
+	row row_number select sets some string_agg substring sum then timestamp to_json to_jsonb trim union unnest upper using
+	values varchar varying when where with zone`)
+
+// isPlainRead reports whether a statement is a query that calls no function of the application. Analyze also rules out
+// the other traits.
+func (postgres) isPlainRead(ts tokens) bool {
+	for ts.at(0).is("(") {
+		ts = ts[1:]
+	}
+	if !ts.at(0).is("select", "with", "values", "table") {
+		return false
+	}
+
+	for i, t := range ts {
+		isCall := ts.at(i+1).is("(") && (t.kind == word || t.kind == quotedName)
+		if t.is("into") || isCall && !isHarmless(ts, i) {
+			return false
+		}
+	}
+	return true
+}
+
+// isHarmless reports whether the name at i is one of harmlessWords, and not a function of that name in another schema.
+func isHarmless(ts tokens, i int) bool {
+	_, listed := slices.BinarySearch(harmlessWords, ts[i].text)
+	qualified := ts.at(i - 1).is(".")
+	builtIn := ts.at(i-2).is("pg_catalog") && !ts.at(i-3).is(".")
+	return listed && ts[i].kind == word && (!qualified || builtIn)
+}
+
+// hasEffect reports whether the statements do more than read, as far as the other traits tell.
+func (t Traits) hasEffect() bool {
+	return t.Control || t.Notify || t.SessionLock || t.Write || t.Session || t.OwnWait || t.AdvisoryLock || t.AdvisoryUnlock
+}
