@@ -39,6 +39,7 @@ export class Client {
   readonly #options: ClusterOptions;
   readonly #signingKey?: string;
   readonly #lockTimeouts = new LockTimeouts();
+  readonly #warned = new Set<string>();
   #cluster?: ClusterCoordinator;
 
   /** It checks the options and the credentials, but does not connect. In test mode it needs neither. */
@@ -56,7 +57,12 @@ export class Client {
   }
 
   #execute<T>(work: Work<T>, options: RunPlan): Promise<Result & { value: T }> {
-    const client = { coordinator: this.#coordinator(), lockTimeouts: this.#lockTimeouts, signingKey: this.#signingKey };
+    const client = {
+      coordinator: this.#coordinator(),
+      lockTimeouts: this.#lockTimeouts,
+      warned: this.#warned,
+      signingKey: this.#signingKey,
+    };
     return new Transaction(client, work, options).execute();
   }
 

@@ -34,9 +34,17 @@ export type ConflictKind = keyof typeof CONFLICTS;
 
 export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
 
-/** The specification requires these words wherever a library offers independent calls. */
 export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
 
+/** The warning for a route or a transaction function that writes in many local transactions. */
+export function subtransactionsWarning(subject: string): string {
+  return (
+    `${subject} has made 64 or more subtransactions in PostgreSQL, because each write outside a local transaction needs a savepoint. ` +
+    "That slows down the snapshots of other sessions, above all on standbys. Put one local transaction around the loop, or send a batch"
+  );
+}
+
+/** The specification requires these words wherever a library offers independent calls. */
 export const RISK_OF_INDEPENDENCE = "can lose updates";
 const INDEPENDENT = `call independent() in both. Independent calls do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}`;
 
@@ -82,7 +90,6 @@ export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   }
 }
 
-/** For a dependency that lacks a private part on which this library relies. */
 export function messageOf(error: unknown): string {
   return error instanceof Error ? error.message || String((error as NodeJS.ErrnoException).code) : String(error);
 }

@@ -1,6 +1,6 @@
 import { trackCallbacks } from "./callbacks.js";
 import { enter } from "./context.js";
-import { ConcordatError, messageOf } from "./errors.js";
+import { ConcordatError, messageOf, subtransactionsWarning } from "./errors.js";
 import { globals } from "./globals.js";
 import { type CallSignature, formatReason, formatReceipts, RECEIPTS_HEADER, signResponse } from "./headers.js";
 import type { Hold } from "./holds/hold.js";
@@ -227,6 +227,13 @@ export class JoinedRequest implements IncomingRequest {
 
   async #close(failed: boolean): Promise<void> {
     await this.request.close();
+
+    // Only now is the route known that the framework has matched.
+    if (this.request.hasManySubtransactions) {
+      const { method, path } = this.head;
+      this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);
+    }
+
     if (failed && this.request.callbacks.length > 0) trackCallbacks(this.request.runCallbacks("rollback"));
     this.span.end({ "concordat.id": this.request.id }, failed);
   }
@@ -240,7 +247,10 @@ export class JoinedRequest implements IncomingRequest {
 
     if (globals.hasWrapped) {
       // The handler may be correct, as when a cache had the answer.
-      route.warnOfNoWork(head.method, head.path, request.id, this.matched);
+      const message =
+        `${head.method} ${head.path} has succeeded in transaction ${request.id} without a wrapped pool or a call. If it has written, ` +
+        "that has committed outside the transaction: wrap the pool, and keep the context with AsyncResource.bind";
+      route.warnOnce("no work", head.method, message, this.matched);
     } else {
       request.forbidSuccess(
         "this service has wrapped no pool and no HTTP client, so the handler's work may have committed already; wrap its pool. " +

@@ -101,6 +101,8 @@ export class Request {
   usedPool = false;
   /** It has made a call or tried to prepare, so the run may have prepared branches. */
   exposed = false;
+  /** One of its branches has reached the number of subtransactions that PostgreSQL caches. */
+  hasManySubtransactions = false;
   /** The number of calls in progress. */
   calls = 0;
   /** Grows whenever a statement or a call ends. */

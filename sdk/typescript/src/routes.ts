@@ -8,7 +8,7 @@ import { checkIsolation } from "./sql/control.js";
 export class Route {
   readonly incoming: RouteOptions["incoming"];
   readonly isolation: RouteOptions["isolation"];
-  /** The methods for which a request without work was logged, by what the framework's router has matched. */
+  /** The topics and methods of the warnings that were logged, by what the framework's router has matched. */
   readonly #warned = new WeakMap<object, Set<string>>();
 
   constructor({ incoming, isolation }: RouteOptions) {
@@ -25,17 +25,14 @@ export class Route {
     return this.incoming === "require" || ["POST", "PUT", "PATCH", "DELETE"].includes(method);
   }
 
-  /** Warns once for each method and matched route. */
-  warnOfNoWork(method: string, path: string, id: string, matched: object = this): void {
-    const methods = this.#warned.get(matched) ?? new Set();
-    if (methods.has(method)) return;
-    this.#warned.set(matched, methods.add(method));
+  /** Warns once for each topic, method and matched route. */
+  warnOnce(topic: string, method: string, message: string, matched: object = this): void {
+    const key = `${topic} ${method}`;
+    const warned = this.#warned.get(matched) ?? new Set();
+    if (warned.has(key)) return;
+    this.#warned.set(matched, warned.add(key));
 
-    process.emitWarning(
-      `${method} ${path} has succeeded in transaction ${id} without a wrapped pool or a call. If it has written, that has committed ` +
-        "outside the transaction: wrap the pool, and keep the context with AsyncResource.bind. This is logged once for each route",
-      "ConcordatWarning",
-    );
+    process.emitWarning(`${message}. This is logged once for each route`, "ConcordatWarning");
   }
 }
 
@@ -60,6 +57,12 @@ export class Routes {
       }
       this.#named.push({ method, parts: normalize(path).split("*"), route: new Route({ incoming, isolation }) });
     }
+  }
+
+  /** Whether any route accepts or requires transactions. */
+  get anyTakesPart(): boolean {
+    const routes = [this.#default, ...this.#named.map(({ route }) => route)];
+    return routes.some(({ incoming }) => incoming === "accept" || incoming === "require");
   }
 
   find(method: string, path: string): Route {

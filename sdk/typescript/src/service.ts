@@ -62,7 +62,7 @@ export class Service {
   readonly #mayHold: boolean;
   readonly #holder?: Holder;
 
-  /** @throws {TypeError | RangeError} for an invalid option or key */
+  /** @throws {TypeError | RangeError} for an invalid option or key, or if a route takes part and there is no key */
   constructor(options: ServiceOptions = {}) {
     const { serviceName, maxHolds } = options;
     if (maxHolds !== undefined && !(Number.isInteger(maxHolds) && maxHolds >= 0)) {
@@ -74,6 +74,13 @@ export class Service {
 
     this.#routes = new Routes(options);
     this.#keys = loadSigningKeys(options.signingKeys);
+    if (this.#routes.anyTakesPart && this.#keys.length === 0 && !globals.testCluster) {
+      throw new TypeError(
+        "a route takes part in transactions, but this service has no signing key; set CONCORDAT_SIGNING_KEYS or the option signingKeys " +
+          "to the value that its callers have. In a test, or a script that serves nothing, first call enableTestMode() of concordat/testing",
+      );
+    }
+
     this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
     this.#mayHold = maxHolds !== 0;
     if (serviceName) this.#holder = new Holder(serviceName, maxHolds);

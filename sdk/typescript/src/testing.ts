@@ -17,7 +17,8 @@ export interface TestMode {
 }
 
 /**
- * Lets all clients of this process work without a cluster, an agent or a key. Call it before `new Client()`.
+ * Lets all clients and services of this process work without a cluster, an agent or a key. Call it before you create
+ * them: in a setup file, or in a module that you import before your application.
  *
  * A run is then an ordinary transaction in each database, or a savepoint if the pool's connection is in the test's own
  * transaction. Calls carry no header and need no receipts, so what a service does is not rolled back.

@@ -1,7 +1,7 @@
 // The caller's side of a transaction: running its function, and retrying it.
 
 import { enter } from "./context.js";
-import { ConcordatError } from "./errors.js";
+import { ConcordatError, subtransactionsWarning } from "./errors.js";
 import type { LockTimeouts } from "./lock-timeouts.js";
 import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT, participantOf, randomName } from "./names.js";
 import { type Failure, failureOf, type Report } from "./report.js";
@@ -110,6 +110,15 @@ const COMMIT_ALLOWANCE = 5000;
 const MAX_REPEATED_CALLS = 3;
 const MAX_NAME = 100;
 
+/** What the transactions of one client share. */
+interface Shared {
+  coordinator: Coordinator;
+  lockTimeouts: LockTimeouts;
+  /** The names of the transactions whose subtransactions were warned of. */
+  warned: Set<string>;
+  signingKey?: string;
+}
+
 /** One call of `transaction` or `submit`. */
 export class Transaction<T> {
   readonly #begun = performance.now();
@@ -123,7 +132,7 @@ export class Transaction<T> {
   #failure: Failure = {};
 
   constructor(
-    private readonly client: { coordinator: Coordinator; lockTimeouts: LockTimeouts; signingKey?: string },
+    private readonly client: Shared,
     private readonly work: Work<T>,
     private readonly options: RunPlan,
   ) {
@@ -316,7 +325,17 @@ export class Transaction<T> {
       return value;
     } finally {
       options.signal?.removeEventListener("abort", cancel);
+      if (request.hasManySubtransactions) this.#warnOfSubtransactions();
     }
+  }
+
+  #warnOfSubtransactions(): void {
+    const { label } = this.options;
+    if (this.client.warned.has(label)) return;
+    this.client.warned.add(label);
+
+    const warning = subtransactionsWarning(`the transaction ${label}`);
+    process.emitWarning(`${warning}. This is logged once for each name`, "ConcordatWarning");
   }
 
   /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */

@@ -228,7 +228,7 @@ test("a failed call that has lost its connection asks about its reads on another
       serviceOf(async (_req, res) => {
         await pool.query("SELECT 1");
         broken = true;
-        await pool.query("SELECT 2").catch(() => res.sendStatus(404));
+        await pool.query("SELECT f()").catch(() => res.sendStatus(404));
       }),
     );
 

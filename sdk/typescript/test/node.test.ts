@@ -10,12 +10,15 @@ import { promisify } from "node:util";
 import * as concordat from "concordat";
 import { middleware } from "concordat/express";
 import { plugin } from "concordat/fastify";
+import { wrap as wrapKnex } from "concordat/knex";
 import { wrap as wrapMysql } from "concordat/mysql2";
 import { wrap } from "concordat/pg";
 import { wrap as wrapPrisma } from "concordat/prisma";
+import { enableTestMode } from "concordat/testing";
 import { wrap as wrapTypeorm } from "concordat/typeorm";
 import express from "express";
 import fastify from "fastify";
+import knex from "knex";
 import mysql from "mysql2";
 import pg from "pg";
 import { DataSource } from "typeorm";
@@ -63,7 +66,13 @@ test("a branch that has written names itself after the last one, unless a prepar
 
 test("a statement that nobody awaits is waited for, and its rollback need not end the process", async (t) => {
   concordat.tolerateRefusedWork();
-  t.mock.timers.enable({ apis: ["setTimeout"] }); // a failed request waits only briefly
+
+  // A failed request waits only for 500 ms. Mocked timers would not let fetch clear those of earlier connections.
+  const { setTimeout } = globalThis;
+  t.mock.method(globalThis, "setTimeout", (callback: () => void, ms: number, ...args: []) =>
+    setTimeout(callback, ms === 500 ? 60_000 : ms, ...args),
+  );
+
   const cases = [
     [200, false, `1 ${RECEIPT}`],
     [404, false, "none"],
@@ -112,8 +121,8 @@ test("a callback watches the branch that has written, not an earlier one on a re
 
   await call();
   await concordat.waitForCallbacks();
-  assert.match(replica.log.join(), /name_branch\(false\)/);
-  assert.match(primary.log.join(), /name_branch\(true\).*branch_outcome/);
+  assert.match(replica.log.join(), /name_branch\(false, false\)/);
+  assert.match(primary.log.join(), /name_branch\(true, true\).*branch_outcome/);
 });
 
 test("a local rollback drops its own callbacks, but never silently those of another task", async (t) => {
@@ -506,6 +515,24 @@ test("a Release arrives although it needs more than the second for which the cal
   await fetch(node); // the server would have noticed a disconnection by now
   assert.equal(response.destroyed, false);
   response.end("{}");
+});
+
+test("what depends only on the configuration fails at the start", async (t) => {
+  const keyless = (incoming: "accept" | "require" | "ignore") => ({ signingKeys: [], routes: { "/a": { incoming } } });
+  assert.throws(() => middleware(keyless("accept")), /CONCORDAT_SIGNING_KEYS/);
+  assert.throws(() => middleware({ signingKeys: [], incoming: "require" }), /CONCORDAT_SIGNING_KEYS/);
+  await assert.rejects(async () => fastify().register(plugin, keyless("require")), /CONCORDAT_SIGNING_KEYS/);
+  middleware(keyless("ignore"));
+
+  assert.throws(() => middleware({ maxHolds: 1 }), /set serviceName/);
+  assert.throws(() => wrapKnex(knex({ client: "mssql" })), /must be pg or mysql2, got mssql/);
+  assert.throws(
+    () => wrapTypeorm(new DataSource({ type: "cockroachdb", timeTravelQueries: false })),
+    /got cockroachdb/,
+  );
+
+  t.after(enableTestMode().disable);
+  middleware(keyless("accept"));
 });
 
 test("wrong options are refused by name", async () => {

@@ -1,5 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
+import { PLAIN_WORDS } from "../dist/sql/plain-read.js";
 import { Statement, type Trait } from "../dist/sql/statement.js";
 
 test("statements have the traits that all libraries share", () => {
@@ -15,6 +16,13 @@ test("statements have the traits that all libraries share", () => {
       assert.deepEqual(actual, [new Set(traits), local, session], `${dialect}: ${sql}`);
     }
   }
+});
+
+test("plain reads are those of all libraries", () => {
+  const { words, plain, other } = require("../../testdata/plain-reads.json");
+  assert.deepEqual([...PLAIN_WORDS], words);
+  for (const sql of plain) assert.ok(new Statement(sql, "postgres").isPlainRead, sql);
+  for (const sql of other) assert.ok(!new Statement(sql, "postgres").isPlainRead, sql);
 });
 
 test("set_config may take its name and scope from parameters, which cannot inject SQL", () => {

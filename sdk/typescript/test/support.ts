@@ -27,8 +27,8 @@ export function signed(method = "GET", changes: Partial<RunParameters> = {}) {
   return { "concordat-transaction": signRequest(KEY, method, { ...run, ...changes }).header };
 }
 
-/** Returns a wrapped pool with one connection, the statements that it got, and its options. */
-export function database(onStatement = () => {}) {
+/** Returns a wrapped pool with one connection, the statements that it got, and its options. onStatement may return a row. */
+export function database(onStatement: (text: string) => unknown = () => {}) {
   const log: string[] = [];
   class Client extends EventEmitter {
     _queryable = true;
@@ -39,9 +39,10 @@ export function database(onStatement = () => {}) {
     query(config: string | { text: string }, _values?: unknown, callback?: (error: null, result: unknown) => void) {
       const text = typeof config === "string" ? config : config.text;
       log.push(text);
-      onStatement();
+      const row = onStatement(text);
       const run = /.*begin_branch\('(.*?)'/.exec(log.join())?.[1];
       const result = { rows: text.includes("name_branch") ? [[`shop=${run}:q`]] : [] };
+      if (Array.isArray(row)) result.rows.push(row);
       if (text.includes("branch_outcome")) result.rows.push(["committed"]);
       return new Promise((resolve) => this.answer(() => (callback ? callback(null, result) : resolve(result))));
     }
@@ -51,7 +52,7 @@ export function database(onStatement = () => {}) {
 }
 
 /** What rolls back a branch. */
-export const ROLLBACK = "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()";
+export const ROLLBACK = "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all() WHERE concordat.code_may_lock()";
 
 export async function listen(t: TestContext, listener: RequestListener): Promise<string> {
   const server = createServer(listener).listen(0, "127.0.0.1");

@@ -73,10 +73,27 @@ export interface PostgresSavepoints {
   /** Like suspendSettings, inside a savepoint that will be rolled back. It needs no round trip. */
   hideSettings(): void;
   resumeSettings(state: string): void;
+  /** Precedes a read in a savepoint that will be rolled back, which would release an advisory lock of a function. */
+  rememberLocks?(): void;
+  /** Follows that read, and makes the next round trip fail if it has taken such a lock. */
+  refuseNewLocks?(): void;
+  /** Absent in test mode. */
+  readonly shared?: SharedSavepoints;
+}
+
+/** What it takes to let plain reads share a savepoint. */
+export interface SharedSavepoints {
+  /** Reports whether anything has written or locked a row in the branch, also in a savepoint that was rolled back. */
+  branchHasWritten(): Promise<boolean>;
+  /** Returns the statement that compares the settings at the end of a savepoint of one read, or of several. */
+  endOfReads(isShared: boolean): string;
 }
 
 /** How long one of the library's own steps may take before its connection counts as dead, in ms. */
 const STEP_TIMEOUT = 5000;
+
+/** The subtransactions that PostgreSQL caches for each transaction. Each savepoint that writes is one. */
+export const CACHED_SUBTRANSACTIONS = 64;
 
 /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
 const SHOW_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
@@ -91,10 +108,16 @@ export class Branch {
   state: "new" | "running" | "prepared" | "ended" = "new";
   receipt = "";
   qualifier = "";
+  /** It has begun in the database, and a statement of the application has followed. */
+  sentStatement = false;
   /** An INSERT, UPDATE or DELETE has succeeded. */
   modifiedRows = false;
   /** A statement of any of its requests has looked like a write. */
   sawWriteStatement = false;
+  /** What its statements have written. It is unknown after one that has failed, or that may have called a function. */
+  writes: "none" | "unknown" | "some" = "none";
+  /** The local transactions and single statements of all its requests that have looked like a write, in PostgreSQL. */
+  subtransactions = 0;
   /** The session's read-only default may have changed since the branch began. */
   readOnlyMayDiffer = false;
   /** Why the branch cannot go on. */
@@ -137,8 +160,8 @@ export class Branch {
   ) {
     this.held = request.hold !== undefined;
     this.depth = this.held ? 1 : 0;
-    this.scheduler = new Scheduler(this, request);
     this.protocol = new protocol(this);
+    this.scheduler = new Scheduler(this, request);
   }
 
   /** Gives a held branch to its next request. The connections of earlier handlers stay with their ended requests. */
@@ -337,9 +360,22 @@ export class Branch {
     this.#deferred.push(...statements);
   }
 
+  /** Like defer. The result takes them back and returns true, unless they have been sent or others have followed. */
+  deferRevocably(...statements: string[]): () => boolean {
+    const queue = this.#deferred;
+    const length = queue.push(...statements);
+
+    return () => {
+      const areLast = this.#deferred === queue && queue.length === length;
+      if (areLast) queue.length -= statements.length;
+      return areLast;
+    };
+  }
+
   /** Runs statements of the library until one fails, and returns the rows of the last, separated by spaces. */
   async sql(...statements: string[]): Promise<string> {
-    const all = [...this.#deferred.splice(0), ...statements];
+    const all = [...this.#deferred, ...statements];
+    this.#deferred = [];
     const texts = this.source.dialect === "postgres" && all.length > 1 ? [all.join("; ")] : all;
 
     let rows: string[] = [];
@@ -490,6 +526,7 @@ export class Branch {
     if (this.#lostLocksAt !== undefined && traits.has("write") && !statement.isLockingRead) throw this.#failLostLocks();
     await this.protocol.keepLocks?.(statement);
     await this.step();
+    this.sentStatement = true;
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.#irreversibleChange ||= this.source.dialect === "postgres" ? hasUnknownSetting : traits.has("session");
@@ -497,6 +534,8 @@ export class Branch {
     this.readOnlyMayDiffer ||= traits.has("session") && (this.source.dialect === "mysql" || namesReadOnly);
     this.#mayHaveRead ||= !statement.onlyModifiesRows;
     this.sawWriteStatement ||= traits.has("write");
+    if (traits.has("write")) this.writes = "some";
+    else if (this.writes === "none" && !statement.isPlainRead) this.writes = "unknown";
     this.seemsWritten ||= traits.has("write");
     this.#dirtySession ||= traits.has("session");
     this.#ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
@@ -507,6 +546,7 @@ export class Branch {
       return result;
     } catch (cause) {
       this.seemsWritten = true;
+      if (this.writes === "none") this.writes = "unknown";
 
       const conflict = conflictOf(cause);
       const expected = conflict === "lock-timeout" && (traits.has("own-wait") || this.#ownLockTimeout);

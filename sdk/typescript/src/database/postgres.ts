@@ -2,8 +2,10 @@ import { randomBytes } from "node:crypto";
 import { millis } from "../names.js";
 import type { IsolationLevel } from "../sql/control.js";
 import type { Statement } from "../sql/statement.js";
-import type { Branch, PostgresSavepoints, Protocol, Source } from "./branch.js";
+import type { Branch, PostgresSavepoints, Protocol, SharedSavepoints, Source } from "./branch.js";
 
+const UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()";
+const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
 const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
 
 /**
@@ -14,12 +16,15 @@ const lastReceipts = new WeakMap<Source, WeakMap<object, string>>();
 const participants = new WeakMap<Source, string>();
 
 /** A branch as a prepared transaction of PostgreSQL. */
-export class PostgresProtocol implements Protocol, PostgresSavepoints {
+export class PostgresProtocol implements Protocol, PostgresSavepoints, SharedSavepoints {
   readonly savepoints = this;
+  readonly shared = this;
   /** The last result of the routine keep_locks. */
   #keptLocks = "";
   /** A statement may have taken or released a session lock since then. */
   #locksChanged = false;
+  /** Any statement of the branch has taken or released one. */
+  #usedSessionLocks = false;
 
   constructor(private readonly branch: Branch) {}
 
@@ -37,8 +42,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   /** Asks the database before and after each statement that takes or releases a session lock. */
-  async keepLocks({ traits }: Statement): Promise<void> {
-    const changes = traits.has("advisory-lock") || traits.has("advisory-unlock");
+  async keepLocks({ changesSessionLocks: changes }: Statement): Promise<void> {
+    this.#usedSessionLocks ||= changes;
     if (!changes && !this.#locksChanged) return;
 
     this.#keptLocks = await this.branch.step(`SELECT concordat.keep_locks('${this.#keptLocks}')`);
@@ -48,9 +53,13 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   async prepare(watched: boolean): Promise<boolean> {
     const { branch } = this;
 
+    // An administrator may have declared that only statements take advisory locks. The routines then rely on this.
+    const mayLock = branch.sawWriteStatement || this.#usedSessionLocks;
+
     try {
-      const receipt = this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched})`));
-      if (this.#keptLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
+      const receipt =
+        this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched}, ${mayLock})`));
+      if (this.#usedSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
 
       if (!receipt) {
         // ROLLBACK would undo the application's changes to the session, such as the reset of a tenant's schema.
@@ -85,8 +94,12 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   async rollBack(): Promise<void> {
-    // Session locks must not stay in the pool. A pooler may give another round trip to another session.
-    await this.branch.sql("ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()");
+    const { branch } = this;
+
+    // The request's session locks must not stay in the pool, but one that the connection had before should, if the
+    // request cannot have taken any. A pooler may give another round trip to another session.
+    const unlock = this.#usedSessionLocks ? UNLOCK_ALL : `${UNLOCK_ALL} WHERE concordat.code_may_lock()`;
+    await branch.sql("ROLLBACK", ...(branch.sentStatement ? [unlock] : []));
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
@@ -121,6 +134,10 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
     return this.#hasWrittenAt(this.branch.depth + 1);
   }
 
+  branchHasWritten(): Promise<boolean> {
+    return this.#hasWrittenAt(0);
+  }
+
   async #hasWrittenAt(depth: number): Promise<boolean> {
     // As text, because the application may have its own parser for booleans.
     return (await this.branch.step(`SELECT concordat.savepoint_has_written(${depth})::pg_catalog.text`)) === "true";
@@ -135,7 +152,19 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints {
   }
 
   restoreSettings(): void {
-    this.branch.defer("SELECT concordat.restore_settings()");
+    this.branch.defer(RESTORE_SETTINGS);
+  }
+
+  endOfReads(isShared: boolean): string {
+    return isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS;
+  }
+
+  rememberLocks(): void {
+    this.branch.defer("CALL concordat.remember_locks()");
+  }
+
+  refuseNewLocks(): void {
+    this.branch.defer("CALL concordat.refuse_new_locks()");
   }
 
   suspendSettings(): Promise<string> {

@@ -13,8 +13,9 @@ import type { Request } from "../request.js";
 import { codes, databaseError } from "../sql/codes.js";
 import { isStricter } from "../sql/control.js";
 import { type Statement, UNKNOWN_SETTING } from "../sql/statement.js";
-import type { Branch } from "./branch.js";
+import { type Branch, CACHED_SUBTRANSACTIONS } from "./branch.js";
 import type { LocalTransaction, Scope } from "./local-transaction.js";
+import { SharedReads } from "./shared-reads.js";
 
 /** One turn of the event loop, in ms. Within it, an ORM sends the next statement of a transaction. */
 const LOOP_TURN = 1;
@@ -74,11 +75,15 @@ export class Scheduler {
   readonly #singleReads = new Mutex();
   readonly #otherStatements = new Mutex();
   readonly #sleepers = new Set<() => void>();
+  readonly #sharedReads?: SharedReads;
 
   constructor(
     private readonly branch: Branch,
     private readonly request: Request,
-  ) {}
+  ) {
+    const shared = this.#postgres?.shared;
+    if (shared) this.#sharedReads = new SharedReads(branch, shared);
+  }
 
   get #postgres() {
     return this.branch.protocol.savepoints;
@@ -211,14 +216,19 @@ export class Scheduler {
     const { branch } = this;
     const { transaction } = scope;
     const { singleStatement, mode } = transaction;
+    const sharesSavepoint = await this.#sharedReads?.join(statement, singleStatement);
     this.#current = transaction;
 
     // In PostgreSQL an error aborts the whole transaction, so even a single statement needs a savepoint.
-    if (this.#postgres || !singleStatement) this.#setSavepoints(scope);
+    if (sharesSavepoint) this.#savepoints.push(scope);
+    else if (this.#postgres || !singleStatement) this.#setSavepoints(scope);
     transaction.written ||= statement.traits.has("write") && !mode.readOnly;
 
     if (this.#postgres) {
       if (statement.traits.has("write")) {
+        const isFirstWrite = transaction.onlyLocked === undefined;
+        if (isFirstWrite && ++branch.subtransactions === CACHED_SUBTRANSACTIONS)
+          this.request.hasManySubtransactions = true;
         transaction.onlyLocked = statement.isLockingRead && transaction.onlyLocked !== false;
       }
       transaction.changedSession ||= statement.traits.has("session");
@@ -236,9 +246,24 @@ export class Scheduler {
       return result;
     } catch (error) {
       // PostgreSQL has discarded the scope's work. Rolling back now lets other transactions use the connection.
-      if (this.#postgres && codes(error).state) await this.#undo(scope).catch(() => {}); // the branch is then lost
+      if (this.#postgres && codes(error).state) {
+        await this.#undo(scope).catch(() => {}); // the branch is then lost
+        if (sharesSavepoint && !this.#doomed) await this.#checkUndoneReads(error);
+      }
       throw error;
     }
+  }
+
+  /** The rollback after a failed read has also undone the earlier reads in its savepoint, which seem committed. */
+  async #checkUndoneReads(cause: unknown): Promise<void> {
+    if (!(await this.#sharedReads?.hasWritten())) return;
+
+    throw this.request.fail(
+      "rollback-only",
+      "a read has written, as through a view, and the rollback after the error of a later read may have undone that; " +
+        "run the read that writes in a local transaction of its own",
+      { cause },
+    );
   }
 
   #setSavepoints(innermost: Scope): void {
@@ -331,8 +356,14 @@ export class Scheduler {
     if (reader.suspendedSettings) this.#postgres?.resumeSettings(reader.suspendedSettings);
     await this.#saveSettings(reader, statement);
 
+    // The rollback would release a lock that a function has taken for the rest of the reader's transaction.
+    const watchesLocks = !reader.singleStatement && !statement.changesSessionLocks;
+    if (watchesLocks) this.#postgres?.rememberLocks?.();
+
     try {
       const result = await branch.execute(statement, query);
+      if (watchesLocks) this.#postgres?.refuseNewLocks?.();
+
       // Both compare the reader's settings, before the rollback would hide a change.
       if (reader.singleStatement) this.#postgres?.hideSettings();
       else reader.suspendedSettings = await this.#postgres?.suspendSettings();
@@ -379,7 +410,13 @@ export class Scheduler {
 
     try {
       if (!this.#doomed) await this.#checkCommit(transaction);
-      this.#postgres?.restoreSettings();
+
+      if (this.#sharedReads?.isOpen) {
+        this.#sharedReads.leave();
+        this.#savepoints.length = 0;
+      } else {
+        this.#postgres?.restoreSettings();
+      }
     } finally {
       this.#vacate();
     }

@@ -1,4 +1,5 @@
 import { type Control, type IsolationLevel, isolationIn, parseControl } from "./control.js";
+import { isPlainQuery } from "./plain-read.js";
 import { argumentsAt, type Dialect, keyword, outline, splitCommands, type Token, tokenize } from "./tokens.js";
 
 /** docs/design/libraries/localtx.md explains the traits, and sdk/testdata/statements.json defines them. */
@@ -40,6 +41,8 @@ export class Statement {
   readonly isQuery: boolean;
   /** It is one SELECT that takes locks, as with FOR UPDATE. */
   readonly isLockingRead: boolean;
+  /** In PostgreSQL: it only queries, so it may share a savepoint with others. A view can still hide a write in it. */
+  readonly isPlainRead: boolean;
   /** The PostgreSQL settings that it changes until the end of the transaction. */
   readonly localSettings: string[] = [];
   /** The PostgreSQL settings that it changes for the session. */
@@ -75,7 +78,14 @@ export class Statement {
     if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
 
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
+    this.isPlainRead =
+      dialect === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
+  }
+
+  /** It takes or releases a session lock of PostgreSQL. */
+  get changesSessionLocks(): boolean {
+    return this.traits.has("advisory-lock") || this.traits.has("advisory-unlock");
   }
 
   #readMysql(words: string): void {

@@ -25,8 +25,10 @@ const routes: Record<string, RouteOptions> = {
   "/read-uncommitted": { incoming: "accept", isolation: "read uncommitted" },
 };
 const scriptPaths = [...Object.keys(routes), "/refused"];
+// Without a key, the library would refuse to start with a route that takes part.
+const isOnlyCaller = !process.env.CONCORDAT_SIGNING_KEYS && !process.env.TEST_MODE;
 const options: ServiceOptions = {
-  routes: { ...routes, "/headers": { incoming: "accept" }, "/ignored": { incoming: "ignore" } },
+  routes: isOnlyCaller ? {} : { ...routes, "/headers": { incoming: "accept" }, "/ignored": { incoming: "ignore" } },
   maxTimeout: 30_000,
   serviceName: SERVICE_NAME,
   maxHolds: MAX_HOLDS ? Number(MAX_HOLDS) : undefined,

@@ -1,0 +1,136 @@
+// What the library sends around the application's statements, with a stand-in for PostgreSQL.
+
+import assert from "node:assert/strict";
+import { type TestContext, test } from "node:test";
+import { coordinator, database, ROLLBACK, serve, signed } from "./support.js";
+
+const READ = "SELECT 1";
+const FAILING_READ = "SELECT 1 / 0";
+const QUESTION = "SELECT concordat.savepoint_has_written(0)::pg_catalog.text";
+
+/** Runs statements on one connection in a transaction, and catches their errors. */
+async function run(t: TestContext, statements: string[], { hasWritten = false } = {}) {
+  const { client } = await coordinator(t);
+  const { pool, log } = database((text) => {
+    if (text === FAILING_READ) throw Object.assign(new Error("division by zero"), { severity: "ERROR", code: "22012" });
+    return text.endsWith(QUESTION) && [String(hasWritten)];
+  });
+
+  const work = async () => {
+    const connection = await pool.connect();
+    for (const text of statements) await connection.query(text).catch(() => {});
+    connection.release();
+  };
+  const error = await client.transaction(work).then(() => undefined, String);
+
+  const sent = log.flatMap((text) => text.split("; "));
+  const count = (start: string) => sent.filter((text) => text.startsWith(start)).length;
+  return { log, error, count };
+}
+
+test("ten reads and a write take 16 round trips on a new connection", async (t) => {
+  const { log, count } = await run(t, [...Array(10).fill(READ), "UPDATE t"]);
+  assert.deepEqual([log.length, count("SAVEPOINT"), count("CALL concordat.end_shared_reads")], [16, 2, 1]);
+});
+
+test("only consecutive plain reads share a savepoint, and only before the first write", async (t) => {
+  const cases: [statements: string[], hasWritten: boolean, savepoints: number, questions: number, shared: number][] = [
+    [[READ], false, 1, 0, 0],
+    [[READ, READ], false, 1, 0, 1],
+    [["UPDATE t", READ, READ], true, 3, 0, 0],
+    [[READ, "SELECT f()", READ], false, 3, 0, 0],
+    [["SELECT f()", READ, READ, READ], false, 2, 1, 1],
+    [["SELECT f()", READ, READ, READ], true, 4, 1, 0],
+    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], false, 3, 0, 1],
+    [[FAILING_READ], false, 1, 0, 0],
+    [[FAILING_READ, READ, READ], false, 2, 1, 1],
+    [[READ, FAILING_READ, READ, READ], false, 2, 1, 1],
+  ];
+
+  for (const [statements, hasWritten, ...expected] of cases) {
+    const { error, count } = await run(t, statements, { hasWritten });
+    const actual = [count("SAVEPOINT"), count(QUESTION), count("CALL concordat.end_shared_reads")];
+    assert.deepEqual([error, actual, count("RELEASE")], [undefined, expected, expected[0]], statements.join("; "));
+  }
+});
+
+test("a failed read fails the run if its rollback may have undone the write of an earlier read", async (t) => {
+  const { error } = await run(t, [READ, FAILING_READ], { hasWritten: true });
+  assert.match(String(error), /a read has written/);
+});
+
+test("the routines learn whether a statement may have taken an advisory lock", async (t) => {
+  const cases = [
+    [READ, false, 0],
+    ["SELECT pg_advisory_xact_lock(1)", true, 0],
+    ["SELECT pg_advisory_lock(1)", true, 1],
+    ["SELECT pg_advisory_unlock(1)", true, 1],
+  ] as const;
+
+  for (const [text, mayLock, transfers] of cases) {
+    const { count } = await run(t, [text]);
+    const actual = [
+      count(`SELECT concordat.name_branch(false, ${mayLock})`),
+      count("CALL concordat.transfer_locks('')"),
+    ];
+    assert.deepEqual(actual, [1, transfers], text);
+  }
+});
+
+test("a rollback releases session locks only if the request may have taken one", async (t) => {
+  const cases = [
+    [READ, false, ROLLBACK],
+    ["SELECT pg_advisory_lock(1)", false, "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()"],
+    [READ, true, "ROLLBACK"],
+  ] as const;
+
+  for (const [text, beginFails, rollback] of cases) {
+    const { pool, log } = database((sent) => {
+      if (beginFails && sent.startsWith("BEGIN"))
+        throw Object.assign(new Error(), { severity: "ERROR", code: "3F000" });
+    });
+    const call = await serve(t, (_req, res) => pool.query(text, () => res.sendStatus(500)));
+    await call();
+    assert.ok(log.includes(rollback), log.join("\n"));
+  }
+});
+
+/** Returns a function that lists the warnings about subtransactions so far. */
+function watchWarnings(t: TestContext): () => string[] {
+  const { mock } = t.mock.method(process, "emitWarning", () => {});
+  return () => mock.calls.map((call) => String(call.arguments[0])).filter((text) => text.includes("subtransactions"));
+}
+
+test("64 writes with a savepoint each cause one warning for each name of a transaction", async (t) => {
+  const warnings = watchWarnings(t);
+  const { client } = await coordinator(t);
+  const { pool } = database();
+  const write = (name: string, statements: string[]) =>
+    client.transaction(
+      async () => {
+        const connection = await pool.connect();
+        for (const text of statements) await connection.query(text);
+      },
+      { name },
+    );
+
+  await write("few", Array(63).fill("UPDATE t"));
+  await write("together", ["BEGIN", ...Array(70).fill("UPDATE t"), "COMMIT"]);
+  for (const name of ["import", "import", "export"]) await write(name, Array(64).fill("UPDATE t"));
+
+  const names = warnings().map((text) => text.split(" ")[2]);
+  assert.deepEqual(names, ["import", "export"]);
+});
+
+test("a service warns of subtransactions once for each route", async (t) => {
+  const warnings = watchWarnings(t);
+  const { pool } = database();
+  const call = await serve(t, async (_req, res) => {
+    for (let i = 0; i < 64; i++) await pool.query("UPDATE t");
+    res.end();
+  });
+
+  for (const method of ["PUT", "PUT", "POST"]) assert.equal((await call({ method, headers: signed(method) }))[0], 200);
+  const routes = warnings().map((text) => text.split(" has ")[0]);
+  assert.deepEqual(routes, ["PUT /", "POST /"]);
+});
