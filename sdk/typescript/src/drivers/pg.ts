@@ -1,6 +1,6 @@
 // This file imports only the types of pg, so that an application without that driver can load and bundle it.
 
-import type { Client, Pool, PoolClient, QueryResult } from "pg";
+import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
 import { globals, markWrapped } from "../globals.js";
 import { checkVersion } from "../versions.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
@@ -19,6 +19,16 @@ function deliver(result: Promise<unknown>, args: unknown[]): Promise<unknown> | 
 
   callBack(result, callback as Callback, (value) => [value]);
   return undefined;
+}
+
+/** Returns the first argument of `query` as it is now, without its values and its callback. */
+function withoutCallback(config: string | object, text: string): string | QueryConfig {
+  if (typeof config === "string") return config;
+
+  // The options of a class may be getters, so the copy inherits them. That is slow in V8, so plain objects avoid it.
+  const changes = { text, values: undefined, callback: undefined };
+  if (Object.getPrototypeOf(config) === Object.prototype) return { ...config, ...changes };
+  return Object.create(config, Object.getOwnPropertyDescriptors(changes));
 }
 
 export const pgDriver: Driver<Client> = {
@@ -41,18 +51,12 @@ export const pgDriver: Driver<Client> = {
         const text = textOf(config);
         const given = typeof args[1] === "function" ? undefined : (args[1] as unknown[] | undefined);
         const values = new Values(given ?? (config as Config)?.values);
-
-        // It inherits the other options, some of which may be getters.
-        const withoutCallback = Object.create(typeof config === "string" ? {} : (config as object), {
-          text: { value: text, enumerable: true },
-          values: { writable: true, enumerable: true },
-          callback: { writable: true },
-        });
+        const copy = withoutCallback(config as string | object, text);
 
         const result = session.execute({
           text,
           values,
-          send: () => client.query(withoutCallback, values.copy),
+          send: () => client.query(copy, values.copy),
           reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
         });
         return deliver(result, args);
