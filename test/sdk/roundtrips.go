@@ -33,7 +33,7 @@ var roundTrips = map[string][]trips{
 		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MariaDB, without: 33, caller: 55, service: 51},
 	},
 	"typescript": {
-		{variant: "drizzle+express", engine: Postgres, without: 11, caller: 24, service: 23},
+		{variant: "drizzle+express", engine: Postgres, without: 11, caller: 15, service: 14},
 		{variant: "drizzle+express", engine: MariaDB, without: 11, caller: 20, service: 19},
 	},
 }

@@ -23,9 +23,6 @@ func init() {
 			{Name: "typeorm+express", On: []Engine{MariaDB}},
 			{Name: "sequelize+express", On: []Engine{Postgres, MariaDB}},
 		},
-		Skip: Skip{
-			"L1/shared reads: a view that*": "not built yet", "L1/subtransactions*": "not built yet", "L6/a function's transaction lock*": "not built yet", "L6/declared locks: a session*": "not built yet",
-		},
 		Cases: slices.Concat(typeScriptCases, roundTripCases("typescript")),
 	}
 }
