@@ -4,7 +4,7 @@ INSTALLED := node_modules/.package-lock.json
 
 .PHONY: check fmt
 
-concordat.tgz: $(INSTALLED) $(wildcard src/*.ts src/*/*.ts) package.json tsconfig.json
+concordat.tgz: $(INSTALLED) $(shell find src -name '*.ts') package.json tsconfig.json
 	rm -rf dist
 	npm run --silent build
 	mv "$$(npm pack --silent)" $@

@@ -1,4 +1,10 @@
-export { Client, type ClientOptions } from "./client.js";
+export type { PoolOptions } from "./adapters/drivers/pool.js";
+export { fetch } from "./adapters/fetch.js";
+export { tolerateRefusedWork } from "./adapters/rejections.js";
+export { Client, type ClientOptions } from "./caller/client.js";
+export type { CallOptions, Outcome, Result, Run, SubmitOptions, TransactionOptions } from "./caller/retry.js";
+export { finishHolds } from "./hold/holder.js";
+export type { IsolationLevel } from "./localtx/sqltext/control.js";
 export {
   addBranch,
   afterCommit,
@@ -10,12 +16,6 @@ export {
   type Payload,
   setRollbackOnly,
   waitForCallbacks,
-} from "./context.js";
-export type { PoolOptions } from "./drivers/pool.js";
-export { ConcordatError, type ErrorKind } from "./errors.js";
-export { fetch } from "./fetch.js";
-export { finishHolds } from "./holds/holder.js";
-export type { RouteOptions, ServiceOptions } from "./options.js";
-export { tolerateRefusedWork } from "./rejections.js";
-export type { IsolationLevel } from "./sql/control.js";
-export type { CallOptions, Outcome, Result, Run, SubmitOptions, TransactionOptions } from "./transaction.js";
+} from "./request/context.js";
+export type { RouteOptions, ServiceOptions } from "./request/options.js";
+export { ConcordatError, type ErrorKind } from "./wire/errors.js";

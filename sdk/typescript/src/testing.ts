@@ -1,6 +1,6 @@
-import type { Payload } from "./context.js";
-import { globals } from "./globals.js";
-import { TestCluster } from "./test-cluster.js";
+import { TestCluster } from "./caller/testmode.js";
+import type { Payload } from "./request/context.js";
+import { globals } from "./support/globals.js";
 
 export interface TestModeOptions {
   /**

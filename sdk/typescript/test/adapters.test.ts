@@ -16,7 +16,7 @@ import express from "express";
 import fastify from "fastify";
 import { Hono } from "hono";
 import Koa from "koa";
-import { globals } from "../dist/globals.js";
+import { globals } from "../dist/support/globals.js";
 import { middleware as honoMiddleware } from "./hono.js";
 import {
   ALL_ROUTES,

@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { signResponse, verifyRequest, verifyResponse } from "../dist/headers.js";
+import { signResponse, verifyRequest, verifyResponse } from "../dist/wire/signing.js";
 
 const { keys, requests, responses } = require("../../testdata/headers.json");
 

@@ -6,19 +6,21 @@ import { type TestContext, test } from "node:test";
 import * as concordat from "concordat";
 import { middleware } from "concordat/express";
 import { build } from "esbuild";
-import { VERSION } from "../dist/globals.js";
+import { VERSION } from "../dist/support/globals.js";
 import { database, listenAsService, RECEIPT, serve } from "./support.js";
+
+const { exports: ENTRY_POINTS, typesVersions } = require("../package.json");
 
 /** Copies the library to a directory without any driver. */
 function install(t: TestContext): string {
   const directory = mkdtempSync(join(tmpdir(), "concordat-"));
   t.after(() => rmSync(directory, { recursive: true }));
-  cpSync(join(__dirname, "../dist"), directory, { recursive: true });
+  cpSync(join(__dirname, "../dist"), join(directory, "dist"), { recursive: true });
   return directory;
 }
 
 test("a second copy of the library takes part in the transactions of the first", async (t) => {
-  const copy: typeof concordat = require(install(t));
+  const copy: typeof concordat = require(join(install(t), ENTRY_POINTS["."]));
   assert.notEqual(copy.fetch, concordat.fetch);
   assert.throws(copy.setRollbackOnly, concordat.ConcordatError);
 
@@ -31,15 +33,15 @@ test("a second copy of the library takes part in the transactions of the first",
 test("a copy with another version is refused at the start", (t) => {
   assert.equal(VERSION, require("../package.json").version);
 
-  const file = join(install(t), "globals.js");
+  const file = join(install(t), "dist/support/globals.js");
   writeFileSync(file, readFileSync(file, "utf8").replace(VERSION, "99.0.0"));
   assert.throws(() => require(file), /install the same version/);
 });
 
 test("a bundler needs no driver that the application does not import", async (t) => {
   const directory = install(t);
-  const entryPoints = ["index", "adapter", "express", "fastify", "knex", "koa", "typeorm"].map((name) =>
-    join(directory, `${name}.js`),
+  const entryPoints = [".", "./adapter", "./express", "./fastify", "./knex", "./koa", "./typeorm"].map((name) =>
+    join(directory, ENTRY_POINTS[name]),
   );
   const { errors, warnings } = await build({
     entryPoints,
@@ -61,7 +63,7 @@ test("npm accepts any version of an optional dependency, or none", () => {
 
 test("an unsupported version matters only to its adapter, whose error names the supported range", async (t) => {
   const directory = install(t);
-  const load = (entry: string) => require(join(directory, entry));
+  const load = (entry: string) => require(join(directory, ENTRY_POINTS[`./${entry}`]));
   const unsupported = [
     ["axios", "1.7.9", ">=1.9 <2", () => load("axios").wrap({})],
     ["fastify", "4.29.0", ">=5 <6", () => load("fastify").plugin({ version: "4.29.0" }, {})],
@@ -78,7 +80,7 @@ test("an unsupported version matters only to its adapter, whose error names the 
     writeFileSync(join(path, "index.js"), "");
   }
 
-  load("index");
+  require(join(directory, ENTRY_POINTS["."]));
   load("express").middleware();
   for (const [name, version, range, use] of unsupported) {
     await assert.rejects(async () => use(), new RegExp(`version ${version} of ${name}; it supports ${range},`));
@@ -91,8 +93,13 @@ test("ESM and CommonJS share one copy, and so one context", async () => {
 });
 
 test("a project with moduleResolution node10, which ignores exports, finds the types", () => {
-  const { exports, typesVersions } = require("../package.json");
-  for (const path of Object.keys(exports)) {
-    require.resolve(`../${typesVersions["*"]["*"][0].replace("*", path === "." ? "index" : path)}`);
+  for (const [path, file] of Object.entries<string>(ENTRY_POINTS)) {
+    if (path !== ".") assert.deepEqual(typesVersions["*"][path.slice(2)], [file.replace(/js$/, "d.ts")]);
+  }
+});
+
+test("the parts of the library cannot be imported", () => {
+  for (const path of ["concordat/request/request", "concordat/dist/request/request.js"]) {
+    assert.throws(() => require(path), { code: "ERR_PACKAGE_PATH_NOT_EXPORTED" });
   }
 });

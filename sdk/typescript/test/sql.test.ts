@@ -1,7 +1,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { PLAIN_WORDS } from "../dist/sql/plain-read.js";
-import { Statement, type Trait } from "../dist/sql/statement.js";
+import { PLAIN_WORDS } from "../dist/localtx/sqltext/plainread.js";
+import { Statement, type Trait } from "../dist/localtx/sqltext/sqltext.js";
 
 test("statements have the traits that all libraries share", () => {
   const refused: Trait[] = ["control", "notify", "session-lock"];

@@ -11,8 +11,8 @@ import { middleware } from "concordat/express";
 import { wrap } from "concordat/pg";
 import express from "express";
 import pg from "pg";
-import { type RunParameters, signRequest } from "../dist/headers.js";
-import type { Report } from "../dist/report.js";
+import type { Report } from "../dist/caller/report.js";
+import { type RunParameters, signRequest } from "../dist/wire/signing.js";
 
 const KEY = "a-key-for-the-unit-tests-0123456789";
 process.env.CONCORDAT_SIGNING_KEYS = KEY;

@@ -1,0 +1,172 @@
+// This file imports only the types of mysql2, so that an application without that driver can load and bundle it.
+
+import type { EventEmitter } from "node:events";
+import { promisify } from "node:util";
+import type * as mysql from "mysql2";
+import { bind } from "../../request/context.js";
+import { globals, markWrapped } from "../../support/globals.js";
+import { checkVersion, unsupportedVersion } from "../versions.js";
+import { keepContext, refuseEscapes } from "./instrument.js";
+import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
+import { Values } from "./values.js";
+
+/** A query of mysql2, with its private parts. A pool passes one to its connection instead of the arguments. */
+interface Command extends EventEmitter {
+  sql: string;
+  onResult?: Callback;
+  _queryOptions: mysql.QueryOptions;
+}
+
+type Result = [rows: unknown, fields?: unknown[]];
+
+interface ConnectionClass {
+  prototype: object;
+  createQuery(sql: unknown, values: unknown, callback: unknown, config: unknown): Command;
+}
+
+const isCommand = (query: unknown): query is Command => typeof query === "object" && "_queryOptions" in Object(query);
+
+function commandOf(Connection: ConnectionClass, [sql, values, callback]: unknown[], config: unknown = {}): Command {
+  return isCommand(sql) ? sql : Connection.createQuery(sql, values, callback, config);
+}
+
+/** A procedure or a text with several statements has several results. */
+function split([rows, fields]: Result): Result[] {
+  const several = Array.isArray(rows) && fields?.length && (fields[0] === undefined || Array.isArray(fields[0]));
+  return several ? rows.map((part, i) => [part, fields[i] as unknown[]]) : [[rows, fields]];
+}
+
+/** Lets a command that was never sent report a result. The rows are in memory, so a stream cannot block the branch. */
+function deliver(result: Promise<Result>, command: Command): Command {
+  const report: Callback = (error, ...results) => {
+    if (command.onResult) command.onResult(error, ...results);
+    else if (error) command.emit("error", error);
+    else {
+      for (const [i, [rows, fields]] of split(results as Result).entries()) {
+        command.emit("fields", fields);
+        for (const row of [rows].flat()) command.emit("result", row, i);
+      }
+    }
+    command.emit("end");
+  };
+  callBack(result, report, (value) => value);
+  return command;
+}
+
+function send(connection: mysql.Connection, method: "query" | "execute", options: mysql.QueryOptions): Promise<Result> {
+  return new Promise((resolve, reject) => {
+    const done: Callback = (error, ...result) => (error ? reject(error) : resolve(result as Result));
+    Reflect.apply(connection[method], connection, [options, done]);
+  });
+}
+
+const OK = { fieldCount: 0, affectedRows: 0, insertId: 0, info: "", serverStatus: 0, warningStatus: 0, changedRows: 0 };
+
+export const mysql2Driver: Driver<mysql.Connection> = {
+  dialect: "mysql",
+
+  async query(connection, sql) {
+    const options = { sql, rowsAsArray: true, nestTables: false, namedPlaceholders: false };
+    const [rows] = split(await send(connection, "query", options))[0] ?? [];
+    return Array.isArray(rows) ? rows.map((row) => String(row.at(-1) ?? "")) : [];
+  },
+
+  methods(session, connection) {
+    const statement =
+      (method: "query" | "execute") =>
+      (...args: unknown[]) => {
+        const command = commandOf(connection.constructor as unknown as ConnectionClass, args, connection.config);
+        const values = new Values(command._queryOptions.values);
+        const options = { ...command._queryOptions, values: values.copy };
+        const result = session.execute({
+          text: command.sql,
+          values,
+          send: () => send(connection, method, options),
+          reply: (): Result => [{ ...OK }],
+        });
+        return deliver(result, command);
+      };
+    const end = (callback?: unknown) => {
+      session.release(true);
+      if (typeof callback === "function") process.nextTick(callback);
+    };
+
+    // With this option of its pool, the application relies on the release to clear the session.
+    const resets = (connection.config as { pool?: mysql.Pool }).pool?.config.resetOnRelease;
+
+    return {
+      query: statement("query"),
+      execute: statement("execute"),
+      ping: (callback: unknown) => statement("query")("SELECT 1", callback),
+      addCommand() {
+        throw new Error("prepare(), changeUser() and reset() cannot run in a branch; use execute(), or local()");
+      },
+      release: () => session.release(resets),
+      end,
+      close: end,
+      destroy: end,
+    };
+  },
+};
+
+export function instrumentMysql2(module: object): void {
+  checkVersion("mysql2");
+  const { Connection, Pool } = module as { Connection?: ConnectionClass; Pool?: { prototype: object } };
+  if (!Connection?.createQuery || !Pool) throw unsupportedVersion("mysql2");
+
+  // The connections of mysql2/promise and of pools share only this base class.
+  const base = Object.getPrototypeOf(Connection.prototype);
+  if (!base.query || !isCommand(commandOf(Connection, ["SELECT 1"]))) throw unsupportedVersion("mysql2");
+  if (!markWrapped(base)) return;
+
+  keepContext(Pool.prototype, "getConnection");
+  for (const method of ["query", "execute"]) {
+    keepContext(base, method);
+    refuseEscapes(base, method, "mysql", (error, args) => deliver(Promise.reject(error), commandOf(Connection, args)));
+  }
+
+  // A pool passes its callback inside a command.
+  const { query } = base;
+  base.query = function (this: unknown, ...args: unknown[]) {
+    if (isCommand(args[0]) && args[0].onResult) args[0].onResult = bind(args[0].onResult);
+    return query.apply(this, args);
+  };
+}
+
+export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
+  if (!pool.releaseConnection) throw new TypeError("wrap() needs a pool; replace createConnection() by createPool()");
+  if (globals.wrapped.has(pool)) return;
+  checkNotReplaced(pool, "getConnection");
+
+  const { _connectionQueue: waiters } = pool as { _connectionQueue?: { length: number } };
+  if (!waiters) throw unsupportedVersion("mysql2");
+
+  const getConnection = pool.getConnection.bind(pool) as (callback: Callback) => void;
+  // When a connection dies, releaseConnection calls getConnection for one who waits, in the context of another request.
+  const releaseConnection = pool.releaseConnection.bind(Object.assign(Object.create(pool), { getConnection }));
+
+  const joined = join<mysql.PoolConnection>(
+    mysql2Driver,
+    {
+      events: pool,
+      size: pool.config.connectionLimit,
+      acquire: promisify(getConnection) as () => Promise<mysql.PoolConnection>,
+      release: (connection, discard) => (discard ? connection.destroy() : connection.release()),
+      exhausted: () => waiters.length > 0,
+    },
+    options,
+  );
+
+  Object.assign(pool, {
+    getConnection(callback: Callback) {
+      const standIn = joined.acquire();
+      if (standIn) callBack(standIn, callback, (connection) => [connection]);
+      else getConnection(callback);
+    },
+    releaseConnection(connection: mysql.PoolConnection) {
+      if (!joined.release(connection, pool.config.resetOnRelease)) releaseConnection(connection);
+    },
+  });
+  drainBefore(pool, "end", joined.drain);
+  markWrapped(pool);
+}

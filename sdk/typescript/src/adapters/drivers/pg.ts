@@ -1,0 +1,121 @@
+// This file imports only the types of pg, so that an application without that driver can load and bundle it.
+
+import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
+import { globals, markWrapped } from "../../support/globals.js";
+import { checkVersion } from "../versions.js";
+import { keepContext, refuseEscapes, textOf } from "./instrument.js";
+import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
+import { Values } from "./values.js";
+
+/** The first argument of `query`. A string has none of these. */
+type Config = { values?: unknown[]; callback?: Callback; submit?: unknown } | undefined;
+
+const isCursor = (config: unknown) => typeof (config as Config)?.submit === "function";
+
+/** Returns the promise, or passes its result to the callback among the arguments of `query`. */
+function deliver(result: Promise<unknown>, args: unknown[]): Promise<unknown> | undefined {
+  const callback = args.find((arg) => typeof arg === "function") ?? (args[0] as Config)?.callback;
+  if (!callback) return result;
+
+  callBack(result, callback as Callback, (value) => [value]);
+  return undefined;
+}
+
+/** Returns the first argument of `query` as it is now, without its values and its callback. */
+function withoutCallback(config: string | object, text: string): string | QueryConfig {
+  if (typeof config === "string") return config;
+
+  // The options of a class may be getters, so the copy inherits them. That is slow in V8, so plain objects avoid it.
+  const changes = { text, values: undefined, callback: undefined };
+  if (Object.getPrototypeOf(config) === Object.prototype) return { ...config, ...changes };
+  return Object.create(config, Object.getOwnPropertyDescriptors(changes));
+}
+
+export const pgDriver: Driver<Client> = {
+  dialect: "postgres",
+
+  async query(client, text) {
+    const results: QueryResult | QueryResult[] = await client.query({ text, rowMode: "array" });
+    const rows = [results].flat().at(-1)?.rows ?? [];
+    return rows.map((row) => String(row.at(-1) ?? ""));
+  },
+
+  methods(session, client) {
+    return {
+      query(...args: unknown[]) {
+        const [config] = args;
+        if (isCursor(config)) {
+          throw new Error("a cursor or stream would block the connection of the branch; read in pages, or in local()");
+        }
+
+        const text = textOf(config);
+        const given = typeof args[1] === "function" ? undefined : (args[1] as unknown[] | undefined);
+        const values = new Values(given ?? (config as Config)?.values);
+        const copy = withoutCallback(config as string | object, text);
+
+        const result = session.execute({
+          text,
+          values,
+          send: () => client.query(copy, values.copy),
+          reply: (command): QueryResult => ({ command, rowCount: null, oid: 0, rows: [], fields: [] }),
+        });
+        return deliver(result, args);
+      },
+
+      /** The real connection is always in a transaction, which would make a helper skip its own BEGIN. */
+      getTransactionStatus() {
+        if (!session.scope) return "I";
+        return session.scope.failed ? "E" : "T";
+      },
+
+      release: (discard?: unknown) => session.release(Boolean(discard)),
+      end: (...args: unknown[]) => deliver(Promise.resolve(session.release(true)), args),
+    };
+  },
+};
+
+export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): void {
+  checkVersion("pg");
+  if (!markWrapped(pg.Client)) return;
+
+  keepContext(pg.Pool.prototype, "connect");
+  keepContext(pg.Client.prototype, "query");
+  refuseEscapes(pg.Client.prototype, "query", "postgres", (error, args) => {
+    if (isCursor(args[0])) throw error;
+    return deliver(Promise.reject(error), args);
+  });
+}
+
+export function wrapPgPool(pool: Pool, options: PoolOptions): void {
+  if (!("idleCount" in pool)) throw new TypeError("wrap() needs a pool; replace new Client() by new Pool()");
+  if (globals.wrapped.has(pool)) return;
+  checkNotReplaced(pool, "connect");
+
+  const connect = pool.connect.bind(pool) as (callback?: Callback) => Promise<Client & PoolClient>;
+  const joined = join<Client & PoolClient>(
+    pgDriver,
+    {
+      events: pool,
+      size: pool.options.max,
+      acquire: connect,
+      release: (client, discard) => client.release(discard),
+      exhausted: () => pool.waitingCount > 0,
+    },
+    options,
+  );
+
+  Object.assign(pool, {
+    connect(callback?: Callback) {
+      const standIn = joined.acquire();
+      if (!standIn || !callback) return standIn ?? connect(callback);
+
+      standIn.then(
+        (client) => process.nextTick(callback, undefined, client, client.release),
+        (error) => process.nextTick(callback, error, undefined, () => {}),
+      );
+      return undefined;
+    },
+  });
+  drainBefore(pool, "end", joined.drain);
+  markWrapped(pool);
+}

@@ -1,0 +1,154 @@
+// What the wrappers of all pools share.
+
+import { EventEmitter } from "node:events";
+import type { Branch, Source } from "../../branch/branch.js";
+import { HoldSlots } from "../../hold/limits.js";
+import { Session } from "../../localtx/session.js";
+import { context, outside, waitForCallbacks } from "../../request/context.js";
+import { globals } from "../../support/globals.js";
+import { ConcordatError } from "../../wire/errors.js";
+import { isParticipant } from "../../wire/names.js";
+
+export interface PoolOptions {
+  /** The participant, if the database has several. */
+  participant?: string;
+  /**
+   * Refuses work that has lost its context, which would commit alone. The pool then works only in a transaction, in a
+   * request that has passed the middleware, and in `local`.
+   */
+  strict?: boolean;
+}
+
+/** What the library needs of a driver. */
+export interface Driver<Connection extends EventEmitter> extends Pick<Source<Connection>, "dialect" | "query"> {
+  /** Returns the methods that a connection has inside a run. */
+  methods(session: Session, connection: Connection): object;
+}
+
+/** Goes in front of a pool's own methods. */
+export interface JoinedPool<Connection> {
+  /**
+   * Returns a stand-in for the connection of the request's branch. Outside a transaction it returns undefined: use the
+   * pool as usual then. It rejects if the request has ended, or if the pool is strict and the context is lost.
+   */
+  acquire(): Promise<Connection> | undefined;
+  /** Releases a stand-in, with discard as if it were closed. For any other connection it returns false. */
+  release(connection: Connection, discard?: boolean): boolean;
+  /**
+   * Await this before the pool closes. It rolls back the holds that have one of its connections, and waits for the
+   * callbacks of `afterCommit`, which need the pool to learn their outcome. It returns undefined if there are none.
+   */
+  drain(): Promise<void> | undefined;
+}
+
+export type Callback = (error: unknown, ...results: unknown[]) => void;
+
+export function join<Connection extends EventEmitter>(
+  driver: Driver<Connection>,
+  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted"> & { size?: number; events?: EventEmitter },
+  { participant, strict }: PoolOptions,
+): JoinedPool<Connection> {
+  if (participant !== undefined && !isParticipant(participant)) {
+    throw new TypeError(`participant must be 1 to 64 of [a-z0-9-], got "${participant}"`);
+  }
+
+  globals.hasWrapped = true;
+
+  const source: Source<Connection> = {
+    ...driver,
+    participant,
+    slots: new HoldSlots(pool),
+    acquire: () => outside(() => pool.acquire()),
+    release: (connection, discard) => outside(() => pool.release(connection, discard)),
+    exhausted: () => pool.exhausted(),
+  };
+  const sessions = new WeakMap<Connection, Session>();
+  const listeners = pool.events && watchCheckouts(pool.events);
+  const checkedOut = new WeakSet<Branch>();
+
+  const createStandIn = (branch: Branch): Connection => {
+    branch.request.check();
+    if (!branch.connection) throw branch.lost;
+
+    // The pool sees one checkout for the whole branch, so a later one would keep, say, the tenant of the first.
+    if (listeners?.sendStatements && checkedOut.has(branch)) {
+      throw branch.request.fail(
+        "rollback-only",
+        "a listener of the pool's event acquire or release sends statements, but all work of a transaction shares one session, which is taken only once; " +
+          "send them yourself after you take a connection, or once when the pool opens it",
+      );
+    }
+    checkedOut.add(branch);
+
+    const connection = branch.connection as Connection;
+    const session = new Session(branch);
+    const standIn = Object.assign(Object.create(connection), driver.methods(session, connection));
+    Reflect.apply(EventEmitter, standIn, []); // its listeners must not stay on the connection
+    sessions.set(standIn, session);
+    return standIn;
+  };
+
+  return {
+    acquire() {
+      const store = context();
+      if (typeof store === "object") return store.branch(source).then(createStandIn);
+      if (store === "local" || !strict) return undefined;
+
+      const message =
+        "the pool is strict, and this work belongs to no transaction or request; keep its context with AsyncResource.bind, or use local()";
+      return Promise.reject(new ConcordatError("no-transaction", message));
+    },
+
+    release(connection, discard) {
+      sessions.get(connection)?.release(discard);
+      return sessions.has(connection);
+    },
+
+    drain() {
+      const holds = [...source.slots.holds];
+      if (holds.length + globals.pendingCallbacks.size === 0) return undefined;
+      return Promise.all(holds.map((hold) => hold.drop())).then(waitForCallbacks);
+    },
+  };
+}
+
+/** Registers the connections that a pool hands out, and notices listeners that prepare or reset them. */
+function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
+  const listeners = { sendStatements: false };
+  const emit = pool.emit.bind(pool);
+
+  pool.emit = (event, ...args) => {
+    if (event !== "acquire" && event !== "release") return emit(event, ...args);
+
+    const usage = { statements: 0 };
+    globals.connections.set(args.at(-1), usage);
+    const hadListeners = emit(event, ...args);
+    listeners.sendStatements ||= usage.statements > 0;
+    return hadListeners;
+  };
+  return listeners;
+}
+
+/** A branch asks its pool only once. So the application's own logic, such as the choice of a tenant, must come on top. */
+export function checkNotReplaced(pool: object, method: string): void {
+  if (!Object.hasOwn(pool, method)) return;
+  throw new TypeError(
+    `the pool's ${method}() has been replaced, and a transaction would call the replacement only once; call wrap() before you replace it`,
+  );
+}
+
+/** Makes the method that closes a pool wait for `drain` first. */
+export function drainBefore(pool: object, method: string, drain: () => Promise<void> | undefined): void {
+  const close = Reflect.get(pool, method);
+  Reflect.set(pool, method, function (this: unknown, ...args: unknown[]) {
+    return drain()?.then(() => close.apply(this, args)) ?? close.apply(this, args);
+  });
+}
+
+/** Calls back in the present context, and outside the promise, so that an exception stays an uncaught one. */
+export function callBack<T>(promise: Promise<T>, callback: Callback, results: (value: T) => unknown[]): void {
+  promise.then(
+    (value) => process.nextTick(callback, null, ...results(value)),
+    (error) => process.nextTick(callback, error),
+  );
+}

@@ -1,0 +1,95 @@
+import type { Knex } from "knex";
+import { OrdinaryTransaction, trackCallbacks } from "../request/callback.js";
+import { current, outside } from "../request/context.js";
+import { globals, markWrapped } from "../support/globals.js";
+import { joinPool } from "./drivers/custom.js";
+import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
+import { checkVersion } from "./versions.js";
+
+interface Connection {
+  /** Knex's mark for a connection that its pool must not hand out again. */
+  __knex__disposed?: boolean;
+  /** Only in mysql2. */
+  destroy(): void;
+}
+
+/**
+ * Makes a Knex instance with the client `pg` or `mysql2` take part in transactions, and returns it. A second call with
+ * the same instance does nothing.
+ */
+export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptions = {}): K {
+  checkVersion("knex");
+  const { client } = knex;
+  if (!["pg", "mysql2"].includes(client.driverName)) {
+    throw new TypeError(`the client of Knex must be pg or mysql2, got ${client.driverName}`);
+  }
+  if (globals.wrapped.has(client)) return knex;
+  checkNotReplaced(client, "acquireConnection");
+
+  const postgres = client.driverName === "pg";
+  const acquireConnection = client.acquireConnection.bind(client);
+  const acquire = async () => {
+    const connection = await acquireConnection();
+    globals.connections.set(connection, { statements: 0 });
+    return connection;
+  };
+  const release = client.releaseConnection.bind(client);
+
+  const joined = joinPool<Connection>(
+    {
+      driver: client.driver,
+      size: client.pool?.max,
+      acquire,
+      exhausted: () => client.pool?.numPendingAcquires() > client.pool?.numPendingCreates(),
+      release(connection, discard) {
+        if (discard) {
+          // Knex would close it only when it is next taken, and it would keep its locks until then.
+          connection.__knex__disposed = true;
+          if (postgres) client.destroyRawConnection(connection).catch(() => {});
+          else connection.destroy();
+        }
+        release(connection);
+      },
+    },
+    options,
+  );
+
+  client.acquireConnection = () => joined.acquire() ?? outside(acquire);
+  client.releaseConnection = async (connection: Connection) => {
+    if (!joined.release(connection)) await outside(() => release(connection));
+  };
+  followTransactions(client);
+  drainBefore(client, "destroy", joined.drain);
+  markWrapped(client);
+  return knex;
+}
+
+/** Outside a run, makes the callbacks inside the function of `knex.transaction()` wait for its end. */
+function followTransactions(client: Knex.Client, { areSavepoints = false } = {}): void {
+  const begin = client.transaction;
+
+  client.transaction = function (work: (trx: Knex.Transaction) => unknown, config, outer) {
+    if (current()) return begin.call(this, work, config, outer);
+
+    const transaction = new OrdinaryTransaction(areSavepoints);
+    const followed = (trx: Knex.Transaction) => {
+      followTransactions(trx.client, { areSavepoints: true });
+
+      // The transaction's promise does not tell: it also resolves after trx.rollback().
+      let isRolledBack = false;
+      const rollBack = trx.rollback;
+      trx.rollback = (error) => {
+        isRolledBack ||= !trx.isCompleted();
+        return rollBack(error);
+      };
+
+      const end = (ending?: "commit") => trackCallbacks(transaction.end(isRolledBack ? "rollback" : ending));
+      trx.executionPromise.then(
+        () => end("commit"),
+        () => end(),
+      );
+      return transaction.run(() => work(trx));
+    };
+    return begin.call(this, followed, config, outer);
+  };
+}

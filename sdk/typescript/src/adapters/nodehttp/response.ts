@@ -1,0 +1,114 @@
+import type { OutgoingHttpHeaders, ServerResponse } from "node:http";
+import { type IncomingRequest, local } from "../../adapter.js";
+
+/** The most bytes of a body that wait in memory. */
+const MAX_BUFFERED = 1 << 20;
+
+/**
+ * Keeps a response back until the request is prepared, because its headers must carry the receipts. node:http has no
+ * asynchronous hook before the headers, so this replaces the methods of the one response, as compression middleware does.
+ */
+export function bufferResponse(request: IncomingRequest, res: ServerResponse): void {
+  const { writeHead, write, end, flushHeaders } = res;
+  const before = res.getHeaders();
+  let state: "buffering" | "preparing" | "sent" | "replaced" = "buffering";
+  let buffered: (() => void)[] = [];
+  let size = 0;
+  let status = 0;
+
+  const setHead = (code: number, headers: OutgoingHttpHeaders) => {
+    res.statusCode = code;
+    for (const name of res.getHeaderNames()) if (!(name in headers)) res.removeHeader(name);
+    for (const [name, value] of Object.entries(headers)) {
+      if (value !== undefined && value !== res.getHeader(name)) res.setHeader(name, value);
+    }
+  };
+  // Frameworks read these to learn whether the handler has answered.
+  const pretend = (name: string) => Object.defineProperty(res, name, { value: true, configurable: true });
+
+  const send = async () => {
+    if (state !== "buffering") return;
+    state = "preparing";
+    pretend("headersSent");
+    const [code, headers] = [res.statusCode, res.getHeaders()];
+    request.matched ??= (res.req as { route?: object }).route; // of Express
+    const grpcFailed = String(headers["grpc-status"] ?? 0) !== "0";
+    const finished = await request.finish(grpcFailed ? 500 : code, { streaming: !res.writableEnded });
+
+    for (const name of ["headersSent", "writableEnded"]) Reflect.deleteProperty(res, name);
+    state = "sent";
+    const { replacement } = finished;
+    if (replacement) {
+      res.statusMessage = "";
+      setHead(replacement.status, { ...before, ...replacement.headers });
+      // This goes past the middleware that has patched writeHead since, which might compress it.
+      Reflect.apply(writeHead, res, [res.statusCode]);
+      Reflect.apply(end, res, [replacement.body]);
+      state = "replaced";
+    } else {
+      setHead(code, { ...headers, ...finished.headers });
+    }
+
+    for (const replay of buffered.splice(0)) replay();
+    if (!res.writableNeedDrain) res.emit("drain");
+  };
+  // Earlier middleware, such as a session store, may use a pool when the response ends. It is not part of the run.
+  const flush = () => void local(send).catch((error) => res.destroy(error));
+
+  /** Returns a method that does what `buffering` says until the request is prepared, and then calls the original. */
+  const patch = (original: (...args: never[]) => unknown, buffering: (args: unknown[]) => unknown) => {
+    const pass = (args: unknown[]) => {
+      if (state !== "replaced") return Reflect.apply(original, res, args);
+      const callback = args.at(-1);
+      if (typeof callback === "function") process.nextTick(callback, new Error("the response was replaced"));
+      return original === write ? true : res;
+    };
+    return (...args: unknown[]) => {
+      if (state === "sent" || state === "replaced") return pass(args);
+      if (original === writeHead) return buffering(args);
+      // An error handler starts the response anew.
+      if (state === "buffering" && status !== res.statusCode) [buffered, size, status] = [[], 0, res.statusCode];
+      buffered.push(() => pass(args));
+      return buffering(args);
+    };
+  };
+
+  Object.assign(res, {
+    writeHead: patch(writeHead, ([code, ...rest]) => {
+      res.statusCode = code as number;
+      if (typeof rest[0] === "string") res.statusMessage = rest.shift() as string;
+      const headers = rest[0] ?? rest[1] ?? {};
+      if (Array.isArray(headers)) {
+        const list = Array.isArray(headers[0]) ? headers.flat() : headers;
+        for (let i = 0; i < list.length; i += 2) res.removeHeader(list[i]);
+        for (let i = 0; i < list.length; i += 2) res.appendHeader(list[i], list[i + 1]);
+      } else {
+        for (const [name, value] of Object.entries(headers)) res.setHeader(name, value);
+      }
+      return res;
+    }),
+    write: patch(write, (args) => {
+      size += Buffer.byteLength(args[0] as string);
+      if (typeof args.at(-1) === "function") {
+        if (typeof args[0] !== "string") args[0] = Buffer.from(args[0] as Uint8Array); // the handler may now reuse it
+        process.nextTick(args.pop() as () => void);
+      }
+      if (size > MAX_BUFFERED) flush();
+      return state === "buffering";
+    }),
+    end: patch(end, () => {
+      pretend("writableEnded");
+      flush();
+      return res;
+    }),
+    flushHeaders: patch(flushHeaders, flush),
+  });
+
+  const gone = () =>
+    (state === "buffering" || state === "preparing") &&
+    request.cancel(new Error("the caller has closed the connection"));
+  res.once("close", gone);
+  if (res.destroyed) gone();
+  // A stream that has neither ended nor flushed by the timeout must not hang.
+  request.signal?.addEventListener("abort", () => buffered.length > 0 && flush());
+}

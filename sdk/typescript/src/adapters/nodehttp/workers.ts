@@ -1,0 +1,111 @@
+// The workers of node:cluster and pm2 share one port, so no load balancer can choose the one that has a hold. A worker
+// passes such a request on through the holder's Unix socket. If it cannot, it answers 421, and the sender tries again.
+
+import cluster from "node:cluster";
+import { createHash } from "node:crypto";
+import { once } from "node:events";
+import { lstatSync, mkdirSync, rmSync } from "node:fs";
+import { createServer, type IncomingMessage, request, type Server, type ServerResponse } from "node:http";
+import { connect } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { pipeline } from "node:stream/promises";
+import type { TLSSocket } from "node:tls";
+import { local } from "../../adapter.js";
+
+/** Carries these properties of the original connection, on which allowlists and `trust proxy` rely. */
+const PEER_HEADER = "concordat-peer";
+const PEER = ["remoteAddress", "remoteFamily", "remotePort", "localAddress", "localPort", "encrypted"] as const;
+
+const listening = new Set<string>();
+const relayed = new WeakSet<IncomingMessage>();
+let warned = false;
+
+const serverOf = (req: IncomingMessage) => (req.socket as { server?: Server }).server;
+
+/** Returns a directory that only this user can open, or "". Another user could otherwise read or forge requests. */
+function privateDirectory(): string {
+  const path = join(tmpdir(), `concordat-node-${process.getuid?.()}`);
+  try {
+    mkdirSync(path, { mode: 0o700, recursive: true });
+    const stats = lstatSync(path);
+    if (stats.isDirectory() && stats.uid === process.getuid?.() && (stats.mode & 0o077) === 0) return path;
+    warn(`other users can open ${path}`);
+  } catch (error) {
+    warn(error);
+  }
+  return "";
+}
+
+function warn(cause: unknown): void {
+  if (warned) return;
+  warned = true;
+
+  const message = `workers cannot pass requests to each other, so calls to a hold need more tries; set TMPDIR to a short, writable path: ${cause}`;
+  process.emitWarning(message, "ConcordatWarning");
+}
+
+/** The path depends on the listening address, so a request to another service with the same name finds no socket. */
+function socketPath(req: IncomingMessage, holder: string): string | undefined {
+  const address = cluster.isWorker && !relayed.has(req) && serverOf(req)?.address();
+  if (!address) return undefined;
+
+  // Each time, because a cleanup may have removed the directory, and another user may have created it since.
+  const directory = privateDirectory();
+  const hash = createHash("sha256").update(JSON.stringify([process.ppid, address, holder]));
+  return directory && join(directory, hash.digest("hex").slice(0, 20));
+}
+
+/** Lets the other workers reach a holder in the server of this request. */
+export function listenForWorkers(req: IncomingMessage, holder: string): void {
+  const path = socketPath(req, holder);
+  const server = serverOf(req);
+  if (!path || !server || listening.has(path)) return;
+  listening.add(path);
+
+  // The first worker has applied the application's limit to the headers.
+  const relay = createServer({ maxHeaderSize: 1 << 20 }, (req, res) => {
+    const peer = JSON.parse(String(req.headers[PEER_HEADER] ?? "{}"));
+    for (const name of PEER) Object.defineProperty(req.socket, name, { value: peer[name], configurable: true });
+    delete req.headers[PEER_HEADER];
+
+    relayed.add(req);
+    server.emit("request", req, res);
+  });
+  void local(() => relay.on("error", warn).listen({ path, exclusive: true }).unref());
+
+  server.once("close", () => relay.close(() => listening.delete(path)));
+  process.once("exit", () => rmSync(path, { force: true }));
+}
+
+/** Lets the holder answer a request, if it is a worker on the same port. Otherwise it returns false. */
+export async function passToWorker(
+  req: IncomingMessage & { originalUrl?: string },
+  res: ServerResponse,
+  holder: string,
+): Promise<boolean> {
+  const socket = req.socket as Partial<TLSSocket>;
+  const canBeCopied = req.httpVersionMajor === 1 && !req.readableDidRead && !socket.getPeerX509Certificate?.();
+  const path = canBeCopied && socketPath(req, holder);
+  if (!path) return false;
+
+  const connection = connect(path);
+  if (!(await once(connection, "connect").catch(() => false))) return false;
+  res.once("close", () => connection.destroy()); // the holder must notice a cancelled call
+
+  const peer = JSON.stringify(Object.fromEntries(PEER.map((name) => [name, socket[name]])));
+  try {
+    const response = await new Promise<IncomingMessage>((resolve, reject) => {
+      const headers = { ...req.headers, [PEER_HEADER]: peer };
+      const options = { method: req.method, path: req.originalUrl ?? req.url, headers };
+      req.pipe(request({ ...options, createConnection: () => connection }, resolve).on("error", reject));
+    });
+
+    const { connection: _, "keep-alive": __, ...headers } = response.headers;
+    res.writeHead(response.statusCode ?? 500, response.statusMessage, headers).flushHeaders();
+    await pipeline(response, res);
+  } catch {
+    res.destroy(); // as if the holder's own connection had broken
+  }
+  return true;
+}

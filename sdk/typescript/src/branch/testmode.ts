@@ -1,0 +1,101 @@
+import type { IsolationLevel } from "../localtx/sqltext/control.js";
+import type { Branch, PostgresSavepoints, Protocol } from "./branch.js";
+
+/** A branch in test mode: an ordinary transaction, or a savepoint in the test's own. It needs none of the routines. */
+export class TestProtocol implements Protocol {
+  readonly savepoints?: PlainSavepoints;
+  #nested = false;
+
+  constructor(private readonly branch: Branch) {
+    if (branch.source.dialect === "postgres") this.savepoints = new PlainSavepoints(branch, () => this.#nested);
+  }
+
+  async begin(isolation?: IsolationLevel): Promise<void> {
+    const { branch } = this;
+    // In every database, this fails outside a transaction.
+    this.#nested = await branch.sql("SAVEPOINT concordat_test", "ROLLBACK TO SAVEPOINT concordat_test").then(
+      () => true,
+      () => false,
+    );
+    if (this.#nested) return;
+
+    const setLevel = isolation ? [`SET TRANSACTION ISOLATION LEVEL ${isolation}`] : [];
+    await branch.step(...(branch.source.dialect === "postgres" ? ["BEGIN", ...setLevel] : [...setLevel, "BEGIN"]));
+  }
+
+  async prepare(): Promise<boolean> {
+    // A real prepare checks the deferred constraints, before any other database commits.
+    if (this.branch.source.dialect === "postgres" && !this.#nested)
+      await this.branch.sql("SET CONSTRAINTS ALL IMMEDIATE");
+    return true;
+  }
+
+  rollBack(): Promise<void> {
+    return this.settle("ROLLBACK");
+  }
+
+  async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
+    if (this.#nested && verb === "ROLLBACK") await this.branch.sql("ROLLBACK TO SAVEPOINT concordat_test");
+    await this.branch.sql(this.#nested ? "RELEASE SAVEPOINT concordat_test" : verb);
+  }
+}
+
+/** Does with plain SQL what the routines do, except that it does not notice what stored functions change. */
+class PlainSavepoints implements PostgresSavepoints {
+  /** For each setting, the statement that restores its value from outside any local transaction. */
+  readonly #originals = new Map<string, string>();
+
+  constructor(
+    private readonly branch: Branch,
+    private readonly isNested: () => boolean,
+  ) {}
+
+  /** A transaction and each of its open savepoints lock a transaction id when they first write. */
+  async hasWritten(): Promise<boolean> {
+    const locks = await this.branch.step(
+      `SELECT pg_catalog.count(*)::pg_catalog.text FROM pg_catalog.pg_locks
+       WHERE pid OPERATOR(pg_catalog.=) pg_catalog.pg_backend_pid() AND locktype OPERATOR(pg_catalog.=) 'transactionid'`,
+    );
+    return Number(locks) > (this.isNested() ? 2 : 1);
+  }
+
+  /** Returns a statement that gives a setting its present value. */
+  #snapshot(name: string): Promise<string> {
+    return this.branch.step(
+      `SELECT pg_catalog.format('SELECT pg_catalog.set_config(%L, %L, true);',
+         '${name}', pg_catalog.current_setting('${name}', true))`,
+    );
+  }
+
+  async saveSettings(local: string[]): Promise<void> {
+    for (const name of local) {
+      if (!this.#originals.has(name)) this.#originals.set(name, await this.#snapshot(name));
+    }
+  }
+
+  keepSettings(session: string[]): void {
+    for (const name of session) this.#originals.delete(name);
+  }
+
+  restoreSettings(): void {
+    this.branch.defer(...this.#originals.values());
+  }
+
+  async suspendSettings(): Promise<string> {
+    let state = "";
+    for (const [name, original] of this.#originals) {
+      const present = await this.#snapshot(name);
+      if (present !== original) state += present;
+    }
+    this.restoreSettings();
+    return state;
+  }
+
+  hideSettings(): void {
+    this.restoreSettings();
+  }
+
+  resumeSettings(state: string): void {
+    this.branch.defer(state);
+  }
+}

@@ -1,0 +1,235 @@
+// Ending a run with the cluster. This follows the table "The end of a run" of docs/design/libraries/caller.md.
+
+import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
+import type { Status } from "../cluster/nodes.js";
+import { TryError } from "../cluster/try.js";
+import type { Payload } from "../request/context.js";
+import type { Request } from "../request/request.js";
+import { race, within } from "../support/time.js";
+import { ConcordatError } from "../wire/errors.js";
+import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
+import type { Report } from "./report.js";
+import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./retry.js";
+
+interface Submission {
+  [field: string]: unknown;
+  receipts: string[];
+  own_receipts: string[];
+  branches: Payload[];
+}
+
+export class ClusterCoordinator implements Coordinator {
+  readonly role = "caller";
+
+  constructor(private readonly cluster: Cluster) {}
+
+  async begin(plan: RunPlan, signal: AbortSignal): Promise<Decision> {
+    const status = await this.cluster.ready(signal, plan.id);
+    const decision = new ClusterDecision(this.cluster, status, plan, signal);
+    await decision.checkChosenId();
+    return decision;
+  }
+
+  async get(id: string, signal: AbortSignal): Promise<Outcome> {
+    const answer = await this.cluster.call(await this.cluster.ready(signal, id), signal, `/${id}`);
+    if (answer instanceof TryError) throw answer.as(answer.mayHaveCommitted ? "unknown-outcome" : "cluster", id);
+    checkHeuristic(id, answer);
+
+    const outcome = answer.outcome === "COMMIT" || answer.outcome === "ABORT" ? answer.outcome : "UNDECIDED";
+    return { ...resultOf(id, answer), outcome, reason: outcome === "ABORT" ? answer.reason : undefined };
+  }
+}
+
+class ClusterDecision implements Decision {
+  readonly id: string;
+
+  constructor(
+    private readonly cluster: Cluster,
+    private readonly status: Status,
+    private readonly plan: RunPlan,
+    private readonly signal: AbortSignal,
+  ) {
+    this.id = plan.id ?? (status.id_prefix ?? "") + randomName(20);
+  }
+
+  /** Throws unless a chosen id is free. `submit` needs no check: the cluster recognizes its repeated payloads. */
+  async checkChosenId(): Promise<void> {
+    const { id, plan, signal } = this;
+    if (plan.id === undefined || plan.onlyPayloads) return;
+
+    for (let n = 0; ; n++) {
+      const answer = await this.cluster.call<{ free?: boolean; transaction?: Answer }>(
+        this.status,
+        signal,
+        `/${id}:check`,
+        {},
+      );
+      if (answer instanceof TryError) {
+        const wasUndecided = n > 0;
+        throw answer.as(wasUndecided || answer.mayHaveCommitted ? "unknown-outcome" : "cluster", id);
+      }
+      if (answer.free) return;
+
+      const transaction = answer.transaction ?? {};
+      checkHeuristic(id, transaction);
+      if (transaction.outcome === "ABORT") throw aborted(id, transaction);
+      if (transaction.outcome === "COMMIT") {
+        throw new ConcordatError("already-committed", `another call has committed ${id}`, { id });
+      }
+      if (!(await pause(n, signal))) throw new TryError("it is not decided yet").as("unknown-outcome", id);
+    }
+  }
+
+  /** Rolls back a run that has sent no Submit. */
+  async rollBack(request: Request): Promise<void> {
+    await request.rollBack();
+    if (request.exposed) await this.#release(request);
+  }
+
+  /** Gives up the run, and returns its outcome if that is certain. */
+  async #release(request: Request): Promise<string | undefined> {
+    const receipts = [...request.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
+    const participant = request.failure?.participant ?? request.failedParticipant;
+    const held = this.plan.hold || undefined;
+    const body = { run: request.run, since: this.status.index, receipts, held, participant };
+
+    // The tries go on after the waiting, or the locks would stay until the run's timeout.
+    const tries = within(10_000, undefined, (signal) =>
+      this.cluster.call(this.status, signal, `/${this.id}:release`, body),
+    );
+    const answer = await within(1000, undefined, (signal) => race(tries, signal)).catch(() => undefined);
+    return answer instanceof TryError ? undefined : answer?.outcome;
+  }
+
+  report(report: Report): Promise<void> {
+    return this.cluster.tryOnce(`/${this.id}:report`, { report });
+  }
+
+  async commit(request: Request, report: Report): Promise<Result> {
+    const { id, plan } = this;
+    const body: Submission = {
+      id,
+      run: plan.onlyPayloads ? undefined : request.run,
+      since: this.status.index,
+      wait: "COMPLETED",
+      timeout: plan.onlyPayloads && plan.timeout ? `${(plan.timeout / 1000).toFixed(3)}s` : undefined,
+      chosen_id: plan.id !== undefined,
+      receipts: [...request.receipts],
+      own_receipts: request.ownReceipts,
+      branches: request.payloads,
+      held: plan.hold || undefined, // the agents then end the holds whose response was lost
+      report: plan.onlyPayloads ? undefined : report,
+    };
+
+    const nothingToCommit = body.receipts.length + body.own_receipts.length + body.branches.length === 0;
+    if (nothingToCommit) {
+      if (request.exposed) await this.#release(request); // a failed call may have left a branch
+      return resultOf(id, {});
+    }
+
+    const answer = await this.#submit(request, body);
+    checkHeuristic(id, answer);
+    return resultOf(id, answer);
+  }
+
+  async #submit(request: Request, body: Submission): Promise<Answer> {
+    const { cluster, id } = this;
+    const tries: Tries = {
+      onRepeat() {
+        void request.close(); // the rest of the application needs its connections
+        // A Submit with payloads may only be waiting for a slow vote, so it stops no other run.
+        if (tries.unanswered && body.branches.length === 0) cluster.unanswered.add(submit);
+      },
+    };
+    const submit: Promise<Answer | TryError> = cluster
+      .call(this.status, this.signal, "", body, tries)
+      .finally(() => cluster.unanswered.delete(submit));
+
+    const answer = await submit;
+    if (answer instanceof TryError) return this.#recover(request, body, answer, tries);
+    if (answer.outcome === "COMMIT") return this.#complete(request, body, answer);
+
+    // Only an explicit ABORT allows a rollback. Any other answer may hide a commit.
+    if (answer.outcome !== "ABORT") {
+      return this.#recover(request, body, new TryError("the response has no outcome"), {
+        sent: true,
+        unanswered: true,
+      });
+    }
+
+    await request.rollBack();
+    checkHeuristic(id, answer);
+
+    // An abort uses up its id, so only a generated one allows a retry.
+    const mayRetry = answer.reason?.code === "CONFLICT" && this.plan.id === undefined;
+    throw mayRetry ? new Retry(aborted(id, answer)) : aborted(id, answer);
+  }
+
+  /** Ends a run whose Submit has failed. It returns only if the run has committed nevertheless. */
+  async #recover(request: Request, body: Submission, failure: TryError, tries: Tries): Promise<Answer> {
+    const error = failure.as("cluster", this.id);
+
+    // The cluster has never heard of the run, so it cannot commit it.
+    if (!tries.sent) {
+      await this.rollBack(request);
+      this.plan.signal?.throwIfAborted();
+      throw error;
+    }
+
+    // A proxy may have repeated the Submit, so only the Release can allow a rollback.
+    const outcome = body.run ? await this.#release(request) : undefined;
+    if (outcome === "COMMIT") return this.#complete(request, body);
+    if (outcome === "ABORT") await request.rollBack();
+    else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);
+    else request.callbacks = []; // none may run while a copy of the Submit could commit
+
+    if (failure.action !== "RETRY") throw error;
+
+    // Another call may have committed the chosen id. The application must learn that even if no retry is left.
+    this.cluster.forget(this.status);
+    await request.close();
+    await this.checkChosenId();
+    throw new Retry(failure.as("conflict", this.id));
+  }
+
+  /** Commits the caller's branches of a committed run. There is no answer if only a Release has told the outcome. */
+  async #complete(request: Request, body: Submission, answer?: Answer): Promise<Answer> {
+    const unsettled = await request.commit().then(
+      () => [],
+      () => body.own_receipts,
+    );
+    if (answer && unsettled.length === 0) return answer;
+
+    // A repeated Submit waits until the agents have committed everything in `receipts`.
+    const again =
+      unsettled.length > 0 ? { ...body, receipts: [...body.receipts, ...unsettled], own_receipts: [] } : body;
+    const second = await within(TRY_TIMEOUT, this.signal, (signal) =>
+      this.cluster.call(this.status, signal, "", again),
+    );
+    if (!(second instanceof TryError) && second.outcome === "COMMIT") return second;
+
+    const others = [...body.receipts.map(participantOf), ...body.branches.map((branch) => branch.participant)];
+    return { ...answer, pending: [...(answer ? (answer.pending ?? []) : others), ...unsettled.map(participantOf)] };
+  }
+}
+
+function resultOf(id: string, { pending, branches }: Answer): Result {
+  const results = (branches ?? []).map((b) => [b.participant, b.result ?? b.result_base64 ?? ""] as const);
+  return {
+    id,
+    pending: [...new Set(pending)],
+    results: Object.fromEntries(results.filter(([, result]) => result !== "")),
+  };
+}
+
+function aborted(id: string, { reason }: Answer): ConcordatError {
+  const message = `transaction ${id} was aborted: ${[reason?.code, reason?.participant, reason?.message].filter(Boolean).join(": ")}`;
+  return new ConcordatError("aborted", message, { id, reason: reason?.code, participant: reason?.participant });
+}
+
+/** Throws if a branch has not followed the decision. */
+function checkHeuristic(id: string, { heuristic, outcome }: Answer): void {
+  if (!heuristic || heuristic === "HEURISTIC_NONE") return;
+  const message = `${heuristic}: the decision is ${outcome}, but a branch was lost or settled by hand. Do not repeat the work; an operator must check the data: see 'concordat tx explain ${id}'`;
+  throw new ConcordatError("unknown-outcome", message, { id, reason: heuristic });
+}

@@ -1,0 +1,40 @@
+// What `concordat tx list` and the console show of a transaction. It never has SQL values or the application's messages.
+
+import type { Request } from "../request/request.js";
+import { ConcordatError, type ConflictKind } from "../wire/errors.js";
+
+export interface Report {
+  name: string;
+  /** Such as "1.250s". */
+  duration: string;
+  retries: number;
+  /** Why the latest failed run failed. */
+  failure?: string;
+  participant?: string;
+}
+
+export type Failure = Pick<Report, "failure" | "participant">;
+
+const CONFLICTS: Record<ConflictKind, string> = {
+  deadlock: "DEADLOCK",
+  "lock-timeout": "LOCK_TIMEOUT",
+  serialization: "SERIALIZATION_FAILURE",
+  "lost-hold": "LOST_HOLD",
+  other: "OTHER_CONFLICT",
+};
+
+/** Classifies a run that has failed before its Submit. */
+export function failureOf({ failure, conflict = "other", signal, unavailable }: Request): string {
+  if (failure?.kind === "conflict") return CONFLICTS[conflict];
+  if (failure?.kind === "rollback-only" && unavailable) return "UNAVAILABLE";
+  if (failure) return failure.kind.toUpperCase().replace("-", "_");
+  if (!signal.aborted) return unavailable ? "UNAVAILABLE" : "APPLICATION_ERROR";
+  return signal.reason instanceof ConcordatError && signal.reason.kind === "timeout" ? "RUN_TIMEOUT" : "CANCELED";
+}
+
+/** Returns the file and line from which a function was called, such as "checkout.js:12". */
+export function callSite(callee: (...args: never[]) => unknown): string {
+  const trace = { stack: "" };
+  Error.captureStackTrace(trace, callee);
+  return /([^\s/\\(]+:\d+):\d+\)?$/m.exec(String(trace.stack))?.[1] ?? "anonymous";
+}

@@ -1,0 +1,157 @@
+// Finding a node, and repeating a call.
+
+import { race, sleep, within } from "../support/time.js";
+import { ConcordatError } from "../wire/errors.js";
+import { FailureDetector } from "./detector.js";
+import { type Status, statusAt } from "./nodes.js";
+import { type Transport, TryError } from "./try.js";
+
+export const TRY_TIMEOUT = 5000;
+const STATUS_AGE = 10_000;
+
+/** The response to a Submit, a Release or a Get. */
+export interface Answer {
+  outcome?: string;
+  heuristic?: string;
+  reason?: { code?: string; participant?: string; message?: string };
+  pending?: string[];
+  branches?: { participant: string; result?: unknown; result_base64?: string }[];
+}
+
+/** What became of the tries of a call. */
+export interface Tries {
+  sent?: boolean;
+  unanswered?: boolean;
+  /** Is called after each failed try that will be repeated. */
+  onRepeat?(): void;
+}
+
+export const pause = (tries: number, signal: AbortSignal) => sleep(Math.min(10 * 2 ** tries, 500), signal);
+
+export class Cluster {
+  /** The Submits that are unanswered and being repeated. */
+  readonly unanswered = new Set<Promise<unknown>>();
+  #status?: Status;
+  #search?: Promise<Status | TryError>;
+  #failedNode?: string;
+  readonly #detector: FailureDetector;
+
+  constructor(private readonly transport: Transport) {
+    this.#detector = new FailureDetector(transport, (status) => this.forget(status, status.node));
+  }
+
+  /** Returns a Status that names a leader. Concurrent callers share one round of asking. */
+  async #node(signal: AbortSignal, maxAge = Number.POSITIVE_INFINITY): Promise<Status | TryError> {
+    if (this.#status && performance.now() - this.#status.at <= maxAge) return this.#status;
+    this.#search ??= this.#ask().then((found) => {
+      this.#status = found instanceof TryError ? undefined : found;
+      this.#search = this.#failedNode = undefined;
+      return found;
+    });
+    return race(this.#search, signal).catch(() => new TryError("no node has answered", 0, {}, false));
+  }
+
+  /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
+  #ask(): Promise<Status | TryError> {
+    const failed = this.#failedNode;
+    let best: Status | undefined;
+    let error = new TryError("no node has answered", 400);
+    return new Promise((resolve) => {
+      const answers = this.transport.nodes.map(async (node) => {
+        const status = await statusAt(this.transport, node);
+        if (status instanceof TryError) {
+          if (error.permanent || (status.status && !status.permanent)) error = status;
+        } else if (status.ready && node !== failed) {
+          resolve(status);
+        } else if (!best || best.node === failed) {
+          best = status;
+          setTimeout(() => resolve(best ?? error), 100); // a node that hangs must not delay every run
+        }
+      });
+      void Promise.all(answers).then(() => resolve(best ?? error));
+    });
+  }
+
+  /** Makes the client ask the nodes again, unless it has done so since that Status; it then returns false. */
+  forget(status: Status, failedNode?: string): boolean {
+    if (this.#status !== status) return false;
+    [this.#status, this.#failedNode] = [undefined, failedNode];
+    return true;
+  }
+
+  /** Returns the Status for a new run. It waits for a leader, or the run would leave locks that nothing can decide. */
+  async ready(signal: AbortSignal, id?: string): Promise<Status> {
+    let last: TryError | undefined;
+    for (let n = 0; ; n++) {
+      while (this.unanswered.size > 0) {
+        await race(Promise.all(this.unanswered), signal).catch(() => {
+          const message = "no run was started, because the cluster has not answered an earlier Submit";
+          throw new ConcordatError("cluster", message, { id, reason: "NO_LEADER" });
+        });
+      }
+
+      const status = await this.#node(signal, STATUS_AGE);
+      if (!(status instanceof TryError)) return status;
+      if (!last || !signal.aborted) last = status;
+      if (status.permanent || !(await pause(n, signal))) throw last.as("cluster", id);
+    }
+  }
+
+  /** Makes one short try, and ignores its result. */
+  async tryOnce(path: string, body: object): Promise<void> {
+    await within(1000, undefined, async (signal) => {
+      const status = await this.#node(signal);
+      if (status instanceof TryError) return;
+
+      const { node, cluster_id, timeline } = status;
+      await this.transport.send(
+        `${node}/v1/transactions${path}`,
+        1000,
+        signal,
+        `${cluster_id}/${timeline}`,
+        JSON.stringify(body),
+      );
+    });
+  }
+
+  /** Repeats a call until it has an answer that another try would not change, or the signal aborts. */
+  async call<T = Answer>(
+    status: Status,
+    signal: AbortSignal,
+    path: string,
+    body?: object,
+    tries: Tries = {},
+  ): Promise<T | TryError> {
+    const content = body && JSON.stringify(body);
+    let { timeline } = status;
+    let last: TryError | undefined;
+
+    for (let n = 0; ; n++) {
+      const now = await this.#node(signal);
+      let error: TryError;
+      if (now instanceof TryError) {
+        error = now;
+      } else {
+        if (now.cluster_id === status.cluster_id) timeline = now.timeline; // another cluster must reject the call
+        const url = `${now.node}/v1/transactions${path}`;
+        const cluster = `${status.cluster_id}/${timeline}`;
+        const answer = await this.#detector.watch(now, signal, (signal) =>
+          this.transport.send<T>(url, TRY_TIMEOUT, signal, cluster, content),
+        );
+        if (!(answer instanceof TryError)) return answer;
+
+        // A try that was sent and not rejected may have committed, whatever later tries say.
+        error = answer;
+        tries.sent ||= error.sent;
+        tries.unanswered ||= error.sent && !error.rejected;
+        if (error.action !== "RESEND") return error;
+        this.forget(now, now.node);
+      }
+
+      // A try that the deadline has cut short says less about the cause than the one before.
+      if (!last || !signal.aborted) last = error;
+      if (!signal.aborted) tries.onRepeat?.();
+      if (!(await pause(n, signal))) return last;
+    }
+  }
+}

@@ -1,0 +1,190 @@
+// One try at one node. fetch cannot present a client certificate, so this uses node:https.
+
+import { readFileSync, statSync } from "node:fs";
+import * as http from "node:http";
+import * as https from "node:https";
+import * as net from "node:net";
+import { join } from "node:path";
+import { json, text } from "node:stream/consumers";
+import * as tls from "node:tls";
+import { outside } from "../request/context.js";
+import { race, within } from "../support/time.js";
+import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
+import { traceHeaders } from "../wire/trace.js";
+
+/** How to reach the cluster. */
+export interface ClusterOptions {
+  /** The URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES). `http://` works only with `--insecure`. */
+  nodes: string[];
+  /**
+   * The path of a PEM file with the client's certificate, its CAs and its key, or of a directory with tls.crt, tls.key
+   * and ca.crt (CONCORDAT_CREDENTIALS). It is read again for each new connection.
+   */
+  credentials?: string;
+  /** Replaces the certificate (CONCORDAT_TOKEN). */
+  token?: string;
+  /** The path of a PEM file with the CAs to trust (CONCORDAT_CA). The default is those of the credentials, or else Node's. */
+  ca?: string;
+}
+
+/** Why a try has failed. status is 0 without a response. */
+export class TryError extends Error {
+  constructor(
+    message: string,
+    readonly status = 0,
+    readonly details: { reason?: string; action?: string; rejected?: string; participant?: string; code?: string } = {},
+    readonly sent = true,
+  ) {
+    super(message);
+  }
+
+  /** RESEND, RETRY or FAIL. The cluster names it, unless the network or a proxy has failed. */
+  get action(): string {
+    return this.details.action ?? ([0, 429, 502, 503, 504].includes(this.status) ? "RESEND" : "FAIL");
+  }
+
+  /** The node says that the try has had no effect. */
+  get rejected(): boolean {
+    return this.details.rejected === "true";
+  }
+
+  get mayHaveCommitted(): boolean {
+    return this.details.reason === "MAY_HAVE_COMMITTED";
+  }
+
+  /** A failed Status needs another configuration, not more time. */
+  get permanent(): boolean {
+    const refused = this.status < 500 && this.action !== "RESEND";
+    return refused || /CERT|^ERR_SSL_|^UNABLE_TO_/.test(this.details.code ?? "");
+  }
+
+  as(kind: ErrorKind, id?: string): ConcordatError {
+    const prefix = kind === "unknown-outcome" ? `the outcome of transaction ${id} is unknown; ask with get(): ` : "";
+    const { reason, participant } = this.details;
+    const message = prefix + this.message + (reason ? ` (${reason})` : "");
+    return new ConcordatError(kind, message, { id, reason, participant });
+  }
+}
+
+function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
+  const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
+  if (credentials) {
+    const files = statSync(credentials).isDirectory() ? ["tls.crt", "tls.key", "ca.crt"] : [""];
+    const texts = files.map((file) => readFileSync(join(credentials, file), "utf8"));
+    const certificates = texts[0]?.match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g) ?? [];
+    if (certificates.length === 0) throw new Error(`${credentials} has no certificate in PEM`);
+    if (!token) Object.assign(options, { cert: certificates.join("\n"), key: texts[1] ?? texts[0] });
+    options.ca = texts[2] ?? (certificates.length > 1 ? certificates.slice(1) : undefined);
+  }
+  if (ca) options.ca = readFileSync(ca);
+  return options;
+}
+
+/** A participant or client on the node's host has a certificate of the same CA. */
+function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
+  const [uri] = /URI:"?spiffe:\/\/[^/]*\/(?!node\/)[^,]*/.exec(certificate.subjectaltname ?? "") ?? [];
+  if (uri)
+    return Object.assign(new Error(`the server is not a node: its certificate names ${uri}`), { code: "CERT_ROLE" });
+  return tls.checkServerIdentity(host, certificate);
+}
+
+export class Transport {
+  readonly nodes: string[];
+  readonly #token?: string;
+  readonly #agents: Record<string, http.Agent>;
+
+  constructor(options: ClusterOptions) {
+    if (!options.nodes?.length) {
+      throw new TypeError(
+        "no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the option nodes; in a test, first call enableTestMode() of concordat/testing",
+      );
+    }
+    for (const node of options.nodes) {
+      // It may be secret, and errors name the node.
+      if (node.includes("?")) {
+        throw new TypeError(`remove the query string from the URL of the node ${node.split("?")[0]}`);
+      }
+      if (!/^https?:\/\//.test(node) || !URL.canParse(node))
+        throw new TypeError(`the node "${node}" is not a URL such as https://HOST:7201`);
+      if (options.token && node.startsWith("http:")) {
+        throw new TypeError(`${node} would get the token without encryption; use https://, or no token`);
+      }
+    }
+    tls.createSecureContext(tlsOptions(options)); // reports bad credentials now
+    this.nodes = options.nodes.map((node) => node.replace(/\/+$/, ""));
+    this.#token = options.token;
+    // A request gets its socket only when that is connected and verified. So without a socket, nothing was sent.
+    const agent = (Agent: typeof http.Agent, event: string, dial: (to: net.TcpNetConnectOpts) => net.Socket) =>
+      Object.assign(new Agent({ keepAlive: true, timeout: 60_000 }), {
+        createConnection(
+          { host, port, servername }: net.TcpNetConnectOpts & tls.ConnectionOptions,
+          done: (error: unknown, socket?: net.Socket) => void,
+        ) {
+          new Promise<net.Socket>((resolve, reject) => {
+            const socket = dial({ host, port, ...(servername && { servername }) }).setNoDelay();
+            const timer = setTimeout(() => socket.destroy(new Error("no connection after 3 s")), 3000);
+            socket.on("error", reject).once("close", () => clearTimeout(timer));
+            socket.once(event, () => resolve(socket)).once(event, () => clearTimeout(timer));
+          }).then((socket) => done(null, socket), done);
+        },
+      });
+    this.#agents = {
+      "http:": agent(http.Agent, "connect", net.connect),
+      "https:": agent(https.Agent, "secureConnect", (to) => tls.connect({ ...to, ...tlsOptions(options) })),
+    };
+  }
+
+  /** Makes the next requests connect again. */
+  closeIdleConnections(): void {
+    for (const agent of Object.values(this.#agents)) {
+      for (const socket of Object.values(agent.freeSockets).flat()) socket?.destroy();
+    }
+  }
+
+  /** Sends one request; without a body it is a GET. It returns an error instead of throwing it. */
+  async send<T>(
+    url: string,
+    timeout: number,
+    signal?: AbortSignal,
+    cluster?: string,
+    body?: string,
+  ): Promise<T | TryError> {
+    const headers = {
+      "request-timeout": `${Math.ceil(timeout * 0.9)}ms`,
+      ...(body && { "content-type": "application/json" }),
+      ...(cluster && { "concordat-cluster": cluster, ...traceHeaders() }), // a Status is shared by many transactions
+      ...(this.#token && { authorization: `Bearer ${this.#token}` }),
+    };
+    const { protocol } = new URL(url);
+    let sent = false;
+    const exchange = async (signal: AbortSignal) => {
+      signal.throwIfAborted();
+      const options = { method: body ? "POST" : "GET", agent: this.#agents[protocol], headers, signal };
+      const response = await new Promise<http.IncomingMessage>((resolve, reject) => {
+        const request = (protocol === "http:" ? http : https).request(url, options, resolve);
+        request.once("socket", () => {
+          sent = true;
+        });
+        request.on("error", reject).end(body);
+      });
+      if (response.statusCode === 200) return Object(await json(response)) as T;
+      const content = await text(response);
+      const { message, details } = await (async () => Object(JSON.parse(content)))().catch(() => ({}));
+      return new TryError(
+        message || `${url}: ${response.statusCode}: ${content.slice(0, 200)}`,
+        response.statusCode,
+        details ?? {},
+      );
+    };
+    try {
+      return await within(timeout, signal, (signal) =>
+        race(
+          outside(() => exchange(signal)),
+          signal,
+        ),
+      );
+    } catch (error) {
+      return new TryError(`${url}: ${messageOf(error)}`, 0, { code: String(Object(error).code) }, sent);
+    }
+  }
+}

@@ -1,0 +1,35 @@
+import { EventEmitter, once } from "node:events";
+import { Mutex } from "../support/mutex.js";
+import type { Hold } from "./hold.js";
+
+/** The default of maxHolds for a pool without a limit. */
+const WITHOUT_POOL_LIMIT = 8;
+
+/** Limits the held branches of one pool, so that ordinary requests still get a connection. */
+export class HoldSlots {
+  readonly holds = new Set<Hold>();
+  readonly #queue = new Mutex();
+  readonly #events = new EventEmitter();
+
+  constructor(private readonly pool: { readonly size?: number }) {}
+
+  get defaultLimit(): number {
+    const { size } = this.pool;
+    return size && Number.isFinite(size) ? Math.floor(size * 0.75) : WITHOUT_POOL_LIMIT;
+  }
+
+  /** Waits until fewer than limit slots are taken. It rejects if the signal aborts first. */
+  async take(hold: Hold, limit: number, signal: AbortSignal): Promise<void> {
+    const unlock = await this.#queue.lock(signal);
+    try {
+      while (this.holds.size >= limit) await once(this.#events, "free", { signal });
+      this.holds.add(hold);
+    } finally {
+      unlock();
+    }
+  }
+
+  free(hold: Hold): void {
+    if (this.holds.delete(hold)) this.#events.emit("free");
+  }
+}

@@ -1,0 +1,267 @@
+import type { Values } from "../adapters/drivers/values.js";
+import type { Branch } from "../branch/branch.js";
+import { codes, databaseError } from "../branch/sqlerror.js";
+import { current, isLocal } from "../request/context.js";
+import type { Request } from "../request/request.js";
+import { Mutex } from "../support/mutex.js";
+import { NOTIFY_ADVICE } from "../wire/errors.js";
+import { type Job, overlapMessage } from "./overlap.js";
+import type { Control, Mode } from "./sqltext/control.js";
+import { Statement } from "./sqltext/sqltext.js";
+import { LocalTransaction, Scope } from "./transaction.js";
+
+/** A statement as a driver passes it on. */
+export interface Query<T> {
+  text: string;
+  values: Values<unknown>;
+  /** Sends it on the branch's connection. */
+  send(): Promise<T>;
+  /** Returns the driver's result for a command such as BEGIN, which is not sent. */
+  reply(command: string): T;
+}
+
+/** A connection as the application sees it inside a run. It follows the transactions that the application sends. */
+export class Session {
+  /** The innermost open transaction or savepoint. */
+  scope?: Scope;
+  /** It has changed the state of the database session, such as the schema or the role. */
+  changedState = false;
+  /** Another connection has done that while this one was held, so this one would work with foreign state. */
+  hasForeignState: boolean;
+  tookSessionLock = false;
+
+  /** In MariaDB and MySQL, SET TRANSACTION applies to the next transaction. */
+  #nextMode: Mode = {};
+  /** The last savepoint that was not set, because its transaction had already failed. */
+  #refusedSavepoint?: string;
+  /** An application may send several statements without awaiting each. */
+  readonly #order = new Mutex();
+  readonly #postgres: boolean;
+  /** A held branch passes to later requests, which this connection must not reach. */
+  readonly #request: Request;
+  #released = false;
+
+  constructor(private readonly branch: Branch) {
+    this.#request = branch.request;
+    this.#postgres = branch.source.dialect === "postgres";
+    this.hasForeignState = [...branch.sessions].some((other) => other.changedState);
+    branch.sessions.add(this);
+  }
+
+  async execute<T>(query: Query<T>): Promise<T> {
+    const request = this.#request;
+    const { source } = this.branch;
+    const caller = current();
+    if (caller && caller !== request) {
+      const message = "a statement used a connection of another request; take the connection inside this request";
+      throw caller.fail("rollback-only", message);
+    }
+
+    if (isLocal() && !this.scope && !request.ended) {
+      const message =
+        "local work used a connection of the transaction, so it cannot commit alone; use the pool inside local()";
+      throw request.fail("rollback-only", message);
+    }
+
+    const statement = new Statement(query.text, source.dialect, [query.values.copy].flat());
+    const { control } = statement;
+    const { known: inside, ancestors } = request.ownership;
+
+    const result = this.#order.run(async () => {
+      // The whole branch is rolled back anyway, and an error here would hide the cause.
+      if (control?.command === "ROLLBACK" && (request.failure || request.ended)) return query.reply("ROLLBACK");
+      request.check();
+      this.branch.sessions.add(this); // the drivers allow statements after the release
+
+      if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
+        if (control?.command === "SAVEPOINT") this.#refusedSavepoint = control.savepoint;
+        const message = "current transaction is aborted, commands ignored until end of transaction block";
+        throw databaseError(message, { code: "25P02", severity: "ERROR" });
+      }
+      return control
+        ? query.reply(await this.#control(control, query.text))
+        : this.#run(statement, query, { inside, ancestors });
+    });
+
+    const resume = () => {
+      const open = request.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
+      return request.ownership.resume(open.map((scope) => scope.transaction));
+    };
+    return request.track(result.finally(resume));
+  }
+
+  async #run<T>(
+    statement: Statement,
+    { send, values }: Query<T>,
+    sender: Pick<Job, "inside" | "ancestors">,
+  ): Promise<T> {
+    const { branch } = this;
+    const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
+    this.#checkAllowed(statement);
+
+    // Knex asks this before its first transaction, which must still be able to choose the isolation level.
+    if (statement.text === "select version();" && branch.state === "new") {
+      return this.#request.inTurn(() => branch.interruptible(() => branch.send(send)));
+    }
+
+    const query = async () => {
+      if (values.changed) {
+        throw this.#request.fail(
+          "rollback-only",
+          "an object among the parameters of a statement was changed before the statement was sent; await the statement first, or give it a copy",
+        );
+      }
+
+      const result = await send();
+      if (statement.traits.has("session")) this.#noteChangedState();
+      return result;
+    };
+    try {
+      return await branch.scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
+    } catch (error) {
+      if (this.#postgres && codes(error).state) scope.failed = true;
+      throw error;
+    }
+  }
+
+  #checkAllowed({ text, traits }: Statement): void {
+    const request = this.#request;
+    if (traits.has("control")) throw this.#failControl(text);
+    if (traits.has("session-lock")) throw request.failSessionLock();
+    if (traits.has("notify")) {
+      throw request.fail("rollback-only", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`);
+    }
+  }
+
+  #failControl(text: string): Error {
+    return this.#request.fail(
+      "rollback-only",
+      `"${text.slice(0, 60)}" was not sent, because it would begin or end a transaction inside the branch, or remove its guards; ` +
+        "take a connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a statement of its own; reset settings and close cursors by name",
+    );
+  }
+
+  #admit({ traits }: Statement): void {
+    if (this.hasForeignState) {
+      throw this.#request.fail(
+        "rollback-only",
+        "connections of one request overlap: they share a session, and another one has changed its state, such as the schema or the role; " +
+          "use them one after the other, and reset the state before you release each, or use only one",
+      );
+    }
+    if (traits.has("advisory-lock")) this.#noteSessionLock();
+    this.#noteOverlap();
+  }
+
+  /** A session gets a lock that it has already, so one connection would not wait for the other. */
+  #noteSessionLock(): void {
+    if ([...this.branch.sessions].some((other) => other !== this && other.tookSessionLock)) {
+      const message = overlapMessage("both take session locks, which would not exclude each other");
+      throw this.#request.fail("rollback-only", message);
+    }
+    this.tookSessionLock = true;
+  }
+
+  #noteOverlap(): void {
+    for (const other of this.#request.openScopes) {
+      if (other === this.scope) continue;
+      other.transaction.overlapped = true;
+      if (this.scope) this.scope.transaction.overlapped = true;
+    }
+  }
+
+  #noteChangedState(): void {
+    this.changedState = true;
+    for (const other of this.branch.sessions) other.hasForeignState ||= other !== this;
+  }
+
+  #takeNextMode(): Mode {
+    const mode = this.#nextMode;
+    this.#nextMode = {};
+    return mode;
+  }
+
+  /** Does what the database would do, and returns the command tag. */
+  async #control({ command, savepoint, mode }: Control, text: string): Promise<string> {
+    const { scope } = this;
+    this.#request.progress++;
+
+    if (command === "BEGIN") {
+      // Inside a transaction, PostgreSQL ignores BEGIN. MariaDB and MySQL commit first.
+      if (scope && !this.#postgres) await this.#end(scope.transaction.root, "commit");
+      this.scope ??= new LocalTransaction(this.#takeNextMode()).root;
+      this.#noteOverlap();
+    }
+    if (command === "BEGIN" || command === "SET") {
+      if (this.scope) Object.assign(this.scope.transaction.mode, mode);
+      else if (!this.#postgres) Object.assign(this.#nextMode, mode);
+      return command;
+    }
+
+    if (!scope) throw this.#failControl(text);
+    if (command === "SAVEPOINT") {
+      this.scope = new Scope(scope.transaction, scope, savepoint);
+      return command;
+    }
+
+    const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
+    if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
+      // Sequelize rolls back to a savepoint even if it could not set it. An outer savepoint can still recover from that.
+      throw databaseError(`savepoint "${savepoint}" does not exist`, { code: "3B001", severity: "ERROR" });
+    }
+    if (!target) {
+      // It may have been set inside a longer text. Then the application expects a rollback that we cannot follow.
+      const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
+      throw this.#request.fail("rollback-only", message);
+    }
+
+    // PostgreSQL turns the COMMIT of a failed transaction into a rollback. A savepoint survives a rollback to it.
+    const rollsBack = command === "ROLLBACK" || scope.failed;
+    await this.#end(target, rollsBack ? "rollBack" : "commit");
+    if (rollsBack && savepoint) this.scope = new Scope(scope.transaction, target.parent, savepoint);
+    return rollsBack ? "ROLLBACK" : command;
+  }
+
+  #end(scope: Scope, how: "commit" | "rollBack"): Promise<void> {
+    const { branch } = this;
+    this.scope = scope.parent;
+    return this.#request.inTurn(() => branch.interruptible(() => branch.scheduler[how](scope)));
+  }
+
+  /** Rolls back a transaction that the application has left open. It needs the request's turn. */
+  async abandonTransaction(): Promise<void> {
+    const request = this.#request;
+    const { scheduler } = this.branch;
+    const transaction = this.scope?.transaction;
+    this.scope = undefined;
+    if (!transaction || request.failure) return;
+
+    if (transaction.written || (await scheduler.hasWritten(transaction))) {
+      request.forbidSuccess(
+        "a transaction of the application was still open when the request ended, so its work would be lost; " +
+          "commit it or roll it back before you release its connection, send the response or return from the transaction function",
+      );
+    }
+    await scheduler.rollBack(transaction.root);
+  }
+
+  /** With discard, the application expects an open transaction and the session's state to vanish. */
+  release(discard = false): void {
+    const { branch } = this;
+    if (this.#released) return;
+    this.#released = true;
+
+    // The shared session cannot be closed yet. Its state stays foreign to later connections, and is kept from the pool.
+    const leave = () => (discard && this.changedState) || branch.sessions.delete(this);
+    if (!this.scope && !this.#request.ended) leave();
+
+    const ended = this.#order.run(async () => {
+      if (this.#request.ended) return;
+
+      if (this.scope && discard) await this.#end(this.scope.transaction.root, "rollBack");
+      if (this.scope) await this.#request.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
+      leave();
+    });
+    this.#request.track(ended).catch(() => {}); // the branch is then lost, which fails the request
+  }
+}

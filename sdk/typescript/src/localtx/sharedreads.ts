@@ -1,0 +1,66 @@
+// In PostgreSQL, every statement outside a local transaction needs a savepoint, because an error would otherwise abort
+// the branch. That costs a round trip. So consecutive plain reads share one savepoint, until the branch writes.
+//
+// A view can hide a write in a plain read, which the rollback after a later read's error would undo. While the branch
+// has written nothing else, the database can tell whether that has happened.
+
+import type { Branch, SharedSavepoints } from "../branch/branch.js";
+import type { Statement } from "./sqltext/sqltext.js";
+
+/** The savepoint of the latest plain reads of one request. */
+export class SharedReads {
+  /** The number of plain reads that have used the open savepoint. */
+  #reads = 0;
+  /** Takes back the end of that savepoint, and returns true, unless another statement has followed it. */
+  #reopen?: () => boolean;
+
+  constructor(
+    private readonly branch: Branch,
+    private readonly database: SharedSavepoints,
+  ) {}
+
+  /** Whether the current statement is a plain read outside a local transaction. */
+  get isOpen(): boolean {
+    return this.#reads > 0;
+  }
+
+  /** Whether it runs in a savepoint that an earlier read has used. */
+  get isShared(): boolean {
+    return this.#reads > 1;
+  }
+
+  /** Precedes each statement that gets a savepoint, and reports whether it can use that of the previous one. */
+  async join(statement: Statement, isAlone: boolean): Promise<boolean> {
+    const { branch } = this;
+    const mayShare = isAlone && statement.isPlainRead;
+    const reopen = this.#reopen;
+    this.#reopen = undefined;
+
+    if (mayShare && branch.writes !== "some" && reopen?.()) {
+      if (branch.writes === "none" || !(await this.hasWritten())) {
+        this.#reads++;
+        return true;
+      }
+      this.#deferEnd();
+    }
+
+    this.#reads = mayShare ? 1 : 0;
+    return false;
+  }
+
+  /** Follows a plain read that has not been rolled back. The savepoint ends before the next statement, unless that joins. */
+  leave(): void {
+    this.#reopen = this.#deferEnd();
+  }
+
+  #deferEnd(): () => boolean {
+    return this.branch.deferRevocably(this.database.endOfReads(this.isShared), "RELEASE SAVEPOINT concordat_0");
+  }
+
+  /** Asks whether anything has written in the branch, also in a savepoint that was rolled back. */
+  async hasWritten(): Promise<boolean> {
+    const hasWritten = await this.database.branchHasWritten();
+    this.branch.writes = hasWritten ? "some" : "none";
+    return hasWritten;
+  }
+}

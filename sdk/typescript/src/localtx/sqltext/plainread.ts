@@ -1,0 +1,28 @@
+// sdk/testdata/plain-reads.json defines a plain read for all libraries.
+
+import { keyword, type Token } from "./token.js";
+
+/** The keywords, types and built-in functions that may precede an opening parenthesis. */
+export const PLAIN_WORDS = new Set(
+  `abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat
+  count cube date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group
+  grouping having ilike in intersect join json_agg json_build_array json_build_object jsonb_agg
+  jsonb_build_array jsonb_build_object lateral least length like limit lower materialized max min not now nullif
+  numeric offset on or over rank rollup round row row_number select sets some string_agg substring sum then
+  timestamp to_json to_jsonb trim union unnest upper using values varchar varying when where with zone`.split(/\s+/),
+);
+
+/** Reports whether a command of PostgreSQL is a query that creates no table and calls only harmless built-in functions. */
+export function isPlainQuery(command: Token[]): boolean {
+  const words = command.map(keyword);
+  const first = words.find((word) => word !== "(") ?? "";
+  if (!["select", "with", "values", "table"].includes(first) || words.includes("into")) return false;
+
+  return command.every((token, i) => {
+    const mayBeCall = words[i + 1] === "(" && token.kind !== "symbol";
+    if (!mayBeCall) return true;
+
+    const isBuiltIn = words[i - 1] !== "." || (words[i - 2] === "pg_catalog" && words[i - 3] !== ".");
+    return isBuiltIn && PLAIN_WORDS.has(keyword(token));
+  });
+}

@@ -1,0 +1,181 @@
+import { type Control, type IsolationLevel, isolationIn, parseControl } from "./control.js";
+import { isPlainQuery } from "./plainread.js";
+import { argumentsAt, type Dialect, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
+
+/** docs/design/libraries/localtx.md explains the traits, and sdk/testdata/statements.json defines them. */
+export type Trait =
+  "control" | "notify" | "session-lock" | "advisory-lock" | "advisory-unlock" | "write" | "session" | "own-wait";
+
+/** Stands for a setting whose name or scope the text does not show. */
+export const UNKNOWN_SETTING = "?";
+
+const CONTROL: Record<Dialect, RegExp> = {
+  postgres:
+    /^(begin|commit|end|abort|(start|prepare) transaction|rollback(?!( \w+)? to )|(close|reset|discard) all)( |$)/,
+  mysql: /^(begin(?! not atomic)|commit|xa|start transaction|rollback(?!( \w+)? to ))( |$)/,
+};
+const READ = /^(\( )*(select|with|show|values|table|savepoint|release|rollback)\b/;
+const WRITING_CLAUSE = / (insert|update|delete|merge into|for share|for key share|in share mode|into(?! @))( |$)/;
+const SETTING = /^(set(?! (constraints|statement) )|reset|use) /;
+const SETTING_ALIASES = {
+  schema: "search_path",
+  names: "client_encoding",
+  "time zone": "timezone",
+  "session authorization": "session_authorization",
+};
+const CHARACTERISTICS = ["isolation", "read_only", "deferrable"].map((mode) => `default_transaction_${mode}`);
+
+/**
+ * What the text of a statement shows. It can make the library more careful, but it never proves that a statement is
+ * harmless: `SELECT debit(1)` looks like a read.
+ */
+export class Statement {
+  readonly traits = new Set<Trait>();
+  /** Set if the whole text is one BEGIN, COMMIT, SAVEPOINT or the like. */
+  readonly control?: Control;
+  /** It starts with INSERT, UPDATE, DELETE or REPLACE. */
+  readonly modifiesRows: boolean;
+  /** All its commands do, so it makes no query. */
+  readonly onlyModifiesRows: boolean;
+  /** It starts with SELECT or WITH. */
+  readonly isQuery: boolean;
+  /** It is one SELECT that takes locks, as with FOR UPDATE. */
+  readonly isLockingRead: boolean;
+  /** In PostgreSQL: it only queries, so it may share a savepoint with others. A view can still hide a write in it. */
+  readonly isPlainRead: boolean;
+  /** The PostgreSQL settings that it changes until the end of the transaction. */
+  readonly localSettings: string[] = [];
+  /** The PostgreSQL settings that it changes for the session. */
+  readonly sessionSettings: string[] = [];
+  /** The isolation level that it sets for later transactions. */
+  readonly isolation?: IsolationLevel;
+
+  constructor(
+    readonly text: string,
+    dialect: Dialect,
+    private readonly parameters: unknown[] = [],
+  ) {
+    const commands = splitCommands(tokenize(text, dialect));
+    const [first = []] = commands;
+    this.control = commands.length === 1 ? parseControl(first) : undefined;
+    this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
+    this.modifiesRows = modifiesRows(first);
+    this.onlyModifiesRows = commands.every(modifiesRows);
+
+    for (const command of commands) {
+      const words = outline(command);
+      if (CONTROL[dialect].test(words)) this.traits.add("control");
+      if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
+
+      const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words);
+      if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");
+
+      if (dialect === "postgres") this.#readPostgres(command);
+      else this.#readMysql(words);
+    }
+
+    // The library keeps a lock only between texts.
+    if (this.traits.has("advisory-lock") && this.traits.has("advisory-unlock")) this.traits.add("session-lock");
+
+    this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
+    this.isPlainRead =
+      dialect === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
+    if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
+  }
+
+  /** It takes or releases a session lock of PostgreSQL. */
+  get changesSessionLocks(): boolean {
+    return this.traits.has("advisory-lock") || this.traits.has("advisory-unlock");
+  }
+
+  #readMysql(words: string): void {
+    if (/^lock tables? |\bget_lock \(/.test(words)) this.traits.add("session-lock");
+    if (SETTING.test(words) || /@ \S+ :=| into @/.test(words)) this.traits.add("session");
+    if (/^set .*lock_wait_timeout\b/.test(words)) this.traits.add("own-wait");
+  }
+
+  /** Reads one command, also inside a DO block. */
+  #readPostgres(tokens: Token[]): void {
+    const isBlock = keyword(tokens[0]) === "do";
+
+    for (const [i, token] of tokens.entries()) {
+      if (isBlock && token.kind === "string") this.#readBlock(tokenize(token.text, "postgres"));
+
+      const isName = token.kind === "word" || token.kind === "name";
+      if (isName && keyword(tokens[i + 1]) === "(") this.#readCall(token.text.toLowerCase(), tokens, i + 1);
+    }
+    this.#readUtility(tokens);
+  }
+
+  /** In PL/pgSQL, a command can also start after a keyword. */
+  #readBlock(tokens: Token[]): void {
+    for (const command of splitCommands(tokens)) {
+      this.#readPostgres(command);
+      for (const [i, token] of command.entries()) {
+        if (["begin", "then", "else", "loop"].includes(keyword(token))) this.#readUtility(command.slice(i + 1));
+      }
+    }
+  }
+
+  #readUtility(tokens: Token[]): void {
+    const start = outline(tokens.slice(0, 4));
+    if (/^(notify|listen|unlisten) /.test(start)) this.traits.add("notify");
+    if (!SETTING.test(start) || /^set (local )?transaction /.test(start)) return;
+
+    const scope = /^set (local|session(?! authorization)) (?!\.)/.exec(start)?.[1];
+    const name = settingName(tokens.slice(scope ? 2 : 1));
+    for (const each of name === "characteristics" ? CHARACTERISTICS : [name]) this.#addSetting(each, scope === "local");
+  }
+
+  #readCall(name: string, tokens: Token[], open: number): void {
+    if (name === "pg_notify") this.traits.add("notify");
+    if (/^pg_(try_)?advisory_lock(_shared)?$/.test(name)) this.traits.add("advisory-lock");
+    if (/^pg_advisory_unlock(_shared|_all)?$/.test(name)) this.traits.add("advisory-unlock");
+    if (/^pg_(try_)?advisory_xact_lock(_shared)?$/.test(name)) this.traits.add("write");
+    if (name !== "set_config") return;
+
+    const [setting = "", , isLocal = ""] = argumentsAt(tokens, open).map((argument) => this.#constant(argument));
+    if (/^(t|true|on|y|yes|1)$/.test(isLocal)) {
+      this.#addSetting(setting, true);
+    } else if (/^(f|false|off|n|no|0)$/.test(isLocal)) {
+      this.#addSetting(setting, false);
+    } else {
+      this.traits.add("session");
+      this.localSettings.push(UNKNOWN_SETTING);
+    }
+  }
+
+  /** Returns the value of a literal or a parameter in lower case, ignoring a cast. */
+  #constant([token, ...rest]: Token[]): string | undefined {
+    if (!token || !/^(:: \w+)?$/.test(outline(rest))) return undefined;
+
+    if (token.kind === "parameter") return this.parameters[Number(token.text) - 1]?.toString().toLowerCase();
+    return token.kind === "string" || /^(true|false)$/.test(keyword(token)) ? token.text.toLowerCase() : undefined;
+  }
+
+  #addSetting(name: string, isLocal: boolean): void {
+    // The library puts these names into literals, and a parameter may come from anybody.
+    const safeName = /^[a-z0-9_.$]+$/.test(name) ? name : UNKNOWN_SETTING;
+    (isLocal ? this.localSettings : this.sessionSettings).push(safeName);
+
+    if (!isLocal) this.traits.add("session");
+    if (name === "lock_timeout") this.traits.add("own-wait");
+  }
+}
+
+function modifiesRows(command: Token[]): boolean {
+  return ["insert", "update", "delete", "replace"].includes(keyword(command[0]));
+}
+
+/** Returns the name at the start of the tokens, such as app.tenant. */
+function settingName(tokens: Token[]): string {
+  let end = 1;
+  while (keyword(tokens[end]) === ".") end += 2;
+
+  const words = `${outline(tokens)} `;
+  const alias = Object.entries(SETTING_ALIASES).find(([phrase]) => words.startsWith(`${phrase} `));
+  if (alias && end === 1) return alias[1];
+
+  const parts = tokens.slice(0, end).map((token) => token.text);
+  return parts.join("").toLowerCase();
+}

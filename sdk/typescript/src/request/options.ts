@@ -1,0 +1,39 @@
+import type { IsolationLevel } from "../localtx/sqltext/control.js";
+
+/** How the requests of a route take part. As options of the service, these apply to all its routes. */
+export interface RouteOptions {
+  /**
+   * Without this option, a request in a transaction is refused with status 403.
+   *
+   * - `accept`: join the caller's transaction, if there is one.
+   * - `require`: also answer 400 to a request without one.
+   * - `ignore`: serve every request as if it had none. It is for a route that only handles a gateway's subrequests, such
+   *   as those of nginx's `auth_request`.
+   */
+  incoming?: "accept" | "require" | "ignore";
+  /** The isolation level in a caller's transaction. By default, the request's first statement fixes it. */
+  isolation?: IsolationLevel;
+}
+
+export interface ServiceOptions extends RouteOptions {
+  /**
+   * The routes that take part, by pattern such as `"POST /bookings"` or `"/orders/*"`. The first that matches applies.
+   * A pattern has the whole path, with any prefix of a router. `*` also matches slashes. Case, and trailing or repeated
+   * slashes, do not count.
+   */
+  routes?: Record<string, RouteOptions>;
+  /** The keys shared with callers, each of at least 32 characters. The default is CONCORDAT_SIGNING_KEYS. */
+  signingKeys?: readonly string[];
+  /** The longest that a caller may keep this service's locks: 1 to 60000 ms, which is the default. */
+  maxTimeout?: number;
+  /**
+   * Lets a transaction with the option `hold` call this service several times. 1 to 64 of `[A-Za-z0-9._-]`: the same in
+   * all replicas, and different from the names of other services.
+   */
+  serviceName?: string;
+  /**
+   * How many connections of each pool may be held between calls. The default is three quarters of the pool's size, or 8
+   * if that has no limit. 0 turns holding off: the service then prepares after each call.
+   */
+  maxHolds?: number;
+}

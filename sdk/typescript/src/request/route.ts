@@ -1,0 +1,111 @@
+// Finds the options of a request. That happens before the application's router runs, because the options must also apply
+// to the statements of its middleware.
+
+import { checkIsolation } from "../localtx/sqltext/control.js";
+import type { RouteOptions, ServiceOptions } from "./options.js";
+
+/** A route of the configuration. */
+export class Route {
+  readonly incoming: RouteOptions["incoming"];
+  readonly isolation: RouteOptions["isolation"];
+  /** The topics and methods of the warnings that were logged, by what the framework's router has matched. */
+  readonly #warned = new WeakMap<object, Set<string>>();
+
+  constructor({ incoming, isolation }: RouteOptions) {
+    if (incoming !== undefined && !["accept", "require", "ignore"].includes(incoming)) {
+      throw new TypeError(`incoming must be "accept", "require" or "ignore"; got "${incoming}"`);
+    }
+    checkIsolation(isolation);
+
+    this.incoming = incoming;
+    this.isolation = isolation;
+  }
+
+  shouldWork(method: string): boolean {
+    return this.incoming === "require" || ["POST", "PUT", "PATCH", "DELETE"].includes(method);
+  }
+
+  /** Warns once for each topic, method and matched route. */
+  warnOnce(topic: string, method: string, message: string, matched: object = this): void {
+    const key = `${topic} ${method}`;
+    const warned = this.#warned.get(matched) ?? new Set();
+    if (warned.has(key)) return;
+    this.#warned.set(matched, warned.add(key));
+
+    process.emitWarning(`${message}. This is logged once for each route`, "ConcordatWarning");
+  }
+}
+
+export class Routes {
+  readonly #default: Route;
+  readonly #named: { method?: string; parts: string[]; route: Route }[] = [];
+
+  /** @throws {TypeError} for an invalid pattern or option */
+  constructor(service: ServiceOptions) {
+    this.#default = new Route(service);
+
+    for (const [pattern, options] of Object.entries(service.routes ?? {})) {
+      const [, method, path] = /^(?:([A-Z]+) )?(\/.*)$/.exec(pattern) ?? [];
+      const hasPlaceholder = /\/[:{]/.test(pattern); // it would never match
+      if (!path || hasPlaceholder) {
+        throw new TypeError(`the route "${pattern}" is not a pattern such as "/orders/*" or "POST /bookings"`);
+      }
+
+      const { incoming = service.incoming, isolation = service.isolation } = options;
+      if (!incoming) {
+        throw new TypeError(`the route "${pattern}" would take no part; give it incoming: "accept", or remove it`);
+      }
+      this.#named.push({ method, parts: normalize(path).split("*"), route: new Route({ incoming, isolation }) });
+    }
+  }
+
+  /** Whether any route accepts or requires transactions. */
+  get anyTakesPart(): boolean {
+    const routes = [this.#default, ...this.#named.map(({ route }) => route)];
+    return routes.some(({ incoming }) => incoming === "accept" || incoming === "require");
+  }
+
+  find(method: string, path: string): Route {
+    if (this.#named.length === 0) return this.#default;
+
+    const normal = normalize(path);
+    const methods = [undefined, method, method === "HEAD" ? "GET" : method]; // routers give HEAD to a GET handler
+    const found = this.#named.find(
+      ({ method, parts }) => methods.includes(method) && (matches(parts, normal) || matches(parts, `${normal}/`)),
+    );
+    return found?.route ?? this.#default;
+  }
+}
+
+/** Some routers resolve these and others do not, so "/orders/../login" may lead to a route that takes no part. */
+export function hasDotSegment(path: string): boolean {
+  return path.split(/[/\\]|%2f|%5c/i).some((segment) => /^(\.|%2e){1,2}$/i.test(segment));
+}
+
+/** Routers tolerate other spellings of a path, which must not evade a route's options. */
+function normalize(path: string): string {
+  return `/${decode(path).toLowerCase().split("/").filter(Boolean).join("/")}`;
+}
+
+function decode(path: string): string {
+  try {
+    return decodeURI(path);
+  } catch {
+    return path; // the router rejects it
+  }
+}
+
+/** parts is the text around a pattern's wildcards. A regular expression could be made to backtrack by a long path. */
+function matches([first = "", ...rest]: string[], path: string): boolean {
+  const last = rest.pop();
+  if (last === undefined) return path === first;
+  if (!path.startsWith(first)) return false;
+
+  let end = first.length;
+  for (const part of rest) {
+    const start = path.indexOf(part, end);
+    if (start < 0) return false;
+    end = start + part.length;
+  }
+  return path.slice(end).endsWith(last);
+}

@@ -1,0 +1,252 @@
+import { Hold } from "../hold/hold.js";
+import { Holder } from "../hold/holder.js";
+import { globals } from "../support/globals.js";
+import { duration } from "../support/time.js";
+import type { HoldMode } from "../wire/errors.js";
+import { MAX_TIMEOUT } from "../wire/names.js";
+import {
+  type CallSignature,
+  formatReason,
+  formatReceipts,
+  loadSigningKeys,
+  type RunParameters,
+  signResponse,
+  TRANSACTION_HEADER,
+  verifyRequest,
+} from "../wire/signing.js";
+import { BUSY, holderOf } from "../wire/ticket.js";
+import { startSpan } from "../wire/trace.js";
+import { current } from "./context.js";
+import {
+  type IncomingRequest,
+  JoinedRequest,
+  OrdinaryRequest,
+  type Reply,
+  refusal,
+  reply,
+  transactionHeaders,
+} from "./incoming.js";
+import type { ServiceOptions } from "./options.js";
+import { Request } from "./request.js";
+import { hasDotSegment, type Route, Routes } from "./route.js";
+
+/** What the library needs to know of an incoming request. */
+export interface RequestHead {
+  /** In upper case, as the caller has sent it. */
+  method: string;
+  /** The method that the router sees, if a middleware may have overridden it. It chooses the route. */
+  effectiveMethod?: string;
+  /** The whole path of the URL, without the query. */
+  path: string;
+  /** Returns a header by its name in lower case. Join repeated headers with a comma. */
+  header(name: string): string | null | undefined;
+}
+
+const INSTALLED_TWICE = "the Concordat middleware is installed twice; keep the outer one, and name all routes there";
+
+/** A request with a valid transaction header. */
+interface Verified {
+  head: RequestHead;
+  route: Route;
+  parameters: RunParameters;
+  call: CallSignature;
+  /** This service's own ticket. */
+  ticket?: string;
+}
+
+/** Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster. */
+export class Service {
+  readonly #routes: Routes;
+  readonly #keys: readonly string[];
+  readonly #maxTimeout: number;
+  readonly #mayHold: boolean;
+  readonly #holder?: Holder;
+
+  /** @throws {TypeError | RangeError} for an invalid option or key, or if a route takes part and there is no key */
+  constructor(options: ServiceOptions = {}) {
+    const { serviceName, maxHolds } = options;
+    if (maxHolds !== undefined && !(Number.isInteger(maxHolds) && maxHolds >= 0)) {
+      throw new RangeError(`maxHolds must be a whole number, 0 or more; got ${maxHolds}`);
+    }
+    if (maxHolds && !serviceName) {
+      throw new TypeError("this service cannot hold, because it has no name; set serviceName, or remove maxHolds");
+    }
+
+    this.#routes = new Routes(options);
+    this.#keys = loadSigningKeys(options.signingKeys);
+    if (this.#routes.anyTakesPart && this.#keys.length === 0 && !globals.testCluster) {
+      throw new TypeError(
+        "a route takes part in transactions, but this service has no signing key; set CONCORDAT_SIGNING_KEYS or the option signingKeys " +
+          "to the value that its callers have. In a test, or a script that serves nothing, first call enableTestMode() of concordat/testing",
+      );
+    }
+
+    this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
+    this.#mayHold = maxHolds !== 0;
+    if (serviceName) this.#holder = new Holder(serviceName, maxHolds);
+  }
+
+  /**
+   * Begins a request. Call it for every request, also an OPTIONS request or one without a transaction, and await the
+   * result. That is a promise only in a holding run, whose calls are served one at a time.
+   *
+   * Then remove `TRANSACTION_HEADER` from the request. If a handler passed it on with the other headers, the next service
+   * would prepare work that nobody commits.
+   */
+  receive(head: RequestHead): IncomingRequest | Promise<IncomingRequest> {
+    const route = this.#routeOf(head);
+    const verified = this.#verify(head, route);
+    if (!verified) return withoutTransaction(route);
+    if ("refusal" in verified) return answered(refusal(verified.refusal));
+
+    // The route of an OPTIONS request is not the one that has begun the hold, so it need not take part.
+    const withoutHandler = this.#answerItself(verified);
+    if (withoutHandler) return withoutHandler.then(answered);
+
+    if (!route.incoming) {
+      const advice = 'name it in the option routes with incoming: "accept", or call it as local work';
+      return answered(
+        refusal(`${head.effectiveMethod ?? head.method} ${head.path} takes no part in transactions; ${advice}`),
+      );
+    }
+    return this.#modeOf(verified) === "holding" ? this.#admit(verified) : this.#join(verified);
+  }
+
+  /**
+   * Returns the reply to a request that ends a hold of this service or belongs to another replica, and undefined for all
+   * others. `receive` does that too; use this if it runs after CORS or authentication, which would answer first.
+   */
+  intercept(head: RequestHead): Promise<Reply> | undefined {
+    const hasTickets = head.header(TRANSACTION_HEADER)?.includes("@");
+    const verified = hasTickets && this.#verify(head, this.#routeOf(head));
+    return verified && "call" in verified && verified.ticket ? this.#answerItself(verified) : undefined;
+  }
+
+  #routeOf(head: RequestHead): Route {
+    return this.#routes.find(head.effectiveMethod ?? head.method, head.path);
+  }
+
+  /** Returns undefined for an ordinary request. */
+  #verify(head: RequestHead, route: Route): Verified | { refusal: string } | undefined {
+    const header = head.header(TRANSACTION_HEADER);
+    if (header === undefined || header === null) return undefined;
+
+    if (hasDotSegment(head.path)) {
+      const advice = 'send it without the segments "." and ".."';
+      return { refusal: `routers disagree about the path ${head.path}, so its route is unknown; ${advice}` };
+    }
+    if (route.incoming === "ignore") return undefined;
+
+    const verified = verifyRequest(this.#keys, head.method, header);
+    if ("refusal" in verified) return verified;
+
+    const { end, tickets } = verified.parameters;
+    if (end && head.method !== "OPTIONS") return { refusal: "it ends a hold, which needs the method OPTIONS" };
+    return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
+  }
+
+  #modeOf({ parameters, ticket }: Verified): HoldMode {
+    if (!parameters.tickets) return "not asked";
+    if (!this.#mayHold) return "turned off";
+
+    // The hold is waiting for this request, so the request must not wait for the hold.
+    return ticket === BUSY ? "call-back" : "holding";
+  }
+
+  #answerItself(verified: Verified): Promise<Reply> | undefined {
+    const { call, ticket, parameters } = verified;
+    const holder = holderOf(ticket);
+
+    const isElsewhere = holder && holder !== this.#holder?.id && (this.#mayHold || parameters.end);
+    if (isElsewhere) {
+      const headers = signed(call, `elsewhere ${this.#holder?.id}`);
+      return Promise.resolve({
+        ...reply(421, "another replica has this hold; send the request again", headers),
+        holder,
+      });
+    }
+    return parameters.end && this.#end(verified);
+  }
+
+  /** Ends a hold. The signature is the authorization, and no code of the application runs. */
+  async #end(verified: Verified): Promise<Reply> {
+    const hold = this.#find(verified);
+    if (verified.parameters.end === "prepare") return this.#join(verified, hold).prepareHold(hold, verified.ticket);
+
+    const reads = await hold?.drop({ needsReads: true });
+    if (!reads) {
+      const reason = "the hold has ended, but its reads are unknown";
+      return reply(409, reason, signed(verified.call, formatReason("failed conflict lost-hold", reason)));
+    }
+
+    const value = formatReceipts({ words: ["none"], tickets: new Map(), readOnly: false, reads });
+    return reply(200, "dropped", signed(verified.call, value));
+  }
+
+  /** Begins or continues a hold. */
+  async #admit(verified: Verified): Promise<IncomingRequest> {
+    const holder = this.#holder;
+    const { call, ticket } = verified;
+    if (holder?.stopping && !ticket) {
+      return answered(reply(429, "this replica is stopping; send the request again", signed(call, "busy")));
+    }
+
+    const found = this.#find(verified);
+    const incoming = this.#join(verified, found);
+    const { request } = incoming;
+    try {
+      if (!holder) {
+        throw request.fail(
+          "rollback-only",
+          "this service cannot hold, because it has no name; give the middleware the option serviceName, " +
+            "or maxHolds: 0 if no transaction calls it twice",
+        );
+      }
+
+      // A new branch would silently lack the work of the earlier calls.
+      if (ticket && !found) throw request.failConflict("lost-hold");
+
+      await (found ?? new Hold(holder, request.name, request.remaining)).enter(request, ticket);
+      return incoming;
+    } catch (error) {
+      return answered(await incoming.reject(error));
+    }
+  }
+
+  #find({ parameters: { id, run }, ticket }: Verified): Hold | undefined {
+    return this.#holder?.find(`${id}:${run}`, ticket);
+  }
+
+  #join(verified: Verified, hold?: Hold): JoinedRequest {
+    const { head, route, parameters, call } = verified;
+    const holdMode = this.#modeOf(verified);
+    const holder = holdMode === "holding" ? this.#holder : undefined;
+
+    const request = new Request({
+      ...parameters,
+      timeout: Math.max(Math.min(parameters.timeout, hold?.remaining ?? this.#maxTimeout), 1),
+      tickets: holder && new Map(parameters.tickets).set(holder.name, BUSY),
+      holdMode,
+      role: "service",
+      signingKey: this.#keys[0],
+      isolation: parameters.end ? undefined : route.isolation,
+    });
+    const span = startSpan("concordat.request", (name) => head.header(name));
+    return new JoinedRequest(request, call, head, route, span, holder);
+  }
+}
+
+function withoutTransaction(route: Route): IncomingRequest {
+  // A middleware further out has joined this request and hidden its header. The handler would commit alone.
+  const outer = current();
+  if (outer?.role === "service" && !outer.ended) {
+    return answered(reply(500, outer.fail("rollback-only", INSTALLED_TWICE).message));
+  }
+
+  // In test mode no call has the header, so such a route could not be tested.
+  if (route.incoming !== "require" || globals.testCluster) return new OrdinaryRequest();
+  return answered(reply(400, "this route requires a transaction; call it with the header Concordat-Transaction"));
+}
+
+const answered = (reply: Reply) => new OrdinaryRequest(reply);
+const signed = (call: CallSignature, value: string) => transactionHeaders(signResponse(call, value));

@@ -1,0 +1,227 @@
+// The two signed headers. The sender of a transaction header decides whether a request's writes commit, and a receipts
+// header decides what the caller commits. So neither is believed without a signature.
+
+import { createHmac, timingSafeEqual } from "node:crypto";
+import { isId, isParticipant, MAX_TIMEOUT, millis, randomName } from "./names.js";
+import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
+
+export const TRANSACTION_HEADER = "concordat-transaction";
+export const RECEIPTS_HEADER = "concordat-receipts";
+/** Lets a load balancer send all calls of a holding run to one replica. */
+export const RUN_HEADER = "concordat-run";
+
+/** By how much the clocks of a caller and a service may differ, in ms. */
+const CLOCK_SKEW = 30_000;
+/** The most characters that a service can put into its caller's error. */
+const MAX_REASON = 1000;
+
+/** The content of a transaction header. Times are in ms. */
+export interface RunParameters {
+  id: string;
+  run: string;
+  timeout: number;
+  lockTimeout: number;
+  /** The end of the run by the caller's clock, since 1970. */
+  expires: number;
+  /** Present in a holding run, even if there is no ticket yet. */
+  tickets?: Tickets;
+  end?: End;
+  /** The sender's client could follow a redirect unseen. This library never sends it. */
+  noRedirect?: boolean;
+}
+
+/** The two ways to end a hold. */
+export type End = "prepare" | "drop";
+
+/** The content of a receipts header. */
+export interface Receipts {
+  /** Such as "none", or a count and the receipts. */
+  words: string[];
+  tickets: Tickets;
+  /** The tickets stand for no write. */
+  readOnly: boolean;
+  /** The participants with protected reads that have ended. */
+  reads: string[];
+  /** Where a failure has happened. */
+  participant?: string;
+  /** A database or service could not take part in the request or its calls. */
+  unavailable?: boolean;
+  /** Why the request has failed or was refused. It is only for people to read. */
+  reason?: string;
+}
+
+/** Ties a response to one call, so that it cannot be replayed for another. */
+export interface CallSignature {
+  key: string;
+  signature: string;
+}
+
+/** Returns the keys of the option, or else those of the environment. There may be none. */
+export function loadSigningKeys(option?: readonly string[]): readonly string[] {
+  const variable = process.env.CONCORDAT_SIGNING_KEYS?.trim();
+  const keys = option ?? (variable ? variable.split(",").map((key) => key.trim()) : []);
+
+  if (!keys.every((key) => /^[ -~]{32,}$/.test(key))) {
+    throw new TypeError(
+      `each key in ${option ? "signingKeys" : "CONCORDAT_SIGNING_KEYS"} must have at least 32 printable ASCII characters; ` +
+        "create one with 'openssl rand -hex 32'",
+    );
+  }
+  return keys;
+}
+
+function hmac(key: string, ...lines: string[]): string {
+  return createHmac("sha256", key).update(lines.join("\n")).digest("hex");
+}
+
+function matches(signature: string, expected: string): boolean {
+  return signature.length === expected.length && timingSafeEqual(Buffer.from(signature), Buffer.from(expected));
+}
+
+function splitSignature(header: string): [value: string, signature: string] {
+  const [, value = "", signature = ""] = /^(.*);sig=([0-9a-f]{64})$/.exec(header) ?? [];
+  return [value, signature];
+}
+
+/** The header is valid only with this HTTP method, so that of a POST is useless in a gateway's GET subrequest. */
+export function signRequest(
+  key: string,
+  method: string,
+  parameters: RunParameters,
+): CallSignature & { header: string } {
+  const { id, run, timeout, lockTimeout, expires, tickets, end } = parameters;
+  let value = `${id}:${run};timeout=${millis(timeout)};lock-timeout=${millis(lockTimeout)};expires=${expires};call=${randomName(16)}`;
+  if (tickets) value += `;hold=${formatTickets(tickets)}`;
+  if (end) value += `;end=${end}`;
+
+  const signature = hmac(key, "concordat-request", method, value);
+  return { key, signature, header: `${value};sig=${signature}` };
+}
+
+/** Returns the content of a transaction header, or the reason to refuse it. */
+export function verifyRequest(
+  keys: readonly string[],
+  method: string,
+  header: string,
+  now = Date.now(),
+): { parameters: RunParameters; call: CallSignature } | { refusal: string } {
+  if (keys.length === 0) {
+    return {
+      refusal: "this service has no signing key; set CONCORDAT_SIGNING_KEYS to the value that its callers have",
+    };
+  }
+
+  const [value, signature] = splitSignature(header);
+  const key = keys.find((key) => matches(signature, hmac(key, "concordat-request", method, value)));
+  if (!key) {
+    return {
+      refusal:
+        "it is repeated or has no valid signature; send it once, let no gateway or redirect change the method, " +
+        "and give caller and service the same CONCORDAT_SIGNING_KEYS. " +
+        'If a gateway has copied it to a subrequest, give this route incoming: "ignore"',
+    };
+  }
+
+  const parameters = parseRequest(value);
+  if (!parameters) return { refusal: "it is malformed; send it with one of Concordat's libraries" };
+
+  const validFor = parameters.expires + CLOCK_SKEW - now;
+  if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
+    return {
+      refusal:
+        "it has expired or is not valid yet; check that the clocks of caller and service differ by less than 30 s",
+    };
+  }
+  return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };
+}
+
+function parseRequest(value: string): RunParameters | undefined {
+  const [name = "", ...pairs] = value.split(";");
+  const [, id = "", run = ""] = /^(.*):([A-Za-z0-9]{8,15})$/.exec(name) ?? [];
+
+  const named = (key: string) => pairs.filter((pair) => pair.split("=")[0] === key);
+  const single = (key: string, form: RegExp) => {
+    const [pair, repeated] = named(key);
+    return !pair || repeated ? undefined : form.exec(pair.slice(key.length + 1))?.[0];
+  };
+  const timeout = Number(single("timeout", /^\d+$/));
+  const lockTimeout = Number(single("lock-timeout", /^\d+$/));
+  const expires = Number(single("expires", /^\d+$/));
+
+  const validNames = isId(id) && single("call", /^[A-Za-z0-9]{16}$/) && named("sig").length === 0;
+  const validTimes = millis(timeout) === timeout && millis(lockTimeout) === lockTimeout && expires >= 0;
+  if (!validNames || !validTimes) return undefined;
+
+  const list = single("hold", /^.*$/);
+  const tickets = list === undefined ? undefined : parseTickets(list);
+  const end = single("end", /^(prepare|drop)$/) as End | undefined;
+  const validHold = (tickets || named("hold").length === 0) && (end || named("end").length === 0);
+  const noRedirect = named("no-redirect").length > 0;
+  return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end, noRedirect } : undefined;
+}
+
+/** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
+export function printable(text: string): string {
+  const line = text.replace(/[^!-~]+/g, " ").trim();
+  return line.slice(0, MAX_REASON).trim();
+}
+
+/** Returns a header that has only a value, such as "refused", and its reason. */
+export function formatReason(value: string, reason: string): string {
+  return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason });
+}
+
+export function formatReceipts({
+  words,
+  tickets,
+  readOnly,
+  reads,
+  participant,
+  unavailable,
+  reason,
+}: Receipts): string {
+  const parts = [words.join(" ")];
+  if (tickets.size > 0) parts.push(`hold=${formatTickets(tickets)}`);
+  if (tickets.size > 0 && readOnly) parts.push("read-only");
+  if (reads.length > 0) parts.push(`read=${reads.join("+")}`);
+  if (participant) parts.push(`participant=${participant}`);
+  if (unavailable) parts.push("unavailable");
+  // A semicolon would end the parameter, and a comma would look like a repeated header.
+  if (reason) parts.push(`reason=${printable(reason).replace(/[%,;]/g, encodeURIComponent)}`);
+  return parts.join(";");
+}
+
+/** Returns undefined if a list is malformed. A failure counts even then. */
+export function parseReceipts(value: string): Receipts | undefined {
+  const [first = "", ...parts] = value.split(";");
+  const parameter = (name: string) =>
+    parts
+      .filter((part) => part.startsWith(`${name}=`))
+      .map((part) => part.slice(name.length + 1))
+      .join("+");
+
+  const words = first.split(" ");
+  const tickets = parseTickets(parameter("hold"));
+  const reads = parameter("read").split("+").filter(Boolean);
+  if (words[0] !== "failed" && !(tickets && reads.every(isParticipant))) return undefined;
+
+  return {
+    words,
+    tickets: tickets ?? new Map(),
+    readOnly: parts.includes("read-only"),
+    reads: reads.filter(isParticipant),
+    participant: [parameter("participant")].find(isParticipant),
+    unavailable: parts.includes("unavailable"),
+    reason: printable(parameter("reason").replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined,
+  };
+}
+
+export function signResponse(call: CallSignature, value: string): string {
+  return `${value};sig=${hmac(call.key, "concordat-response", call.signature, value)}`;
+}
+
+/** Returns the value of a receipts header, or undefined if it was not signed for this call. */
+export function verifyResponse(call: CallSignature, header: string): string | undefined {
+  const [value, signature] = splitSignature(header);
+  return matches(signature, hmac(call.key, "concordat-response", call.signature, value)) ? value : undefined;
+}
