@@ -16,7 +16,7 @@ import express from "express";
 import fastify from "fastify";
 import { Hono } from "hono";
 import Koa from "koa";
-import { globals } from "../dist/support/globals.js";
+import { application } from "../dist/request/application.js";
 import { middleware as honoMiddleware } from "./hono.js";
 import {
   ALL_ROUTES,
@@ -199,7 +199,7 @@ test("a service that has wrapped nothing fails a POST", async (t) => {
   const post = () => call({ method: "POST", headers: signed("POST") });
 
   for (const wrapSomething of [database, () => wrapAxios(axios.create())]) {
-    globals.hasWrapped = false;
+    application.hasWrapped = false;
     assert.match(String(await post()), /^500,failed rollback-only,.*wrapped no pool/);
 
     wrapSomething();

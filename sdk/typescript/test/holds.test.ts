@@ -20,7 +20,7 @@ import fastify from "fastify";
 import { Hono } from "hono";
 import Koa from "koa";
 import pg from "pg";
-import { parseReceipts } from "../dist/wire/signing.js";
+import { parseReceipts } from "../dist/wire/response.js";
 import { middleware as honoMiddleware } from "./hono.js";
 import { coordinator, database, listen, RECEIPT, ROLLBACK, signed } from "./support.js";
 

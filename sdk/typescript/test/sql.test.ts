@@ -1,6 +1,6 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
-import { PLAIN_WORDS } from "../dist/localtx/sqltext/plainread.js";
+import { PLAIN_WORDS } from "../dist/localtx/sqltext/plain-read.js";
 import { Statement, type Trait } from "../dist/localtx/sqltext/sqltext.js";
 
 test("statements have the traits that all libraries share", () => {

@@ -1,10 +1,11 @@
 import type { Knex } from "knex";
 import { OrdinaryTransaction, trackCallbacks } from "../request/callback.js";
-import { current, outside } from "../request/context.js";
-import { globals, markWrapped } from "../support/globals.js";
+import { current } from "../request/context.js";
+import { outside } from "../support/storage.js";
 import { joinPool } from "./drivers/custom.js";
 import { checkNotReplaced, drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";
+import { markWrapped, pooledConnections, wrapped } from "./wrapped.js";
 
 interface Connection {
   /** Knex's mark for a connection that its pool must not hand out again. */
@@ -23,14 +24,14 @@ export function wrap<K extends Pick<Knex, "client">>(knex: K, options: PoolOptio
   if (!["pg", "mysql2"].includes(client.driverName)) {
     throw new TypeError(`the client of Knex must be pg or mysql2, got ${client.driverName}`);
   }
-  if (globals.wrapped.has(client)) return knex;
+  if (wrapped.has(client)) return knex;
   checkNotReplaced(client, "acquireConnection");
 
   const postgres = client.driverName === "pg";
   const acquireConnection = client.acquireConnection.bind(client);
   const acquire = async () => {
     const connection = await acquireConnection();
-    globals.connections.set(connection, { statements: 0 });
+    pooledConnections.set(connection, { statements: 0 });
     return connection;
   };
   const release = client.releaseConnection.bind(client);

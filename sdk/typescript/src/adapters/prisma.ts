@@ -6,10 +6,10 @@ import type { Pool } from "pg";
 import { followTransaction } from "../request/callback.js";
 import { context } from "../request/context.js";
 import type { Request } from "../request/request.js";
-import { markWrapped } from "../support/globals.js";
 import type { PoolOptions } from "./drivers/pool.js";
 import { wrap as wrapPool } from "./pg.js";
 import { checkVersion, unsupportedVersion } from "./versions.js";
+import { markWrapped } from "./wrapped.js";
 
 interface DataLoader {
   options?: object;
@@ -62,7 +62,7 @@ export function wrap<Prisma extends { $transaction: unknown }>(prisma: Prisma, o
 
       const loader = loaders.get(store) ?? createLoader();
       loaders.set(store, loader);
-      return store.track(loader.request(operation));
+      return store.turns.track(loader.request(operation));
     },
   };
   return prisma;

@@ -1,6 +1,6 @@
 import { current } from "../request/context.js";
-import { markWrapped } from "../support/globals.js";
 import { messageOf } from "../wire/errors.js";
+import { markWrapped } from "./wrapped.js";
 
 /**
  * Keeps the failure of a run from ending the process. Call it once at the start if your handlers start work that they

@@ -3,11 +3,11 @@ import type { MysqlDriver } from "typeorm/driver/mysql/MysqlDriver.js";
 import type { PostgresDriver } from "typeorm/driver/postgres/PostgresDriver.js";
 import { followTransaction } from "../request/callback.js";
 import { current, waitForCallbacks } from "../request/context.js";
-import { markWrapped } from "../support/globals.js";
 import { instrumentMysql2, wrapMysql2Pool } from "./drivers/mysql2.js";
 import { instrumentPg, wrapPgPool } from "./drivers/pg.js";
 import { drainBefore, type PoolOptions } from "./drivers/pool.js";
 import { checkVersion } from "./versions.js";
+import { markWrapped } from "./wrapped.js";
 
 /**
  * Makes a DataSource of the type `postgres`, `mysql` or `mariadb` take part in transactions, and returns it. It may be
@@ -88,11 +88,15 @@ function postponeCommitEvent(dataSource: DataSource, runner: QueryRunner): void 
     const later = (event: EndEvent) => () => broadcastLater(dataSource, runner, data, event);
 
     if (dataSource.subscribers.some((subscriber) => subscriber.afterTransactionCommit)) {
-      request.addCallback(later("AfterTransactionCommit"), "commit", isSavepoint ? request.openScopes : []);
+      request.effects.addCallback(
+        later("AfterTransactionCommit"),
+        "commit",
+        isSavepoint ? request.turns.openScopes : [],
+      );
     }
     // A rollback is announced once, for the whole transaction.
     if (!isSavepoint && dataSource.subscribers.some((subscriber) => subscriber.afterTransactionRollback)) {
-      request.addCallback(later("AfterTransactionRollback"), "rollback", []);
+      request.effects.addCallback(later("AfterTransactionRollback"), "rollback", []);
     }
   };
 }

@@ -1,38 +1,58 @@
-import type { IsolationLevel } from "../localtx/sqltext/control.js";
-import type { Statement } from "../localtx/sqltext/sqltext.js";
-import type { LocalTransaction } from "../localtx/transaction.js";
-import type { Request } from "../request/request.js";
 import { participantOf } from "../wire/names.js";
-import type { Branch, Protocol, Source } from "./branch.js";
+import type { BranchState, Dialect, Protocol } from "./dialect.js";
+import type { IsolationLevel } from "./isolation.js";
+import type { BranchScope } from "./scope.js";
 
 /** The name of each pool's database. */
-const databases = new WeakMap<Source, string>();
+const databases = new WeakMap<object, string>();
+
+/** MariaDB executes only the comments with M!, and MySQL only those with its version. */
+export const MYSQL: Dialect = {
+  syntax: "mysql",
+  batchesStatements: false,
+  nestsSavepoints: false,
+  errorAborts: false,
+  rollbackReleasesLocks: false,
+  rollbackUndoesSettings: false,
+  sharesSnapshot: true,
+  beginCommits: true,
+  setsNextTransaction: true,
+
+  // In MySQL, SHOW VARIABLES may fill a temporary table, which would change the write counters.
+  selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */",
+  selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */",
+  selectSnapshotIsolation: "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */",
+  selectWriteCounters:
+    "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
+  kill: (qualifier) => `KILL IS_USED_LOCK('${qualifier}')`,
+
+  irreversibleChangeAdvice:
+    "pass such values as parameters instead of with SET or USE, or set them once when the pool opens a connection",
+  protocol: (branch) => new MysqlProtocol(branch),
+};
 
 /** A branch as an XA transaction of MariaDB or MySQL. */
-export class MysqlProtocol implements Protocol {
-  #looksLikeWriter = false;
+class MysqlProtocol implements Protocol {
   /** The write counters before the first statement. A SELECT can write through a stored function. */
   #counters?: string;
   /** The same for each call of a held branch. */
-  readonly #callCounters = new WeakMap<Request, string>();
-  /** The transaction whose statement may have fixed the snapshot. */
-  #firstReader?: LocalTransaction;
+  readonly #callCounters = new WeakMap<BranchScope, string>();
 
-  constructor(private readonly branch: Branch) {}
+  constructor(private readonly branch: BranchState) {}
 
   get #xid(): string {
-    return `'${this.branch.request.name}','${this.branch.qualifier}'`;
+    return `'${this.branch.scope.run}','${this.branch.qualifier}'`;
   }
 
   /** The procedures of the database bank are in concordat_bank. */
   #call(procedure: string): string {
-    const database = databases.get(this.branch.source) ?? "";
+    const database = databases.get(this.branch.pool) ?? "";
     return `CALL \`concordat_${database.replaceAll("`", "``")}\`.concordat_${procedure}`;
   }
 
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    if (!databases.get(branch.source)) databases.set(branch.source, await branch.step("SELECT DATABASE()"));
+    if (!databases.get(branch.pool)) databases.set(branch.pool, await branch.step("SELECT DATABASE()"));
     branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments})`)));
 
     if (isolation) await branch.step(`SET TRANSACTION ISOLATION LEVEL ${isolation}`);
@@ -44,28 +64,12 @@ export class MysqlProtocol implements Protocol {
     }
   }
 
-  async beforeStatement(statement: Statement, transaction: LocalTransaction): Promise<void> {
+  async beforeRead(): Promise<void> {
     const { branch } = this;
-    const writes = statement.traits.has("write");
-
-    // The session's read-only default applies when a transaction begins, and so not to a savepoint.
-    if (branch.readOnlyMayDiffer && transaction.firstStatement === transaction.lastStatement) {
-      const query = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */";
-      transaction.mode.readOnly ??= (await branch.step(query)) === "1";
-    }
-
-    if (writes || statement.isQuery) await this.#checkSnapshot(statement, transaction);
-
-    this.#looksLikeWriter ||= writes;
-    if (!writes) await this.#saveCounters();
-  }
-
-  async #saveCounters(): Promise<void> {
-    const { branch } = this;
-    if (branch.seemsWritten || this.#callCounters.has(branch.request)) return;
+    if (branch.seemsWritten || this.#callCounters.has(branch.scope)) return;
 
     const counters = await branch.writeCounters();
-    this.#callCounters.set(branch.request, counters);
+    this.#callCounters.set(branch.scope, counters);
     this.#counters ??= counters;
   }
 
@@ -74,35 +78,12 @@ export class MysqlProtocol implements Protocol {
   }
 
   async callHasWritten(): Promise<boolean> {
-    const before = this.#callCounters.get(this.branch.request);
+    const before = this.#callCounters.get(this.branch.scope);
     return before !== undefined && before !== (await this.branch.writeCounters());
   }
 
-  /**
-   * At REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But a transaction that locks a row and
-   * then reads relies on a snapshot from after that lock. Nothing shows whether it does, so the application must declare a level.
-   */
-  async #checkSnapshot(statement: Statement, transaction: LocalTransaction): Promise<void> {
-    const { branch } = this;
-    if (!this.#firstReader) {
-      if (!statement.onlyModifiesRows && !statement.isLockingRead) this.#firstReader = transaction;
-      return;
-    }
-
-    const inheritsSnapshot = !transaction.singleStatement && transaction !== this.#firstReader;
-    if (!inheritsSnapshot || branch.request.isolation === "repeatable read") return;
-    if ((await branch.isolation()) !== "repeatable read") return;
-
-    const owner = branch.held ? "the whole service" : "the route or the transaction function";
-    throw branch.request.fail(
-      "rollback-only",
-      "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; " +
-        `give ${owner} the option isolation: "read committed", or "repeatable read" to share that snapshot`,
-    );
-  }
-
   async #onlyRead(): Promise<boolean> {
-    return !this.#looksLikeWriter && this.#counters === (await this.branch.writeCounters());
+    return !this.branch.sawWriteStatement && this.#counters === (await this.branch.writeCounters());
   }
 
   async prepare(watched: boolean): Promise<boolean> {
@@ -112,7 +93,7 @@ export class MysqlProtocol implements Protocol {
       return false;
     }
 
-    branch.request.exposed = true;
+    branch.mayBePrepared = true;
     await branch.sql(this.#call(`mark_branch(${watched})`), `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
     return true;
   }
@@ -142,6 +123,6 @@ export class MysqlProtocol implements Protocol {
   }
 
   outcome(): Promise<string> {
-    return this.branch.sql(this.#call(`branch_outcome('${this.branch.request.name}:${this.branch.qualifier}')`));
+    return this.branch.sql(this.#call(`branch_outcome('${this.branch.scope.run}:${this.branch.qualifier}')`));
   }
 }

@@ -1,8 +1,8 @@
 import { randomBytes } from "node:crypto";
-import type { IsolationLevel } from "../localtx/sqltext/control.js";
-import type { Statement } from "../localtx/sqltext/sqltext.js";
 import { millis } from "../wire/names.js";
-import type { Branch, PostgresSavepoints, Protocol, SharedSavepoints, Source } from "./branch.js";
+import type { BranchState, Dialect, Protocol, SavepointRoutines, SharedSavepoints } from "./dialect.js";
+import type { IsolationLevel } from "./isolation.js";
+import { timeLeft } from "./scope.js";
 
 const UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()";
 const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
@@ -12,11 +12,33 @@ const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
  * The last receipt on each connection of a pool. Later branches on that connection copy its participant and owner.
  * A restart or failover makes a receipt outdated, but also ends its connection.
  */
-const lastReceipts = new WeakMap<Source, WeakMap<object, string>>();
-const participants = new WeakMap<Source, string>();
+const lastReceipts = new WeakMap<object, WeakMap<object, string>>();
+const participants = new WeakMap<object, string>();
+
+export const POSTGRES: Dialect = {
+  syntax: "postgres",
+  batchesStatements: true,
+  nestsSavepoints: true,
+  errorAborts: true,
+  rollbackReleasesLocks: true,
+  rollbackUndoesSettings: true,
+  sharesSnapshot: false,
+  beginCommits: false,
+  setsNextTransaction: false,
+  cachedSubtransactions: 64,
+
+  setReadOnly: "SET LOCAL transaction_read_only = on",
+  applyReadOnlyDefault:
+    "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)" +
+    " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool",
+  selectDefaultIsolation: "SHOW default_transaction_isolation",
+
+  irreversibleChangeAdvice: "give set_config a literal or a parameter as its name and scope",
+  protocol: (branch) => new PostgresProtocol(branch),
+};
 
 /** A branch as a prepared transaction of PostgreSQL. */
-export class PostgresProtocol implements Protocol, PostgresSavepoints, SharedSavepoints {
+class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints {
   readonly savepoints = this;
   readonly shared = this;
   /** The last result of the routine keep_locks. */
@@ -26,10 +48,10 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints, SharedSav
   /** Any statement of the branch has taken or released one. */
   #usedSessionLocks = false;
 
-  constructor(private readonly branch: Branch) {}
+  constructor(private readonly branch: BranchState) {}
 
   get #name(): string {
-    return `'${this.branch.request.name}:${this.branch.qualifier}'`;
+    return `'${this.branch.scope.run}:${this.branch.qualifier}'`;
   }
 
   async begin(isolation?: IsolationLevel): Promise<void> {
@@ -42,7 +64,7 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints, SharedSav
   }
 
   /** Asks the database before and after each statement that takes or releases a session lock. */
-  async keepLocks({ changesSessionLocks: changes }: Statement): Promise<void> {
+  async keepLocks(changes: boolean): Promise<void> {
     this.#usedSessionLocks ||= changes;
     if (!changes && !this.#locksChanged) return;
 
@@ -68,29 +90,29 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints, SharedSav
       }
 
       branch.setReceipt(receipt);
-      branch.request.exposed = true;
+      branch.mayBePrepared = true;
       await branch.sql(`CALL concordat.mark_branch('${receipt}', ${watched})`, `PREPARE TRANSACTION ${this.#name}`);
       this.#rememberReceipt(receipt);
       return true;
     } catch (error) {
-      lastReceipts.delete(branch.source); // of all connections, because a retry may get another one
+      lastReceipts.delete(branch.pool); // of all connections, because a retry may get another one
       throw error;
     }
   }
 
   #rememberReceipt(receipt: string): void {
-    const { source, connection } = this.branch;
-    if (connection) lastReceipts.set(source, (lastReceipts.get(source) ?? new WeakMap()).set(connection, receipt));
+    const { pool, connection } = this.branch;
+    if (connection) lastReceipts.set(pool, (lastReceipts.get(pool) ?? new WeakMap()).set(connection, receipt));
   }
 
   /** Saves a round trip for a branch that has written. mark_branch refuses the receipt if it is outdated. */
   #deriveReceipt(): string | undefined {
-    const { request, source, connection, modifiedRows } = this.branch;
-    const last = connection && lastReceipts.get(source)?.get(connection);
+    const { scope, pool, connection, modifiedRows } = this.branch;
+    const last = connection && lastReceipts.get(pool)?.get(connection);
     if (!modifiedRows || !last) return undefined;
 
     const [participant, , , owner] = last.split(/[=:]/);
-    return `${participant}=${request.name}:${owner}:${millis(request.remaining)}:${randomBytes(6).toString("hex")}`;
+    return `${participant}=${scope.run}:${owner}:${millis(timeLeft(scope))}:${randomBytes(6).toString("hex")}`;
   }
 
   async rollBack(): Promise<void> {
@@ -117,8 +139,8 @@ export class PostgresProtocol implements Protocol, PostgresSavepoints, SharedSav
   async participant(): Promise<string> {
     const { branch } = this;
     const name =
-      participants.get(branch.source) || (await branch.sql("SELECT pg_catalog.min(name) FROM concordat.participant"));
-    participants.set(branch.source, name);
+      participants.get(branch.pool) || (await branch.sql("SELECT pg_catalog.min(name) FROM concordat.participant"));
+    participants.set(branch.pool, name);
     return name;
   }
 

@@ -1,27 +1,27 @@
+import { checkIsolation, isStricter } from "../branch/isolation.js";
 import { Cluster } from "../cluster/client.js";
-import { type ClusterOptions, Transport } from "../cluster/try.js";
-import { checkIsolation, isStricter } from "../localtx/sqltext/control.js";
-import { addBranch, current, type Payload } from "../request/context.js";
-import { globals } from "../support/globals.js";
+import type { ClusterOptions } from "../cluster/credentials.js";
+import type { Payload } from "../cluster/submit.js";
+import { Transport } from "../cluster/try.js";
+import { addBranch, current } from "../request/context.js";
 import { duration, within } from "../support/time.js";
 import { checkId } from "../wire/names.js";
 import { loadSigningKeys } from "../wire/signing.js";
 import { ClusterCoordinator } from "./commit.js";
-import { LockTimeouts } from "./locktimeout.js";
+import { LockTimeouts } from "./lock-timeout.js";
 import { callSite } from "./report.js";
-import {
-  type CallOptions,
-  type Coordinator,
-  DEFAULT_DEADLINE,
-  MAX_DEADLINE,
-  type Outcome,
-  type Result,
-  type RunPlan,
-  type SubmitOptions,
-  Transaction,
-  type TransactionOptions,
-  type Work,
-} from "./retry.js";
+import { DEFAULT_DEADLINE, MAX_DEADLINE, Transaction } from "./retry.js";
+import { testMode } from "./test-mode.js";
+import type {
+  CallOptions,
+  Coordinator,
+  Outcome,
+  Result,
+  RunPlan,
+  SubmitOptions,
+  TransactionOptions,
+  Work,
+} from "./transaction.js";
 
 /** Without `nodes`, the CONCORDAT_* variables are the defaults for reaching the cluster. */
 export interface ClientOptions extends Partial<ClusterOptions> {
@@ -50,7 +50,7 @@ export class Client {
   }
 
   #coordinator(): Coordinator {
-    if (globals.testCluster) return globals.testCluster;
+    if (testMode.cluster) return testMode.cluster;
 
     this.#cluster ??= new ClusterCoordinator(new Cluster(new Transport(this.#options)));
     return this.#cluster;
@@ -93,8 +93,8 @@ export class Client {
       if ((options.id ?? id) !== id) {
         throw new TypeError("a nested transaction joins the run, so it cannot have an id; remove it, or use local()");
       }
-      if (options.hold && request.holdMode === "not asked" && request.role !== "test") {
-        throw request.fail(
+      if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
+        throw request.failures.fail(
           "rollback-only",
           "this transaction has the option hold, but joins one without it; give the outermost transaction that option",
         );
@@ -104,7 +104,8 @@ export class Client {
 
       return { id, pending: [], results: {}, value: await work({ id, signal }) };
     } catch (cause) {
-      if (!request.failure) request.fail("rollback-only", "the function of a nested transaction failed", { cause });
+      if (!request.failure)
+        request.failures.fail("rollback-only", "the function of a nested transaction failed", { cause });
       throw cause;
     }
   }

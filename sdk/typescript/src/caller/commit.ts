@@ -2,21 +2,14 @@
 
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
 import type { Status } from "../cluster/nodes.js";
+import { release, type Submission, submit } from "../cluster/submit.js";
 import { TryError } from "../cluster/try.js";
-import type { Payload } from "../request/context.js";
 import type { Request } from "../request/request.js";
-import { race, within } from "../support/time.js";
+import { within } from "../support/time.js";
 import { ConcordatError } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
 import type { Report } from "./report.js";
-import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./retry.js";
-
-interface Submission {
-  [field: string]: unknown;
-  receipts: string[];
-  own_receipts: string[];
-  branches: Payload[];
-}
+import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
 
 export class ClusterCoordinator implements Coordinator {
   readonly role = "caller";
@@ -87,18 +80,12 @@ class ClusterDecision implements Decision {
   }
 
   /** Gives up the run, and returns its outcome if that is certain. */
-  async #release(request: Request): Promise<string | undefined> {
-    const receipts = [...request.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
-    const participant = request.failure?.participant ?? request.failedParticipant;
+  #release(request: Request): Promise<string | undefined> {
+    const receipts = [...request.sender.receipts, ...request.ownReceipts].slice(0, MAX_RECEIPTS);
+    const participant = request.failure?.participant ?? request.failures.participant;
     const held = this.plan.hold || undefined;
     const body = { run: request.run, since: this.status.index, receipts, held, participant };
-
-    // The tries go on after the waiting, or the locks would stay until the run's timeout.
-    const tries = within(10_000, undefined, (signal) =>
-      this.cluster.call(this.status, signal, `/${this.id}:release`, body),
-    );
-    const answer = await within(1000, undefined, (signal) => race(tries, signal)).catch(() => undefined);
-    return answer instanceof TryError ? undefined : answer?.outcome;
+    return release(this.cluster, this.status, this.id, body);
   }
 
   report(report: Report): Promise<void> {
@@ -114,9 +101,9 @@ class ClusterDecision implements Decision {
       wait: "COMPLETED",
       timeout: plan.onlyPayloads && plan.timeout ? `${(plan.timeout / 1000).toFixed(3)}s` : undefined,
       chosen_id: plan.id !== undefined,
-      receipts: [...request.receipts],
+      receipts: [...request.sender.receipts],
       own_receipts: request.ownReceipts,
-      branches: request.payloads,
+      branches: request.effects.payloads,
       held: plan.hold || undefined, // the agents then end the holds whose response was lost
       report: plan.onlyPayloads ? undefined : report,
     };
@@ -134,18 +121,10 @@ class ClusterDecision implements Decision {
 
   async #submit(request: Request, body: Submission): Promise<Answer> {
     const { cluster, id } = this;
-    const tries: Tries = {
-      onRepeat() {
-        void request.close(); // the rest of the application needs its connections
-        // A Submit with payloads may only be waiting for a slow vote, so it stops no other run.
-        if (tries.unanswered && body.branches.length === 0) cluster.unanswered.add(submit);
-      },
-    };
-    const submit: Promise<Answer | TryError> = cluster
-      .call(this.status, this.signal, "", body, tries)
-      .finally(() => cluster.unanswered.delete(submit));
+    // The rest of the application needs the request's connections.
+    const tries: Tries = { onRepeat: () => void request.close() };
 
-    const answer = await submit;
+    const answer = await submit(cluster, this.status, this.signal, body, tries);
     if (answer instanceof TryError) return this.#recover(request, body, answer, tries);
     if (answer.outcome === "COMMIT") return this.#complete(request, body, answer);
 
@@ -181,7 +160,7 @@ class ClusterDecision implements Decision {
     if (outcome === "COMMIT") return this.#complete(request, body);
     if (outcome === "ABORT") await request.rollBack();
     else if (tries.unanswered) throw failure.as("unknown-outcome", this.id);
-    else request.callbacks = []; // none may run while a copy of the Submit could commit
+    else request.effects.callbacks = []; // none may run while a copy of the Submit could commit
 
     if (failure.action !== "RETRY") throw error;
 

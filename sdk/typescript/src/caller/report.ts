@@ -1,7 +1,8 @@
 // What `concordat tx list` and the console show of a transaction. It never has SQL values or the application's messages.
 
 import type { Request } from "../request/request.js";
-import { ConcordatError, type ConflictKind } from "../wire/errors.js";
+import { ConcordatError } from "../wire/errors.js";
+import type { ConflictKind } from "../wire/failures.js";
 
 export interface Report {
   name: string;
@@ -24,7 +25,8 @@ const CONFLICTS: Record<ConflictKind, string> = {
 };
 
 /** Classifies a run that has failed before its Submit. */
-export function failureOf({ failure, conflict = "other", signal, unavailable }: Request): string {
+export function failureOf({ failures, signal }: Request): string {
+  const { failure, conflict = "other", unavailable } = failures;
   if (failure?.kind === "conflict") return CONFLICTS[conflict];
   if (failure?.kind === "rollback-only" && unavailable) return "UNAVAILABLE";
   if (failure) return failure.kind.toUpperCase().replace("-", "_");

@@ -1,106 +1,15 @@
 // The caller's side of a transaction: running its function, and retrying it.
 
-import type { IsolationLevel } from "../localtx/sqltext/control.js";
-import { enter } from "../request/context.js";
+import { subtransactionsWarning } from "../localtx/subtransactions.js";
 import { Request } from "../request/request.js";
+import { enter } from "../support/storage.js";
 import { duration, race, sleep, within } from "../support/time.js";
-import { ConcordatError, subtransactionsWarning } from "../wire/errors.js";
+import { ConcordatError } from "../wire/errors.js";
 import { checkId, DEFAULT_TIMEOUT, MAX_TIMEOUT, participantOf, randomName } from "../wire/names.js";
 import { startSpan } from "../wire/trace.js";
-import type { LockTimeouts } from "./locktimeout.js";
+import type { LockTimeouts } from "./lock-timeout.js";
 import { type Failure, failureOf, type Report } from "./report.js";
-
-export interface CallOptions {
-  /** The time for all runs and tries, in ms. The default is 30000, or 5000 more than the timeout. */
-  deadline?: number;
-  /** Cancels the transaction. Once its commit is sent, it only ends the waiting, and the outcome may be unknown. */
-  signal?: AbortSignal;
-}
-
-export interface SubmitOptions extends CallOptions {
-  /**
-   * An idempotency key: the transaction commits at most once, for as long as the cluster remembers the id
-   * (an hour by default). 1 to 48 of `[A-Za-z0-9._-]`, starting with the prefix of the client's grant. An abort that
-   * the cluster has logged uses up the id; an error of the function does not.
-   */
-  id?: string;
-  /**
-   * Limits each run, and with it how long a caller that dies can keep locks: 1 to 60000 ms, 10000 by default.
-   * For `submit` it limits the time for voting: 50 to 60000 ms, 5000 by default.
-   */
-  timeout?: number;
-}
-
-export interface TransactionOptions extends SubmitOptions {
-  /** How often the function may run again, for any reason; 0 means one run. By default only the deadline limits it. */
-  maxRetries?: number;
-  /**
-   * Names the transaction in the console and in traces. The default is the name of the function, or else the file and
-   * line of this call. After a lock timeout, transactions with the same name or function wait only briefly for locks
-   * for 10 s, because they probably deadlock.
-   */
-  name?: string;
-  /**
-   * Lets the function call a service several times, and read its writes. Each service then keeps one database
-   * transaction and its connection until the end, and needs a `serviceName`. Parallel calls run one after the other.
-   */
-  hold?: boolean;
-  /** The isolation level in the caller's own databases. By default, the first statement in each fixes it. */
-  isolation?: IsolationLevel;
-}
-
-/** What the function of a transaction gets. The signal aborts at the timeout and when the transaction is cancelled. */
-export interface Run {
-  id: string;
-  signal: AbortSignal;
-}
-
-export interface Result {
-  id: string;
-  /** The participants that have not applied the commit yet, so that a read there may not see it. They will apply it. */
-  pending: string[];
-  /** The result of each payload that returned one, by participant. One that is not JSON is a string in base64. */
-  results: Record<string, unknown>;
-}
-
-export interface Outcome extends Result {
-  outcome: "COMMIT" | "ABORT" | "UNDECIDED";
-  /** Why it was aborted. */
-  reason?: { code?: string; participant?: string; message?: string };
-}
-
-export type Work<T> = (run: Run) => T | PromiseLike<T>;
-
-export interface RunPlan extends TransactionOptions {
-  /** The name in reports. Never the source text of a function, which may contain SQL values. */
-  label: string;
-  /** It comes from `submit`, which has no function of the application. */
-  onlyPayloads: boolean;
-}
-
-/** What decides transactions: the cluster, or its stand-in in test mode. Signals abort at the deadline. */
-export interface Coordinator {
-  readonly role: "caller" | "test";
-  readonly forceRetry?: boolean;
-  /** Waits until a run may start. It throws if the chosen id is used up. */
-  begin(plan: RunPlan, signal: AbortSignal): Promise<Decision>;
-  get(id: string, signal: AbortSignal): Promise<Outcome>;
-}
-
-/** The two ways to end one run. */
-export interface Decision {
-  readonly id: string;
-  /** Commits a prepared run. It throws Retry if the run has failed but another may succeed. */
-  commit(request: Request, report: Report): Promise<Result>;
-  rollBack(request: Request): Promise<void>;
-  /** Tells the cluster of a rollback that it has not logged. It never rejects. */
-  report?(report: Report): Promise<void>;
-}
-
-/** The error of a run that is rolled back, and after which another run may succeed. */
-export class Retry {
-  constructor(readonly error: ConcordatError) {}
-}
+import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
 
 export const DEFAULT_DEADLINE = 30_000;
 export const MAX_DEADLINE = 2 ** 31 - 1;
@@ -269,17 +178,17 @@ export class Transaction<T> {
 
       await request.drainBriefly();
       await decision.rollBack(request);
-      this.#failure = { failure, participant: request.failure?.participant ?? request.failedParticipant };
-      await request.runCallbacks("rollback");
+      this.#failure = { failure, participant: request.failure?.participant ?? request.failures.participant };
+      await request.effects.runCallbacks("rollback");
       throw reported;
     });
 
     // Phase two: the cluster decides.
     const result = await this.#commit(decision, request).catch(async (error: unknown) => {
-      if (this.#meansRollback(error)) await request.runCallbacks("rollback");
+      if (this.#meansRollback(error)) await request.effects.runCallbacks("rollback");
       throw error;
     });
-    await request.runCallbacks("commit");
+    await request.effects.runCallbacks("commit");
     return { ...result, value };
   }
 
@@ -316,16 +225,16 @@ export class Transaction<T> {
       const running = enter(request, async () => await work({ id, signal }));
       const value = await race(running, signal);
 
-      await request.drain();
+      await request.turns.drain();
       await request.endWork();
       await request.prepare();
 
       const forcesRetry = this.client.coordinator.forceRetry && this.#retries === 0 && this.#mayRetry;
-      if (forcesRetry) throw request.fail("conflict", "test mode forces one retry");
+      if (forcesRetry) throw request.failures.fail("conflict", "test mode forces one retry");
       return value;
     } finally {
       options.signal?.removeEventListener("abort", cancel);
-      if (request.hasManySubtransactions) this.#warnOfSubtransactions();
+      if (request.turns.hasManySubtransactions) this.#warnOfSubtransactions();
     }
   }
 
@@ -339,7 +248,7 @@ export class Transaction<T> {
   }
 
   /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */
-  #explain({ failure, receipts, protectedReads }: Request, error: unknown): unknown {
+  #explain({ failure, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
     if (!failure) return error;
 
     const { id, kind, message, participant } = failure;

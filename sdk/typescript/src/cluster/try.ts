@@ -1,31 +1,15 @@
 // One try at one node. fetch cannot present a client certificate, so this uses node:https.
 
-import { readFileSync, statSync } from "node:fs";
 import * as http from "node:http";
 import * as https from "node:https";
 import * as net from "node:net";
-import { join } from "node:path";
 import { json, text } from "node:stream/consumers";
 import * as tls from "node:tls";
-import { outside } from "../request/context.js";
+import { outside } from "../support/storage.js";
 import { race, within } from "../support/time.js";
 import { ConcordatError, type ErrorKind, messageOf } from "../wire/errors.js";
 import { traceHeaders } from "../wire/trace.js";
-
-/** How to reach the cluster. */
-export interface ClusterOptions {
-  /** The URLs of the nodes' HTTP interfaces (CONCORDAT_HTTP_NODES). `http://` works only with `--insecure`. */
-  nodes: string[];
-  /**
-   * The path of a PEM file with the client's certificate, its CAs and its key, or of a directory with tls.crt, tls.key
-   * and ca.crt (CONCORDAT_CREDENTIALS). It is read again for each new connection.
-   */
-  credentials?: string;
-  /** Replaces the certificate (CONCORDAT_TOKEN). */
-  token?: string;
-  /** The path of a PEM file with the CAs to trust (CONCORDAT_CA). The default is those of the credentials, or else Node's. */
-  ca?: string;
-}
+import { type ClusterOptions, tlsOptions } from "./credentials.js";
 
 /** Why a try has failed. status is 0 without a response. */
 export class TryError extends Error {
@@ -64,28 +48,6 @@ export class TryError extends Error {
     const message = prefix + this.message + (reason ? ` (${reason})` : "");
     return new ConcordatError(kind, message, { id, reason, participant });
   }
-}
-
-function tlsOptions({ credentials, token, ca }: ClusterOptions): tls.ConnectionOptions {
-  const options: tls.ConnectionOptions = { checkServerIdentity, rejectUnauthorized: true };
-  if (credentials) {
-    const files = statSync(credentials).isDirectory() ? ["tls.crt", "tls.key", "ca.crt"] : [""];
-    const texts = files.map((file) => readFileSync(join(credentials, file), "utf8"));
-    const certificates = texts[0]?.match(/-----BEGIN CERTIFICATE-----[^-]+-----END CERTIFICATE-----/g) ?? [];
-    if (certificates.length === 0) throw new Error(`${credentials} has no certificate in PEM`);
-    if (!token) Object.assign(options, { cert: certificates.join("\n"), key: texts[1] ?? texts[0] });
-    options.ca = texts[2] ?? (certificates.length > 1 ? certificates.slice(1) : undefined);
-  }
-  if (ca) options.ca = readFileSync(ca);
-  return options;
-}
-
-/** A participant or client on the node's host has a certificate of the same CA. */
-function checkServerIdentity(host: string, certificate: tls.PeerCertificate): Error | undefined {
-  const [uri] = /URI:"?spiffe:\/\/[^/]*\/(?!node\/)[^,]*/.exec(certificate.subjectaltname ?? "") ?? [];
-  if (uri)
-    return Object.assign(new Error(`the server is not a node: its certificate names ${uri}`), { code: "CERT_ROLE" });
-  return tls.checkServerIdentity(host, certificate);
 }
 
 export class Transport {

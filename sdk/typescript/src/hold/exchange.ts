@@ -1,18 +1,14 @@
 // One HTTP request of a run: signing it, sending it until a replica takes it, and checking the response.
 
 import { setTimeout as delay } from "node:timers/promises";
-import type { CallRequest, CallResponse, OutgoingCall } from "../request/call.js";
-import { outside } from "../request/context.js";
-import type { Request } from "../request/request.js";
+import { outside } from "../support/storage.js";
 import { race, within } from "../support/time.js";
-import { isConflictKind } from "../wire/errors.js";
+import { isConflictKind } from "../wire/failures.js";
 import { isParticipant, MAX_RECEIPTS, qualifierOf } from "../wire/names.js";
+import { parseReceipts, printable, type Receipts } from "../wire/response.js";
 import {
   type End,
-  parseReceipts,
-  printable,
   RECEIPTS_HEADER,
-  type Receipts,
   RUN_HEADER,
   signRequest,
   TRANSACTION_HEADER,
@@ -20,6 +16,8 @@ import {
 } from "../wire/signing.js";
 import type { Tickets } from "../wire/ticket.js";
 import { traceHeaders } from "../wire/trace.js";
+import type { CallRequest, CallResponse, OutgoingCall } from "./call.js";
+import type { Sender } from "./sender.js";
 
 /** After this many answers from replicas without the hold, it counts as lost. */
 const MAX_MISSES = 256;
@@ -38,7 +36,7 @@ export interface Answer<T> {
 
 export class Exchange<T> {
   constructor(
-    private readonly request: Request,
+    private readonly sender: Sender,
     private readonly call: OutgoingCall<T>,
     private readonly target: Target,
     private readonly hold: { tickets?: Tickets; end?: End },
@@ -52,8 +50,8 @@ export class Exchange<T> {
 
   /** Sends the request again for as long as a signed answer says that no handler has run. */
   async send(): Promise<Answer<T>> {
-    const { request } = this;
-    const giveUpAt = request.remaining / 2;
+    const { sender } = this;
+    const giveUpAt = sender.remaining / 2;
     let newConnection = false;
     let busy = 0;
     let misses = 0;
@@ -69,7 +67,7 @@ export class Exchange<T> {
       await quote(response); // a connection can be reused only when the body has been read
 
       if (isBusy) {
-        if (request.remaining < giveUpAt) {
+        if (sender.remaining < giveUpAt) {
           throw this.#giveUp("other", "the service is stopping, or is busy because all its threads are reserved");
         }
         await delay(Math.min(2 * 2 ** busy++, 50) * (0.5 + Math.random()));
@@ -92,16 +90,16 @@ export class Exchange<T> {
 
   #giveUp(kind: "other" | "lost-hold", reason: string): Error {
     const cause = new Error(`${reason} (${this.describe()})`);
-    return this.hold.end === "drop" ? cause : this.request.failConflict(kind, cause);
+    return this.hold.end === "drop" ? cause : this.sender.failures.failConflict(kind, cause);
   }
 
   async #sendOnce(closeConnection: boolean): Promise<Answer<T>> {
-    const { request, call, target, hold } = this;
-    const { id, run, remaining, lockTimeout, expires, signingKey } = request;
+    const { sender, call, target, hold } = this;
+    const { id, run, lockTimeout, expires, signingKey } = sender.parameters;
     target.signal.throwIfAborted();
-    if (!hold.end) request.check();
+    if (!hold.end) sender.turns.check();
     if (!signingKey) {
-      throw request.fail(
+      throw sender.failures.fail(
         "rollback-only",
         `a call in a transaction needs a signing key; set CONCORDAT_SIGNING_KEYS to the value that the service has (${this.describe()})`,
       );
@@ -110,7 +108,7 @@ export class Exchange<T> {
     const signed = signRequest(signingKey, target.method, {
       id,
       run,
-      timeout: remaining,
+      timeout: sender.remaining,
       lockTimeout,
       expires,
       ...hold,
@@ -118,37 +116,37 @@ export class Exchange<T> {
     const headers = {
       ...(!call.propagatesTrace && traceHeaders()),
       ...target.headers,
-      ...(hold.tickets && { [RUN_HEADER]: request.name }),
+      ...(hold.tickets && { [RUN_HEADER]: sender.runName }),
       [TRANSACTION_HEADER]: signed.header,
     };
 
-    request.exposed = true;
+    sender.madeCall = true;
     const sent = outside(() => call.send({ ...target, headers, closeConnection, endsHold: Boolean(hold.end) }));
     const response = await race(sent, target.signal).catch((error: unknown) => {
       const wasCancelled = target.signal.aborted && target.signal.reason?.name !== "TimeoutError";
-      request.unavailable ||= !wasCancelled;
+      sender.failures.unavailable ||= !wasCancelled;
       throw error;
     });
 
     const value = verifyResponse(signed, response.header(RECEIPTS_HEADER) ?? "");
     const receipts = value === undefined ? undefined : parseReceipts(value);
-    request.unavailable ||= isOutage(response) || Boolean(receipts?.unavailable);
+    sender.failures.unavailable ||= isOutage(response) || Boolean(receipts?.unavailable);
     return { response, receipts };
   }
 
   /** Records the failure that a response reports. It throws that, except a conflict: the application gets that response. */
   async checkFailure({ response, receipts }: Answer<T>): Promise<void> {
-    const { request } = this;
+    const { sender } = this;
     const [first, kind, detail = ""] = receipts?.words ?? [];
 
     const refused = refusalIn(response);
     if (first !== "failed" && !refused) return;
 
-    request.failedParticipant ??= receipts?.participant;
+    sender.failures.participant ??= receipts?.participant;
     const what = this.describe(response);
     const reason = (refused ?? receipts)?.reason;
     if (kind === "conflict") {
-      request.failConflict(isConflictKind(detail) ? detail : "other", reason ? `${what}: ${reason}` : what);
+      sender.failures.failConflict(isConflictKind(detail) ? detail : "other", reason ? `${what}: ${reason}` : what);
       return;
     }
 
@@ -156,19 +154,19 @@ export class Exchange<T> {
     const cause = reason ?? body;
     if (kind === "second-call" && isParticipant(detail)) {
       // If this request does not hold, that is the cause, and the service could only repeat the advice.
-      throw request.failSecondCall(detail, request.tickets ? `${what} ${cause ?? ""}` : what);
+      throw sender.failures.failSecondCall(detail, sender.tickets ? `${what} ${cause ?? ""}` : what);
     }
 
     const failure = kind === "missing-receipt" ? kind : "rollback-only";
     const verb = refused ? "refused the transaction" : `answered ${failure}`;
-    throw request.fail(failure, `the service has ${verb} (${what})`, { cause });
+    throw sender.failures.fail(failure, `the service has ${verb} (${what})`, { cause });
   }
 
   /** Returns the receipts of a response, or undefined unless it lists them completely and all are of this run. */
   listed({ receipts }: Answer<T>): string[] | undefined {
     const [count, ...list] = receipts?.words ?? [];
     const isComplete = count === (list.length === 0 ? "none" : String(list.length)) && list.length <= MAX_RECEIPTS;
-    return isComplete && list.every((receipt) => qualifierOf(receipt, this.request.name)) ? list : undefined;
+    return isComplete && list.every((receipt) => qualifierOf(receipt, this.sender.runName)) ? list : undefined;
   }
 }
 

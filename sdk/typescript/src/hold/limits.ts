@@ -1,13 +1,23 @@
 import { EventEmitter, once } from "node:events";
+import type { Pool } from "../branch/pool.js";
 import { Mutex } from "../support/mutex.js";
-import type { Hold } from "./hold.js";
 
 /** The default of maxHolds for a pool without a limit. */
 const WITHOUT_POOL_LIMIT = 8;
 
+/** A pool whose connections can be held. */
+export interface LimitedPool extends Pool {
+  readonly slots: HoldSlots;
+}
+
+/** The hold that has a slot. */
+interface Occupant {
+  drop(): Promise<unknown>;
+}
+
 /** Limits the held branches of one pool, so that ordinary requests still get a connection. */
 export class HoldSlots {
-  readonly holds = new Set<Hold>();
+  readonly holds = new Set<Occupant>();
   readonly #queue = new Mutex();
   readonly #events = new EventEmitter();
 
@@ -19,7 +29,7 @@ export class HoldSlots {
   }
 
   /** Waits until fewer than limit slots are taken. It rejects if the signal aborts first. */
-  async take(hold: Hold, limit: number, signal: AbortSignal): Promise<void> {
+  async take(hold: Occupant, limit: number, signal: AbortSignal): Promise<void> {
     const unlock = await this.#queue.lock(signal);
     try {
       while (this.holds.size >= limit) await once(this.#events, "free", { signal });
@@ -29,7 +39,7 @@ export class HoldSlots {
     }
   }
 
-  free(hold: Hold): void {
+  free(hold: Occupant): void {
     if (this.holds.delete(hold)) this.#events.emit("free");
   }
 }

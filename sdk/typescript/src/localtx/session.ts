@@ -1,23 +1,33 @@
-import type { Values } from "../adapters/drivers/values.js";
 import type { Branch } from "../branch/branch.js";
-import { codes, databaseError } from "../branch/sqlerror.js";
-import { current, isLocal } from "../request/context.js";
-import type { Request } from "../request/request.js";
+import type { Dialect } from "../branch/dialect.js";
+import { codes, databaseError, NOTIFY_ADVICE } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
-import { NOTIFY_ADVICE } from "../wire/errors.js";
-import { type Job, overlapMessage } from "./overlap.js";
+import type { Failures } from "../wire/failures.js";
+import type { Job, Scheduler } from "./overlap.js";
+import type { Savepoints } from "./savepoint.js";
 import type { Control, Mode } from "./sqltext/control.js";
 import { Statement } from "./sqltext/sqltext.js";
-import { LocalTransaction, Scope } from "./transaction.js";
+import { LocalTransaction, overlapMessage, Scope } from "./transaction.js";
+import type { Turns } from "./turns.js";
 
 /** A statement as a driver passes it on. */
 export interface Query<T> {
   text: string;
-  values: Values<unknown>;
+  /** Its parameters as they were given, and whether one that could not be copied has changed since. */
+  values: { readonly copy: unknown; readonly changed: boolean };
   /** Sends it on the branch's connection. */
   send(): Promise<T>;
   /** Returns the driver's result for a command such as BEGIN, which is not sent. */
   reply(command: string): T;
+}
+
+/** What the sessions of one request share in one branch. */
+export interface SharedConnection {
+  readonly branch: Branch;
+  readonly turns: Turns;
+  readonly savepoints: Savepoints;
+  readonly scheduler: Scheduler;
+  readonly sessions: Set<Session>;
 }
 
 /** A connection as the application sees it inside a run. It follows the transactions that the application sends. */
@@ -36,42 +46,36 @@ export class Session {
   #refusedSavepoint?: string;
   /** An application may send several statements without awaiting each. */
   readonly #order = new Mutex();
-  readonly #postgres: boolean;
-  /** A held branch passes to later requests, which this connection must not reach. */
-  readonly #request: Request;
+  readonly #dialect: Dialect;
   #released = false;
 
-  constructor(private readonly branch: Branch) {
-    this.#request = branch.request;
-    this.#postgres = branch.source.dialect === "postgres";
-    this.hasForeignState = [...branch.sessions].some((other) => other.changedState);
-    branch.sessions.add(this);
+  /** checkSender throws if the running code must not use this connection. */
+  constructor(
+    private readonly shared: SharedConnection,
+    private readonly checkSender: (session: Session) => void,
+  ) {
+    this.#dialect = shared.branch.dialect;
+    this.hasForeignState = [...shared.sessions].some((other) => other.changedState);
+    shared.sessions.add(this);
+  }
+
+  get #failures(): Failures {
+    return this.shared.turns.failures;
   }
 
   async execute<T>(query: Query<T>): Promise<T> {
-    const request = this.#request;
-    const { source } = this.branch;
-    const caller = current();
-    if (caller && caller !== request) {
-      const message = "a statement used a connection of another request; take the connection inside this request";
-      throw caller.fail("rollback-only", message);
-    }
+    const { turns } = this.shared;
+    this.checkSender(this);
 
-    if (isLocal() && !this.scope && !request.ended) {
-      const message =
-        "local work used a connection of the transaction, so it cannot commit alone; use the pool inside local()";
-      throw request.fail("rollback-only", message);
-    }
-
-    const statement = new Statement(query.text, source.dialect, [query.values.copy].flat());
+    const statement = new Statement(query.text, this.#dialect.syntax, [query.values.copy].flat());
     const { control } = statement;
-    const { known: inside, ancestors } = request.ownership;
+    const { known: inside, ancestors } = turns.ownership;
 
     const result = this.#order.run(async () => {
       // The whole branch is rolled back anyway, and an error here would hide the cause.
-      if (control?.command === "ROLLBACK" && (request.failure || request.ended)) return query.reply("ROLLBACK");
-      request.check();
-      this.branch.sessions.add(this); // the drivers allow statements after the release
+      if (control?.command === "ROLLBACK" && (this.#failures.failure || turns.ended)) return query.reply("ROLLBACK");
+      turns.check();
+      this.shared.sessions.add(this); // the drivers allow statements after the release
 
       if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
         if (control?.command === "SAVEPOINT") this.#refusedSavepoint = control.savepoint;
@@ -84,10 +88,10 @@ export class Session {
     });
 
     const resume = () => {
-      const open = request.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
-      return request.ownership.resume(open.map((scope) => scope.transaction));
+      const open = turns.openScopes.filter((scope) => scope === this.scope || inside.includes(scope.transaction));
+      return turns.ownership.resume(open.map((scope) => scope.transaction));
     };
-    return request.track(result.finally(resume));
+    return turns.track(result.finally(resume));
   }
 
   async #run<T>(
@@ -95,18 +99,18 @@ export class Session {
     { send, values }: Query<T>,
     sender: Pick<Job, "inside" | "ancestors">,
   ): Promise<T> {
-    const { branch } = this;
+    const { branch, scheduler, turns } = this.shared;
     const scope = this.scope ?? new LocalTransaction(this.#takeNextMode(), true).root;
     this.#checkAllowed(statement);
 
     // Knex asks this before its first transaction, which must still be able to choose the isolation level.
     if (statement.text === "select version();" && branch.state === "new") {
-      return this.#request.inTurn(() => branch.interruptible(() => branch.send(send)));
+      return turns.inTurn(() => branch.interruptible(() => branch.send(send)));
     }
 
     const query = async () => {
       if (values.changed) {
-        throw this.#request.fail(
+        throw this.#failures.fail(
           "rollback-only",
           "an object among the parameters of a statement was changed before the statement was sent; await the statement first, or give it a copy",
         );
@@ -117,24 +121,23 @@ export class Session {
       return result;
     };
     try {
-      return await branch.scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
+      return await scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
     } catch (error) {
-      if (this.#postgres && codes(error).state) scope.failed = true;
+      if (this.#dialect.errorAborts && codes(error).state) scope.failed = true;
       throw error;
     }
   }
 
   #checkAllowed({ text, traits }: Statement): void {
-    const request = this.#request;
     if (traits.has("control")) throw this.#failControl(text);
-    if (traits.has("session-lock")) throw request.failSessionLock();
+    if (traits.has("session-lock")) throw this.#failures.failSessionLock();
     if (traits.has("notify")) {
-      throw request.fail("rollback-only", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`);
+      throw this.#failures.fail("rollback-only", `PostgreSQL cannot prepare NOTIFY or LISTEN; ${NOTIFY_ADVICE}`);
     }
   }
 
   #failControl(text: string): Error {
-    return this.#request.fail(
+    return this.#failures.fail(
       "rollback-only",
       `"${text.slice(0, 60)}" was not sent, because it would begin or end a transaction inside the branch, or remove its guards; ` +
         "take a connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a statement of its own; reset settings and close cursors by name",
@@ -143,7 +146,7 @@ export class Session {
 
   #admit({ traits }: Statement): void {
     if (this.hasForeignState) {
-      throw this.#request.fail(
+      throw this.#failures.fail(
         "rollback-only",
         "connections of one request overlap: they share a session, and another one has changed its state, such as the schema or the role; " +
           "use them one after the other, and reset the state before you release each, or use only one",
@@ -155,15 +158,15 @@ export class Session {
 
   /** A session gets a lock that it has already, so one connection would not wait for the other. */
   #noteSessionLock(): void {
-    if ([...this.branch.sessions].some((other) => other !== this && other.tookSessionLock)) {
+    if ([...this.shared.sessions].some((other) => other !== this && other.tookSessionLock)) {
       const message = overlapMessage("both take session locks, which would not exclude each other");
-      throw this.#request.fail("rollback-only", message);
+      throw this.#failures.fail("rollback-only", message);
     }
     this.tookSessionLock = true;
   }
 
   #noteOverlap(): void {
-    for (const other of this.#request.openScopes) {
+    for (const other of this.shared.turns.openScopes) {
       if (other === this.scope) continue;
       other.transaction.overlapped = true;
       if (this.scope) this.scope.transaction.overlapped = true;
@@ -172,7 +175,7 @@ export class Session {
 
   #noteChangedState(): void {
     this.changedState = true;
-    for (const other of this.branch.sessions) other.hasForeignState ||= other !== this;
+    for (const other of this.shared.sessions) other.hasForeignState ||= other !== this;
   }
 
   #takeNextMode(): Mode {
@@ -184,17 +187,16 @@ export class Session {
   /** Does what the database would do, and returns the command tag. */
   async #control({ command, savepoint, mode }: Control, text: string): Promise<string> {
     const { scope } = this;
-    this.#request.progress++;
+    this.shared.turns.progress++;
 
     if (command === "BEGIN") {
-      // Inside a transaction, PostgreSQL ignores BEGIN. MariaDB and MySQL commit first.
-      if (scope && !this.#postgres) await this.#end(scope.transaction.root, "commit");
+      if (scope && this.#dialect.beginCommits) await this.#end(scope.transaction.root, "commit");
       this.scope ??= new LocalTransaction(this.#takeNextMode()).root;
       this.#noteOverlap();
     }
     if (command === "BEGIN" || command === "SET") {
       if (this.scope) Object.assign(this.scope.transaction.mode, mode);
-      else if (!this.#postgres) Object.assign(this.#nextMode, mode);
+      else if (this.#dialect.setsNextTransaction) Object.assign(this.#nextMode, mode);
       return command;
     }
 
@@ -212,7 +214,7 @@ export class Session {
     if (!target) {
       // It may have been set inside a longer text. Then the application expects a rollback that we cannot follow.
       const message = `savepoint ${savepoint} does not exist; send SAVEPOINT first, as a statement of its own`;
-      throw this.#request.fail("rollback-only", message);
+      throw this.#failures.fail("rollback-only", message);
     }
 
     // PostgreSQL turns the COMMIT of a failed transaction into a rollback. A savepoint survives a rollback to it.
@@ -223,45 +225,44 @@ export class Session {
   }
 
   #end(scope: Scope, how: "commit" | "rollBack"): Promise<void> {
-    const { branch } = this;
+    const { branch, savepoints, turns } = this.shared;
     this.scope = scope.parent;
-    return this.#request.inTurn(() => branch.interruptible(() => branch.scheduler[how](scope)));
+    return turns.inTurn(() => branch.interruptible(() => savepoints[how](scope)));
   }
 
   /** Rolls back a transaction that the application has left open. It needs the request's turn. */
   async abandonTransaction(): Promise<void> {
-    const request = this.#request;
-    const { scheduler } = this.branch;
+    const { savepoints } = this.shared;
     const transaction = this.scope?.transaction;
     this.scope = undefined;
-    if (!transaction || request.failure) return;
+    if (!transaction || this.#failures.failure) return;
 
-    if (transaction.written || (await scheduler.hasWritten(transaction))) {
-      request.forbidSuccess(
+    if (transaction.written || (await savepoints.hasWritten(transaction))) {
+      this.#failures.forbidSuccess(
         "a transaction of the application was still open when the request ended, so its work would be lost; " +
           "commit it or roll it back before you release its connection, send the response or return from the transaction function",
       );
     }
-    await scheduler.rollBack(transaction.root);
+    await savepoints.rollBack(transaction.root);
   }
 
   /** With discard, the application expects an open transaction and the session's state to vanish. */
   release(discard = false): void {
-    const { branch } = this;
+    const { branch, sessions, turns } = this.shared;
     if (this.#released) return;
     this.#released = true;
 
     // The shared session cannot be closed yet. Its state stays foreign to later connections, and is kept from the pool.
-    const leave = () => (discard && this.changedState) || branch.sessions.delete(this);
-    if (!this.scope && !this.#request.ended) leave();
+    const leave = () => (discard && this.changedState) || sessions.delete(this);
+    if (!this.scope && !turns.ended) leave();
 
     const ended = this.#order.run(async () => {
-      if (this.#request.ended) return;
+      if (turns.ended) return;
 
       if (this.scope && discard) await this.#end(this.scope.transaction.root, "rollBack");
-      if (this.scope) await this.#request.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
+      if (this.scope) await turns.inTurn(() => branch.interruptible(() => this.abandonTransaction()));
       leave();
     });
-    this.#request.track(ended).catch(() => {}); // the branch is then lost, which fails the request
+    turns.track(ended).catch(() => {}); // the branch is then lost, which fails the request
   }
 }

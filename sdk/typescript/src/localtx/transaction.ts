@@ -5,6 +5,8 @@ export class LocalTransaction {
   readonly root: Scope = new Scope(this);
   /** It is known to have written or locked. Otherwise only the database can tell. */
   written = false;
+  /** It has been counted among the subtransactions of the branch. */
+  isSubtransaction = false;
   /** All its statements that looked like writes were locking reads. It is undefined if there were none. */
   onlyLocked?: boolean;
   /** In MariaDB and MySQL, the write counters before its statements. */
@@ -51,4 +53,11 @@ export class Scope {
   get undone(): boolean {
     return !this.transaction.mode.readOnly && this.path.some((scope) => scope.rolledBack);
   }
+}
+
+export function overlapMessage(problem: string): string {
+  return (
+    `local transactions of one request overlap: ${problem}. They share one connection, ` +
+    "so run them one after the other, or do all the work in one of them"
+  );
 }

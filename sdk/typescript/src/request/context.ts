@@ -1,39 +1,18 @@
 import { AsyncResource } from "node:async_hooks";
-import { globals } from "../support/globals.js";
+import type { Payload } from "../cluster/submit.js";
+import type { Session } from "../localtx/session.js";
+import { isLocal, storage } from "../support/storage.js";
 import { ConcordatError } from "../wire/errors.js";
-import { type Ending, OrdinaryTransaction } from "./callback.js";
+import { type Ending, OrdinaryTransaction, pendingCallbacks } from "./callback.js";
 import type { Request } from "./request.js";
 
 export type Context = Request | "local" | undefined;
 
-const { storage } = globals;
-
-export const context = (): Context => storage.getStore();
+export const context = (): Context => storage.getStore() as Context;
 
 export function current(): Request | undefined {
-  const store = storage.getStore();
+  const store = context();
   return store === "local" ? undefined : store;
-}
-
-export const enter = <T>(store: Context, work: () => T): T => storage.run(store, work);
-
-/** A socket keeps the context in which it was opened, and gives it to every later callback. So open it in here. */
-export const outside = <T>(work: () => T): T => storage.run(undefined, work);
-
-/** Returns a function that calls back in the present context, whoever calls it. */
-export function bind<A extends unknown[], R>(callback: (...args: A) => R): (...args: A) => R {
-  const store = storage.getStore();
-  return function (this: unknown, ...args) {
-    return storage.run(store, () => callback.apply(this, args));
-  };
-}
-
-/**
- * Runs work that takes no part in the run: its statements commit by themselves on another connection, also on a strict
- * pool, and its calls have no header.
- */
-export function local<T>(work: () => T | PromiseLike<T>): Promise<T> {
-  return storage.run("local", async () => await work()); // the query of an ORM starts only when it is awaited
 }
 
 /** Reports whether the running code is in a transaction that has not ended. */
@@ -47,11 +26,6 @@ export function isActive(): boolean {
  */
 export function currentId(): string | undefined {
   return current()?.id;
-}
-
-/** Reports whether the running code is in `local`, or in a request without a transaction. Its calls must have no header. */
-export function isLocal(): boolean {
-  return context() === "local";
 }
 
 /**
@@ -70,7 +44,7 @@ export function setRollbackOnly(): void {
   }
 
   // An error handler may call this because of a conflict, which must still be retried.
-  if (!request.failure) request.fail("rollback-only", "the application has called setRollbackOnly()");
+  if (!request.failure) request.failures.fail("rollback-only", "the application has called setRollbackOnly()");
 }
 
 /**
@@ -78,7 +52,7 @@ export function setRollbackOnly(): void {
  * and at most until a minute after their runs' timeouts. Closing a wrapped pool does this too.
  */
 export async function waitForCallbacks(): Promise<void> {
-  while (globals.pendingCallbacks.size > 0) await Promise.all(globals.pendingCallbacks);
+  while (pendingCallbacks.size > 0) await Promise.all(pendingCallbacks);
 }
 
 /**
@@ -114,8 +88,8 @@ export function afterRollback(callback: () => unknown): void {
 function addCallback(callback: () => unknown, after: Ending): boolean {
   const request = current();
   if (request) {
-    request.check();
-    request.addCallback(callback, after);
+    request.turns.check();
+    request.effects.addCallback(callback, after);
     return true;
   }
 
@@ -139,14 +113,6 @@ export function independent(): void {
   request.independent = true;
 }
 
-/** The work of a participant that prepares it itself, such as a key-value store or a TCC service. */
-export interface Payload {
-  /** The registered name. */
-  participant: string;
-  /** At most 64 KiB as JSON. */
-  payload: unknown;
-}
-
 /**
  * Adds a payload to the run. Only the function of `Client.transaction` may call it, once for each participant, and not
  * for a database in which the run has a branch.
@@ -156,7 +122,22 @@ export function addBranch({ participant, payload }: Payload): void {
   if (!request || request.role === "service") {
     throw new ConcordatError("no-transaction", "call addBranch() in the function of transaction(), or use submit()");
   }
-  request.check();
-  request.payloads.push({ participant, payload: JSON.parse(JSON.stringify(payload)) });
-  request.noteRemoteWrite(request.openScopes);
+  request.turns.check();
+  request.effects.payloads.push({ participant, payload: JSON.parse(JSON.stringify(payload)) });
+  request.effects.noteRemoteWrite(request.turns.openScopes);
+}
+
+/** Throws if the running code must not send a statement on a connection that belongs to a request. */
+export function checkSender(request: Request, session: Session): void {
+  const sender = current();
+  if (sender && sender !== request) {
+    const message = "a statement used a connection of another request; take the connection inside this request";
+    throw sender.failures.fail("rollback-only", message);
+  }
+
+  if (isLocal() && !session.scope && !request.ended) {
+    const message =
+      "local work used a connection of the transaction, so it cannot commit alone; use the pool inside local()";
+    throw request.failures.fail("rollback-only", message);
+  }
 }

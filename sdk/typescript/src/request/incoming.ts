@@ -1,25 +1,23 @@
 import type { Hold } from "../hold/hold.js";
 import type { Holder } from "../hold/holder.js";
-import { globals } from "../support/globals.js";
-import { ConcordatError, messageOf, subtransactionsWarning } from "../wire/errors.js";
-import { type CallSignature, formatReason, formatReceipts, RECEIPTS_HEADER, signResponse } from "../wire/signing.js";
+import { subtransactionsWarning } from "../localtx/subtransactions.js";
+import { enter } from "../support/storage.js";
+import { ConcordatError, messageOf } from "../wire/errors.js";
+import { type Reply, reply, transactionHeaders } from "../wire/reply.js";
+import { formatReceipts } from "../wire/response.js";
+import { type CallSignature, signResponse } from "../wire/signing.js";
 import { DONE, type Tickets } from "../wire/ticket.js";
 import type { Span } from "../wire/trace.js";
-import { trackCallbacks } from "./callback.js";
-import { enter } from "./context.js";
+import { application } from "./application.js";
+import { type ScopedCallback, trackCallbacks } from "./callback.js";
 import type { Request } from "./request.js";
 import type { Route } from "./route.js";
 
-/** A response of the library, which the adapter sends instead of the handler's. */
-export interface Reply {
-  status: number;
-  headers: Record<string, string>;
-  body: string;
-  /** With status 421: the `holder` of the requests that have begun the hold. An adapter may pass the request there. */
-  holder?: string;
-}
-
-/** One request to a service, with or without a transaction. */
+/**
+ * One request to a service, with or without a transaction.
+ *
+ * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ */
 export interface IncomingRequest {
   /** If this is set, send it and do not run the handler. */
   readonly reply?: Reply;
@@ -47,26 +45,6 @@ export interface IncomingRequest {
     status: number,
     options?: { streaming?: boolean },
   ): Promise<{ headers: Reply["headers"]; replacement?: Reply }>;
-}
-
-/** A response may show data that never commits, so no cache may store it. */
-export function transactionHeaders(receipts: string): Reply["headers"] {
-  return { [RECEIPTS_HEADER]: receipts, "cache-control": "no-store" };
-}
-
-export function reply(status: number, text: string, headers: Reply["headers"] = {}): Reply {
-  const body = `${text}\n`;
-  const plainText = {
-    "content-type": "text/plain; charset=utf-8",
-    "content-length": String(Buffer.byteLength(body)),
-    "x-content-type-options": "nosniff",
-  };
-  return { status, body, headers: { ...plainText, ...headers } };
-}
-
-export function refusal(reason: string): Reply {
-  const text = `the header Concordat-Transaction is refused: ${reason}`;
-  return reply(403, text, transactionHeaders(formatReason("refused", text)));
 }
 
 /** A request that has joined no transaction, and so has nothing to prepare or roll back. */
@@ -100,7 +78,7 @@ export class JoinedRequest implements IncomingRequest {
     private readonly head: { method: string; path: string },
     private readonly route: Route,
     private readonly span: Span,
-    private readonly service?: Holder,
+    private readonly service?: Holder<ScopedCallback>,
   ) {
     // A cancelled handler may never answer.
     request.signal.addEventListener("abort", () => span.end({ "concordat.id": request.id }, true));
@@ -142,10 +120,10 @@ export class JoinedRequest implements IncomingRequest {
 
   async #succeed(status: number): Promise<Reply["headers"]> {
     const { request } = this;
-    await request.drain();
+    await request.turns.drain();
     this.#checkDidWork(status);
     if (request.noRedirect && [301, 302, 303, 307, 308].includes(status)) {
-      request.forbidSuccess(
+      request.failures.forbidSuccess(
         "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. " +
           "Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows",
       );
@@ -154,7 +132,7 @@ export class JoinedRequest implements IncomingRequest {
 
     if (this.#handlerFailed && !(await request.isReadOnly())) {
       // The application has chosen not to show this error to the caller, so the message leaves it out.
-      throw request.fail(
+      throw request.failures.fail(
         "rollback-only",
         "the handler has failed after a write or a callback, but its response reports success, so the caller could not " +
           "tell that its work is rolled back; answer errors with a status of 400 or more",
@@ -162,7 +140,7 @@ export class JoinedRequest implements IncomingRequest {
     }
 
     if (!request.hold) return this.#prepare();
-    return this.#keep(request.hold, { readOnly: await request.endCall(), failed: false });
+    return this.#keep({ readOnly: await request.endCall(), failed: false });
   }
 
   /** A 404 is the result of a read too, on which the caller may base a write. So that read is held, or reported. */
@@ -172,7 +150,7 @@ export class JoinedRequest implements IncomingRequest {
 
     if (request.hold && !request.lostBranch) {
       await request.rollBackCall();
-      return this.#keep(request.hold, { readOnly: true, failed: true });
+      return this.#keep({ readOnly: true, failed: true });
     }
 
     await this.#close(true);
@@ -187,8 +165,8 @@ export class JoinedRequest implements IncomingRequest {
     return this.#headers({ ticket });
   }
 
-  async #keep(hold: Hold, { readOnly, failed }: { readOnly: boolean; failed: boolean }): Promise<Reply["headers"]> {
-    const ticket = hold.keep(this.request, failed ? [] : this.request.callbacks);
+  async #keep({ readOnly, failed }: { readOnly: boolean; failed: boolean }): Promise<Reply["headers"]> {
+    const ticket = this.request.keepInHold({ withCallbacks: !failed });
     await this.#close(failed);
 
     if (this.request.failure) throw this.request.failure;
@@ -196,21 +174,20 @@ export class JoinedRequest implements IncomingRequest {
   }
 
   /** Serves end=prepare. */
-  prepareHold(hold: Hold | undefined, ticket?: string): Promise<Reply> {
+  prepareHold(hold: Hold<ScopedCallback> | undefined, ticket?: string): Promise<Reply> {
     const { request } = this;
 
     return this.span.run(async () => {
       try {
-        if (!hold) throw request.failConflict("lost-hold");
-        await hold.enter(request, ticket);
-        hold.handOver(request);
+        if (!hold) throw request.failures.failConflict("lost-hold");
+        await request.takeOver(hold, ticket);
 
         await request.endWork();
         return reply(200, "prepared", await this.#prepare(DONE));
       } catch (cause) {
         // The application has seen its calls succeed, so the run cannot go on without them.
-        if (request.signal.aborted) request.failConflict("lost-hold", cause);
-        if (!request.failure) request.fail("rollback-only", "the hold could not be prepared", { cause });
+        if (request.signal.aborted) request.failures.failConflict("lost-hold", cause);
+        if (!request.failure) request.failures.fail("rollback-only", "the hold could not be prepared", { cause });
         return this.reject(cause);
       }
     });
@@ -229,12 +206,13 @@ export class JoinedRequest implements IncomingRequest {
     await this.request.close();
 
     // Only now is the route known that the framework has matched.
-    if (this.request.hasManySubtransactions) {
+    if (this.request.turns.hasManySubtransactions) {
       const { method, path } = this.head;
       this.route.warnOnce("subtransactions", method, subtransactionsWarning(`${method} ${path}`), this.matched);
     }
 
-    if (failed && this.request.callbacks.length > 0) trackCallbacks(this.request.runCallbacks("rollback"));
+    if (failed && this.request.effects.callbacks.length > 0)
+      trackCallbacks(this.request.effects.runCallbacks("rollback"));
     this.span.end({ "concordat.id": this.request.id }, failed);
   }
 
@@ -245,14 +223,14 @@ export class JoinedRequest implements IncomingRequest {
     const onlyRedirects = [301, 307, 308].includes(status);
     if (didWork || onlyRedirects || !route.shouldWork(head.method)) return;
 
-    if (globals.hasWrapped) {
+    if (application.hasWrapped) {
       // The handler may be correct, as when a cache had the answer.
       const message =
         `${head.method} ${head.path} has succeeded in transaction ${request.id} without a wrapped pool or a call. If it has written, ` +
         "that has committed outside the transaction: wrap the pool, and keep the context with AsyncResource.bind";
       route.warnOnce("no work", head.method, message, this.matched);
     } else {
-      request.forbidSuccess(
+      request.failures.forbidSuccess(
         "this service has wrapped no pool and no HTTP client, so the handler's work may have committed already; wrap its pool. " +
           "If it has none and only makes calls with fetch, call registerClient() of concordat/adapter at the start",
       );
@@ -265,19 +243,19 @@ export class JoinedRequest implements IncomingRequest {
     const own: Tickets = new Map(service && kept?.ticket ? [[service.name, kept.ticket]] : []);
 
     const value = formatReceipts({
-      words: this.#words(kept ? [...request.ownReceipts, ...request.receipts] : []),
-      tickets: kept ? new Map([...own, ...request.changedTickets]) : own,
+      words: this.#words(kept ? [...request.ownReceipts, ...request.sender.receipts] : []),
+      tickets: kept ? new Map([...own, ...request.sender.changedTickets]) : own,
       readOnly: kept?.readOnly ?? false,
-      reads: [...request.protectedReads],
-      participant: request.failure && request.failedParticipant,
-      unavailable: request.unavailable,
+      reads: [...request.sender.protectedReads],
+      participant: request.failure && request.failures.participant,
+      unavailable: request.failures.unavailable,
       reason: request.failure?.message,
     });
     return transactionHeaders(signResponse(this.call, value));
   }
 
   #words(receipts: string[]): string[] {
-    const { failure, conflict } = this.request;
+    const { failure, conflict } = this.request.failures;
     if (!failure) return receipts.length > 0 ? [String(receipts.length), ...receipts] : ["none"];
 
     const detail = failure.kind === "conflict" ? conflict !== "other" && conflict : failure.participant;

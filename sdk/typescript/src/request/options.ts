@@ -1,4 +1,4 @@
-import type { IsolationLevel } from "../localtx/sqltext/control.js";
+import type { IsolationLevel } from "../branch/isolation.js";
 
 /** How the requests of a route take part. As options of the service, these apply to all its routes. */
 export interface RouteOptions {

@@ -1,7 +1,7 @@
 // Finds the options of a request. That happens before the application's router runs, because the options must also apply
 // to the statements of its middleware.
 
-import { checkIsolation } from "../localtx/sqltext/control.js";
+import { checkIsolation } from "../branch/isolation.js";
 import type { RouteOptions, ServiceOptions } from "./options.js";
 
 /** A route of the configuration. */

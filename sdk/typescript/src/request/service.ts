@@ -1,13 +1,12 @@
 import { Hold } from "../hold/hold.js";
 import { Holder } from "../hold/holder.js";
-import { globals } from "../support/globals.js";
 import { duration } from "../support/time.js";
-import type { HoldMode } from "../wire/errors.js";
 import { MAX_TIMEOUT } from "../wire/names.js";
+import { type Reply, refusal, reply, transactionHeaders } from "../wire/reply.js";
+import { formatReason, formatReceipts } from "../wire/response.js";
+import type { HoldMode } from "../wire/second-call.js";
 import {
   type CallSignature,
-  formatReason,
-  formatReceipts,
   loadSigningKeys,
   type RunParameters,
   signResponse,
@@ -16,16 +15,10 @@ import {
 } from "../wire/signing.js";
 import { BUSY, holderOf } from "../wire/ticket.js";
 import { startSpan } from "../wire/trace.js";
+import { application } from "./application.js";
+import { runCallbacks, type ScopedCallback, trackCallbacks } from "./callback.js";
 import { current } from "./context.js";
-import {
-  type IncomingRequest,
-  JoinedRequest,
-  OrdinaryRequest,
-  type Reply,
-  refusal,
-  reply,
-  transactionHeaders,
-} from "./incoming.js";
+import { type IncomingRequest, JoinedRequest, OrdinaryRequest } from "./incoming.js";
 import type { ServiceOptions } from "./options.js";
 import { Request } from "./request.js";
 import { hasDotSegment, type Route, Routes } from "./route.js";
@@ -54,13 +47,17 @@ interface Verified {
   ticket?: string;
 }
 
-/** Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster. */
+/**
+ * Admits requests to their callers' transactions. An adapter needs one, and it never talks to the cluster.
+ *
+ * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ */
 export class Service {
   readonly #routes: Routes;
   readonly #keys: readonly string[];
   readonly #maxTimeout: number;
   readonly #mayHold: boolean;
-  readonly #holder?: Holder;
+  readonly #holder?: Holder<ScopedCallback>;
 
   /** @throws {TypeError | RangeError} for an invalid option or key, or if a route takes part and there is no key */
   constructor(options: ServiceOptions = {}) {
@@ -74,7 +71,7 @@ export class Service {
 
     this.#routes = new Routes(options);
     this.#keys = loadSigningKeys(options.signingKeys);
-    if (this.#routes.anyTakesPart && this.#keys.length === 0 && !globals.testCluster) {
+    if (this.#routes.anyTakesPart && this.#keys.length === 0 && !application.isInTestMode) {
       throw new TypeError(
         "a route takes part in transactions, but this service has no signing key; set CONCORDAT_SIGNING_KEYS or the option signingKeys " +
           "to the value that its callers have. In a test, or a script that serves nothing, first call enableTestMode() of concordat/testing",
@@ -83,7 +80,7 @@ export class Service {
 
     this.#maxTimeout = duration("maxTimeout", options.maxTimeout ?? MAX_TIMEOUT, MAX_TIMEOUT);
     this.#mayHold = maxHolds !== 0;
-    if (serviceName) this.#holder = new Holder(serviceName, maxHolds);
+    if (serviceName) this.#holder = new Holder(serviceName, maxHolds, runRollbackCallbacks);
   }
 
   /**
@@ -196,7 +193,7 @@ export class Service {
     const { request } = incoming;
     try {
       if (!holder) {
-        throw request.fail(
+        throw request.failures.fail(
           "rollback-only",
           "this service cannot hold, because it has no name; give the middleware the option serviceName, " +
             "or maxHolds: 0 if no transaction calls it twice",
@@ -204,20 +201,20 @@ export class Service {
       }
 
       // A new branch would silently lack the work of the earlier calls.
-      if (ticket && !found) throw request.failConflict("lost-hold");
+      if (ticket && !found) throw request.failures.failConflict("lost-hold");
 
-      await (found ?? new Hold(holder, request.name, request.remaining)).enter(request, ticket);
+      await request.enterHold(found ?? new Hold(holder, request.name, request.remaining), ticket);
       return incoming;
     } catch (error) {
       return answered(await incoming.reject(error));
     }
   }
 
-  #find({ parameters: { id, run }, ticket }: Verified): Hold | undefined {
+  #find({ parameters: { id, run }, ticket }: Verified): Hold<ScopedCallback> | undefined {
     return this.#holder?.find(`${id}:${run}`, ticket);
   }
 
-  #join(verified: Verified, hold?: Hold): JoinedRequest {
+  #join(verified: Verified, hold?: Hold<ScopedCallback>): JoinedRequest {
     const { head, route, parameters, call } = verified;
     const holdMode = this.#modeOf(verified);
     const holder = holdMode === "holding" ? this.#holder : undefined;
@@ -240,12 +237,16 @@ function withoutTransaction(route: Route): IncomingRequest {
   // A middleware further out has joined this request and hidden its header. The handler would commit alone.
   const outer = current();
   if (outer?.role === "service" && !outer.ended) {
-    return answered(reply(500, outer.fail("rollback-only", INSTALLED_TWICE).message));
+    return answered(reply(500, outer.failures.fail("rollback-only", INSTALLED_TWICE).message));
   }
 
   // In test mode no call has the header, so such a route could not be tested.
-  if (route.incoming !== "require" || globals.testCluster) return new OrdinaryRequest();
+  if (route.incoming !== "require" || application.isInTestMode) return new OrdinaryRequest();
   return answered(reply(400, "this route requires a transaction; call it with the header Concordat-Transaction"));
+}
+
+function runRollbackCallbacks(callbacks: ScopedCallback[], run: string): void {
+  trackCallbacks(runCallbacks(callbacks, "rollback", `run ${run}`));
 }
 
 const answered = (reply: Reply) => new OrdinaryRequest(reply);

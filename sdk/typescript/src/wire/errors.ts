@@ -22,42 +22,6 @@ export type ErrorKind =
 export const FAILURES = ["conflict", "second-call", "missing-receipt", "rollback-only"] as const;
 export type FailureKind = (typeof FAILURES)[number];
 
-/** The failures that a retry may cure, by their word in the header Concordat-Receipts. `other` has no word there. */
-export const CONFLICTS = {
-  "lock-timeout": "a conflict with another transaction ended in a lock timeout",
-  deadlock: "a conflict with another transaction ended in a deadlock",
-  serialization: "a conflict with another transaction ended in a serialization failure",
-  "lost-hold": "a service has lost its hold on the transaction's earlier calls, as after a restart or its maxTimeout",
-  other: "the transaction had a conflict",
-};
-export type ConflictKind = keyof typeof CONFLICTS;
-
-export const isConflictKind = (word: string): word is ConflictKind => Object.hasOwn(CONFLICTS, word);
-
-export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
-
-/** The warning for a route or a transaction function that writes in many local transactions. */
-export function subtransactionsWarning(subject: string): string {
-  return (
-    `${subject} has made 64 or more subtransactions in PostgreSQL, because each write outside a local transaction needs a savepoint. ` +
-    "That slows down the snapshots of other sessions, above all on standbys. Put one local transaction around the loop, or send a batch"
-  );
-}
-
-/** The specification requires these words wherever a library offers independent calls. */
-export const RISK_OF_INDEPENDENCE = "can lose updates";
-const INDEPENDENT = `call independent() in both. Independent calls do not see each other's writes, wait for each other's locks, and ${RISK_OF_INDEPENDENCE}`;
-
-/** The remedy for a second call, which depends on whether the request holds, or why it does not. */
-export const SECOND_CALL_ADVICE = {
-  "not asked":
-    "give the caller's transaction the option hold, as in { hold: true }; every service on the way must allow holds",
-  "turned off": "this service has holding turned off; raise its max holds (the option maxHolds) above 0",
-  "call-back": `this is a call-back to a service that is waiting for its own call; pass the data with that call, or call after its response, or ${INDEPENDENT}`,
-  holding: `if two services, or a service and the caller, use the same database, let one of them do the work through one pool, or ${INDEPENDENT}`,
-};
-export type HoldMode = keyof typeof SECOND_CALL_ADVICE;
-
 export interface Details {
   id?: string;
   reason?: string;

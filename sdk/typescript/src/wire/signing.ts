@@ -2,7 +2,7 @@
 // header decides what the caller commits. So neither is believed without a signature.
 
 import { createHmac, timingSafeEqual } from "node:crypto";
-import { isId, isParticipant, MAX_TIMEOUT, millis, randomName } from "./names.js";
+import { isId, MAX_TIMEOUT, millis, randomName } from "./names.js";
 import { formatTickets, parseTickets, type Tickets } from "./ticket.js";
 
 export const TRANSACTION_HEADER = "concordat-transaction";
@@ -12,8 +12,6 @@ export const RUN_HEADER = "concordat-run";
 
 /** By how much the clocks of a caller and a service may differ, in ms. */
 const CLOCK_SKEW = 30_000;
-/** The most characters that a service can put into its caller's error. */
-const MAX_REASON = 1000;
 
 /** The content of a transaction header. Times are in ms. */
 export interface RunParameters {
@@ -32,23 +30,6 @@ export interface RunParameters {
 
 /** The two ways to end a hold. */
 export type End = "prepare" | "drop";
-
-/** The content of a receipts header. */
-export interface Receipts {
-  /** Such as "none", or a count and the receipts. */
-  words: string[];
-  tickets: Tickets;
-  /** The tickets stand for no write. */
-  readOnly: boolean;
-  /** The participants with protected reads that have ended. */
-  reads: string[];
-  /** Where a failure has happened. */
-  participant?: string;
-  /** A database or service could not take part in the request or its calls. */
-  unavailable?: boolean;
-  /** Why the request has failed or was refused. It is only for people to read. */
-  reason?: string;
-}
 
 /** Ties a response to one call, so that it cannot be replayed for another. */
 export interface CallSignature {
@@ -158,62 +139,6 @@ function parseRequest(value: string): RunParameters | undefined {
   const validHold = (tickets || named("hold").length === 0) && (end || named("end").length === 0);
   const noRedirect = named("no-redirect").length > 0;
   return validHold ? { id, run, timeout, lockTimeout, expires, tickets, end, noRedirect } : undefined;
-}
-
-/** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
-export function printable(text: string): string {
-  const line = text.replace(/[^!-~]+/g, " ").trim();
-  return line.slice(0, MAX_REASON).trim();
-}
-
-/** Returns a header that has only a value, such as "refused", and its reason. */
-export function formatReason(value: string, reason: string): string {
-  return formatReceipts({ words: [value], tickets: new Map(), readOnly: false, reads: [], reason });
-}
-
-export function formatReceipts({
-  words,
-  tickets,
-  readOnly,
-  reads,
-  participant,
-  unavailable,
-  reason,
-}: Receipts): string {
-  const parts = [words.join(" ")];
-  if (tickets.size > 0) parts.push(`hold=${formatTickets(tickets)}`);
-  if (tickets.size > 0 && readOnly) parts.push("read-only");
-  if (reads.length > 0) parts.push(`read=${reads.join("+")}`);
-  if (participant) parts.push(`participant=${participant}`);
-  if (unavailable) parts.push("unavailable");
-  // A semicolon would end the parameter, and a comma would look like a repeated header.
-  if (reason) parts.push(`reason=${printable(reason).replace(/[%,;]/g, encodeURIComponent)}`);
-  return parts.join(";");
-}
-
-/** Returns undefined if a list is malformed. A failure counts even then. */
-export function parseReceipts(value: string): Receipts | undefined {
-  const [first = "", ...parts] = value.split(";");
-  const parameter = (name: string) =>
-    parts
-      .filter((part) => part.startsWith(`${name}=`))
-      .map((part) => part.slice(name.length + 1))
-      .join("+");
-
-  const words = first.split(" ");
-  const tickets = parseTickets(parameter("hold"));
-  const reads = parameter("read").split("+").filter(Boolean);
-  if (words[0] !== "failed" && !(tickets && reads.every(isParticipant))) return undefined;
-
-  return {
-    words,
-    tickets: tickets ?? new Map(),
-    readOnly: parts.includes("read-only"),
-    reads: reads.filter(isParticipant),
-    participant: [parameter("participant")].find(isParticipant),
-    unavailable: parts.includes("unavailable"),
-    reason: printable(parameter("reason").replace(/%(25|2C|3B)/g, decodeURIComponent)) || undefined,
-  };
 }
 
 export function signResponse(call: CallSignature, value: string): string {

@@ -16,7 +16,11 @@ export interface CustomPool<Connection> {
   exhausted(): boolean;
 }
 
-/** Lets such a pool take part in transactions. Make the ORM ask the result before it asks its pool. */
+/**
+ * Lets such a pool take part in transactions. Make the ORM ask the result before it asks its pool.
+ *
+ * @experimental This is part of the API for adapters, which is unstable: a minor release may change it.
+ */
 export function joinPool<Connection extends object>(
   pool: CustomPool<Connection>,
   options: PoolOptions = {},

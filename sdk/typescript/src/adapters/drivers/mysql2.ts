@@ -3,9 +3,10 @@
 import type { EventEmitter } from "node:events";
 import { promisify } from "node:util";
 import type * as mysql from "mysql2";
-import { bind } from "../../request/context.js";
-import { globals, markWrapped } from "../../support/globals.js";
+import { MYSQL } from "../../branch/mysql.js";
+import { bind } from "../../support/storage.js";
 import { checkVersion, unsupportedVersion } from "../versions.js";
+import { markWrapped, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
@@ -63,7 +64,7 @@ function send(connection: mysql.Connection, method: "query" | "execute", options
 const OK = { fieldCount: 0, affectedRows: 0, insertId: 0, info: "", serverStatus: 0, warningStatus: 0, changedRows: 0 };
 
 export const mysql2Driver: Driver<mysql.Connection> = {
-  dialect: "mysql",
+  dialect: MYSQL,
 
   async query(connection, sql) {
     const options = { sql, rowsAsArray: true, nestTables: false, namedPlaceholders: false };
@@ -135,7 +136,7 @@ export function instrumentMysql2(module: object): void {
 
 export function wrapMysql2Pool(pool: mysql.Pool, options: PoolOptions): void {
   if (!pool.releaseConnection) throw new TypeError("wrap() needs a pool; replace createConnection() by createPool()");
-  if (globals.wrapped.has(pool)) return;
+  if (wrapped.has(pool)) return;
   checkNotReplaced(pool, "getConnection");
 
   const { _connectionQueue: waiters } = pool as { _connectionQueue?: { length: number } };

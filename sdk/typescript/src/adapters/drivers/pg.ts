@@ -1,8 +1,9 @@
 // This file imports only the types of pg, so that an application without that driver can load and bundle it.
 
 import type { Client, Pool, PoolClient, QueryConfig, QueryResult } from "pg";
-import { globals, markWrapped } from "../../support/globals.js";
+import { POSTGRES } from "../../branch/postgres.js";
 import { checkVersion } from "../versions.js";
+import { markWrapped, wrapped } from "../wrapped.js";
 import { keepContext, refuseEscapes, textOf } from "./instrument.js";
 import { type Callback, callBack, checkNotReplaced, type Driver, drainBefore, join, type PoolOptions } from "./pool.js";
 import { Values } from "./values.js";
@@ -32,7 +33,7 @@ function withoutCallback(config: string | object, text: string): string | QueryC
 }
 
 export const pgDriver: Driver<Client> = {
-  dialect: "postgres",
+  dialect: POSTGRES,
 
   async query(client, text) {
     const results: QueryResult | QueryResult[] = await client.query({ text, rowMode: "array" });
@@ -88,7 +89,7 @@ export function instrumentPg(pg: { Client: typeof Client; Pool: typeof Pool }): 
 
 export function wrapPgPool(pool: Pool, options: PoolOptions): void {
   if (!("idleCount" in pool)) throw new TypeError("wrap() needs a pool; replace new Client() by new Pool()");
-  if (globals.wrapped.has(pool)) return;
+  if (wrapped.has(pool)) return;
   checkNotReplaced(pool, "connect");
 
   const connect = pool.connect.bind(pool) as (callback?: Callback) => Promise<Client & PoolClient>;

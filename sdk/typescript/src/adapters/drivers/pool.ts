@@ -1,13 +1,19 @@
 // What the wrappers of all pools share.
 
 import { EventEmitter } from "node:events";
-import type { Branch, Source } from "../../branch/branch.js";
-import { HoldSlots } from "../../hold/limits.js";
+import type { Branch } from "../../branch/branch.js";
+import type { Pool } from "../../branch/pool.js";
+import { HoldSlots, type LimitedPool } from "../../hold/limits.js";
+import type { LocalBranch } from "../../localtx/branch.js";
 import { Session } from "../../localtx/session.js";
-import { context, outside, waitForCallbacks } from "../../request/context.js";
-import { globals } from "../../support/globals.js";
+import { application } from "../../request/application.js";
+import { pendingCallbacks } from "../../request/callback.js";
+import { checkSender, context, waitForCallbacks } from "../../request/context.js";
+import type { Request } from "../../request/request.js";
+import { outside } from "../../support/storage.js";
 import { ConcordatError } from "../../wire/errors.js";
 import { isParticipant } from "../../wire/names.js";
+import { pooledConnections } from "../wrapped.js";
 
 export interface PoolOptions {
   /** The participant, if the database has several. */
@@ -20,7 +26,7 @@ export interface PoolOptions {
 }
 
 /** What the library needs of a driver. */
-export interface Driver<Connection extends EventEmitter> extends Pick<Source<Connection>, "dialect" | "query"> {
+export interface Driver<Connection extends EventEmitter> extends Pick<Pool<Connection>, "dialect" | "query"> {
   /** Returns the methods that a connection has inside a run. */
   methods(session: Session, connection: Connection): object;
 }
@@ -45,34 +51,35 @@ export type Callback = (error: unknown, ...results: unknown[]) => void;
 
 export function join<Connection extends EventEmitter>(
   driver: Driver<Connection>,
-  pool: Pick<Source<Connection>, "acquire" | "release" | "exhausted"> & { size?: number; events?: EventEmitter },
+  pool: Pick<Pool<Connection>, "acquire" | "release" | "exhausted"> & { size?: number; events?: EventEmitter },
   { participant, strict }: PoolOptions,
 ): JoinedPool<Connection> {
   if (participant !== undefined && !isParticipant(participant)) {
     throw new TypeError(`participant must be 1 to 64 of [a-z0-9-], got "${participant}"`);
   }
 
-  globals.hasWrapped = true;
+  application.hasWrapped = true;
 
-  const source: Source<Connection> = {
+  const source: Pool<Connection> & LimitedPool = {
     ...driver,
     participant,
     slots: new HoldSlots(pool),
     acquire: () => outside(() => pool.acquire()),
-    release: (connection, discard) => outside(() => pool.release(connection, discard)),
+    release: (connection: Connection, discard) => outside(() => pool.release(connection, discard)),
     exhausted: () => pool.exhausted(),
   };
   const sessions = new WeakMap<Connection, Session>();
   const listeners = pool.events && watchCheckouts(pool.events);
   const checkedOut = new WeakSet<Branch>();
 
-  const createStandIn = (branch: Branch): Connection => {
-    branch.request.check();
+  const createStandIn = (request: Request, local: LocalBranch): Connection => {
+    const { branch } = local;
+    request.turns.check();
     if (!branch.connection) throw branch.lost;
 
     // The pool sees one checkout for the whole branch, so a later one would keep, say, the tenant of the first.
     if (listeners?.sendStatements && checkedOut.has(branch)) {
-      throw branch.request.fail(
+      throw request.failures.fail(
         "rollback-only",
         "a listener of the pool's event acquire or release sends statements, but all work of a transaction shares one session, which is taken only once; " +
           "send them yourself after you take a connection, or once when the pool opens it",
@@ -81,7 +88,7 @@ export function join<Connection extends EventEmitter>(
     checkedOut.add(branch);
 
     const connection = branch.connection as Connection;
-    const session = new Session(branch);
+    const session = new Session(local, (session) => checkSender(request, session));
     const standIn = Object.assign(Object.create(connection), driver.methods(session, connection));
     Reflect.apply(EventEmitter, standIn, []); // its listeners must not stay on the connection
     sessions.set(standIn, session);
@@ -91,7 +98,7 @@ export function join<Connection extends EventEmitter>(
   return {
     acquire() {
       const store = context();
-      if (typeof store === "object") return store.branch(source).then(createStandIn);
+      if (typeof store === "object") return store.branch(source).then((local) => createStandIn(store, local));
       if (store === "local" || !strict) return undefined;
 
       const message =
@@ -106,7 +113,7 @@ export function join<Connection extends EventEmitter>(
 
     drain() {
       const holds = [...source.slots.holds];
-      if (holds.length + globals.pendingCallbacks.size === 0) return undefined;
+      if (holds.length + pendingCallbacks.size === 0) return undefined;
       return Promise.all(holds.map((hold) => hold.drop())).then(waitForCallbacks);
     },
   };
@@ -121,7 +128,7 @@ function watchCheckouts(pool: EventEmitter): { sendStatements: boolean } {
     if (event !== "acquire" && event !== "release") return emit(event, ...args);
 
     const usage = { statements: 0 };
-    globals.connections.set(args.at(-1), usage);
+    pooledConnections.set(args.at(-1), usage);
     const hadListeners = emit(event, ...args);
     listeners.sendStatements ||= usage.statements > 0;
     return hadListeners;

@@ -1,27 +1,7 @@
 // Node's drivers have no transaction API. Applications and ORMs send BEGIN, COMMIT and the like as text.
 
+import { ISOLATION_LEVELS, type IsolationLevel, isolationIn } from "../../branch/isolation.js";
 import { outline, type Token } from "./token.js";
-
-/** From the weakest to the strictest. */
-const ISOLATION_LEVELS = ["read uncommitted", "read committed", "repeatable read", "serializable"] as const;
-export type IsolationLevel = (typeof ISOLATION_LEVELS)[number];
-
-export function isStricter(level: IsolationLevel, other: IsolationLevel): boolean {
-  return ISOLATION_LEVELS.indexOf(level) > ISOLATION_LEVELS.indexOf(other);
-}
-
-/** Checks an option, whose value becomes part of a statement. */
-export function checkIsolation(level: IsolationLevel | undefined): void {
-  if (level !== undefined && !ISOLATION_LEVELS.includes(level)) {
-    throw new TypeError(`isolation must be one of "${ISOLATION_LEVELS.join('", "')}"; got "${level}"`);
-  }
-}
-
-/** Returns the strictest level that a text names. MariaDB and MySQL also write them with a hyphen. */
-export function isolationIn(text: string): IsolationLevel | undefined {
-  const words = text.toLowerCase().replace(/[\s-]+/g, " ");
-  return ISOLATION_LEVELS.findLast((level) => words.includes(level));
-}
 
 export interface Mode {
   isolation?: IsolationLevel;

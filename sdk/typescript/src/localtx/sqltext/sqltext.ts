@@ -1,6 +1,8 @@
-import { type Control, type IsolationLevel, isolationIn, parseControl } from "./control.js";
-import { isPlainQuery } from "./plainread.js";
-import { argumentsAt, type Dialect, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
+import type { Syntax } from "../../branch/dialect.js";
+import { type IsolationLevel, isolationIn } from "../../branch/isolation.js";
+import { type Control, parseControl } from "./control.js";
+import { isPlainQuery } from "./plain-read.js";
+import { argumentsAt, keyword, outline, splitCommands, type Token, tokenize } from "./token.js";
 
 /** docs/design/libraries/localtx.md explains the traits, and sdk/testdata/statements.json defines them. */
 export type Trait =
@@ -9,7 +11,7 @@ export type Trait =
 /** Stands for a setting whose name or scope the text does not show. */
 export const UNKNOWN_SETTING = "?";
 
-const CONTROL: Record<Dialect, RegExp> = {
+const CONTROL: Record<Syntax, RegExp> = {
   postgres:
     /^(begin|commit|end|abort|(start|prepare) transaction|rollback(?!( \w+)? to )|(close|reset|discard) all)( |$)/,
   mysql: /^(begin(?! not atomic)|commit|xa|start transaction|rollback(?!( \w+)? to ))( |$)/,
@@ -52,10 +54,10 @@ export class Statement {
 
   constructor(
     readonly text: string,
-    dialect: Dialect,
+    syntax: Syntax,
     private readonly parameters: unknown[] = [],
   ) {
-    const commands = splitCommands(tokenize(text, dialect));
+    const commands = splitCommands(tokenize(text, syntax));
     const [first = []] = commands;
     this.control = commands.length === 1 ? parseControl(first) : undefined;
     this.isQuery = ["select", "with", "("].includes(keyword(first[0]));
@@ -64,13 +66,13 @@ export class Statement {
 
     for (const command of commands) {
       const words = outline(command);
-      if (CONTROL[dialect].test(words)) this.traits.add("control");
+      if (CONTROL[syntax].test(words)) this.traits.add("control");
       if (/ (nowait|wait \d+)( |$)/.test(words)) this.traits.add("own-wait");
 
       const looksLikeRead = READ.test(words) && !WRITING_CLAUSE.test(words);
       if (!looksLikeRead && !SETTING.test(words)) this.traits.add("write");
 
-      if (dialect === "postgres") this.#readPostgres(command);
+      if (syntax === "postgres") this.#readPostgres(command);
       else this.#readMysql(words);
     }
 
@@ -79,7 +81,7 @@ export class Statement {
 
     this.isLockingRead = this.traits.has("write") && commands.length === 1 && keyword(first[0]) === "select";
     this.isPlainRead =
-      dialect === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
+      syntax === "postgres" && this.traits.size === 0 && commands.length > 0 && commands.every(isPlainQuery);
     if (this.traits.has("session") && /isolation/i.test(text)) this.isolation = isolationIn(text);
   }
 

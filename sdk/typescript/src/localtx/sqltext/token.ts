@@ -1,6 +1,6 @@
 // Splits SQL into tokens, so that a keyword in a literal or a comment is not mistaken for a command.
 
-export type Dialect = "postgres" | "mysql";
+import type { Syntax } from "../../branch/dialect.js";
 
 export interface Token {
   /** A `word` is a keyword, a number or a plain name. A `name` is quoted. */
@@ -15,7 +15,7 @@ const WORD: Rule = ["word", /[\w\u0080-\uffff][\w$\u0080-\uffff]*/y];
 const SYMBOL: Rule = ["symbol", /::|:=|./sy];
 
 /** The first rule that matches applies. Its last group, if it has one, is the token's text. */
-const RULES: Record<Dialect, Rule[]> = {
+const RULES: Record<Syntax, Rule[]> = {
   postgres: [
     ["skip", /[ \t-\r]+|--[^\n\r]*/y],
     ["string", /e'([^'\\]*(?:(?:\\.|'')[^'\\]*)*)'?/isy],
@@ -38,17 +38,17 @@ const RULES: Record<Dialect, Rule[]> = {
   ],
 };
 
-export function tokenize(sql: string, dialect: Dialect): Token[] {
+export function tokenize(sql: string, syntax: Syntax): Token[] {
   const tokens: Token[] = [];
   let position = 0;
 
   while (position < sql.length) {
-    if (dialect === "postgres" && sql.startsWith("/*", position)) {
+    if (syntax === "postgres" && sql.startsWith("/*", position)) {
       position = endOfNestedComment(sql, position);
       continue;
     }
 
-    for (const [kind, pattern] of RULES[dialect]) {
+    for (const [kind, pattern] of RULES[syntax]) {
       pattern.lastIndex = position;
       const text = pattern.exec(sql)?.at(-1);
       if (text === undefined) continue;

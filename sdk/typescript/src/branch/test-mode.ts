@@ -1,13 +1,26 @@
-import type { IsolationLevel } from "../localtx/sqltext/control.js";
-import type { Branch, PostgresSavepoints, Protocol } from "./branch.js";
+import type { BranchState, Dialect, Protocol, SavepointRoutines } from "./dialect.js";
+import type { IsolationLevel } from "./isolation.js";
+
+/** Returns the dialect of test mode in a database. A branch may be in the test's own transaction, with any snapshot. */
+export function testDialect(real: Dialect): Dialect {
+  return {
+    ...real,
+    sharesSnapshot: false,
+    selectReadOnlyDefault: undefined,
+    protocol: (branch) => new TestProtocol(branch, real.syntax === "postgres"),
+  };
+}
 
 /** A branch in test mode: an ordinary transaction, or a savepoint in the test's own. It needs none of the routines. */
-export class TestProtocol implements Protocol {
+class TestProtocol implements Protocol {
   readonly savepoints?: PlainSavepoints;
   #nested = false;
 
-  constructor(private readonly branch: Branch) {
-    if (branch.source.dialect === "postgres") this.savepoints = new PlainSavepoints(branch, () => this.#nested);
+  constructor(
+    private readonly branch: BranchState,
+    private readonly isPostgres: boolean,
+  ) {
+    if (isPostgres) this.savepoints = new PlainSavepoints(branch, () => this.#nested);
   }
 
   async begin(isolation?: IsolationLevel): Promise<void> {
@@ -20,13 +33,12 @@ export class TestProtocol implements Protocol {
     if (this.#nested) return;
 
     const setLevel = isolation ? [`SET TRANSACTION ISOLATION LEVEL ${isolation}`] : [];
-    await branch.step(...(branch.source.dialect === "postgres" ? ["BEGIN", ...setLevel] : [...setLevel, "BEGIN"]));
+    await branch.step(...(this.isPostgres ? ["BEGIN", ...setLevel] : [...setLevel, "BEGIN"]));
   }
 
   async prepare(): Promise<boolean> {
     // A real prepare checks the deferred constraints, before any other database commits.
-    if (this.branch.source.dialect === "postgres" && !this.#nested)
-      await this.branch.sql("SET CONSTRAINTS ALL IMMEDIATE");
+    if (this.isPostgres && !this.#nested) await this.branch.sql("SET CONSTRAINTS ALL IMMEDIATE");
     return true;
   }
 
@@ -41,12 +53,12 @@ export class TestProtocol implements Protocol {
 }
 
 /** Does with plain SQL what the routines do, except that it does not notice what stored functions change. */
-class PlainSavepoints implements PostgresSavepoints {
+class PlainSavepoints implements SavepointRoutines {
   /** For each setting, the statement that restores its value from outside any local transaction. */
   readonly #originals = new Map<string, string>();
 
   constructor(
-    private readonly branch: Branch,
+    private readonly branch: BranchState,
     private readonly isNested: () => boolean,
   ) {}
 

@@ -4,8 +4,9 @@
 // A view can hide a write in a plain read, which the rollback after a later read's error would undo. While the branch
 // has written nothing else, the database can tell whether that has happened.
 
-import type { Branch, SharedSavepoints } from "../branch/branch.js";
+import type { SharedSavepoints } from "../branch/dialect.js";
 import type { Statement } from "./sqltext/sqltext.js";
+import type { Statements } from "./statement.js";
 
 /** The savepoint of the latest plain reads of one request. */
 export class SharedReads {
@@ -15,7 +16,7 @@ export class SharedReads {
   #reopen?: () => boolean;
 
   constructor(
-    private readonly branch: Branch,
+    private readonly statements: Statements,
     private readonly database: SharedSavepoints,
   ) {}
 
@@ -31,13 +32,13 @@ export class SharedReads {
 
   /** Precedes each statement that gets a savepoint, and reports whether it can use that of the previous one. */
   async join(statement: Statement, isAlone: boolean): Promise<boolean> {
-    const { branch } = this;
+    const { statements } = this;
     const mayShare = isAlone && statement.isPlainRead;
     const reopen = this.#reopen;
     this.#reopen = undefined;
 
-    if (mayShare && branch.writes !== "some" && reopen?.()) {
-      if (branch.writes === "none" || !(await this.hasWritten())) {
+    if (mayShare && statements.writes !== "some" && reopen?.()) {
+      if (statements.writes === "none" || !(await this.hasWritten())) {
         this.#reads++;
         return true;
       }
@@ -54,13 +55,16 @@ export class SharedReads {
   }
 
   #deferEnd(): () => boolean {
-    return this.branch.deferRevocably(this.database.endOfReads(this.isShared), "RELEASE SAVEPOINT concordat_0");
+    return this.statements.branch.deferRevocably(
+      this.database.endOfReads(this.isShared),
+      "RELEASE SAVEPOINT concordat_0",
+    );
   }
 
   /** Asks whether anything has written in the branch, also in a savepoint that was rolled back. */
   async hasWritten(): Promise<boolean> {
     const hasWritten = await this.database.branchHasWritten();
-    this.branch.writes = hasWritten ? "some" : "none";
+    this.statements.writes = hasWritten ? "some" : "none";
     return hasWritten;
   }
 }

@@ -1,0 +1,89 @@
+// The error codes of the databases, as pg and mysql2 report them.
+
+import { messageOf } from "../wire/errors.js";
+import type { ConflictKind } from "../wire/failures.js";
+import type { BranchScope } from "./scope.js";
+
+interface DriverError {
+  severity?: string;
+  code?: string;
+  sqlState?: string;
+  errno?: number;
+}
+
+/** Returns the SQLSTATE of an error that a database has sent, and its number in MariaDB and MySQL. */
+export function codes(error: unknown): { state?: string; errno?: number } {
+  const { sqlState, errno, severity, code } = (error ?? {}) as DriverError;
+  return sqlState ? { state: sqlState, errno } : { state: severity && code };
+}
+
+/** By the number of MariaDB and MySQL, or else by PostgreSQL's SQLSTATE. */
+const CONFLICTS: Record<string, ConflictKind> = {
+  "55P03": "lock-timeout",
+  "40P01": "deadlock",
+  "40001": "serialization",
+  1205: "lock-timeout",
+  3572: "lock-timeout",
+  1213: "deadlock",
+  1614: "deadlock",
+  1020: "serialization",
+  1613: "other",
+};
+
+export function conflictOf(error: unknown): ConflictKind | undefined {
+  const { state = "", errno } = codes(error);
+  return CONFLICTS[errno ?? state];
+}
+
+/** Reports whether the connection has broken, or the database has ended its session. */
+export function isDisconnection(error: unknown): boolean {
+  const { state, errno = 0 } = codes(error);
+  return !state || /^(08|57P|25P03)/.test(state) || [1317, 1927, 4031].includes(errno);
+}
+
+/** Returns the error that the database would have sent, for a rule that the library enforces in its place. */
+export function databaseError(message: string, fields: DriverError): Error {
+  return Object.assign(new Error(message), fields);
+}
+
+export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
+
+/**
+ * Turns the error of one of the library's own statements into one for the application, and records a failure.
+ *
+ * @param hasEarlierCalls the branch has the work of earlier calls, which only a retry of the run can repeat
+ */
+export function explain(cause: unknown, step: "use" | "prepare", scope: BranchScope, hasEarlierCalls: boolean): Error {
+  const { failures, signal } = scope;
+  const { state = "", errno } = codes(cause);
+
+  const noSlotToPrepare = state === "53200" && step === "prepare";
+  const lostHold = hasEarlierCalls && isDisconnection(cause) && !signal.aborted;
+  const conflict = lostHold ? "lost-hold" : noSlotToPrepare ? "other" : conflictOf(cause);
+  if (conflict) return failures.failConflict(conflict, cause);
+
+  failures.unavailable ||= state === "YC002";
+  if (state === "YC001") return failures.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
+  if (state === "YC005") return failures.fail("rollback-only", "a setting cannot be restored", { cause });
+  if (state === "YC004") return failures.fail("rollback-only", messageOf(cause), { cause });
+  if (step === "prepare" && state === "0A000" && messageOf(cause).includes("NOTIFY")) {
+    const message = `a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;
+    return failures.fail("rollback-only", message, { cause });
+  }
+  if (step === "prepare" && state === "0A000") {
+    const message =
+      "PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; " +
+      "release session locks before the request ends, and move the others out of the transaction";
+    return failures.fail("rollback-only", `${message}: ${messageOf(cause)}`, { cause });
+  }
+  if (step === "prepare" && ["YC003", "25P02", ""].includes(state)) {
+    return failures.fail("rollback-only", "the branch was lost before it was prepared", { cause });
+  }
+
+  const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;
+  const advice =
+    isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
+      ? "the database is not set up for this user; run 'concordat database setup' with --app-user"
+      : `cannot ${step} the branch`;
+  return new Error(`${advice}: ${messageOf(cause)}`, { cause });
+}

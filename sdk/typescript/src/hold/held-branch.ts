@@ -1,0 +1,97 @@
+import type { Branch } from "../branch/branch.js";
+import { isStricter } from "../branch/isolation.js";
+import type { BranchScope } from "../branch/scope.js";
+import { LocalBranch } from "../localtx/branch.js";
+import { Statements } from "../localtx/statement.js";
+import type { Turns } from "../localtx/turns.js";
+
+/** A branch that stays open between the calls of a run. Each call has a savepoint, which can undo it. */
+export class HeldBranch {
+  /** The branch as its latest request uses it. */
+  local: LocalBranch;
+
+  readonly #statements: Statements;
+  /** The depth of the first call whose rows the caller believes to be locked, although nothing protects them. */
+  #lostLocksAt?: number;
+
+  constructor(
+    readonly branch: Branch,
+    turns: Turns,
+  ) {
+    this.#statements = new Statements(branch);
+    this.#statements.admitWrite = () => {
+      if (this.#lostLocksAt !== undefined) throw this.#failLostLocks();
+    };
+    this.local = new LocalBranch(this.#statements, turns);
+  }
+
+  /** Gives the branch to its next request. */
+  passTo(scope: BranchScope, turns: Turns): LocalBranch {
+    this.branch.passTo(scope);
+    this.local = new LocalBranch(this.#statements, turns);
+    return this.local;
+  }
+
+  /** Continues the branch in a later call, behind a savepoint that can undo the call. */
+  beginCall(scope: BranchScope, turns: Turns): void {
+    const { branch } = this;
+    if (this.#statements.irreversibleChange) {
+      throw scope.failures.fail(
+        "rollback-only",
+        "an earlier call has changed the database session in a way that cannot be undone, so this call would inherit its tenant or role; " +
+          branch.dialect.irreversibleChangeAdvice,
+      );
+    }
+
+    this.passTo(scope, turns);
+    branch.depth++;
+    branch.setCallSavepoint();
+  }
+
+  /** Ends a successful call of a held branch. Afterwards `seemsWritten` also covers hidden writes. */
+  async endCall(): Promise<void> {
+    const { branch } = this;
+    await branch.ensureRunning(); // the next call's savepoint needs a transaction
+    await branch.protocol.endCall?.();
+
+    // `admitWrite` has refused the visible writes, but a stored function may have written too.
+    if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
+    await branch.noteHiddenWrites();
+
+    // The stricter levels prevent a lost update without the lock.
+    const lostLocks = this.local.savepoints.releasedLocks && !isStricter(await branch.isolation(), "read committed");
+    if (lostLocks) this.#lostLocksAt ??= branch.depth;
+  }
+
+  #failLostLocks(): Error {
+    return this.branch.scope.failures.fail(
+      "rollback-only",
+      "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it by a rollback; " +
+        'commit in that handler, or give the whole service the option isolation: "repeatable read"',
+    );
+  }
+
+  /** Undoes the writes and settings of the latest call, and keeps the snapshot. If that fails, the branch is lost. */
+  async rollBackCall(): Promise<void> {
+    const { branch } = this;
+    if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
+
+    try {
+      if (branch.state === "new") await branch.ensureRunning();
+      await branch.step(`ROLLBACK TO ${branch.callSavepoint}`);
+      await branch.protocol.endCall?.();
+    } catch (cause) {
+      branch.sever(cause);
+    }
+  }
+
+  /** Rolls back the latest call, and removes its savepoint unless it is the first. */
+  async forgetCall(): Promise<void> {
+    const { branch } = this;
+    await this.rollBackCall();
+    if (branch.depth === 1) return;
+
+    branch.defer(`RELEASE ${branch.callSavepoint}`);
+    branch.depth--;
+  }
+}

@@ -1,0 +1,109 @@
+import { within } from "../support/time.js";
+import { messageOf } from "../wire/errors.js";
+import { DONE } from "../wire/ticket.js";
+import type { OutgoingCall } from "./call.js";
+import { Exchange, quote, type Target } from "./exchange.js";
+import type { Sender } from "./sender.js";
+
+/** Headers that belong to one request. With an idempotency key, a gateway would replay the call's response. */
+const OF_ONE_REQUEST = /^(content-.*|if-.*|transfer-encoding|trailer|expect|range|(repr-)?digest|.*idempotency-key)$/;
+
+/** A hold that a call has begun in another service. It is ended at the URL of that call, with its credentials. */
+export class RemoteHold {
+  readonly #target: Omit<Target, "signal">;
+
+  constructor(
+    private readonly call: OutgoingCall<unknown>,
+    { url, headers }: Target,
+    private readonly firstTicket: [name: string, ticket: string],
+  ) {
+    // OPTIONS runs no business logic, even if a proxy removes the transaction's header.
+    const kept = Object.entries(headers).filter(([name]) => !OF_ONE_REQUEST.test(name));
+    this.#target = { method: "OPTIONS", url, headers: Object.fromEntries(kept), withBody: false };
+  }
+
+  /** Exchanges the tickets for receipts, or fails the run. */
+  async prepare(sender: Sender): Promise<void> {
+    const { tickets } = sender;
+    const { signal } = sender.turns;
+    const exchange = new Exchange(sender, this.call, { ...this.#target, signal }, { tickets, end: "prepare" });
+
+    const answer = await exchange.send().catch((error) => {
+      signal.throwIfAborted();
+      throw (
+        sender.failures.failure ??
+        sender.failures.failConflict("lost-hold", `${exchange.describe()}: ${messageOf(error)}`)
+      );
+    });
+    const { response, receipts } = answer;
+    await exchange.checkFailure(answer);
+    const body = await quote(response);
+    if (sender.failures.failure) throw sender.failures.failure;
+
+    const listed = exchange.listed(answer);
+    const what = exchange.describe(response);
+    if (!listed && response.status >= 500) throw sender.failures.failConflict("lost-hold", what);
+    if (!receipts || !listed || response.status >= 400) {
+      throw sender.failures.fail(
+        "rollback-only",
+        `the service ${this.firstTicket[0]} has not prepared its hold; gateways and routers must pass OPTIONS requests ` +
+          `with the header Concordat-Transaction to Concordat's middleware (${what})`,
+        { cause: body },
+      );
+    }
+
+    for (const receipt of listed) sender.receipts.add(receipt);
+    for (const [name, ticket] of receipts.tickets) if (ticket === DONE) sender.changedTickets.set(name, DONE);
+  }
+
+  /**
+   * Rolls the hold back. If that fails, the agents end it when the run has ended.
+   *
+   * @param needsReads a later write of the run may rely on what the hold has read. Only the answer reports its
+   * protected reads, so the run fails without one.
+   */
+  async drop(sender: Sender, needsReads: boolean): Promise<void> {
+    const tickets = new Map([this.firstTicket]);
+
+    await within(needsReads ? Math.max(sender.remaining, 1) : 1000, undefined, async (signal) => {
+      const exchange = new Exchange(sender, this.call, { ...this.#target, signal }, { tickets, end: "drop" });
+      const { response, receipts } = await exchange.send();
+      await quote(response);
+
+      if (receipts?.words[0] !== "none") throw new Error(exchange.describe(response));
+      for (const participant of receipts.reads) sender.protectedReads.add(participant);
+    }).catch((cause) => needsReads && sender.failures.failConflict("lost-hold", cause));
+  }
+}
+
+/** The holds that the calls of one request have begun, and which it must end. */
+export class RemoteHolds {
+  readonly list: RemoteHold[] = [];
+
+  constructor(readonly sender: Sender) {}
+
+  /** Exchanges all tickets for receipts, or fails the run. */
+  async prepare(): Promise<void> {
+    const { sender, list } = this;
+
+    // A hold stays in the list until it is prepared, so that it is dropped after a failure.
+    for (const hold of [...list]) {
+      await hold.prepare(sender);
+      list.shift();
+    }
+
+    // A ticket that is not done stands for work without a receipt, which the commit would leave out.
+    const [open] = [...sender.changedTickets].find(([, ticket]) => ticket !== DONE) ?? [];
+    if (open) {
+      throw sender.failures.fail(
+        "rollback-only",
+        `the service ${open} has not prepared its hold; check that gateways send OPTIONS requests to the same service as other requests`,
+      );
+    }
+  }
+
+  /** See RemoteHold.drop. */
+  async drop({ needsReads = false } = {}): Promise<void> {
+    await Promise.all(this.list.splice(0).map((hold) => hold.drop(this.sender, needsReads)));
+  }
+}

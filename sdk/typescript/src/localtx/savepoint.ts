@@ -1,0 +1,265 @@
+// A local transaction of the application becomes a savepoint in the branch: its commit releases that, and its rollback
+// returns to it. Only one transaction at a time, the current one, has savepoints. overlap.ts decides which.
+
+import type { Branch } from "../branch/branch.js";
+import { isStricter } from "../branch/isolation.js";
+import { codes } from "../branch/sql-error.js";
+import { Settings } from "./settings.js";
+import { SharedReads } from "./shared-reads.js";
+import type { Statement } from "./sqltext/sqltext.js";
+import type { Statements } from "./statement.js";
+import { countSubtransaction } from "./subtransactions.js";
+import { type LocalTransaction, overlapMessage, type Scope } from "./transaction.js";
+import type { Turns } from "./turns.js";
+
+/** The savepoints of one request in one branch. Its methods need the request's turn. */
+export class Savepoints {
+  readonly branch: Branch;
+  readonly settings: Settings;
+  /** A transaction that had only read with locks was rolled back, which has released them. */
+  releasedLocks = false;
+  /** Is called when no transaction is current any more. */
+  onVacate?: () => void;
+
+  #current?: LocalTransaction;
+  /** The scopes of the current transaction that have a savepoint. Each is named after its index. */
+  #savepoints: Scope[] = [];
+  /** The transactions that have run a statement and have not ended. */
+  readonly #started = new Set<LocalTransaction>();
+  /** The number of statements so far. */
+  #count = 0;
+  readonly #sharedReads?: SharedReads;
+
+  constructor(
+    readonly statements: Statements,
+    private readonly turns: Turns,
+  ) {
+    this.branch = statements.branch;
+    this.settings = new Settings(this.branch);
+
+    const shared = this.#routines?.shared;
+    if (shared) this.#sharedReads = new SharedReads(statements, shared);
+  }
+
+  get #routines() {
+    return this.branch.protocol.savepoints;
+  }
+
+  get current(): LocalTransaction | undefined {
+    return this.#current;
+  }
+
+  /** Records a statement of a transaction, unless it would see what it must not. */
+  start(transaction: LocalTransaction): void {
+    this.settings.check(transaction);
+
+    const { isolation } = transaction.mode;
+    if (transaction.stale && isolation && isStricter(isolation, "read committed")) {
+      throw this.failOverlap(`one at the level ${isolation} would see what another has written since its first read`);
+    }
+
+    transaction.lastStatement = ++this.#count;
+    transaction.firstStatement ||= this.#count;
+    this.#started.add(transaction);
+  }
+
+  /** Makes the transaction of a scope the current one, and runs its statement. No other may be current. */
+  async run<T>(scope: Scope, statement: Statement, query: () => Promise<T>): Promise<T> {
+    const { branch, statements } = this;
+    const { dialect } = branch;
+    const { transaction } = scope;
+    const { singleStatement, mode } = transaction;
+    const sharesSavepoint = await this.#sharedReads?.join(statement, singleStatement);
+    this.#current = transaction;
+
+    // If an error aborts the whole transaction, even a single statement needs a savepoint.
+    if (sharesSavepoint) this.#savepoints.push(scope);
+    else if (dialect.errorAborts || !singleStatement) this.#setSavepoints(scope);
+    transaction.written ||= statement.traits.has("write") && !mode.readOnly;
+
+    if (statement.traits.has("write")) this.#noteWrite(transaction, statement);
+    transaction.changedSession ||= dialect.rollbackUndoesSettings && statement.traits.has("session");
+
+    if (mode.readOnly && dialect.setReadOnly) branch.defer(dialect.setReadOnly);
+    if (this.#routines) {
+      await this.settings.save(transaction, statement);
+    } else if (!transaction.written) {
+      const mayBeAsked = !singleStatement || mode.readOnly || this.#started.size > 1;
+      if (mayBeAsked) transaction.counters ??= await branch.writeCounters();
+    }
+
+    try {
+      const result = await statements.execute(statement, query);
+      this.settings.keep(statement);
+      return result;
+    } catch (error) {
+      // The database has discarded the scope's work. Rolling back now lets other transactions use the connection.
+      if (dialect.errorAborts && codes(error).state) {
+        await this.#undo(scope).catch(() => {}); // the branch is then lost
+        if (sharesSavepoint && !this.#doomed) await this.#checkUndoneReads(error);
+      }
+      throw error;
+    }
+  }
+
+  #noteWrite(transaction: LocalTransaction, { isLockingRead }: Statement): void {
+    if (countSubtransaction(this.statements, transaction)) this.turns.hasManySubtransactions = true;
+    if (this.branch.dialect.rollbackReleasesLocks) {
+      transaction.onlyLocked = isLockingRead && transaction.onlyLocked !== false;
+    }
+  }
+
+  /** The rollback after a failed read has also undone the earlier reads in its savepoint, which seem committed. */
+  async #checkUndoneReads(cause: unknown): Promise<void> {
+    if (!(await this.#sharedReads?.hasWritten())) return;
+
+    throw this.turns.failures.fail(
+      "rollback-only",
+      "a read has written, as through a view, and the rollback after the error of a later read may have undone that; " +
+        "run the read that writes in a local transaction of its own",
+      { cause },
+    );
+  }
+
+  #setSavepoints(innermost: Scope): void {
+    for (const scope of innermost.path.slice(this.#savepoints.length)) {
+      this.branch.defer(`SAVEPOINT concordat_${this.#savepoints.length}`);
+      this.#savepoints.push(scope);
+
+      // A session's read-only default applies when a transaction begins, and so not to a savepoint.
+      const { applyReadOnlyDefault } = this.branch.dialect;
+      const followsDefault = !scope.parent && scope.transaction.mode.readOnly === undefined;
+      if (applyReadOnlyDefault && followsDefault && this.statements.readOnlyMayDiffer) {
+        this.branch.defer(applyReadOnlyDefault);
+      }
+      this.settings.resume(scope.transaction);
+    }
+  }
+
+  #releaseSavepoints(from: number): void {
+    // If savepoints do not nest, the next one with that name replaces it.
+    if (this.branch.dialect.nestsSavepoints) this.branch.defer(`RELEASE SAVEPOINT concordat_${from}`);
+    this.#savepoints.length = from;
+  }
+
+  /** Asks the database if necessary, because a statement that looks like a read may have written. */
+  async hasWritten(transaction: LocalTransaction): Promise<boolean> {
+    if (transaction !== this.#current) return false;
+
+    transaction.written ||= this.#routines
+      ? await this.#routines.hasWritten()
+      : transaction.counters !== (await this.branch.writeCounters());
+    return transaction.written;
+  }
+
+  /** Releases the savepoints of the current transaction, unless its rollback would need them. */
+  async suspend(transaction: LocalTransaction): Promise<boolean> {
+    const hasNestedSettings = transaction.savedSettings && this.#savepoints.length > 1;
+    if (transaction.changedSession || hasNestedSettings || (await this.hasWritten(transaction))) return false;
+
+    transaction.suspendedSettings = await this.#routines?.suspendSettings();
+    if (transaction.suspendedSettings && this.#savepoints.length > 1) {
+      // A function has changed a setting, perhaps in a savepoint whose rollback must undo that.
+      transaction.savedSettings = true;
+      this.settings.resume(transaction);
+      return false;
+    }
+
+    transaction.counters = undefined;
+    this.#vacate();
+    return true;
+  }
+
+  /** Frees the connection for the next transaction. */
+  #vacate(): void {
+    if (this.#savepoints.length > 0) this.#releaseSavepoints(0);
+    this.#current = undefined;
+    this.turns.progress++;
+    this.onVacate?.();
+  }
+
+  /** Notes that a read runs inside the savepoints of the current transaction, and so sees its writes. */
+  noteReader(): void {
+    for (const scope of this.#savepoints) scope.seenByReader ||= scope.transaction.written;
+  }
+
+  failOverlap(problem: string): Error {
+    return this.turns.failures.fail("rollback-only", overlapMessage(problem));
+  }
+
+  /** The whole branch will be rolled back, and its connection may accept no statement. */
+  get #doomed(): boolean {
+    return Boolean(this.branch.lost || this.turns.failures.failure) || this.branch.state !== "running";
+  }
+
+  /** Ends a scope and keeps its work. */
+  async commit(scope: Scope): Promise<void> {
+    const { transaction } = scope;
+    if (scope.parent) {
+      if (this.#savepoints.includes(scope)) this.#releaseSavepoints(this.#savepoints.indexOf(scope));
+      return;
+    }
+
+    this.#started.delete(transaction);
+    if (transaction !== this.#current) return;
+
+    try {
+      if (!this.#doomed) await this.#checkCommit(transaction);
+
+      if (this.#sharedReads?.isOpen) {
+        this.#sharedReads.leave();
+        this.#savepoints.length = 0;
+      } else {
+        this.#routines?.restoreSettings();
+      }
+    } finally {
+      this.#vacate();
+    }
+  }
+
+  async #checkCommit(transaction: LocalTransaction): Promise<void> {
+    const earlierReaders = [...this.#started].filter((other) => other.firstStatement < transaction.lastStatement);
+    const mustNotWrite = transaction.mode.readOnly && !this.branch.dialect.setReadOnly; // or the database enforces that
+    const matters = transaction.stale || mustNotWrite || earlierReaders.length > 0;
+    if (!matters || !(await this.hasWritten(transaction))) return;
+
+    if (mustNotWrite) {
+      const message = "a read-only local transaction has written; make it and its session read-write";
+      throw this.turns.failures.fail("rollback-only", message);
+    }
+    if (transaction.stale && (await this.branch.preventsLostUpdates())) {
+      throw this.failOverlap(
+        "one has read, another has written since, and now the first writes, which could lose an update that the isolation level protects",
+      );
+    }
+    for (const reader of earlierReaders) reader.stale = true;
+  }
+
+  /** Ends a scope and undoes its work. */
+  async rollBack(scope: Scope): Promise<void> {
+    scope.rolledBack = true;
+    if (!scope.parent && !scope.failed && scope.transaction.onlyLocked) this.releasedLocks = true;
+    await this.#undo(scope);
+  }
+
+  async #undo(scope: Scope): Promise<void> {
+    const { branch } = this;
+    if (!scope.parent) {
+      this.#started.delete(scope.transaction);
+      this.settings.forget(scope.transaction);
+    }
+
+    const index = this.#savepoints.indexOf(scope);
+    if (index < 0) return;
+
+    if (scope.seenByReader) {
+      this.turns.failures.forbidSuccess(overlapMessage("one was rolled back after another could read its writes"));
+    }
+    try {
+      if (!this.#doomed) await branch.step(`ROLLBACK TO SAVEPOINT concordat_${index}`);
+    } finally {
+      this.#releaseSavepoints(index);
+      if (!scope.parent) this.#vacate();
+    }
+  }
+}

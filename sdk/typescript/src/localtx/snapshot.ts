@@ -1,0 +1,36 @@
+import type { Branch } from "../branch/branch.js";
+import type { Statement } from "./sqltext/sqltext.js";
+import type { LocalTransaction } from "./transaction.js";
+
+/** Keeps a local transaction from getting the snapshot of an earlier one unnoticed, over all calls of a branch. */
+export class Snapshot {
+  /** The transaction whose statement may have fixed the snapshot. */
+  #firstReader?: LocalTransaction;
+
+  constructor(private readonly branch: Branch) {}
+
+  /**
+   * At REPEATABLE READ, the first plain read fixes the snapshot of the whole branch. But a transaction that locks a row and
+   * then reads relies on a snapshot from after that lock. Nothing shows whether it does, so the application must declare a level.
+   */
+  async check(statement: Statement, transaction: LocalTransaction): Promise<void> {
+    const { branch } = this;
+    if (!branch.dialect.sharesSnapshot || !(statement.traits.has("write") || statement.isQuery)) return;
+
+    if (!this.#firstReader) {
+      if (!statement.onlyModifiesRows && !statement.isLockingRead) this.#firstReader = transaction;
+      return;
+    }
+
+    const inheritsSnapshot = !transaction.singleStatement && transaction !== this.#firstReader;
+    if (!inheritsSnapshot || branch.scope.isolation === "repeatable read") return;
+    if ((await branch.isolation()) !== "repeatable read") return;
+
+    const owner = branch.held ? "the whole service" : "the route or the transaction function";
+    throw branch.scope.failures.fail(
+      "rollback-only",
+      "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; " +
+        `give ${owner} the option isolation: "read committed", or "repeatable read" to share that snapshot`,
+    );
+  }
+}

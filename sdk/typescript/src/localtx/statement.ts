@@ -1,0 +1,69 @@
+import type { Branch } from "../branch/branch.js";
+import { codes, conflictOf } from "../branch/sql-error.js";
+import { Snapshot } from "./snapshot.js";
+import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
+
+/** Sends the application's statements in one branch, and remembers what they have done, over all its calls. */
+export class Statements {
+  readonly snapshot: Snapshot;
+  /** What they have written. It is unknown after one that has failed, or that may have called a function. */
+  writes: "none" | "unknown" | "some" = "none";
+  /** The local transactions and single statements that have looked like a write. */
+  subtransactions = 0;
+  /** The session's read-only default may have changed since the branch began. */
+  readOnlyMayDiffer = false;
+  /** One has changed the session in a way that the end of its call cannot undo. */
+  irreversibleChange = false;
+  /** Precedes each visible write, and may refuse it. */
+  admitWrite?: () => void;
+
+  constructor(readonly branch: Branch) {
+    this.snapshot = new Snapshot(branch);
+  }
+
+  /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
+  async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
+    const { traits, localSettings, sessionSettings } = statement;
+    const { branch } = this;
+    const { rollbackUndoesSettings } = branch.dialect;
+    if (traits.has("write") && !statement.isLockingRead) this.admitWrite?.();
+    await branch.protocol.keepLocks?.(statement.changesSessionLocks);
+    await branch.step();
+    branch.sentStatement = true;
+
+    const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
+    this.irreversibleChange ||= rollbackUndoesSettings ? hasUnknownSetting : traits.has("session");
+    const namesReadOnly = hasUnknownSetting || sessionSettings.includes("default_transaction_read_only");
+    this.readOnlyMayDiffer ||= traits.has("session") && (!rollbackUndoesSettings || namesReadOnly);
+    branch.mayHaveRead ||= !statement.onlyModifiesRows;
+    branch.sawWriteStatement ||= traits.has("write");
+    if (traits.has("write")) this.writes = "some";
+    else if (this.writes === "none" && !statement.isPlainRead) this.writes = "unknown";
+    branch.seemsWritten ||= traits.has("write");
+    branch.dirtySession ||= traits.has("session");
+    branch.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
+
+    try {
+      const result = await branch.send(query);
+      branch.modifiedRows ||= statement.modifiesRows;
+      return result;
+    } catch (cause) {
+      branch.seemsWritten = true;
+      if (this.writes === "none") this.writes = "unknown";
+
+      const conflict = conflictOf(cause);
+      const expected = conflict === "lock-timeout" && (traits.has("own-wait") || branch.ownLockTimeout);
+      if (conflict && !expected) {
+        branch.causedFailure = true;
+        branch.scope.failures.failConflict(conflict, cause);
+      }
+
+      const { state, errno } = codes(cause);
+      if (state === "YC003" || errno === 1399) {
+        const message = "a statement would have committed the branch; run it outside the transaction, or in local()";
+        branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
+      }
+      throw cause;
+    }
+  }
+}

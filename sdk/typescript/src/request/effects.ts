@@ -1,0 +1,79 @@
+import { AsyncResource } from "node:async_hooks";
+import type { Branch } from "../branch/branch.js";
+import { awaitOutcome } from "../branch/settle.js";
+import type { Payload } from "../cluster/submit.js";
+import type { CallResponse } from "../hold/call.js";
+import type { Scope } from "../localtx/transaction.js";
+import type { Turns } from "../localtx/turns.js";
+import { local, outside } from "../support/storage.js";
+import { type Ending, runCallbacks, type ScopedCallback, trackCallbacks, withoutUndone } from "./callback.js";
+
+/** A call that has written, or a payload. */
+interface RemoteWrite {
+  /** The local transactions and savepoints that were open. */
+  scopes: Scope[];
+  response?: CallResponse<unknown>;
+}
+
+/** What a request does outside its own databases, where the rollback of a local transaction does not reach. */
+export class Effects {
+  readonly payloads: Payload[] = [];
+  callbacks: ScopedCallback[] = [];
+  readonly #remoteWrites: RemoteWrite[] = [];
+
+  /** The id is that of the transaction. */
+  constructor(
+    private readonly id: string,
+    private readonly turns: Turns,
+  ) {}
+
+  get hasRemoteWrites(): boolean {
+    return this.#remoteWrites.length > 0;
+  }
+
+  /** Records a call that has written, or a payload. The rollback of one of these scopes could not undo it. */
+  noteRemoteWrite(scopes: Scope[], response?: CallResponse<unknown>): void {
+    this.#remoteWrites.push({ scopes, response });
+  }
+
+  /** Drops the callbacks that a local rollback has undone, and forbids success if a remote write must not commit. */
+  endWork(): void {
+    const { failures } = this.turns;
+    this.callbacks = withoutUndone(this.callbacks, failures);
+
+    if (this.#remoteWrites.some(({ response }) => response?.bodyFailed?.())) {
+      failures.forbidSuccess(
+        "the body of a response broke off, so its call seemed to fail, but the call's writes would commit; " +
+          "let the request fail, and run the whole transaction again instead of that call",
+      );
+    }
+    if (this.#remoteWrites.some(({ scopes }) => scopes.some((scope) => scope.undone))) {
+      failures.forbidSuccess(
+        "a local transaction or savepoint was rolled back, but a call or payload from the time when it was open would commit; " +
+          "let the request fail, or make the call when no such transaction is open",
+      );
+    }
+  }
+
+  /** The callback will run as local work, with the application's own context of this moment, such as its tenant. */
+  addCallback(callback: () => unknown, after: Ending, scopes = this.turns.openScopes): void {
+    const run = AsyncResource.bind(() => local(callback));
+    this.callbacks.push({ run, after, scopes, inside: this.turns.ownership.known });
+  }
+
+  /** Removes the callbacks, so that each runs at most once, and runs those that fit the ending. */
+  runCallbacks(ending: Ending): Promise<void> {
+    return runCallbacks(this.callbacks.splice(0), ending, `transaction ${this.id}`);
+  }
+
+  /** Runs the callbacks in the background, when a prepared branch is settled. */
+  runCallbacksAfter(watched: Branch): void {
+    const [callbacks, owner] = [this.callbacks.splice(0), `transaction ${this.id}`];
+    const watch = async () => {
+      const ending = await awaitOutcome(watched);
+      if (ending) await runCallbacks(callbacks, ending, owner);
+      else process.emitWarning(`the outcome of ${owner} is unknown, so its callbacks are dropped`, "ConcordatWarning");
+    };
+    trackCallbacks(outside(watch));
+  }
+}
