@@ -6,6 +6,7 @@ import { coordinator, database, ROLLBACK, serve, signed } from "./support.js";
 
 const READ = "SELECT 1";
 const FAILING_READ = "SELECT 1 / 0";
+const SLOW_READ = "SELECT * FROM huge";
 const QUESTION = "SELECT concordat.savepoint_has_written(0)::pg_catalog.text";
 
 /** Runs statements on one connection in a transaction, and catches their errors. */
@@ -13,6 +14,7 @@ async function run(t: TestContext, statements: string[], { hasWritten = false } 
   const { client } = await coordinator(t);
   const { pool, log } = database((text) => {
     if (text === FAILING_READ) throw Object.assign(new Error("division by zero"), { severity: "ERROR", code: "22012" });
+    if (text === SLOW_READ) throw new Error("Query read timeout");
     return text.endsWith(QUESTION) && [String(hasWritten)];
   });
 
@@ -41,9 +43,11 @@ test("only consecutive plain reads share a savepoint, and only before the first 
     [[READ, "SELECT f()", READ], false, 3, 0, 0],
     [["SELECT f()", READ, READ, READ], false, 2, 1, 1],
     [["SELECT f()", READ, READ, READ], true, 4, 1, 0],
-    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], false, 3, 0, 1],
+    [[READ, "BEGIN", READ, READ, "COMMIT", READ, READ], false, 3, 1, 1],
+    [["BEGIN", READ, "COMMIT", READ, FAILING_READ], true, 3, 1, 0],
     [[FAILING_READ], false, 1, 0, 0],
     [[FAILING_READ, READ, READ], false, 2, 1, 1],
+    [[SLOW_READ, READ], false, 2, 0, 0],
     [[READ, FAILING_READ, READ, READ], false, 2, 1, 1],
   ];
 

@@ -93,6 +93,8 @@ export class Savepoints {
       this.settings.keep(statement);
       return result;
     } catch (error) {
+      this.#sharedReads?.noteFailure();
+
       // The database has discarded the scope's work. Rolling back now lets other transactions use the connection.
       if (dialect.errorAborts && codes(error).state) {
         await this.#undo(scope).catch(() => {}); // the branch is then lost

@@ -14,6 +14,7 @@ export class SharedReads {
   #reads = 0;
   /** Takes back the end of that savepoint, and returns true, unless another statement has followed it. */
   #reopen?: () => boolean;
+  #hasFailed = false;
 
   constructor(
     private readonly statements: Statements,
@@ -36,6 +37,10 @@ export class SharedReads {
     const mayShare = isAlone && statement.isPlainRead;
     const reopen = this.#reopen;
     this.#reopen = undefined;
+    this.#hasFailed = false;
+
+    // A local transaction is the remedy for a read that writes, so later reads must not assume that it has not.
+    if (!isAlone && statements.writes === "none") statements.writes = "unknown";
 
     if (mayShare && statements.writes !== "some" && reopen?.()) {
       if (statements.writes === "none" || !(await this.hasWritten())) {
@@ -49,9 +54,15 @@ export class SharedReads {
     return false;
   }
 
+  /** After an error of the driver, such as its own timeout, the statement may still be running. No read follows it here. */
+  noteFailure(): void {
+    this.#hasFailed = true;
+  }
+
   /** Follows a plain read that has not been rolled back. The savepoint ends before the next statement, unless that joins. */
   leave(): void {
-    this.#reopen = this.#deferEnd();
+    const reopen = this.#deferEnd();
+    if (!this.#hasFailed) this.#reopen = reopen;
   }
 
   #deferEnd(): () => boolean {

@@ -6,7 +6,7 @@ import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 /** Sends the application's statements in one branch, and remembers what they have done, over all its calls. */
 export class Statements {
   readonly snapshot: Snapshot;
-  /** What they have written. It is unknown after one that has failed, or that may have called a function. */
+  /** What they have written. It is unknown after any but a successful plain read outside a local transaction. */
   writes: "none" | "unknown" | "some" = "none";
   /** The local transactions and single statements that have looked like a write. */
   subtransactions = 0;
