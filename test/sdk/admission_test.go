@@ -56,6 +56,25 @@ func testAdmission(t *testing.T, s *System, language string, p *pass, changing, 
 }
 
 var admissionCases = []Case{
+	// This is here because it stops every commit of its server for a moment. It comes first because it allows no retry,
+	// and after a new epoch the receipts that the pool remembers cause one.
+	{Name: "cluster/a caller accepts that its branch is busy, because the agent is committing it", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+		x := c.Row("a")
+		var finish atomic.Pointer[func()]
+		p := proxy(c, on{submit: func(n int, request *Message) *Message {
+			if n == 1 {
+				f := beginCommit(c, request.Field("id"))
+				finish.Store(&f)
+			} else { // the caller has met the busy branch, and waits for the agent
+				(*finish.Load())()
+			}
+			return c.ToNode(request)
+		}})
+
+		commitsPlainly(c, p, x, "is busy")
+		c.Check(len(p.sent(submit)) > 1, "the caller has not waited for the commit of its branch")
+	}},
+
 	{Name: "L5/a server that is not admitted yet is a conflict", Layer: DatabaseRule, Run: func(c *C) {
 		admit := suspendAdmission(c)
 
@@ -131,24 +150,6 @@ var admissionCases = []Case{
 
 		c.Script(Transaction(x.Exec(1)).With("max_retries", 0)).OK().Ran(1)
 		x.Is(102)
-	}},
-
-	// This is here because it stops every commit of its server for a moment.
-	{Name: "cluster/a caller accepts that its branch is busy, because the agent is committing it", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
-		x := c.Row("a")
-		var finish atomic.Pointer[func()]
-		p := proxy(c, on{submit: func(n int, request *Message) *Message {
-			if n == 1 {
-				f := beginCommit(c, request.Field("id"))
-				finish.Store(&f)
-			} else { // the caller has met the busy branch, and waits for the agent
-				(*finish.Load())()
-			}
-			return c.ToNode(request)
-		}})
-
-		commitsPlainly(c, p, x, "is busy")
-		c.Check(len(p.sent(submit)) > 1, "the caller has not waited for the commit of its branch")
 	}},
 }
 
