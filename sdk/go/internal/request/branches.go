@@ -103,7 +103,7 @@ func (bs *Branches) HasManySubtransactions() bool { return bs.scope.ManySubtrans
 func WarnOfSubtransactions(who string) {
 	log.Printf("concordat: %s has written in so many local transactions or single statements that PostgreSQL no longer caches their subtransactions. "+
 		"Until it ends, the snapshots of other sessions are slower, above all on standbys: "+
-		"put one local transaction around the loop, or write in a batch. This is logged once", who)
+		"put one local transaction around the loop, or write in a batch; see docs/operate/databases.md#subtransactions. This is logged once", who)
 }
 
 func (bs *Branches) hasUsedPool() bool {

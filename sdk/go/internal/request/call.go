@@ -84,7 +84,11 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 	}
 
 	e := &effect{}
-	if err := cs.effects.add(e, func(sum *Summary) { sum.Exposed = true; cs.inProgress.Add(1) }); err != nil {
+	begin := func(sum *Summary) {
+		sum.Exposed = true
+		cs.inProgress.Add(1)
+	}
+	if err := cs.effects.add(e, begin); err != nil {
 		return err
 	}
 

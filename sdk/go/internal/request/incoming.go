@@ -54,18 +54,19 @@ func (in *Incoming) shouldWork() bool {
 // succeeds although the library has seen no work of it. That may be correct, as when a cache had the answer.
 // But in a process that has wrapped nothing, no work can ever take part, so there it vetoes the request.
 func (in *Incoming) expectWork(status int) (missing bool) {
+	r := in.request
 	if !wire.Succeeded(status) || wire.Moved(status) {
 		return false
 	}
-	in.request.scope.Turns.AwaitStatements()
+	r.scope.Turns.AwaitStatements()
 
-	if in.request.Branches.hasUsedPool() || in.request.Effects.Summary().Exposed {
+	if r.Branches.hasUsedPool() || r.Effects.Summary().Exposed {
 		return false
 	}
 	if HasWrapped.Load() {
 		return true
 	}
-	in.request.Failures.ForbidSuccess(wire.RollbackOnly("this service has wrapped no pool and no client, so the handler's work may have committed already; "+
+	r.Failures.ForbidSuccess(wire.RollbackOnly("this service has wrapped no pool and no client, so the handler's work may have committed already; "+
 		"use concordat.WrapDB, concordatpgx.Wrap or concordat.Transport", nil))
 	return false
 }

@@ -20,30 +20,31 @@ type keptCall struct {
 // respond ends the request of a service, and returns the value of the receipts header. If the handler has succeeded but
 // its work cannot commit, it also returns the error that must replace the response.
 func (in *Incoming) respond(status int) (string, error) {
-	in.request.Failures.HandlerReturned()
+	r := in.request
+	r.Failures.HandlerReturned()
 
 	if !wire.Succeeded(status) {
 		in.endFailed(status)
-		return in.failedResponse(in.request.Failures.Failure()), nil
+		return in.failedResponse(r.Failures.Failure()), nil
 	}
 
-	in.request.scope.Turns.AwaitStatements()
+	r.scope.Turns.AwaitStatements()
 
-	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && in.request.config.Run.NoRedirect {
-		in.request.Failures.ForbidSuccess(wire.RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
+	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
+		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
 			"Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows", nil))
 	}
 
 	keep := in.prepareAndWatch
-	if in.request.Calls.sender.Holding {
+	if r.Calls.sender.Holding {
 		keep = in.keepCall
 	}
-	if err := in.request.finish(keep); err != nil {
-		return in.failedResponse(in.request.Failures.Failure()), err
+	if err := r.finish(keep); err != nil {
+		return in.failedResponse(r.Failures.Failure()), err
 	}
 
-	sum := in.request.Effects.Summary()
-	in.readOnly = len(sum.Own)+len(sum.Receipts) == 0 && (!in.request.Calls.sender.Holding || in.kept.readOnly)
+	sum := r.Effects.Summary()
+	in.readOnly = len(sum.Own)+len(sum.Receipts) == 0 && (!r.Calls.sender.Holding || in.kept.readOnly)
 	return in.successResponse(), nil
 }
 
@@ -53,53 +54,57 @@ func (in *Incoming) wasReadOnly() bool { return in.readOnly && in.request.Failur
 
 // prepareHold is like respond for a request with end=prepare, which has no handler.
 func (in *Incoming) prepareHold() (string, error) {
-	err := in.request.finish(func() error {
+	r := in.request
+	err := r.finish(func() error {
 		in.takeOverHold()
 		return in.prepareAndWatch()
 	})
 	if err != nil {
 		// The caller has seen the calls succeed, so it cannot go on without them as after a failed call.
-		f := cmp.Or(in.request.Failures.Failure(), wire.RollbackOnly("the work of this transaction's calls could not be prepared", err))
+		f := cmp.Or(r.Failures.Failure(), wire.RollbackOnly("the work of this transaction's calls could not be prepared", err))
 		return in.failedResponse(f), f
 	}
 
-	in.kept.tickets = in.request.Calls.remotes.Returned()
+	in.kept.tickets = r.Calls.remotes.Returned()
 	return in.successResponse(), nil
 }
 
 func (in *Incoming) prepareAndWatch() error {
-	if err := in.request.prepare(); err != nil {
+	r := in.request
+	if err := r.prepare(); err != nil {
 		return err
 	}
-	if callbacks := in.request.Effects.TakeCallbacks(); len(callbacks) > 0 {
-		watch(in.request.ID, in.request.Branches.toWatch(), callbacks)
+	if callbacks := r.Effects.TakeCallbacks(); len(callbacks) > 0 {
+		watch(r.ID, r.Branches.toWatch(), callbacks)
 	}
 	return nil
 }
 
 // endFailed ends a request whose handler has failed. None of its writes remain.
 func (in *Incoming) endFailed(status int) {
-	stillWorking := in.request.scope.Turns.StopAdmitting() || in.request.Calls.inProgress.Load() > 0
+	r := in.request
+	stillWorking := r.scope.Turns.StopAdmitting() || r.Calls.inProgress.Load() > 0
 	if stillWorking { // do not wait for the handler's goroutines
-		in.request.cancel()
+		r.cancel()
 	}
-	in.request.scope.Turns.End()
-	defer in.request.scope.Turns.EndTurn()
+	r.scope.Turns.End()
+	defer r.scope.Turns.EndTurn()
 
 	in.readOnly = status == http.StatusInternalServerError && in.failedBeforeWriting()
 
-	if in.request.Branches.hold == nil || in.keepFailedCall() != nil {
-		in.request.rollback()
+	if r.Branches.hold == nil || in.keepFailedCall() != nil {
+		r.rollback()
 	}
 }
 
 // failedBeforeWriting is like onlyRead for a failed request, whose run may go on even if a connection is lost.
 func (in *Incoming) failedBeforeWriting() bool {
-	if in.request.Failures.Failure() != nil || in.request.Context().Err() != nil || in.request.Effects.hasCallbacks() || in.request.Effects.callsHaveWritten() {
+	r := in.request
+	if r.Failures.Failure() != nil || r.Context().Err() != nil || r.Effects.hasCallbacks() || r.Effects.callsHaveWritten() {
 		return false
 	}
 
-	return !slices.ContainsFunc(in.request.Branches.list, func(b *localtx.Branch) bool {
+	return !slices.ContainsFunc(r.Branches.list, func(b *localtx.Branch) bool {
 		b.CloseRows()
 		if !b.IsRunning() || b.Lost != nil {
 			return true
@@ -112,9 +117,10 @@ func (in *Incoming) failedBeforeWriting() bool {
 // withdraw takes back a successful respond whose header was not sent, and returns the header of a failed request.
 // f may be nil.
 func (in *Incoming) withdraw(f *wire.Failure) string {
-	in.request.scope.Turns.End()
-	_ = in.request.Branches.each(branch.StepTimeout, (*localtx.Branch).Withdraw) // if this fails, the agents roll back
-	in.request.scope.Turns.EndTurn()
+	r := in.request
+	r.scope.Turns.End()
+	_ = r.Branches.each(branch.StepTimeout, (*localtx.Branch).Withdraw) // if this fails, the agents roll back
+	r.scope.Turns.EndTurn()
 
 	if in.kept.withdraw != nil && !in.kept.readOnly {
 		in.kept.withdraw()
@@ -139,6 +145,7 @@ func (in *Incoming) failedResponse(f *wire.Failure) string {
 }
 
 func (in *Incoming) sign(response wire.Response) string {
-	response.Reads, response.Unavailable = in.request.Calls.ProtectedReads(), in.request.Failures.Unavailable()
-	return in.request.config.Incoming.SignResponse(response.String())
+	r := in.request
+	response.Reads, response.Unavailable = r.Calls.ProtectedReads(), r.Failures.Unavailable()
+	return r.config.Incoming.SignResponse(response.String())
 }
