@@ -6,6 +6,7 @@ from typing import Any
 
 import httpx
 
+import concordat.testing
 import concordat.wsgi
 from concordat._headers import TransactionHeader, verify_request
 
@@ -35,6 +36,13 @@ def with_routes(options: dict[str, Any]) -> Any:
 def wsgi_client(app: Any, **options: Any) -> httpx.Client:
     transport = httpx.WSGITransport(concordat.wsgi.Middleware(app, **with_routes(options)))
     return httpx.Client(transport=transport, base_url="http://service")
+
+
+@concordat.testing.enable()
+def started(django_client: Any) -> Any:
+    """Load Django's middleware, which accepts SQLite only in test mode. The requests are then outside that mode."""
+    django_client.handler.load_middleware(is_async=type(django_client).__name__ == "AsyncClient")
+    return django_client
 
 
 def application(handler: Callable[[], object]) -> Any:

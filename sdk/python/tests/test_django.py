@@ -9,7 +9,7 @@ from django.test import Client, TestCase
 from django.urls import path
 from django.utils.deprecation import MiddlewareMixin
 from rest_framework.decorators import api_view  # type: ignore[import-untyped]
-from support import receipts, signed
+from support import receipts, signed, started
 
 import concordat
 import concordat.testing
@@ -48,14 +48,14 @@ def table() -> Iterator[None]:
 
 @pytest.mark.parametrize("url", ["/fail", "/rest"])
 def test_an_exception_cannot_be_turned_into_a_success(url: str) -> None:
-    response = Client().get(url, headers=signed())
+    response = started(Client()).get(url, headers=signed())
     assert receipts(response) == "failed rollback-only"
     assert b"has raised" in response.content
-    assert Client().get(url).content == b"sorry"
+    assert started(Client()).get(url).content == b"sorry"
 
 
 def test_the_advice_for_the_default_database_reaches_the_caller_and_works() -> None:
-    client = Client(raise_request_exception=False, headers=signed())
+    client = started(Client(raise_request_exception=False, headers=signed()))
     assert b'{"LOCAL": True}' in client.get("/query/default").content
     assert client.get("/query/apart").status_code == 200
 

@@ -19,7 +19,7 @@ import pytest
 import requests
 from aiohttp_client import calls, join_transaction
 from fastapi.middleware.cors import CORSMiddleware
-from support import answer, application, receipts, signed, wsgi_client
+from support import answer, application, receipts, signed, started, wsgi_client
 
 import concordat.asgi
 import concordat.httpx
@@ -183,7 +183,7 @@ def test_a_middleware_that_is_not_the_first_cannot_hold() -> None:
 
     middleware = ["django.middleware.common.CommonMiddleware", "concordat.django.Middleware"]
     with django.test.override_settings(MIDDLEWARE=middleware):
-        response = asyncio.run(django.test.AsyncClient().get("/", headers=signed(tickets={})))
+        response = asyncio.run(started(django.test.AsyncClient()).get("/", headers=signed(tickets={})))
     assert b"top of MIDDLEWARE" in response.content
 
 

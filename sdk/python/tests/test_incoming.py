@@ -91,9 +91,9 @@ def test_an_ordinary_request_ignores_the_context_of_an_earlier_one() -> None:
 
 
 def test_the_stream_of_an_ordinary_request_may_use_a_strict_engine() -> None:
-    engine = concordat.sqlalchemy.wrap(
-        sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool), strict=True
-    )
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with concordat.testing.enable():
+        concordat.sqlalchemy.wrap(engine, strict=True)
 
     def app(environ: dict[str, Any], start: Callable[..., Any]) -> Iterator[bytes]:
         start("200 OK", [])
@@ -233,7 +233,7 @@ def test_a_mounted_application_cannot_commit_alone(incoming: Any) -> None:
     "wrap",
     [
         lambda: concordat.httpx.wrap(httpx.Client()),
-        lambda: concordat.sqlalchemy.wrap(sqlalchemy.create_engine("sqlite://")),
+        lambda: concordat.sqlalchemy.wrap(sqlalchemy.create_engine("postgresql+psycopg://")),
     ],
 )
 def test_a_service_that_has_wrapped_nothing_fails_a_post(wrap: Callable[[], object]) -> None:
@@ -288,5 +288,5 @@ def test_a_missing_part_of_a_framework_is_an_error_at_the_start(monkeypatch: pyt
         concordat.wsgi.Middleware(application(int))
 
     monkeypatch.setattr("rest_framework.VERSION", "4.0.0")
-    with pytest.raises(ImproperlyConfigured, match="needs Django REST framework 3"):
+    with concordat.testing.enable(), pytest.raises(ImproperlyConfigured, match="needs Django REST framework 3"):
         concordat.django.Middleware(print)

@@ -31,8 +31,9 @@ def test_a_participant_cannot_inject_sql() -> None:
         concordat.sqlalchemy.wrap(sqlalchemy.create_engine("postgresql+psycopg://"), participant="a'b")
 
 
-def test_an_unknown_driver_is_refused_at_its_first_use_in_a_transaction() -> None:
-    engine = concordat.sqlalchemy.wrap(sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool))
+def test_an_engine_of_test_mode_is_refused_in_a_real_transaction() -> None:
+    with concordat.testing.enable():
+        engine = concordat.sqlalchemy.wrap(sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool))
     engine.connect().close()
     assert "sqlite+pysqlite cannot take part: use PostgreSQL" in handle(engine.connect).text
 

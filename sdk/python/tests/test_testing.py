@@ -25,7 +25,9 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
 
     with engine.begin() as connection:
         connection.exec_driver_sql("CREATE TABLE t (n int)")
-    yield concordat.sqlalchemy.wrap(engine)
+    with concordat.testing.enable():
+        concordat.sqlalchemy.wrap(engine)
+    yield engine
     engine.dispose()
 
 

@@ -7,11 +7,12 @@ from typing import Any
 import pytest
 
 from concordat._headers import load_keys, verify_request
-from concordat._statements import analyze
+from concordat._statements import PLAIN_WORDS, analyze
 
 TESTDATA = Path(__file__).parents[2] / "testdata"
 HEADERS = json.loads((TESTDATA / "headers.json").read_text())
 STATEMENTS = json.loads((TESTDATA / "statements.json").read_text())["cases"]
+PLAIN_READS = json.loads((TESTDATA / "plain-reads.json").read_text())
 
 
 @pytest.mark.parametrize("case", HEADERS["requests"], ids=lambda case: case["name"])
@@ -43,6 +44,15 @@ def test_statement(case: dict[str, Any]) -> None:
         assert (refused or statement.traits) == set(case["traits"])
         if not refused:
             assert (statement.local, statement.session) == (case.get("local", []), case.get("session", []))
+
+
+def test_the_words_of_plain_reads() -> None:
+    assert set(PLAIN_READS["words"]) == PLAIN_WORDS
+
+
+@pytest.mark.parametrize("sql", PLAIN_READS["plain"] + PLAIN_READS["other"])
+def test_plain_read(sql: str) -> None:
+    assert analyze(sql, postgres=True).is_plain_read == (sql in PLAIN_READS["plain"])
 
 
 @pytest.mark.parametrize(

@@ -18,6 +18,7 @@ from ._headers import PARTICIPANT
 from ._isolation import Isolation, parse_level, strictest
 from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, lost_hold, milliseconds
 from ._savepoints import LocalTransaction, Scheduler
+from ._shared_reads import SharedReads
 from ._statements import UNKNOWN, Statement
 
 if TYPE_CHECKING:
@@ -34,7 +35,7 @@ _CONFLICTS: dict[object, str] = {
     1613: "",
 }
 _NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
-_SETTING_CHANGED = "YC005"  # by a function, and its scope is not declared
+_REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
 _NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 _SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 _MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
@@ -53,6 +54,8 @@ class Branch(ABC):
         self.request = request
         self.database = database
         self.lock = database.new_lock(request)
+        self.shared_reads = SharedReads()
+        self.subtransactions = 0  # the local transactions of all calls that have sent a write
         self.scheduler = Scheduler(self)
 
         self.connected = False
@@ -475,18 +478,20 @@ class Branch(ABC):
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
-            elif error_code(error) == _SETTING_CHANGED:
+            elif error_code(error) in _REFUSED:
                 raise self.request.forbid(str(error), error) from error
             raise
 
-    def _batch(self, *statements: str) -> None:
+    def _batch(self, *statements: str) -> list[tuple[Any, ...]]:
+        """Return the rows of the last statement, as far as Lease.send_batch does."""
         if len(statements) > 1 and self.lease.takes_batches:
             with self._sending():
-                self.lease.send_batch("; ".join(statements))
-            return
+                return self.lease.send_batch("; ".join(statements))
 
+        rows = []
         for sql in statements:
-            self._send(sql)
+            rows = self._send(sql)
+        return rows
 
     def _fail(self, failure: Failure) -> None:
         self.request.fail(failure)

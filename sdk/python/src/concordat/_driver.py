@@ -32,6 +32,10 @@ def is_disconnection(error: BaseException) -> bool:
 def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
     cursor = connection.cursor()
     cursor.execute(sql)
+    return _read_rows(cursor)
+
+
+def _read_rows(cursor: Any) -> list[tuple[Any, ...]]:
     rows = list(cursor.fetchall()) if cursor.description else []
     cursor.close()
     return [tuple(row.values() if isinstance(row, dict) else row) for row in rows]
@@ -58,12 +62,18 @@ class Lease:
         is_psycopg = "psycopg" in type(self.driver).__module__
         return self._is_asyncpg or (is_psycopg and getattr(self.driver, "prepare_threshold", None) != 0)
 
-    def send_batch(self, sql: str) -> None:
-        """Send a text with several statements in one round trip."""
+    def send_batch(self, sql: str) -> list[tuple[Any, ...]]:
+        """Send a text with several statements in one round trip. A blocking driver returns the rows of the last."""
         if self._is_asyncpg:  # SQLAlchemy's cursor would prepare it
             self.connection.run_async(lambda driver: driver.execute(sql))
-        else:
-            query(self.connection, sql)
+            return []
+
+        cursor = self.connection.cursor()
+        cursor.execute(sql)
+        starts_at_first_result = hasattr(cursor, "pgresult")  # psycopg 3; psycopg2 keeps only the last
+        while starts_at_first_result and cursor.nextset():
+            pass
+        return _read_rows(cursor)
 
     @property
     def _is_asyncpg(self) -> bool:

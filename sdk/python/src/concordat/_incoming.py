@@ -15,7 +15,7 @@ from ._calls import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
 from ._errors import ConflictError, RollbackOnlyError, SecondCallError
 from ._headers import DONE, RECEIPTS_HEADER, ReceiptsHeader, Signature, Tickets
 from ._holder import Holder
-from ._request import Bound, Failure, Request, current, has_wrapped, logger, require_request
+from ._request import MANY_SUBTRANSACTIONS, Bound, Failure, Request, current, has_wrapped, logger, require_request
 from ._runtime import Asyncio, Backoff, drive
 from ._servers import Reply
 from ._tracing import Span
@@ -24,6 +24,11 @@ Headers = Iterable[tuple[str, str]]
 
 _MARKER_LIFE = 60  # for how many seconds after the timeout a database remembers the commit of a watched branch
 _MAX_BUFFERED = 1 << 20
+_NO_WORK = (
+    "%s has succeeded in transaction %s without a wrapped database or a call. If it has written, that has committed "
+    "outside the transaction: wrap the database, and pass the context on to other threads. This is logged once for "
+    "each route"
+)
 
 
 def _transaction_headers(receipts: str) -> list[tuple[str, str]]:
@@ -57,14 +62,16 @@ class IncomingRequest:
         self,
         request: Request,
         signature: Signature,
-        warn_of_no_work: Callable[[str, str], None] | None,
+        expects_work: bool,
+        warn: Callable[[str, str, str], None],
         holder: Holder,
         span: Span,
     ) -> None:
-        """``warn_of_no_work`` is None unless the request should write. It gets ``pattern`` and the transaction's id."""
+        """``warn`` logs once for each route. It gets a warning, ``pattern`` and the transaction's id."""
         self._request = request
         self._signature = signature
-        self._warn_of_no_work = warn_of_no_work
+        self._expects_work = expects_work
+        self._warn = warn
         self._holder = holder
         self._span = span
         self._exception: BaseException | None = None
@@ -134,6 +141,9 @@ class IncomingRequest:
                 self._holder.budget.release(self._signature)
             self._span.end(failed=self.failed or not succeeded, id=request.id)
 
+        if request.has_many_subtransactions:
+            self._warn(MANY_SUBTRANSACTIONS, self.pattern, request.id)
+
         failure = request.failure
         self.receipts = self._signature.sign_response(str(outcome))
         if not failure:
@@ -189,9 +199,9 @@ class IncomingRequest:
         used = [branch for branch in list(request.branches.values()) if branch.connected]
 
         has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
-        if has_no_work and self._warn_of_no_work:
+        if has_no_work and self._expects_work:
             if has_wrapped.is_set():  # it may be correct, as when a cache had the answer
-                self._warn_of_no_work(self.pattern, request.id)
+                self._warn(_NO_WORK, self.pattern, request.id)
             else:
                 request.forbid(
                     "this service has wrapped no database and no HTTP client, so the handler's work may have committed "

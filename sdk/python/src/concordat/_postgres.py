@@ -14,6 +14,7 @@ from ._request import Failure, milliseconds
 from ._savepoints import LocalTransaction
 from ._statements import Statement
 
+_UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()"
 _WRITE_WITHOUT_LOCK = (
     "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it "
     "by a rollback or by closing its session. Commit in that handler, or give the service the option "
@@ -28,9 +29,11 @@ class PostgresBranch(Branch):
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
     _lost_locks = False  # an earlier call has returned rows that the caller believes to be locked
 
+    _uses_session_locks = False  # the text of a statement has taken or released one
+    _transferred_locks = False  # the prepare has tried that, and may have ended the transaction
     _kept_locks = ""  # the last result of the routine keep_locks
     _locks_changed = False  # a statement may have taken or released one since then
-    _exempt_locks: str | None = None  # those that a borrowed connection had before, once they are known
+    _exempt_locks = ""  # those that a borrowed connection had before
 
     def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
         # The statement would commit by itself.
@@ -47,21 +50,21 @@ class PostgresBranch(Branch):
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
+        self._uses_session_locks |= statement.names_session_lock
         with super().executing(statement):
             yield
         self._changed_rows |= statement.is_dml
 
     def keep_locks(self, statement: Statement) -> None:
         """Ask the database before and after each statement that takes or releases a session lock."""
-        changes = not statement.traits.isdisjoint({"advisory-lock", "advisory-unlock"})
-        if not changes and not self._locks_changed:
+        if not statement.names_session_lock and not self._locks_changed:
             return
 
         try:
             self._kept_locks = self.query(f"SELECT concordat.keep_locks('{self._kept_locks}')")[0][0]
         except Exception as error:
             raise self.request.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
-        self._locks_changed = changes
+        self._locks_changed = statement.names_session_lock
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)
@@ -112,9 +115,11 @@ class PostgresBranch(Branch):
             begin += " READ ONLY"
 
         self._open = True
-        self._batch(begin, f"CALL concordat.begin_branch({self._begin_arguments()})")
+        statements = begin, f"CALL concordat.begin_branch({self._begin_arguments()})"
         if self.lease.borrowed:
-            self._exempt_locks = self.query("SELECT concordat.exempt_locks()")[0][0]
+            self._exempt_locks = self._batch(*statements, "SELECT concordat.exempt_locks()")[0][0]
+        else:
+            self._batch(*statements)
 
     def _prepare(self) -> None:
         watched = str(self.watched).lower()
@@ -125,9 +130,9 @@ class PostgresBranch(Branch):
             else:  # ROLLBACK would undo the application's changes to the session's settings
                 ending = "CALL concordat.end_read_only_branch()", "COMMIT"
 
-            if kept := self._kept_locks:
-                self.defer(f"CALL concordat.transfer_locks('{kept}')")
-                self._kept_locks = ""
+            if self._uses_session_locks:  # even if none is kept yet: the last statement may have taken one
+                self.defer(f"CALL concordat.transfer_locks('{self._kept_locks}')")
+                self._transferred_locks = True
 
             deferred, self._deferred = self._deferred, []
             self._batch(*deferred, *ending)
@@ -161,20 +166,24 @@ class PostgresBranch(Branch):
             qualifier = f"{owner}:{milliseconds(request.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={request.id}:{request.run}:{qualifier}"
 
-        receipt: str | None = self.query(f"SELECT concordat.name_branch({watched})")[0][0]
+        may_lock = str(self.is_writer or self._uses_session_locks).lower()
+        receipt: str | None = self.query(f"SELECT concordat.name_branch({watched}, {may_lock})")[0][0]
         if receipt:
             self.database.last_receipts[self.lease.driver] = receipt
         return receipt
 
     def _roll_back(self) -> None:
         """Also release the session locks of the request, while a pooler cannot yet switch to another session."""
-        release = ["SELECT pg_catalog.pg_advisory_unlock_all()"]
-        if self._exempt_locks:
-            release = [f"CALL concordat.release_locks('{self._exempt_locks}')"]
-        elif self.lease.borrowed and self._exempt_locks is None:  # the begin has failed
+        if not self.begun:
             release = []
+        elif self._exempt_locks:
+            release = [f"CALL concordat.release_locks('{self._exempt_locks}')"]
+        elif self._uses_session_locks:
+            release = [_UNLOCK_ALL]
+        else:  # unless a function may have taken it, a lock is older than the request, such as that of a connect hook
+            release = [f"{_UNLOCK_ALL} WHERE concordat.code_may_lock()"]
 
-        if self._kept_locks and not self.lease.takes_batches:
+        if self._uses_session_locks and not self._transferred_locks and not self.lease.takes_batches:
             self._batch("ROLLBACK AND CHAIN", *release, "ROLLBACK")
         else:
             self._batch("ROLLBACK", *release)

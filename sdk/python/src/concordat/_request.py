@@ -46,6 +46,12 @@ LEFT_OPEN: Final = (
     "roll it back before the handler or the transaction function returns, and before a response begins to stream"
 )
 
+MANY_SUBTRANSACTIONS: Final = (
+    "%s has written in 64 or more local transactions or single statements in transaction %s. In PostgreSQL these are "
+    "subtransactions, and so many slow down the snapshots of other sessions, above all on standbys: put one local "
+    "transaction around the loop, or send a batch. This is logged once for each route or name of a transaction"
+)
+
 # The failures, the gravest last, as a service reports them to its caller and a caller to the cluster.
 _FAILURES: dict[type[Error], tuple[str, str]] = {
     ConflictError: ("conflict", "OTHER_CONFLICT"),
@@ -135,6 +141,19 @@ def participant_of(receipt: str) -> str:
     return receipt.partition("=")[0]
 
 
+class Warnings:
+    """Logs each warning once for each place in the application's code."""
+
+    def __init__(self) -> None:
+        self._first: dict[tuple[str, object], object] = {}
+
+    def log_once(self, warning: str, place: object, subject: str, id: str) -> None:
+        """The warning has a %s for the subject, and one for the transaction's id."""
+        mark = object()
+        if self._first.setdefault((warning, place), mark) is mark:  # atomic, unlike a test and an insertion
+            logger.warning(warning, subject, id)
+
+
 class Scope:
     """The extent of a local transaction or savepoint. If it rolls back, the calls made inside it must not commit."""
 
@@ -220,6 +239,7 @@ class Request:
 
         self.failure: Failure | None = None
         self.unavailable = False  # a database or service could not take part; only the report depends on it (L14)
+        self.has_many_subtransactions = False
         self.ended = False  # it takes no more work
         self._voted = False  # the failure is final
         self._timeout = Failure(RunTimeoutError, f"the run has exceeded {limit}")

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from ._branch import Branch
 
 _RECHECK = 0.1  # how often those who wait for a writer look for a failure of the run, in seconds
+_CACHED_SUBTRANSACTIONS = 64  # by PostgreSQL, for each session
 _READ_ONLY = "SET LOCAL transaction_read_only = on"
 # A session's read-only default applies when a transaction begins, and so not to a savepoint.
 _READ_ONLY_BY_DEFAULT = (
@@ -68,6 +69,8 @@ class LocalTransaction:
 
     wrote: bool = False  # if not, only the database knows
     counters: object = None  # for that question
+    sent_write: bool = False  # a statement has looked like a write
+    shares_savepoint: bool = False  # it is a plain read, which leaves its savepoint open for the next
     aborted: bool = False  # PostgreSQL refuses statements until a rollback
 
     # The numbers of statements in the branch; 0 is none.
@@ -107,6 +110,7 @@ class Scheduler:
         self._request = branch.request
         self._database = branch.database
         self._postgres = branch.database.dialect == "postgres"
+        self._shared = branch.shared_reads
 
         self.checkouts: set[Checkout] = set()  # that the application has not closed
         self._open: set[LocalTransaction] = set()  # that have sent a statement
@@ -140,9 +144,13 @@ class Scheduler:
                 self._note_session_lock(transaction.checkout)
 
             self._count(transaction, statement)
+            self._shared.note_statement(statement)
             try:
                 with self._beside(writer, transaction, statement) if writer else self._inside(transaction, statement):
                     yield
+            except Exception:
+                self._shared.note_doubt()
+                raise
             finally:
                 if not transaction.scope:
                     self._end(transaction, commit=True)
@@ -201,6 +209,7 @@ class Scheduler:
                 if succeeded and self._branch.running and self._has_written(left_open):
                     raise self._request.forbid(LEFT_OPEN)
                 self._end(left_open, commit=False)
+            self._shared.release(self._branch)
             yield
 
     # Taking turns.
@@ -270,6 +279,11 @@ class Scheduler:
         if not transaction.first_read and not only_sets:
             transaction.first_read = transaction.last_statement
 
+        if "write" in statement.traits and not transaction.sent_write and self._branch.saves_settings:
+            transaction.sent_write = True
+            self._branch.subtransactions += 1
+            self._request.has_many_subtransactions |= self._branch.subtransactions == _CACHED_SUBTRANSACTIONS
+
     def _note_session_lock(self, checkout: Checkout) -> None:
         """A session gets a lock that it has already, so one connection would not wait for the other."""
         if any(other.took_session_lock for other in self.checkouts - {checkout}):
@@ -285,6 +299,9 @@ class Scheduler:
     def _inside(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
         transaction.wrote |= "write" in statement.traits
         if transaction is not self._current:
+            # A read-only savepoint would pass that on to the next read.
+            is_alone = not transaction.scope and not transaction.read_only
+            transaction.shares_savepoint = is_alone and statement.is_plain_read and self._branch.saves_settings
             self._resume(transaction)
 
         session = None
@@ -307,6 +324,11 @@ class Scheduler:
                 self._note_session_change(transaction.checkout)
 
     def _resume(self, transaction: LocalTransaction) -> None:
+        if transaction.shares_savepoint and self._shared.can_reuse(self._branch):
+            self._current = transaction
+            return
+        self._shared.release(self._branch)
+
         may_be_asked = transaction.scope or transaction.read_only or len(self._open) > 1
         if may_be_asked and not transaction.wrote:
             transaction.counters = self._branch.write_counters()
@@ -355,6 +377,9 @@ class Scheduler:
             for reader in readers:
                 reader.stale = True
 
+        if transaction.shares_savepoint:
+            self._shared.keep_open()
+            return
         if self._needs_savepoint(transaction):
             self._branch.defer("RELEASE SAVEPOINT concordat_0")
         if self._branch.saves_settings:
@@ -370,6 +395,8 @@ class Scheduler:
         self.rolled_back_locking_read |= only_locked
         self._undo(transaction, 0)
         self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        if transaction.shares_savepoint:
+            self._shared.check_rollback(self._branch)
 
     def _undo(self, transaction: LocalTransaction, depth: int) -> None:
         if transaction.read_beside:
@@ -395,6 +422,10 @@ class Scheduler:
         hidden_write = "one has written and is still open, and the other calls a function that writes"
         writer.read_beside = True
 
+        # The rollback below would release a lock that a function has taken for the reader's transaction.
+        watches_locks = branch.saves_settings and reader.scope is not None and not statement.names_session_lock
+        last_check = []
+
         counters = branch.write_counters()
         if self._postgres:
             branch.defer("SAVEPOINT concordat_read", _READ_ONLY)
@@ -403,11 +434,14 @@ class Scheduler:
             self._resume_settings(reader)
             branch.keep_locks(statement)
             self._before_change(reader, statement)
+        if watches_locks:
+            branch.defer("CALL concordat.remember_locks()")
 
         try:
             with branch.executing(statement):
                 yield
             self._suspend_settings(reader)
+            last_check = ["CALL concordat.refuse_new_locks()"] if watches_locks else []
         except Exception as error:
             reader.aborted = self._postgres
             if error_code(error) == "25006" and not reader.read_only:
@@ -415,7 +449,7 @@ class Scheduler:
             raise
         finally:
             if branch.running and self._postgres:
-                branch.defer("ROLLBACK TO SAVEPOINT concordat_read", "RELEASE SAVEPOINT concordat_read")
+                branch.defer(*last_check, "ROLLBACK TO SAVEPOINT concordat_read", "RELEASE SAVEPOINT concordat_read")
                 branch.flush()
             elif branch.running and branch.has_written(counters):
                 raise self._overlap(hidden_write)

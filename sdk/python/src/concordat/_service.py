@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Literal, TypedDict
 from . import _testmode
 from ._headers import (
     BUSY,
+    KEYS_VARIABLE,
     MAX_TICKETS,
     MAX_TIMEOUT,
     SERVICE_NAME,
@@ -31,7 +32,7 @@ from ._headers import (
 from ._holder import Holder
 from ._incoming import IncomingRequest, current_incoming, text_reply
 from ._isolation import Isolation, check_level
-from ._request import INDEPENDENT_CALLS, Request, logger, lost_hold, milliseconds
+from ._request import INDEPENDENT_CALLS, Request, Warnings, lost_hold, milliseconds
 from ._runtime import Asyncio, Runtime, Threads, drive, resolve
 from ._servers import Arrival, Reply
 from ._tracing import Span
@@ -118,24 +119,13 @@ class _RouteEntry:
     def __init__(self, options: Route) -> None:
         self.options = options
         self.incoming = options.get("incoming")
-        self._first_warnings: dict[tuple[str, str], object] = {}  # by method and pattern
+        self._warnings = Warnings()
 
     def should_work(self, method: str) -> bool:
         return self.incoming == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
 
-    def warn_of_no_work(self, method: str, path: str, pattern: str, transaction_id: str) -> None:
-        warning = object()
-        if (
-            self._first_warnings.setdefault((method, pattern), warning) is warning
-        ):  # atomic, unlike a test and an insertion
-            logger.warning(
-                "%s %r has succeeded in transaction %s without a wrapped database or a call. If it has written, that "
-                "has committed outside the transaction: wrap the database, and pass the context on to other threads. "
-                "This is logged once for each route",
-                method,
-                path,
-                transaction_id,
-            )
+    def warn(self, method: str, path: str, warning: str, pattern: str, id: str) -> None:
+        self._warnings.log_once(warning, (method, pattern), f"{method} {path!r}", id)
 
 
 class Service:
@@ -175,6 +165,31 @@ class Service:
             if not entry.incoming:
                 raise ValueError(f"the route {pattern!r} would take no part: give it incoming='accept', or remove it")
             self._routes.append((match[1], _normalize(match[2]), entry))
+
+    def check_key(self) -> None:
+        """Raise ValueError if a route takes part, but there is no key to verify a transaction, except in test mode.
+
+        Call it when the application begins to serve. A migration or a test may load it without a key.
+        """
+        routes = [self._default, *(route for _, _, route in self._routes)]
+        takes_part = any(route.incoming in ("accept", "require") for route in routes)
+        if takes_part and not self._keys and not _testmode.active:
+            raise ValueError(
+                "this service has routes that take part in transactions, but no key to verify one: set "
+                f"{KEYS_VARIABLE} or the option signing_keys. In a test, turn on concordat.testing before the "
+                "application starts"
+            )
+
+    def check_name(self, default: str) -> None:
+        """Raise ValueError if the option max_holds asks for holds, but the service has no name.
+
+        Args:
+            default: The framework's name for the application, as in ``Arrival.service_name``.
+        """
+        if self._max_holds and not (self._name or default):
+            raise ValueError(
+                "this service cannot hold without a name: set the option service_name, or remove max_holds"
+            )
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
         """Decide about a request before its handler runs.
@@ -238,9 +253,11 @@ class Service:
             return _installed_twice(outer)  # it would replace the receipts of this one
 
         expects_work = route.should_work(method) and not header.end
-        warn = functools.partial(route.warn_of_no_work, method, _normalize(path)) if expects_work else None
+        warn = functools.partial(route.warn, method, _normalize(path))
         holder = self._holder(arrival)
-        return await _Admission(self, holder, runtime, arrival, header, signature, route.options, warn).decide()
+        return await _Admission(
+            self, holder, runtime, arrival, header, signature, route.options, expects_work, warn
+        ).decide()
 
     def _verify(
         self, method: str, path: str, route: _RouteEntry, arrival: Arrival
@@ -291,7 +308,8 @@ class _Admission:
     header: TransactionHeader
     signature: Signature
     route: Route
-    warn_of_no_work: Callable[[str, str], None] | None
+    expects_work: bool
+    warn: Callable[[str, str, str], None]
 
     async def decide(self) -> IncomingRequest | Reply:
         tickets, name = self.header.tickets, self.holder.service_name
@@ -330,7 +348,7 @@ class _Admission:
 
     def _join(self, request: Request) -> IncomingRequest:
         span = Span("concordat.request", self.arrival.headers)
-        return IncomingRequest(request, self.signature, self.warn_of_no_work, self.holder, span)
+        return IncomingRequest(request, self.signature, self.expects_work, self.warn, self.holder, span)
 
     async def _without_hold(self, advice: str) -> IncomingRequest | Reply:
         worker = self.arrival._worker

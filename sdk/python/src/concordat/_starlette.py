@@ -37,9 +37,6 @@ def describe(arrival: Arrival, app: object, middleware: type) -> None:
     """Add what the framework knows about holding."""
     arrival.threads = anyio.to_thread.current_default_thread_limiter().total_tokens  # for handlers that are not async
 
-    title = getattr(app, "title", "")
-    arrival.service_name = "" if title == "FastAPI" else title  # all services would share the default
-
     if middleware in [entry.cls for entry in getattr(app, "user_middleware", ())][1:]:
         arrival.obstacle = (
             "another middleware could reject the OPTIONS request that ends the hold: call "

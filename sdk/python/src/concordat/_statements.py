@@ -22,6 +22,7 @@ _SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to)
 _CONTROL = re.compile(r"(begin(?! not atomic)|start transaction|commit|rollback) ")
 _POSTGRES_CONTROL = re.compile(r"(end|abort|prepare transaction|(close|reset|discard) all) ")
 _READ = re.compile(r"(\( )*(select|show|with|values|table) ")
+_QUERY = re.compile(r"(\( )*(select|with|values|table) ")
 _WRITING_CLAUSE = re.compile(r" (insert|update|delete|merge into|for (key )?share|in share mode) ")
 _OWN_WAIT = re.compile(r" (nowait|wait [0-9]+) ")
 
@@ -40,6 +41,17 @@ _SETTING_PHRASES = {
 _CHARACTERISTICS = ("default_transaction_isolation", "default_transaction_read_only", "default_transaction_deferrable")
 _LONGEST_CACHED_TEXT = 10_000
 
+# All that may precede a parenthesis in a plain read: keywords, types and harmless built-in functions.
+_PLAIN_WORDS = """
+    abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce concat
+    count cube date_trunc decimal dense_rank distinct else escape except exists extract filter from greatest group
+    grouping having ilike in intersect join json_agg json_build_array json_build_object jsonb_agg jsonb_build_array
+    jsonb_build_object lateral least length like limit lower materialized max min not now nullif numeric offset on
+    or over rank rollup round row row_number select sets some string_agg substring sum then timestamp to_json
+    to_jsonb trim union unnest upper using values varchar varying when where with zone
+"""
+PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
+
 
 @dataclass
 class Statement:
@@ -49,6 +61,7 @@ class Statement:
     local: list[str] = field(default_factory=list)  # PostgreSQL's settings that it changes for the transaction
     session: list[str] = field(default_factory=list)  # and those that it changes for the session
     mentions_isolation: bool = False
+    is_plain_read: bool = False  # as sdk/testdata/plain-reads.json defines it, for PostgreSQL
 
     # These are set only if the text is a single statement.
     outline: str = ""
@@ -63,6 +76,11 @@ class Statement:
         return "write" in self.traits and self.outline.lstrip("( ").startswith("select ")
 
     @property
+    def names_session_lock(self) -> bool:
+        """Whether it takes or releases one of PostgreSQL's advisory locks for the session."""
+        return not self.traits.isdisjoint({"advisory-lock", "advisory-unlock"})
+
+    @property
     def changes_settings(self) -> bool:
         return bool(self.local) or "session" in self.traits
 
@@ -75,11 +93,12 @@ def analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
 
 
 def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
-    result = Statement(mentions_isolation="isolation" in sql.lower())
     statements = split(sql, postgres)
+    result = Statement(mentions_isolation="isolation" in sql.lower(), is_plain_read=postgres and bool(statements))
 
     for tokens in statements:
         outline = "".join(f"{token.keyword or '?'} " for token in tokens)
+        result.is_plain_read = result.is_plain_read and _only_queries(tokens, outline)
         savepoint = _SAVEPOINT.match(outline)
         if len(statements) == 1:
             result.outline = outline
@@ -99,6 +118,7 @@ def _analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
 
     if {"advisory-lock", "advisory-unlock"} <= result.traits:  # the library keeps a lock only between texts
         result.traits.add("session-lock")
+    result.is_plain_read &= not result.traits
     return result
 
 
@@ -107,6 +127,19 @@ _cached = functools.lru_cache(maxsize=1024)(_analyze)
 
 def _looks_like_read(outline: str) -> bool:
     return bool(_READ.match(outline)) and not _WRITING_CLAUSE.search(outline)
+
+
+def _only_queries(tokens: list[Token], outline: str) -> bool:
+    if not _QUERY.match(outline) or " into " in outline:
+        return False
+
+    for _, first_argument in _calls(tokens):
+        *before, name = [token.keyword for token in tokens[max(0, first_argument - 5) : first_argument - 1]]
+        is_unqualified = before[-1:] != ["."]
+        is_in_catalog = before[-2:] == ["pg_catalog", "."] and before[-3:-2] != ["."]
+        if name not in PLAIN_WORDS or not (is_unqualified or is_in_catalog):
+            return False
+    return True
 
 
 def _calls(tokens: list[Token]) -> list[tuple[str, int]]:

@@ -30,7 +30,7 @@ from ._errors import (
 from ._headers import ID, MAX_TIMEOUT, TransactionHeader, random_name
 from ._isolation import Isolation, check_level
 from ._node import Json
-from ._request import Bound, Failure, Request, current, milliseconds, participant_of
+from ._request import MANY_SUBTRANSACTIONS, Bound, Failure, Request, Warnings, current, milliseconds, participant_of
 from ._runtime import MAX_PAUSE, Backoff, Runtime
 from ._testmode import Mode, OrdinaryBranch
 from ._tracing import Span
@@ -38,6 +38,8 @@ from ._tracing import Span
 T = TypeVar("T")
 
 _MAX_REPEATED_CALLS = 3
+
+_warnings = Warnings()
 
 
 class Outcome(enum.Enum):
@@ -318,6 +320,9 @@ class Transaction:
                 value = await self.runtime.call(function, run.remaining())
         except BaseException as error:
             raised = error
+
+        if run.has_many_subtransactions:
+            _warnings.log_once(MANY_SUBTRANSACTIONS, self.options.name, self.options.name, id)
 
         try:
             result = await self.runtime.shield(self._end(run, succeeded=raised is None))

@@ -29,6 +29,8 @@ class Middleware:
     of more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
     Starlette's background tasks become after_commit callbacks, and the shutdown of the lifespan waits for those.
 
+    A missing key or name fails the startup of the lifespan. Without a lifespan, each request raises ValueError.
+
     Args:
         app: The application.
         options: See ``concordat.adapters.ServiceOptions``.
@@ -37,6 +39,7 @@ class Middleware:
     def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
         self._service = Service(**options)
+        self._has_started = False
         if "starlette" in sys.modules:
             _versions.check("starlette")
             from . import _starlette
@@ -45,8 +48,10 @@ class Middleware:
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
-            await self.app(scope, lambda: self._delay_shutdown(receive), send)
+            await self._lifespan(scope, receive, send)
             return
+        if not self._has_started:
+            self._start(scope)
 
         request = await self._begin(scope, receive) if scope["type"] == "http" else None
         if isinstance(request, Reply):
@@ -60,6 +65,23 @@ class Middleware:
         else:
             await _Exchange(request, scope, receive, send).run(self.app)
 
+    async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
+        try:
+            self._start(scope)
+        except ValueError as error:  # a server would take an exception to mean that there is no lifespan, and go on
+            await receive()
+            await send({"type": "lifespan.startup.failed", "message": f"concordat: {error}"})
+            raise
+        await self.app(scope, lambda: self._delay_shutdown(receive), send)
+
+    def _start(self, scope: Message) -> None:
+        title = getattr(scope.get("app", self.app), "title", "")
+        self._default_name = "" if title == "FastAPI" else title  # all services would share FastAPI's default
+
+        self._service.check_key()
+        self._service.check_name(self._default_name)
+        self._has_started = True
+
     def _begin(self, scope: Message, receive: Receive) -> Awaitable[IncomingRequest | Reply | None]:
         has_header = Arrival.has_header(scope)
         path = f"{scope['path']}/".removeprefix(f"{scope.get('root_path', '')}/")
@@ -68,6 +90,7 @@ class Middleware:
     def _arrival(self, scope: Message, receive: Receive) -> Arrival:
         loop = asyncio.get_running_loop()
         arrival = Arrival.from_asgi(scope, lambda: _read_body(receive), scope.get("app", self), loop)
+        arrival.service_name = self._default_name
         if "starlette" in sys.modules:
             from . import _starlette
 

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from . import _testmode
 from ._testmode import Mode
 
-__all__ = ["Mode", "enable"]
+__all__ = ["Mode", "enable", "start"]
 
 
 @contextmanager
@@ -29,3 +29,12 @@ def enable(*, force_retry: bool = False) -> Iterator[Mode]:
         yield mode
     finally:
         _testmode.active = previous
+
+
+def start() -> None:
+    """Turn test mode on until the process ends. Call it at the top of conftest.py, or in Django's settings for tests.
+
+    An application that wraps an engine of SQLite when it is imported needs this, because no test has begun by then.
+    ``enable`` still gives each test its own options and payloads.
+    """
+    _testmode.active = Mode(force_retry=False)

@@ -40,6 +40,9 @@ class Middleware:
     earlier, and its statements fail from then on. A process that exits normally waits for its after_commit callbacks,
     and rolls back its holds.
 
+    WSGI does not tell when an application begins to serve, and commands such as ``flask db upgrade`` load it without
+    a key. So a missing key raises ValueError only at each request, with or without a transaction.
+
     Args:
         app: The application. With Flask, write ``app.wsgi_app = Middleware(app.wsgi_app, routes=...)``.
         options: See ``concordat.adapters.ServiceOptions``.
@@ -54,10 +57,17 @@ class Middleware:
                 "option threads, with the value of the server's --threads, or remove max_holds"
             )
 
+        self._service.check_name(self._default_name())
+        self._has_served = False
+
         if "flask" in sys.modules:
             _watch_flask()
 
     def __call__(self, environ: dict[str, Any], start_response: StartResponse) -> Iterable[bytes]:
+        if not self._has_served:
+            self._service.check_key()
+            self._has_served = True
+
         path = environ.get("PATH_INFO", "").encode("latin-1", "replace").decode(errors="replace")
         arrival = self._arrival(environ) if Arrival.has_header(environ) else None
         request = self._service.begin(environ["REQUEST_METHOD"], path, arrival)
@@ -74,10 +84,13 @@ class Middleware:
 
     def _arrival(self, environ: dict[str, Any]) -> Arrival:
         arrival = Arrival.from_wsgi(environ, self)
-        application = getattr(self.app, "__self__", self.app)  # of Flask's method wsgi_app
-        if (flask := sys.modules.get("flask")) and isinstance(application, flask.Flask):
-            arrival.service_name = application.name
+        arrival.service_name = self._default_name()
         return arrival
+
+    def _default_name(self) -> str:
+        application = getattr(self.app, "__self__", self.app)  # of Flask's method wsgi_app
+        flask = sys.modules.get("flask")
+        return application.name if flask and isinstance(application, flask.Flask) else ""
 
 
 @functools.cache

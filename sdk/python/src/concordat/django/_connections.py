@@ -27,8 +27,9 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.utils import load_backend
 
-from .. import _versions
+from .. import _testmode, _versions
 from .._callbacks import followers
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection
@@ -51,6 +52,21 @@ def install() -> None:
     callback_decorators.append(_with_wrappers_of_this_thread)
     thread_cleanups.append(close_old_connections)
     followers.append(_follow_atomic)
+
+
+def check_databases() -> None:
+    """Raise ImproperlyConfigured for a database that cannot take part, except in test mode."""
+    for alias, entry in () if _testmode.active else connections.settings.items():
+        is_exempt = entry.get("CONCORDAT", {}).get("LOCAL") or entry["ENGINE"] == "django.db.backends.dummy"
+        if not is_exempt and load_backend(entry["ENGINE"]).DatabaseWrapper.vendor not in _DIALECTS:
+            raise ImproperlyConfigured(f"{_refusal(alias)}. In a test, call concordat.testing.start() in the settings")
+
+
+def _refusal(alias: str) -> str:
+    return (
+        f"the database {alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of those, or keep "
+        'it out with "CONCORDAT": {"LOCAL": True} in DATABASES'
+    )
 
 
 def _follow_atomic(callback: Callable[[], None], on_rollback: bool) -> bool:
@@ -382,8 +398,7 @@ class _Alias(Database):
         super().__init__(
             _DIALECTS.get(wrapper.vendor, "other"),
             wrapper.settings_dict.get("CONCORDAT", {}).get("PARTICIPANT"),
-            f"the database {wrapper.alias!r} is not PostgreSQL, MariaDB or MySQL, and cannot take part: use one of "
-            'those, or keep it out with "CONCORDAT": {"LOCAL": True} in DATABASES',
+            _refusal(wrapper.alias),
         )
         self._backend, self._alias = type(wrapper), wrapper.alias
         self.settings = dict(wrapper.settings_dict)

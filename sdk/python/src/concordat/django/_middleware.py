@@ -25,6 +25,7 @@ from django.utils.module_loading import import_string
 
 from .. import local
 from ..adapters import Arrival, IncomingRequest, Reply, Service, hide_header, report_exception
+from ._connections import check_databases
 
 Context = Callable[[], AbstractContextManager[None]]
 
@@ -34,6 +35,8 @@ class Middleware:
 
     The setting CONCORDAT_SERVICE is a dictionary of ``concordat.adapters.ServiceOptions``.
     A StreamingHttpResponse is prepared before its first part, and its statements fail.
+
+    Except in test mode, the server does not start without a key, or with a database that cannot take part.
     """
 
     sync_capable = True
@@ -42,6 +45,9 @@ class Middleware:
     def __init__(self, get_response: Callable[[HttpRequest], Any]) -> None:
         self._get_response = get_response
         self._service = Service(**getattr(settings, "CONCORDAT_SERVICE", {}))
+        self._service.check_key()
+        check_databases()
+
         self._async = iscoroutinefunction(get_response)
         if self._async:
             markcoroutinefunction(self)

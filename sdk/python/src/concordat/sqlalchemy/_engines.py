@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import sqlalchemy.pool
 from sqlalchemy import Engine, NullPool, Pool, PoolResetState, QueuePool, exc, util
 
-from .. import _versions
+from .. import _testmode, _versions
 from .._branch import Branch
 from .._database import Database, Dialect, check_strict
 from .._dbapi import Connection, CursorCall
@@ -64,7 +64,7 @@ def wrap(
     """Make an engine take part in transactions, and return it. Outside a run it works as before.
 
     Args:
-        engine: An engine for PostgreSQL, MariaDB or MySQL. Another is refused in a transaction, except in test mode.
+        engine: An engine for PostgreSQL, MariaDB or MySQL. Another raises ValueError, except in test mode.
         participant: The participant's name. It is needed only if the database has several.
         strict: Refuse work outside a run unless it is local, so that a lost context cannot commit alone.
         delay_commit_listeners: What a run does with the listeners of a session's event after_commit. By default, a
@@ -75,6 +75,8 @@ def wrap(
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
         raise ValueError("the engine or its pool is wrapped already")
+    if sync.driver not in _DRIVERS and not _testmode.active:
+        raise ValueError(f"{_refusal(sync)}. In a test, turn on concordat.testing before the engine is wrapped")
     _check_private_parts(sync)
     has_wrapped.set()
 
@@ -93,6 +95,13 @@ def wrapped_database(engine: Engine) -> _Engine | None:
     return getattr(engine.pool, "_concordat", None)
 
 
+def _refusal(engine: Engine) -> str:
+    return (
+        f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
+        f"{', '.join(_DRIVERS)}; or do not wrap this engine, and use it in concordat.local()"
+    )
+
+
 def _check_private_parts(engine: Engine) -> None:
     fairy = getattr(sqlalchemy.pool, "_ConnectionFairy", None)
     parts = [(engine.dialect, "_on_connect_isolation_level"), (fairy, "_close_special"), (fairy, "_connection_record")]
@@ -106,12 +115,7 @@ def _check_private_parts(engine: Engine) -> None:
 
 class _Engine(Database):
     def __init__(self, engine: Engine, participant: str | None, delay_commit_listeners: bool | None) -> None:
-        super().__init__(
-            _DRIVERS.get(engine.driver, "other"),
-            participant,
-            f"{engine.name}+{engine.driver} cannot take part: use PostgreSQL, MariaDB or MySQL with one of "
-            f"{', '.join(_DRIVERS)}, or use this engine in concordat.local()",
-        )
+        super().__init__(_DRIVERS.get(engine.driver, "other"), participant, _refusal(engine))
         self.engine = engine
         self.delay_commit_listeners = delay_commit_listeners
         self._destination: object = None

@@ -1,0 +1,81 @@
+"""In PostgreSQL, plain reads outside a local transaction share one savepoint until the branch's first write.
+
+A savepoint costs a round trip. But a read may write after all, as through a view, and if a later read then fails, the
+rollback undoes a write that the application believes committed. Only the database can rule that out, and only in a
+branch that has not written otherwise.
+"""
+
+from __future__ import annotations
+
+import enum
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from ._statements import Statement
+
+if TYPE_CHECKING:
+    from ._branch import Branch
+
+
+class Written(enum.Enum):
+    """Whether a branch has written, in any of its calls."""
+
+    NO = enum.auto()  # unless a plain read has
+    UNKNOWN = enum.auto()
+    YES = enum.auto()
+
+
+class SharedReads:
+    """The savepoint concordat_0 while it stays open after a plain read. One object serves all calls of a branch."""
+
+    def __init__(self) -> None:
+        self._written = Written.NO
+        self._reads = 0  # that have succeeded in the open savepoint; 0 if none is open
+
+    def note_statement(self, statement: Statement) -> None:
+        if "write" in statement.traits:
+            self._written = Written.YES
+        elif not statement.is_plain_read:
+            self.note_doubt()
+
+    def note_doubt(self) -> None:
+        """Note a statement that may have written: one that has failed, or that may call a function."""
+        if self._written is Written.NO:
+            self._written = Written.UNKNOWN
+
+    def can_reuse(self, branch: Branch) -> bool:
+        """Return whether the next plain read may run in the open savepoint."""
+        if self._reads and self._written is Written.UNKNOWN:
+            self._ask(branch)
+        return bool(self._reads) and self._written is Written.NO
+
+    def keep_open(self) -> None:
+        """Follow a plain read that has succeeded."""
+        self._reads += 1
+
+    def release(self, branch: Branch) -> None:
+        """Precede anything but a plain read."""
+        if self._reads:
+            # The later reads would have inherited a changed setting, so it is too late to restore one.
+            compare = "CALL concordat.end_shared_reads()" if self._reads > 1 else "SELECT concordat.restore_settings()"
+            branch.defer("RELEASE SAVEPOINT concordat_0", compare)
+        self._reads = 0
+
+    def check_rollback(self, branch: Branch) -> None:
+        """Follow the rollback of a plain read that has failed. Fail the run if that has undone a write."""
+        earlier_reads, self._reads = self._reads, 0
+        if not earlier_reads or not branch.running:
+            return
+
+        with suppress(Exception):  # the branch is then broken, and cannot commit
+            self._ask(branch)
+        if self._written is Written.YES:
+            raise branch.request.forbid(
+                "a read has written, as through a view, and that was undone when a later read failed in the savepoint "
+                "that they shared: run the read that writes in a local transaction of its own"
+            )
+
+    def _ask(self, branch: Branch) -> None:
+        with branch.fragile():
+            has_written = branch.query("SELECT concordat.savepoint_has_written(0)")[0][0]
+        self._written = Written.YES if has_written else Written.NO

@@ -1,0 +1,211 @@
+"""What a branch sends to PostgreSQL around the application's statements. The suite for libraries has the effects."""
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+from support import signed
+
+import concordat
+from concordat._database import Database
+from concordat._dbapi import Connection
+from concordat._driver import Lease
+from concordat.adapters import Arrival, IncomingRequest, Service
+
+READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE writing_view", "UPDATE t SET n = 1"
+SAVEPOINT, RELEASE = "SAVEPOINT concordat_0", "RELEASE SAVEPOINT concordat_0"
+RESTORE, END_SHARED = "SELECT concordat.restore_settings()", "CALL concordat.end_shared_reads()"
+QUESTION = "SELECT concordat.savepoint_has_written(0)"
+
+
+class Server(Database):
+    """A pool that records what it is sent. It is also its own connection and cursor."""
+
+    autocommit = description = True
+
+    def __init__(self) -> None:
+        super().__init__("postgres", participant="shop", refusal="")
+        self.sent: list[str] = []
+
+    def lease(self, wait: float) -> Lease:
+        return Lease(self, int, int)
+
+    def interrupter(self, connection: Any) -> None:
+        return None
+
+    def cursor(self) -> "Server":
+        return self
+
+    def execute(self, sql: str) -> None:
+        self.sent.append(sql)
+        if sql == FAILING_READ:
+            raise ZeroDivisionError
+
+    def fetchall(self) -> list[tuple[object]]:
+        if "savepoint_has_written" in self.sent[-1]:
+            return [(WRITE in self.sent or WRITING_READ in self.sent,)]
+        return [("",)]
+
+    def close(self) -> None:
+        pass
+
+    def since(self, sql: str) -> list[str]:
+        return self.sent[self.sent.index(sql) :]
+
+
+class Call:
+    """A request to a service, with a connection on which each statement commits by itself."""
+
+    def __init__(self, service: Service, server: Server, tickets: dict[str, str] | None = None) -> None:
+        headers = {name.lower(): value for name, value in signed(tickets=tickets).items()}
+        incoming = service.begin("GET", "/orders", Arrival(headers))
+        assert isinstance(incoming, IncomingRequest)
+        self.incoming, self._server = incoming, server
+        self.connection = self.connect(autocommit=True)
+
+    def connect(self, autocommit: bool) -> Connection:
+        return Connection(self._server.join(self.incoming._request, self._server.lease), autocommit)
+
+    def send(self, *statements: str) -> "Call":
+        for sql in statements:
+            with suppress(ZeroDivisionError):
+                self.connection.execute(sql)
+        return self
+
+    def end(self) -> dict[str, str]:
+        """Return the tickets for the next call of a hold."""
+        assert self.incoming.end(200) is None
+        return {"orders": self.incoming.receipts.split(";")[1].removeprefix("hold=orders@")}
+
+
+@pytest.fixture
+def service() -> Iterator[Service]:
+    service = Service(incoming="accept", service_name="orders", threads=8)
+    yield service
+    asyncio.run(service.astop())
+
+
+@pytest.fixture
+def server() -> Server:
+    return Server()
+
+
+def test_plain_reads_share_a_savepoint_until_the_first_write(service: Service, server: Server) -> None:
+    Call(service, server).send(READ, READ, READ, WRITE, READ, READ).end()
+    assert server.since(SAVEPOINT)[:18] == [
+        *(SAVEPOINT, READ, READ, READ, RELEASE, END_SHARED),
+        *(SAVEPOINT, WRITE, RELEASE, RESTORE),
+        *(SAVEPOINT, READ, RELEASE, RESTORE) * 2,
+    ]
+
+
+@pytest.mark.parametrize("doubt", ["SELECT debit(1)", FAILING_READ])
+@pytest.mark.parametrize(("first", "savepoints"), [(READ, 2), (WRITING_READ, 4)])
+def test_the_database_is_asked_once_after_a_statement_that_may_have_written(
+    service: Service, server: Server, doubt: str, first: str, savepoints: int
+) -> None:
+    Call(service, server).send(doubt, first, READ, READ).end()
+    assert server.sent.count(QUESTION) == 1
+    assert server.sent.count(SAVEPOINT) == savepoints
+
+
+def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(service: Service) -> None:
+    server = Server()
+    Call(service, server).send(READ, FAILING_READ, WRITE).end()
+    assert server.since(FAILING_READ)[1:4] == [f"ROLLBACK TO {SAVEPOINT}", RELEASE, QUESTION]
+
+    call = Call(service, Server())
+    with pytest.raises(concordat.RollbackOnlyError, match="a read has written"):
+        call.send(WRITING_READ, FAILING_READ)
+    assert call.incoming.end(200)
+
+
+def test_the_failure_of_the_first_read_in_a_savepoint_undoes_nothing_else(service: Service, server: Server) -> None:
+    Call(service, server).send(WRITING_READ, "SHOW timezone", FAILING_READ).end()
+    assert QUESTION not in server.sent
+
+
+def test_a_local_transaction_and_a_read_only_connection_get_their_own_savepoints(
+    service: Service, server: Server
+) -> None:
+    call = Call(service, server).send(READ)
+    explicit, read_only = call.connect(autocommit=False), call.connect(autocommit=True)
+    read_only.read_only = True
+
+    explicit.execute(READ)
+    explicit.commit()
+    read_only.execute(READ)
+    call.send(READ).end()
+    assert server.sent.count(SAVEPOINT) == 4
+
+
+def test_calls_share_no_savepoint_but_remember_a_write(service: Service, server: Server) -> None:
+    tickets = Call(service, server, {}).send(READ, READ).end()
+    assert server.since(RELEASE)[:2] == [RELEASE, END_SHARED]
+
+    tickets = Call(service, server, tickets).send(READ, WRITE).end()
+    Call(service, server, tickets).send(READ, READ).end()
+    assert server.sent.count(SAVEPOINT) == 5
+
+
+def test_many_subtransactions_are_counted_over_calls_and_logged_once(
+    service: Service, caplog: pytest.LogCaptureFixture
+) -> None:
+    batch = Call(service, Server())
+    connection = batch.connect(autocommit=False)
+    for _ in range(100):
+        connection.execute(WRITE)
+    connection.commit()
+    batch.send(*[READ] * 100, *[WRITE] * 62).end()
+    assert "subtransactions" not in caplog.text
+
+    server = Server()
+    tickets = Call(service, server, {}).send(*[WRITE] * 63).end()
+    Call(service, server, tickets).send(WRITE).end()
+    assert "GET '/orders' has written in 64" in caplog.text
+
+    Call(service, Server()).send(*[WRITE] * 64).end()
+    assert len(caplog.records) == 1
+
+
+@pytest.mark.parametrize(
+    ("sql", "may_lock", "transfers"),
+    [("SELECT f()", "false", False), ("CALL p()", "true", False), ("SELECT pg_advisory_lock(1)", "true", True)],
+)
+def test_the_prepare_tells_whether_a_statement_may_have_taken_a_lock(
+    service: Service, server: Server, sql: str, may_lock: str, transfers: bool
+) -> None:
+    Call(service, server).send(sql).end()
+    assert f"SELECT concordat.name_branch(false, {may_lock})" in server.sent
+    assert ("CALL concordat.transfer_locks('')" in server.sent) == transfers
+
+
+@pytest.mark.parametrize(
+    ("sql", "condition"), [(WRITE, " WHERE concordat.code_may_lock()"), ("SELECT pg_advisory_lock(1)", "")]
+)
+def test_a_rollback_releases_only_locks_that_may_be_the_requests(
+    service: Service, server: Server, sql: str, condition: str
+) -> None:
+    Call(service, server).send(sql).incoming.end(500)
+    assert f"SELECT pg_catalog.pg_advisory_unlock_all(){condition}" in server.sent
+
+
+@pytest.mark.parametrize(
+    ("explicit", "sql", "watched"),
+    [(True, "SELECT f()", True), (False, "SELECT f()", False), (True, "SELECT pg_advisory_unlock(1)", False)],
+)
+def test_a_transaction_that_reads_beside_a_writer_may_take_no_lock_unseen(
+    service: Service, server: Server, explicit: bool, sql: str, watched: bool
+) -> None:
+    call = Call(service, server)
+    writer = call.connect(autocommit=False)
+    writer.execute(WRITE)
+    call.connect(autocommit=not explicit).execute(sql)
+    writer.commit()
+    call.end()
+
+    checks = ["CALL concordat.remember_locks()", sql, "CALL concordat.refuse_new_locks()"]
+    expected = [*(checks if watched else [sql]), "ROLLBACK TO SAVEPOINT concordat_read"]
+    assert [each for each in server.sent if each in (*checks, expected[-1])] == expected
