@@ -386,8 +386,9 @@ class Branch(ABC):
 
     def flush(self) -> None:
         statements, self._deferred = self._deferred, []
-        with self.fragile():
-            self._batch(*statements)
+        if statements:
+            with self.fragile():
+                self._batch(*statements)
 
     def query(self, sql: str) -> list[tuple[Any, ...]]:
         self.flush()

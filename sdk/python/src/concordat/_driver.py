@@ -5,6 +5,7 @@ Everything that uses one blocks. SQLAlchemy's asyncio drivers offer the same int
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
@@ -85,7 +86,7 @@ class Lease:
         # Only psycopg has the methods commit and rollback, with which an application may do that by accident.
         return "psycopg" in type(self.driver).__module__ and self.driver.info.transaction_status == 0
 
-    @property
+    @functools.cached_property
     def driver(self) -> Any:
         """The driver's own connection, without SQLAlchemy's adapter for asyncio."""
         return getattr(self.connection, "driver_connection", self.connection)

@@ -40,7 +40,12 @@ _PARAMETERS = {
 
 
 def random_name(length: int, alphabet: str = string.ascii_letters + string.digits) -> str:
-    return "".join(secrets.choice(alphabet) for _ in range(length))
+    number = secrets.randbelow(len(alphabet) ** length)  # a system call for each character would be slow
+    characters = []
+    for _ in range(length):
+        number, digit = divmod(number, len(alphabet))
+        characters.append(alphabet[digit])
+    return "".join(characters)
 
 
 def load_keys(keys: Sequence[str] | None) -> list[str]:

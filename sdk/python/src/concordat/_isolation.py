@@ -16,6 +16,8 @@ def check_level(option: object) -> None:
 
 def parse_level(value: object) -> Isolation | None:
     """Return a level of a driver or a database as SQL spells it."""
+    if value is None:
+        return None
     if type(value) is int:  # psycopg2
         return LEVELS[value % 4]
     name = re.sub("[_-]", " ", str(getattr(value, "name", value)).upper())
