@@ -12,6 +12,7 @@ unexport PYTHONDONTWRITEBYTECODE
 check: .venv/installed
 	.venv/bin/ruff format --check --config pyproject.toml . $(APP)
 	.venv/bin/ruff check --config pyproject.toml . $(APP)
+	PYTHONPATH=src .venv/bin/lint-imports --no-cache
 	.venv/bin/mypy
 	.venv/bin/pytest -q
 

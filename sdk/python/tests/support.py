@@ -8,7 +8,7 @@ import httpx
 
 import concordat.testing
 import concordat.wsgi
-from concordat._headers import TransactionHeader, verify_request
+from concordat._internal.wire.signing import TransactionHeader, verify_request
 
 KEY = "a-key-for-tests-0123456789abcdefgh"
 

@@ -18,7 +18,7 @@ from support import handle
 
 import concordat
 import concordat.testing
-from concordat._client import _name
+from concordat._internal.caller.client import _name
 
 
 def test_a_decorated_function_joins_without_a_client() -> None:

@@ -25,7 +25,7 @@ import concordat.asgi
 import concordat.httpx
 import concordat.requests
 import concordat.wsgi
-from concordat._relay import _private_directory
+from concordat._internal.hold.relay import _private_directory
 from concordat.adapters import Arrival, IncomingRequest, OutgoingCall, Reply, Service
 
 TICKET = "Holder7890123456.Step567890123456"

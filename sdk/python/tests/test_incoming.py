@@ -26,7 +26,8 @@ import concordat.httpx
 import concordat.sqlalchemy
 import concordat.testing
 import concordat.wsgi
-from concordat._request import has_wrapped
+from concordat._internal.adapters.wsgi import _watch_flask
+from concordat._internal.request.request import has_wrapped
 
 
 def get_asgi(app: Any, headers: dict[str, str], path: str = "/", root_path: str = "", **options: Any) -> httpx.Response:
@@ -283,7 +284,7 @@ def test_a_missing_part_of_a_framework_is_an_error_at_the_start(monkeypatch: pyt
         concordat.asgi.Middleware(fastapi.FastAPI())
 
     monkeypatch.delattr(flask.Flask, "handle_user_exception")
-    concordat.wsgi._watch_flask.cache_clear()
+    _watch_flask.cache_clear()
     with pytest.raises(AttributeError, match="handle_user_exception"):
         concordat.wsgi.Middleware(application(int))
 

@@ -1,8 +1,8 @@
 """The adapters of HTTP clients."""
 
+import ast
 import asyncio
 import io
-import re
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any
@@ -17,6 +17,7 @@ from aiohttp import test_utils, web
 from aiohttp_client import calls, join_transaction
 from support import answer, handle, receipts, signed
 
+import concordat.adapters
 import concordat.httpx
 import concordat.requests
 
@@ -214,10 +215,14 @@ def test_a_write_before_a_redirect_counts_only_if_the_call_succeeds_at_its_origi
     assert (receipts(handle(call)), len(seen)) == (reported, sent)
 
 
-@pytest.mark.parametrize("module", ["asgi", "_starlette", "wsgi", "django/_middleware", "httpx", "requests"])
+@pytest.mark.parametrize("module", ["asgi", "starlette", "wsgi", "django/middleware", "httpx", "requests"])
 def test_the_http_adapters_use_only_the_public_interface(module: str) -> None:
-    source = (Path(concordat.__file__).parent / f"{module}.py").read_text()
-    assert set(re.findall(r"from \.+(\w*) import", source)) - {"_connections"} == {"", "adapters"}
+    source = (Path(concordat.__file__).parent / "_internal" / "adapters" / f"{module}.py").read_text()
+    leaves_adapters = module.count("/") + 2  # the number of dots in such an import
+    imports = [node for node in ast.walk(ast.parse(source)) if isinstance(node, ast.ImportFrom)]
+    names = {alias.name for node in imports if node.level >= leaves_adapters for alias in node.names}
+    assert names
+    assert names <= {*concordat.__all__, *concordat.adapters.__all__}
 
 
 def test_local_work_does_not_send_a_copied_header() -> None:

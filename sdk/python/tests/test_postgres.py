@@ -9,9 +9,10 @@ import pytest
 from support import signed
 
 import concordat
-from concordat._database import Database
-from concordat._dbapi import Connection
-from concordat._driver import Lease
+from concordat._internal.adapters.dbapi import Connection
+from concordat._internal.branch.driver import Lease
+from concordat._internal.branch.pool import Database
+from concordat._internal.branch.postgres import POSTGRES
 from concordat.adapters import Arrival, IncomingRequest, Service
 
 READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE writing_view", "UPDATE t SET n = 1"
@@ -26,7 +27,7 @@ class Server(Database):
     autocommit = description = True
 
     def __init__(self) -> None:
-        super().__init__("postgres", participant="shop", refusal="")
+        super().__init__(POSTGRES, participant="shop", refusal="")
         self.sent: list[str] = []
 
     def lease(self, wait: float) -> Lease:
@@ -66,7 +67,8 @@ class Call:
         self.connection = self.connect(autocommit=True)
 
     def connect(self, autocommit: bool) -> Connection:
-        return Connection(self._server.join(self.incoming._request, self._server.lease), autocommit)
+        request = self.incoming._request
+        return Connection(request, request.join(self._server, self._server.lease), autocommit)
 
     def send(self, *statements: str) -> "Call":
         for sql in statements:

@@ -7,9 +7,10 @@ from typing import Any
 import pytest
 from support import signed
 
-from concordat._database import Database
-from concordat._dbapi import Connection
-from concordat._driver import Lease
+from concordat._internal.adapters.dbapi import Connection
+from concordat._internal.branch.driver import Lease
+from concordat._internal.branch.pool import Database
+from concordat._internal.branch.postgres import POSTGRES
 from concordat.adapters import Arrival, IncomingRequest, Reply, Service
 
 LOST_HOLD = "failed conflict lost-hold;"
@@ -21,7 +22,7 @@ class Shop(Database):
     autocommit = description = True
 
     def __init__(self) -> None:
-        super().__init__("postgres", participant="shop", refusal="")
+        super().__init__(POSTGRES, participant="shop", refusal="")
         self.sent: list[str] = []
         self.broken = self.in_use = False
 
@@ -64,7 +65,8 @@ def arrival(**header: Any) -> Arrival:
 def read(service: Service, shop: Shop, tickets: dict[str, str] | None) -> IncomingRequest:
     incoming = service.begin("GET", "/", arrival(tickets=tickets))
     assert isinstance(incoming, IncomingRequest)
-    Connection(shop.join(incoming._request, shop.lease), autocommit=True).execute("SELECT balance FROM accounts")
+    request = incoming._request
+    Connection(request, request.join(shop, shop.lease), autocommit=True).execute("SELECT balance FROM accounts")
     return incoming
 
 

@@ -10,12 +10,13 @@ from typing import Any
 import pytest
 
 import concordat
-from concordat._database import Database
-from concordat._dbapi import Connection
-from concordat._driver import Lease
-from concordat._headers import TransactionHeader
-from concordat._request import Request
-from concordat._runtime import Threads, drive
+from concordat._internal.adapters.dbapi import Connection
+from concordat._internal.branch.driver import Lease
+from concordat._internal.branch.pool import Database
+from concordat._internal.branch.postgres import POSTGRES
+from concordat._internal.request.request import Request
+from concordat._internal.runtime import Threads, drive
+from concordat._internal.wire.signing import TransactionHeader
 
 
 class Driver:
@@ -50,7 +51,7 @@ class Driver:
 
 class Pool(Database):
     def __init__(self, driver: Driver) -> None:
-        super().__init__("postgres", participant=None, refusal="")
+        super().__init__(POSTGRES, participant=None, refusal="")
         self.driver = driver
 
     def lease(self, wait: float) -> Lease:
@@ -72,8 +73,8 @@ def sessions(count: int) -> Iterator[tuple[Request, Driver, list[Connection]]]:
         request = Request(Timeless(), TransactionHeader("id", "Run45678", 60_000, 1000, 0), [], None, "its timeout")
         driver = Driver(connection)
         pool = Pool(driver)
-        branch = pool.join(request, pool.lease)
-        yield request, driver, [Connection(branch, autocommit=i == 2) for i in range(count)]
+        scheduler = request.join(pool, pool.lease)
+        yield request, driver, [Connection(request, scheduler, autocommit=i == 2) for i in range(count)]
 
 
 def interleave(seed: int, count: int) -> str:
@@ -112,10 +113,10 @@ def interleave(seed: int, count: int) -> str:
 
         left_open = any(writes for own in levels for writes in own)
         if not drive(request.vote(succeeded=True)):
-            assert request.failure
-            if "overlap" in request.failure.message:
+            assert request.state.failure
+            if "overlap" in request.state.failure.message:
                 return "overlap"
-            assert "still open" in request.failure.message
+            assert "still open" in request.state.failure.message
             assert unfinished
             return "left open"
         assert not left_open

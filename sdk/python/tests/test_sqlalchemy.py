@@ -14,7 +14,7 @@ from support import handle, signed
 
 import concordat.sqlalchemy
 import concordat.testing
-from concordat._request import current
+from concordat._internal.request.context import current
 
 
 def test_an_engine_stays_wrapped_after_dispose() -> None:

@@ -6,8 +6,10 @@ from typing import Any
 
 import pytest
 
-from concordat._headers import load_keys, verify_request
-from concordat._statements import PLAIN_WORDS, analyze
+from concordat._internal.branch.mysql import MYSQL
+from concordat._internal.branch.postgres import POSTGRES
+from concordat._internal.localtx.sqltext.analysis import PLAIN_WORDS, analyze
+from concordat._internal.wire.signing import load_keys, verify_request
 
 TESTDATA = Path(__file__).parents[2] / "testdata"
 HEADERS = json.loads((TESTDATA / "headers.json").read_text())
@@ -39,7 +41,7 @@ def test_a_short_key_is_an_error() -> None:
 @pytest.mark.parametrize("case", STATEMENTS, ids=lambda case: case["sql"])
 def test_statement(case: dict[str, Any]) -> None:
     for database in case["on"]:
-        statement = analyze(case["sql"], postgres=database == "postgres")
+        statement = analyze(case["sql"], POSTGRES if database == "postgres" else MYSQL)
         refused = statement.traits & {"control", "notify", "session-lock"}
         assert (refused or statement.traits) == set(case["traits"])
         if not refused:
@@ -52,7 +54,7 @@ def test_the_words_of_plain_reads() -> None:
 
 @pytest.mark.parametrize("sql", PLAIN_READS["plain"] + PLAIN_READS["other"])
 def test_plain_read(sql: str) -> None:
-    assert analyze(sql, postgres=True).is_plain_read == (sql in PLAIN_READS["plain"])
+    assert analyze(sql, POSTGRES).is_plain_read == (sql in PLAIN_READS["plain"])
 
 
 @pytest.mark.parametrize(
@@ -64,9 +66,9 @@ def test_plain_read(sql: str) -> None:
     ],
 )
 def test_parameters_give_the_name_and_scope_of_a_setting(sql: str, parameters: object) -> None:
-    assert analyze(sql, True, parameters).local == ["app.tenant"]
-    assert analyze(sql, True).local == ["?"]
+    assert analyze(sql, POSTGRES, parameters).local == ["app.tenant"]
+    assert analyze(sql, POSTGRES).local == ["?"]
 
 
 def test_the_name_of_a_setting_cannot_inject_sql() -> None:
-    assert analyze("SELECT set_config(%s, 'a', true)", True, ["a'); DROP TABLE t; --"]).local == ["?"]
+    assert analyze("SELECT set_config(%s, 'a', true)", POSTGRES, ["a'); DROP TABLE t; --"]).local == ["?"]

@@ -1,12 +1,24 @@
 """Transactions across services and databases, with the application's own connections and ORM.
 
 The modules ``sqlalchemy``, ``django``, ``asgi``, ``wsgi``, ``httpx`` and ``requests`` connect the frameworks of these
-names, and ``adapters`` has the interface for others. ``testing`` needs no cluster.
+names, and ``adapters`` has an unstable interface for others. ``testing`` needs no cluster.
 Rules such as L5 are those of the specification for libraries, ``docs/design/libraries``.
 """
 
-from ._client import Client, default_client, transaction
-from ._errors import (
+from ._internal.adapters.guards import install_guards as _install_guards
+from ._internal.caller.client import Client, default_client, transaction
+from ._internal.caller.options import Outcome, Result
+from ._internal.request.callbacks import after_commit, after_rollback
+from ._internal.request.context import (
+    add_payload,
+    current_id,
+    in_transaction,
+    independent,
+    local,
+    set_rollback_only,
+)
+from ._internal.request.request import guard_installers as _guard_installers
+from ._internal.wire.errors import (
     AbortedError,
     AlreadyCommittedError,
     ClusterError,
@@ -19,17 +31,6 @@ from ._errors import (
     SecondCallError,
     UnknownOutcomeError,
 )
-from ._request import (
-    add_payload,
-    after_commit,
-    after_rollback,
-    current_id,
-    in_transaction,
-    independent,
-    local,
-    set_rollback_only,
-)
-from ._transaction import Outcome, Result
 
 __all__ = [
     "AbortedError",
@@ -57,3 +58,5 @@ __all__ = [
     "set_rollback_only",
     "transaction",
 ]
+
+_guard_installers.append(_install_guards)

@@ -1,18 +1,23 @@
 """The interface with which to connect another web framework or HTTP client. This library's own adapters use only this.
 
-A framework's middleware calls ``Service.begin`` for every request, and then ``hide_header``.
+It is unstable: any release may change it. Only ``ServiceOptions`` and ``Route``, the options of every middleware, stay.
+
+A framework's middleware calls ``Service.check_key`` and ``Service.check_name`` when the application starts. For every
+request, it calls ``Service.begin``, and then ``hide_header``.
 
 A client's adapter makes an ``OutgoingCall`` for every call while ``concordat.in_transaction()`` is true. Otherwise it
 removes a TRANSACTION_HEADER that the application has copied, because that call's work would never commit.
 See examples/aiohttp_client.py.
 """
 
-from ._calls import OutgoingCall, register_client
-from ._delivery import Answer, Transmission
-from ._headers import RECEIPTS_HEADER, TRANSACTION_HEADER
-from ._incoming import IncomingRequest, add_background_task, must_send, report_exception
-from ._servers import Arrival, Reply, hide_header
-from ._service import Route, Service, ServiceOptions
+from ._internal.hold.delivery import Answer, Transmission
+from ._internal.request.arrival import Arrival, hide_header
+from ._internal.request.calls import OutgoingCall, register_client
+from ._internal.request.incoming import IncomingRequest, add_background_task, must_send, report_exception
+from ._internal.request.routes import Route, ServiceOptions
+from ._internal.request.service import Service
+from ._internal.wire.reply import Reply
+from ._internal.wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 
 __all__ = [
     "RECEIPTS_HEADER",

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from . import _testmode
-from ._testmode import Mode
+from ._internal.request import testmode as _testmode
+from ._internal.request.testmode import Mode
 
 __all__ = ["Mode", "enable", "start"]
 

@@ -5,12 +5,8 @@ Every PostgreSQL, MariaDB and MySQL database then takes part. An entry of DATABA
 and "LOCAL" keeps the database out of all runs.
 """
 
-from .. import _versions
-
-_versions.check("django")
-
-from . import _connections  # noqa: E402
-from ._middleware import Middleware  # noqa: E402
+from .._internal.adapters.django import connections as _connections
+from .._internal.adapters.django.middleware import Middleware
 
 __all__ = ["Middleware"]
 

@@ -5,11 +5,7 @@ when a transaction ends. In a run they refuse a statement that would commit alon
 wrapped.
 """
 
-from .. import _versions
-
-_versions.check("sqlalchemy")
-
-from . import _sessions  # noqa: E402, F401
-from ._engines import wrap  # noqa: E402
+from .._internal.adapters.sqlalchemy import sessions as _sessions  # noqa: F401
+from .._internal.adapters.sqlalchemy.engines import wrap
 
 __all__ = ["wrap"]

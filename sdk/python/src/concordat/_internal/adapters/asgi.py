@@ -7,13 +7,17 @@ import sys
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from typing import TYPE_CHECKING, Any
 
-from . import _versions, local
-from .adapters import Arrival, IncomingRequest, Reply, Service, ServiceOptions, hide_header, must_send
+from ..request.arrival import Arrival, hide_header
+from ..request.context import local
+from ..request.incoming import IncomingRequest, must_send
+from ..request.routes import ServiceOptions
+from ..request.service import Service
+from ..wire.reply import Reply
+from . import versions
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-__all__ = ["Middleware"]
 
 Message = MutableMapping[str, Any]
 Headers = Iterable[tuple[str, str]]
@@ -41,10 +45,10 @@ class Middleware:
         self._service = Service(**options)
         self._has_started = False
         if "starlette" in sys.modules:
-            _versions.check("starlette")
-            from . import _starlette
+            versions.check("starlette")
+            from . import starlette
 
-            _starlette.install()
+            starlette.install()
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -92,9 +96,9 @@ class Middleware:
         arrival = Arrival.from_asgi(scope, lambda: _read_body(receive), scope.get("app", self), loop)
         arrival.service_name = self._default_name
         if "starlette" in sys.modules:
-            from . import _starlette
+            from . import starlette
 
-            _starlette.describe(arrival, scope.get("app", self.app), type(self))
+            starlette.describe(arrival, scope.get("app", self.app), type(self))
         return arrival
 
     async def _delay_shutdown(self, receive: Receive) -> Message:

@@ -10,7 +10,7 @@ import functools
 import importlib
 from typing import Any
 
-from ._request import current
+from ..request.context import current
 
 _Celery = importlib.import_module("celery").Celery
 _send_task = _Celery.send_task
@@ -19,7 +19,7 @@ _send_task = _Celery.send_task
 @functools.wraps(_send_task)
 def _send_outside_runs(*args: Any, **options: Any) -> Any:
     if request := current():
-        raise request.forbid(
+        raise request.state.forbid(
             "a Celery task would start before the global commit, and also after a rollback: use a job queue in the "
             "database, as docs/guides/job-queues.md shows. If the task may be lost, send it in concordat.after_commit "
             "or with Django's delay_on_commit; if it may start now, in concordat.local()"

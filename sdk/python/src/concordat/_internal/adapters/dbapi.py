@@ -9,12 +9,15 @@ from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from typing import Any
 
-from ._branch import Branch
-from ._errors import Error
-from ._isolation import Isolation, parse_level
-from ._request import Scope, context
-from ._savepoints import Checkout, LocalTransaction
-from ._statements import Statement, Trait, analyze
+from ..branch.isolation import Isolation, parse_level
+from ..branch.statement import Statement, Trait
+from ..context import context
+from ..localtx.overlap import Scheduler
+from ..localtx.scope import Scope
+from ..localtx.sqltext.analysis import analyze
+from ..localtx.transaction import Checkout, LocalTransaction
+from ..request.request import Request
+from ..wire.errors import Error
 
 CursorCall = tuple[str, tuple[Any, ...], dict[str, Any]]  # the name of a method, and its arguments
 
@@ -46,12 +49,14 @@ def _is_buffered(kind: object) -> bool:
 
 
 class Connection:
-    def __init__(self, branch: Branch, autocommit: bool) -> None:
-        self.branch = branch
-        self._driver = branch.lease.connection
+    def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
+        self.request = request
+        self.branch = scheduler.branch
+        self._scheduler = scheduler
+        self._driver = self.branch.lease.connection
         self._transaction: LocalTransaction | None = None
         self._checkout = Checkout()
-        branch.scheduler.checkouts.add(self._checkout)
+        scheduler.checkouts.add(self._checkout)
         self.on_statement: Callable[[Statement, CursorCall], None] | None = None  # told of each that has succeeded
 
         # As in psycopg, these apply to the next transaction.
@@ -90,7 +95,7 @@ class Connection:
 
     def cursor(self, *args: Any, **options: Any) -> Cursor:
         if not self.branch.connected:  # the driver's connection may have another user by now
-            self.branch.request.check()
+            self.request.state.check()
 
         # An unbuffered or server-side cursor would block the other statements of the request, or the prepare.
         args = tuple(arg for arg in args if self.branch.database.blocks and _is_buffered(arg))
@@ -109,7 +114,7 @@ class Connection:
 
     def begin(self) -> LocalTransaction:
         """Return the open local transaction, or a new one. It sends nothing before its first statement."""
-        self._transaction = self._transaction or self._new_transaction(Scope(self.branch.request))
+        self._transaction = self._transaction or self._new_transaction(Scope(self.request.open_scopes))
         return self._transaction
 
     def commit(self) -> None:
@@ -119,7 +124,7 @@ class Connection:
         self._end(commit=False)
 
     def close(self) -> None:
-        self.branch.scheduler.checkouts.discard(self._checkout)
+        self._scheduler.checkouts.discard(self._checkout)
         self.rollback()
 
     def _new_transaction(self, scope: Scope | None) -> LocalTransaction:
@@ -129,7 +134,7 @@ class Connection:
     def _end(self, commit: bool) -> None:
         transaction, self._transaction = self._transaction, None
         if transaction:
-            self.branch.scheduler.end(transaction, commit)
+            self._scheduler.savepoints.end(transaction, commit)
 
     @property
     def _commits_each_statement(self) -> bool:
@@ -137,18 +142,18 @@ class Connection:
 
     def statement(self, statement: Statement, alone: bool = False) -> AbstractContextManager[None]:
         """Return a context in which the driver may run a statement."""
-        request = self.branch.request
-        request.check()
+        request = self.request
+        request.state.check()
         if context.get() not in (request, None):
             raise Error("this session or connection takes part in a run: open another for other work", request.id)
         for trait, refusal in _REFUSALS.items():
             if trait in statement.traits:
-                raise request.forbid(refusal)
+                raise request.state.forbid(refusal)
 
         transaction = self._new_transaction(None) if alone or self._commits_each_statement else self.begin()
         if transaction.scope:
             transaction.scope.enter()
-        return self.branch.scheduler.statement(transaction, statement)
+        return self._scheduler.statement(transaction, statement)
 
     def control(self, statement: Statement) -> bool:
         """Carry out a statement that controls the local transaction. Return False if the database must see it."""
@@ -162,8 +167,8 @@ class Connection:
 
     def _set_transaction(self, isolation: Isolation | None, access: str | None) -> bool:
         if self._commits_each_statement:
-            if self.branch.database.dialect != "mysql":
-                return True  # PostgreSQL ignores it there
+            if not self.branch.dialect.set_transaction_applies_to_next:
+                return True
             self._next_isolation = isolation
             return not access
 
@@ -176,17 +181,17 @@ class Connection:
         return True
 
     def _savepoint(self, verb: str, name: str) -> bool:
-        scheduler, transaction = self.branch.scheduler, self.begin()
+        savepoints, transaction = self._scheduler.savepoints, self.begin()
         if transaction.aborted and verb != "rollback":
             return False  # PostgreSQL refuses it
         if verb == "savepoint":
-            scheduler.set_savepoint(transaction, name)
+            savepoints.set_savepoint(transaction, name)
             return True
 
         indexes = [i for i, savepoint in enumerate(transaction.savepoints) if savepoint.name == name]
         if not indexes:
             return False  # the database refuses it
-        (scheduler.release_savepoint if verb == "release" else scheduler.roll_back_to)(transaction, indexes[-1])
+        (savepoints.release_savepoint if verb == "release" else savepoints.roll_back_to)(transaction, indexes[-1])
         return True
 
 
@@ -203,7 +208,7 @@ class Cursor:
         attribute = getattr(self._cursor, name)
         if name == "connection" and not self._last:  # after a statement, the ORM itself looks there for notices
             self._connection.lend()
-        if name == "connection" and self._connection.branch.request.hold:
+        if name == "connection" and self._connection.request.hold:
             return self._connection  # a SET on the driver's own connection would reach the next call unseen
         if name in ("copy_expert", "copy_from", "copy_to"):
             return lambda *args, **options: self._run(_UNSEEN, attribute, *args, **options)
@@ -247,7 +252,7 @@ class Cursor:
 
     def close(self) -> None:
         branch = self._connection.branch
-        may_have_more_results = branch.database.dialect == "mysql" and self._last and "write" in self._last.traits
+        may_have_more_results = branch.dialect.has_late_results and self._last and "write" in self._last.traits
         if not may_have_more_results:
             self._cursor.close()
             return
@@ -258,13 +263,13 @@ class Cursor:
                 self._cursor.close()
             except Exception as error:
                 branch.notice(error)
-                raise branch.request.forbid(f"a statement has failed after its first result: {error}", error) from error
+                raise branch.state.forbid(f"a statement has failed after its first result: {error}", error) from error
 
     def _analyze(self, query: Any, parameters: object = None) -> Statement:
         if hasattr(query, "as_string"):  # composed with psycopg's module sql
             query = query.as_string(self._cursor)
         sql = query.decode(errors="replace") if isinstance(query, bytes) else str(query)
-        return analyze(sql, self._connection.branch.database.dialect != "mysql", parameters)
+        return analyze(sql, self._connection.branch.dialect, parameters)
 
     def _run(self, statement: Statement, method: Callable[..., Any], /, *args: Any, **options: Any) -> Any:
         vars(self)["_last"] = statement

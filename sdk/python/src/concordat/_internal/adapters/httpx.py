@@ -7,10 +7,11 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
-from . import Error, in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission, register_client
-
-__all__ = ["wrap"]
+from ..hold.delivery import Answer, Transmission
+from ..request.calls import OutgoingCall, register_client
+from ..request.context import in_transaction
+from ..wire.errors import Error
+from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 
 ClientT = TypeVar("ClientT")
 

@@ -9,10 +9,10 @@ from typing import Any, TypeVar
 import requests
 from requests.adapters import BaseAdapter
 
-from . import in_transaction
-from .adapters import RECEIPTS_HEADER, TRANSACTION_HEADER, Answer, OutgoingCall, Transmission, register_client
-
-__all__ = ["wrap"]
+from ..hold.delivery import Answer, Transmission
+from ..request.calls import OutgoingCall, register_client
+from ..request.context import in_transaction
+from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 
 SessionT = TypeVar("SessionT", bound=requests.Session)
 

@@ -16,13 +16,15 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from . import _versions, in_transaction
-from .adapters import Arrival, add_background_task, report_exception
+from ..request.arrival import Arrival
+from ..request.context import in_transaction
+from ..request.incoming import add_background_task, report_exception
+from . import versions
 
 
 def install() -> None:
     if "__call__" not in vars(Response) or not hasattr(Response(), "background"):
-        raise RuntimeError(f"{_versions.needs('starlette')}, which sends responses in another way")
+        raise RuntimeError(f"{versions.needs('starlette')}, which sends responses in another way")
     _watch_exceptions()
 
     classes = [Response]

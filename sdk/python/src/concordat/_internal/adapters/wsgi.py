@@ -10,22 +10,16 @@ from contextlib import AbstractContextManager
 from http.client import responses
 from typing import TYPE_CHECKING, Any
 
-from . import local
-from .adapters import (
-    Arrival,
-    IncomingRequest,
-    Reply,
-    Service,
-    ServiceOptions,
-    hide_header,
-    must_send,
-    report_exception,
-)
+from ..request.arrival import Arrival, hide_header
+from ..request.context import local
+from ..request.incoming import IncomingRequest, must_send, report_exception
+from ..request.routes import ServiceOptions
+from ..request.service import Service
+from ..wire.reply import Reply
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
 
-__all__ = ["Middleware"]
 
 _PATTERN = "concordat.pattern"
 

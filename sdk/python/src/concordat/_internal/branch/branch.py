@@ -1,62 +1,59 @@
-"""A branch: the one real transaction of a request in one database. Subclasses have the SQL of each database."""
+"""A branch: the one real transaction of a request in one database. The dialects' subclasses have the SQL."""
 
 from __future__ import annotations
 
 import copy
 import functools
 import re
-import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future
-from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, TypeVar
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any, TypeVar
 
-from ._driver import Lease, PoolTimeoutError, error_code, is_disconnection, query
-from ._errors import TWO_ENGINES, ConflictError, Error, RollbackOnlyError, SecondCallError
-from ._headers import PARTICIPANT
-from ._isolation import Isolation, parse_level, strictest
-from ._request import LOCAL, LOCK_TIMEOUT, Bound, Failure, Request, logger, lost_hold, milliseconds
-from ._savepoints import LocalTransaction, Scheduler
-from ._shared_reads import SharedReads
-from ._statements import UNKNOWN, Statement
-
-if TYPE_CHECKING:
-    from ._database import Database
+from ..context import LOCAL, Bound
+from ..log import logger
+from ..wire.errors import ConflictError, Error, RollbackOnlyError, SecondCallError
+from ..wire.failure import LOCK_TIMEOUT, TWO_ENGINES, Failure, lost_hold
+from ..wire.names import PARTICIPANT, milliseconds
+from .driver import Lease, PoolTimeoutError, query
+from .isolation import Isolation, parse_level, strictest
+from .pool import Database
+from .sqlerror import (
+    COMMITTED_BY_APPLICATION,
+    CONFLICTS,
+    IMPLICIT_COMMIT,
+    NO_ROUTINE,
+    NOT_READY,
+    REFUSED,
+    SETTLED_BY_AGENT,
+    error_code,
+    is_disconnection,
+)
+from .state import RunState
+from .statement import Statement
 
 T = TypeVar("T")
 
 _SCHEMA_VERSION = 1  # of the database's routines, as this library needs them
 
-_CONFLICTS: dict[object, str] = {
-    **dict.fromkeys(["55P03", 1205, 3572], LOCK_TIMEOUT),
-    **dict.fromkeys(["40P01", 1213, 1614], "deadlock"),
-    **dict.fromkeys(["40001", 1020], "serialization"),
-    1613: "",
-}
-_NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
-_REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
-_NO_ROUTINE = {"3F000", "42883", 1305, 1370}
-_SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
-_MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
-
-# Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters.
-_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */"
-
 
 class Branch(ABC):
-    """``lock`` guards the connection. The methods that the request calls take it, and the others expect it."""
+    """``lock`` guards the connection. The methods for local transactions expect it, and the others take it."""
 
     lease: Lease
-    saves_settings = False  # the database has the routines that end a SET LOCAL
 
-    def __init__(self, request: Request, database: Database) -> None:
-        self.request = request
+    # What local transactions need to know. Unlike the facts of a Dialect, none of these applies in test mode.
+    saves_settings = False  # the database has the routines that end a SET LOCAL
+    shares_reads = False  # plain reads may share a savepoint
+    keeps_first_snapshot = False  # at REPEATABLE READ, the first plain read fixes the snapshot of the whole branch
+    cached_subtransactions: int | None = None  # more savepoints with writes slow down other sessions
+
+    def __init__(self, state: RunState, database: Database, step: int | None) -> None:
+        """``step`` is the number of the call in progress if the branch may be held, or else None."""
+        self.state = state
         self.database = database
-        self.lock = database.new_lock(request)
-        self.shared_reads = SharedReads()
-        self.subtransactions = 0  # the local transactions of all calls that have sent a write
-        self.scheduler = Scheduler(self)
+        self.dialect = database.dialect
+        self.lock = database.new_lock(state)
 
         self.connected = False
         self.begun = False
@@ -79,61 +76,52 @@ class Branch(ABC):
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
         # For a branch that stays open over several calls.
+        self.step = step
         self.held = False  # it has outlived the call that began it
         self.unrestorable_session = ""  # how a call has changed the session for good
         self._steps: list[int] = []  # each has an open savepoint
         self._in_call = False  # this call has its savepoint
-        self._place: Future[None] | None = None  # among the pool's held branches
+        self.rolled_back_locking_read = False  # in this call, with nothing else to undo, as when a session is closed
 
     async def run(self, method: Callable[..., T], *args: object) -> T:
-        return await self.database.run(self.request.runtime, functools.partial(method, *args))
+        return await self.database.run(self.state.runtime, functools.partial(method, *args))
 
-    # What the request calls.
+    # From its first use to its end.
 
-    def connect(self, lease: Callable[[float], Lease]) -> None:
-        request = self.request
+    def connect(self, lease: Callable[[float], Lease], holds_nothing: bool) -> None:
+        """Take a connection, unless the branch has one. ``holds_nothing`` says that the run has no locks so far."""
+        state = self.state
         with self.lock:
-            request.check()
+            state.check()
             if self.held and not self._in_call:
                 self._resume()
             if self.connected:
                 return
 
             # Pools can deadlock as rows do, but not with a run that holds nothing yet.
-            holds_nothing = request.is_caller and len(request.branches) == 1 and not request.called
-            wait = request.remaining() if holds_nothing else request.connection_timeout
+            wait = state.remaining() if holds_nothing else state.connection_timeout
             try:
-                self._lease_within(min(wait, request.remaining()), lease)
+                with Bound(LOCAL):
+                    self.lease = lease(max(0.001, min(wait, state.remaining())))
             except PoolTimeoutError as error:
-                request.check()
+                state.check()
                 if holds_nothing:
-                    request.unavailable = True
+                    state.unavailable = True
                     raise error.__cause__ or error from None
                 message = f"no connection of the pool became free within {wait:.1f} s"
-                raise request.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
+                raise state.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
             except Exception as error:
-                request.unavailable |= not isinstance(error, Error)
+                state.unavailable |= not isinstance(error, Error)
                 raise
 
             self.connected = True
             with self.fragile():
                 self._take_connection()
 
-    def _lease_within(self, seconds: float, lease: Callable[[float], Lease]) -> None:
-        deadline = time.monotonic() + seconds
+    def prepare(self, last_turn: AbstractContextManager[None]) -> None:
+        """Prepare, or record a failure. ``last_turn`` ends the local transactions, and takes the lock."""
         try:
-            if self.request.hold:
-                self._await_place(self.request.hold.max_holds, seconds)
-            with Bound(LOCAL):
-                self.lease = lease(max(0.001, deadline - time.monotonic()))
-        except BaseException:
-            self._leave_place()
-            raise
-
-    def prepare(self) -> None:
-        """Prepare, or record a failure."""
-        try:
-            with self.scheduler.last_turn():
+            with last_turn:
                 if self.connected and self.watched and not self._open:
                     self.begin(None)
                 if self._open:
@@ -141,23 +129,23 @@ class Branch(ABC):
                     self._note_protected_reads()
         except Exception as error:
             self.notice(error)
-            self.request.unavailable |= error_code(error) in _NOT_READY
-            if self.held and not self.request.failure and is_disconnection(error):
+            self.state.unavailable |= error_code(error) in NOT_READY
+            if self.held and not self.state.failure and is_disconnection(error):
                 self._fail(lost_hold(f"its connection to the database has ended: {error}", error))
-            if not self.request.failure:
+            if not self.state.failure:
                 self._fail(Failure(RollbackOnlyError, f"the branch could not be prepared: {error}", error))
 
-    def request_has_written(self) -> bool:
+    def request_has_written(self, last_turn: AbstractContextManager[None]) -> bool:
         """End the request's local transactions, and return whether it may have written here."""
         try:
-            with self.scheduler.last_turn(), self.fragile():
+            with last_turn, self.fragile():
                 is_in_use = self._open and (self._in_call or not self.held)
                 return self._looked_like_write or (is_in_use and self._call_has_written())
         except Exception:
             return True
 
     def abandon(self) -> None:
-        with self.request.mutex:
+        with self.state.mutex:
             if interrupt := self._interrupt:
                 self._broken = TimeoutError("the statement was interrupted")  # and the interruption may arrive late
         if interrupt:
@@ -166,7 +154,10 @@ class Branch(ABC):
         self.close(commit=False)
 
     def close(self, commit: bool | None) -> bool:
-        """End the branch as in Request.close."""
+        """Roll back an open branch, settle a prepared one unless commit is None, and return the connection.
+
+        Return whether nothing is left to settle.
+        """
         with self.lock, Bound(LOCAL):
             settled = not self.receipt
             if not self.connected:
@@ -193,7 +184,8 @@ class Branch(ABC):
                     (self.lease.release if reusable else self.lease.discard)()
                 except Exception:
                     logger.exception("a connection could not be returned to its pool")
-                self._leave_place()
+                if self.lease.after_return:
+                    self.lease.after_return()
 
             if interrupted:
                 with suppress(Exception):
@@ -204,44 +196,23 @@ class Branch(ABC):
         """Return prepared, committed or absent, after the branch has returned its connection."""
         return self.database.query(self._outcome_query())[0][0]
 
-    # Holding (H3 and H7).
+    # The savepoints of a hold's calls (H3).
 
-    def _await_place(self, max_holds: int | None, seconds: float) -> None:
-        """Held branches must leave some connections for ordinary requests."""
-        size = self.database.pool_size()
-        if size == 1:
-            raise self.request.forbid(
-                "this service cannot hold, because its pool has one connection, which ordinary requests need too: "
-                "raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
-            )
-
-        limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
-        self._place = self.database.held_branches.join(limit)
-        if not self._place.done():
-            self.database.wait(self._place, seconds)
-        if not self._place.done():
-            self.request.check()
-            message = f"the pool has had its max holds of {limit} for {seconds:.1f} s: raise its size or max_holds"
-            raise self.request.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
-
-    def _leave_place(self) -> None:
-        if self._place:
-            self.database.held_branches.leave(self._place)
-
-    def hand_over(self, request: Request) -> Branch:
+    def hand_over(self, state: RunState, step: int | None) -> Branch:
         """Return the object that continues this branch. This one, which a handler may have kept, is closed."""
         successor = copy.copy(self)
         self.connected = self._open = False
 
-        successor.request, successor.held, successor._deferred = request, True, []
+        successor.state, successor.step, successor.held, successor._deferred = state, step, True, []
         successor._in_call = successor._looked_like_write = successor._limits_own_waits = False
-        successor.scheduler = Scheduler(successor)
+        successor.rolled_back_locking_read = False
+        state.has_begun_branch = True
         return successor
 
     def _resume(self) -> None:
         """Begin a later call."""
         if self.unrestorable_session:
-            raise self.request.forbid(
+            raise self.state.forbid(
                 "this call would inherit the database session of an earlier call, perhaps with another tenant, "
                 f"because {self.unrestorable_session}"
             )
@@ -252,15 +223,15 @@ class Branch(ABC):
 
     def _set_call_savepoint(self) -> None:
         """A call of a hold must be undone alone if it fails, or if its response is lost."""
-        if hold := self.request.hold:
-            self.defer(f"SAVEPOINT concordat_call_{hold.next_step}")
-            self._steps.append(hold.next_step)
+        if self.step is not None:
+            self.defer(f"SAVEPOINT concordat_call_{self.step}")
+            self._steps.append(self.step)
             self._in_call = True
 
-    def end_call(self, succeeded: bool) -> bool:
+    def end_call(self, last_turn: AbstractContextManager[None], succeeded: bool) -> bool:
         """Make the branch fit for the next call, or record a failure. Return whether this call leaves writes."""
         try:
-            with self.scheduler.last_turn(succeeded):
+            with last_turn:
                 if succeeded and self.connected and self.watched and not self._open:
                     self.begin(None)
                 if not (self._open and self._in_call):
@@ -299,21 +270,21 @@ class Branch(ABC):
                 self.flush()
         return self.connected and not self._broken
 
-    # What the scheduler calls.
+    # For local transactions.
 
     @property
     def running(self) -> bool:
         """Whether the transaction is open and may still commit."""
-        return self._open and not self._broken and not self.request.failure
+        return self._open and not self._broken and not self.state.failure
 
     def check(self) -> None:
-        self.request.check_failure()
+        self.state.check_failure()
         if self._broken:
             raise self._lost()
 
     def begin(self, isolation: Isolation | None, single_statement: bool = False) -> None:
         """Begin the transaction, or check that the one that has begun is strict enough."""
-        isolation = strictest(isolation, self.request.isolation)
+        isolation = strictest(isolation, self.state.isolation)
         if self._open:
             if isolation or not single_statement:  # a transaction that names no level expects the session's
                 self._require(isolation)
@@ -327,15 +298,15 @@ class Branch(ABC):
                     self._abort()
             if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
                 raise self._second_call(named[1], error) from error
-            self.request.unavailable |= error_code(error) not in _CONFLICTS and not isinstance(error, Error)
-            if error_code(error) in _NO_ROUTINE:
+            self.state.unavailable |= error_code(error) not in CONFLICTS and not isinstance(error, Error)
+            if error_code(error) in NO_ROUTINE:
                 advice = "run `concordat database setup` with --app-user"
-                raise self.request.forbid(f"the database is not set up for this user: {advice}", error) from error
+                raise self.state.forbid(f"the database is not set up for this user: {advice}", error) from error
             self.notice(error)
             raise
 
-        self.begun = True
-        self._isolation, self._independent = isolation, self.request.independent
+        self.begun = self.state.has_begun_branch = True
+        self._isolation, self._independent = isolation, self.state.independent
         self._set_call_savepoint()
 
     @contextmanager
@@ -345,10 +316,10 @@ class Branch(ABC):
         self.is_writer |= self._looked_like_write
         self._made_query |= not statement.is_dml
         self.changed_session |= "session" in statement.traits
-        self.read_only_may_differ |= "session" in statement.traits and self._may_change_read_only(statement)
+        self.read_only_may_differ |= "session" in statement.traits and self.dialect.may_change_read_only(statement)
         if "session" in statement.traits and statement.mentions_isolation:
             # The session's level may change now, but that of the branch cannot.
-            self._isolation = self._isolation or self._session_level()
+            self._isolation = self.level()
 
         self.flush()
         self._interrupt = self.database.interrupter(self.lease.connection)
@@ -356,29 +327,31 @@ class Branch(ABC):
             yield
         except Exception as error:
             expects_timeout = self._limits_own_waits or "own-wait" in statement.traits
-            if not (expects_timeout and _CONFLICTS.get(error_code(error)) == LOCK_TIMEOUT):
+            if not (expects_timeout and CONFLICTS.get(error_code(error)) == LOCK_TIMEOUT):
                 self.notice(error)
-            if self.request.failure:
-                raise self.request.failure.error(self.request.id) from error
+            if self.state.failure:
+                raise self.state.failure.error(self.state.id) from error
             raise
         except BaseException as error:  # a cancellation
             self._broken = error
             raise
         finally:
-            with self.request.mutex:
+            with self.state.mutex:
                 self._interrupt = None
         self._limits_own_waits |= "own-wait" in statement.traits and statement.changes_settings
 
     def notice(self, error: Exception) -> None:
         """Record what an error of the database means for the run, because the application may hide it."""
         code = error_code(error)
-        if code in _CONFLICTS:
-            self._fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, _CONFLICTS[code]))
-        elif code == "YC003":  # the transaction is gone, so a further statement would commit by itself
-            self.request.forbid(str(error), error)
-        elif code == 1399:  # without a transaction it would have succeeded, so no application expects this error
+        if code in CONFLICTS:
+            self._fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, CONFLICTS[code]))
+        elif code == COMMITTED_BY_APPLICATION:  # the transaction is gone, so a further statement would commit by itself
+            self.state.forbid(str(error), error)
+        elif (
+            code == IMPLICIT_COMMIT
+        ):  # without a transaction it would have succeeded, so no application expects this error
             advice = "run DDL, TRUNCATE and procedures that commit outside the transaction, or in concordat.local()"
-            self.request.forbid(f"a statement has tried to commit: {advice} ({error})", error)
+            self.state.forbid(f"a statement has tried to commit: {advice} ({error})", error)
 
     def defer(self, *statements: str) -> None:
         """Send statements before the next one, and in one round trip if the driver can."""
@@ -403,21 +376,34 @@ class Branch(ABC):
             self._broken = self._broken or error
             raise
 
-    def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
-        """Apply this database's own rules before a statement."""
+    def admit(self, changes_rows: bool) -> None:
+        """Precede a statement. ``changes_rows`` says that its transaction writes, and not only locks."""
         return None
 
     def keep_locks(self, statement: Statement) -> None:
         """Precede a statement, so that the application's session locks last until the global commit."""
         return None
 
+    def remember_locks(self) -> None:
+        """Precede a statement whose savepoint will be rolled back, which would release the locks of its functions."""
+        return None
+
+    def refuse_new_locks(self) -> None:
+        """Follow that statement. The next flush fails the run if it has taken a lock."""
+        return None
+
+    def is_read_only_by_default(self) -> bool:
+        """Ask for the session's default, if the dialect cannot apply it to a savepoint."""
+        return False
+
+    def level(self) -> Isolation | None:
+        """Return the isolation level of the branch, even if that is the session's."""
+        return self._isolation or self._session_level()
+
     def prevents_lost_updates(self) -> bool:
         """Return whether the isolation level of the branch promises that."""
         with self.fragile():
-            level = self._isolation or self._session_level()
-            if level == "REPEATABLE READ" and self.database.dialect == "mysql":
-                return any("ON" in row for row in self.query(_SNAPSHOT_ISOLATION))
-        return level not in ("READ UNCOMMITTED", "READ COMMITTED")
+            return self.dialect.prevents_lost_updates(self.level(), self.query)
 
     def write_counters(self) -> object:
         """Return what ``has_written`` needs to know about the start of a local transaction."""
@@ -479,8 +465,8 @@ class Branch(ABC):
         except BaseException as error:
             if not isinstance(error, Exception):  # a cancellation
                 self._broken = error
-            elif error_code(error) in _REFUSED:
-                raise self.request.forbid(str(error), error) from error
+            elif error_code(error) in REFUSED:
+                raise self.state.forbid(str(error), error) from error
             raise
 
     def _batch(self, *statements: str) -> list[tuple[Any, ...]]:
@@ -495,21 +481,20 @@ class Branch(ABC):
         return rows
 
     def _fail(self, failure: Failure) -> None:
-        self.request.fail(failure)
-        if self.request.failure is failure:
+        self.state.fail(failure)
+        if self.state.failure is failure:
             self._failure = failure
 
     def _lost(self) -> Error:
         message = f"the branch has lost its connection or its transaction: {self._broken!r}"
-        if self.request.hold or self.held:
-            return self.request.fail(self.request.failure or lost_hold(message, self._broken))
-        return Error(message) if self.request.ended else self.request.forbid(message, self._broken)
+        if self.step is not None or self.held:
+            return self.state.fail(self.state.failure or lost_hold(message, self._broken))
+        return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
 
     def _note_protected_reads(self) -> None:
         """Ask whether the isolation level promised to protect the reads of this branch, which has just ended (L3)."""
-        request = self.request
-        was_held_to_the_end = request.header.end == "prepare"
-        is_exempt = request.is_caller or request.failure or self._independent or self.receipt or was_held_to_the_end
+        state = self.state
+        is_exempt = not state.reports_reads or state.failure or self._independent or self.receipt
         level = self._isolation or parse_level(self.lease.setting("isolation_level"))
         if is_exempt or level in ("READ UNCOMMITTED", "READ COMMITTED"):
             return
@@ -519,15 +504,15 @@ class Branch(ABC):
             with self.fragile():
                 participants = self.query(self._question("protected_reads", argument))[0][0]
         except Exception as error:
-            raise request.forbid(f"the database has not told whether its reads are protected: {error}") from error
-        request.protected_reads.update(filter(None, participants.split("+")))
+            raise state.forbid(f"the database has not told whether its reads are protected: {error}") from error
+        state.protected_reads.update(filter(None, participants.split("+")))
 
     def _begin_arguments(self) -> str:
-        request = self.request
+        state = self.state
         participant = f"'{self.database.participant}'" if self.database.participant else "NULL"
         return (
-            f"'{request.id}:{request.run}', {milliseconds(request.remaining())}, {request.header.lock_timeout_ms}, "
-            f"{str(request.independent).lower()}, {participant}, {_SCHEMA_VERSION}"
+            f"'{state.id}:{state.run}', {milliseconds(state.remaining())}, {state.header.lock_timeout_ms}, "
+            f"{str(state.independent).lower()}, {participant}, {_SCHEMA_VERSION}"
         )
 
     def _outcome_query(self) -> str:
@@ -536,33 +521,23 @@ class Branch(ABC):
     def _question(self, routine: str, argument: str) -> str:
         return f"SELECT concordat.{routine}({argument})"
 
-    def _may_change_read_only(self, statement: Statement) -> bool:
-        names = {*statement.session, *statement.local}
-        return self.database.dialect == "mysql" or bool(names & {"default_transaction_read_only", UNKNOWN})
-
     def _second_call(self, participant: str, cause: Exception) -> Error:
-        advice = self.request.second_call_advice
-        if any(branch.begun for branch in list(self.request.branches.values())):
+        advice = self.state.second_call_advice
+        if self.state.has_begun_branch:
             advice = f"{TWO_ENGINES}; otherwise {advice}"
         message = f"second call to participant {participant}: {advice}"
-        return self.request.fail(Failure(SecondCallError, message, cause, participant=participant))
+        return self.state.fail(Failure(SecondCallError, message, cause, participant=participant))
 
     def _session_level(self) -> Isolation | None:
-        if self.database.dialect == "postgres":
-            of_driver = parse_level(self.lease.setting("isolation_level"))
-            return of_driver or parse_level(self.query("SHOW default_transaction_isolation")[0][0])
-        if self.database.dialect == "mysql":
-            # SHOW VARIABLES would fill a temporary table, which MySQL's write counters may include.
-            return parse_level(self.query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */")[0][0])
-        return "SERIALIZABLE"  # SQLite, in test mode
+        return self.dialect.session_level(self.lease, self.query)
 
     def _require(self, isolation: Isolation | None) -> None:
         if self._isolation in (isolation, "SERIALIZABLE"):
             return
-        actual, wanted = self._isolation or self._session_level(), isolation or self._session_level()
+        actual, wanted = self.level(), isolation or self._session_level()
         if strictest(actual, wanted) != actual:
             owner = "the whole service" if self.held else "its route or transaction"
-            raise self.request.forbid(
+            raise self.state.forbid(
                 f"the database transaction has begun with the isolation level {actual}, which cannot change: "
                 f'give {owner} the option isolation="{wanted}"'
             )
@@ -585,7 +560,7 @@ class Branch(ABC):
         try:
             self._end_prepared("COMMIT" if commit else "ROLLBACK")
         except Exception as error:
-            if error_code(error) not in _SETTLED_BY_AGENT:
+            if error_code(error) not in SETTLED_BY_AGENT:
                 raise
             return commit and self.query(self._outcome_query())[0][0] == "committed"
         return True

@@ -15,21 +15,6 @@ class PoolTimeoutError(Exception):
     """No connection became free. The cause is the pool's own error."""
 
 
-def error_code(error: BaseException) -> object:
-    """Return the error number of MariaDB and MySQL, or the SQLSTATE of PostgreSQL."""
-    if error.args and isinstance(error.args[0], int):
-        return error.args[0]
-    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
-
-
-def is_disconnection(error: BaseException) -> bool:
-    """Return whether the session has ended. The drivers' own errors have no code, or one of MySQL's client."""
-    code = error_code(error)
-    if isinstance(error, OSError) or not code:
-        return True
-    return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in (1053, 1927, 2006, 2013, 4031)
-
-
 def query(connection: Any, sql: str) -> list[tuple[Any, ...]]:
     cursor = connection.cursor()
     cursor.execute(sql)
@@ -49,9 +34,10 @@ class Lease:
     connection: Any
     release: Callable[[], object]
     discard: Callable[[], object]
-    pooled: Any = None  # what the ORM's module has got from the pool
+    pooled: Any = None  # what the adapter has got from the pool
     borrowed: bool = False  # the caller had it before the run, and may hold session locks around the transaction
     in_transaction: bool = False  # that of a test
+    after_return: Callable[[], object] | None = None  # follows release or discard
 
     def setting(self, name: str) -> object:
         """Return a setting of the connection, or of the asyncio driver behind it."""

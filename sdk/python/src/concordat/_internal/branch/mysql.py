@@ -1,64 +1,57 @@
-"""A branch in MariaDB or MySQL."""
+"""The dialect of MariaDB and MySQL, and a branch there."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from typing import Final
 
-from ._branch import Branch
-from ._errors import Error
-from ._isolation import Isolation
-from ._request import Request
-from ._savepoints import LocalTransaction
-from ._statements import Statement
+from .branch import Branch
+from .dialect import Dialect, Query
+from .driver import Lease
+from .isolation import Isolation, parse_level
+from .state import RunState
+from .statement import Statement
 
 _COUNTERS = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
 _READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */"
 
+# Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters.
+_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */"
+
+
+class _MySQL(Dialect):
+    has_postgres_syntax = False
+    set_transaction_applies_to_next = has_late_results = True
+    destination = "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER()"
+
+    def session_level(self, lease: Lease, query: Query) -> Isolation | None:
+        # SHOW VARIABLES would fill a temporary table, which MySQL's write counters may include.
+        return parse_level(query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */")[0][0])
+
+    def prevents_lost_updates(self, level: Isolation | None, query: Query) -> bool:
+        if level == "REPEATABLE READ":
+            return any("ON" in row for row in query(_SNAPSHOT_ISOLATION))
+        return super().prevents_lost_updates(level, query)
+
+    def may_change_read_only(self, statement: Statement) -> bool:
+        return True  # the scanner does not tell which variables it sets
+
+    def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
+        return [f"SET TRANSACTION ISOLATION LEVEL {isolation}", "BEGIN"] if isolation else ["BEGIN"]
+
+
+MYSQL: Final[Dialect] = _MySQL()
+
 
 class MySQLBranch(Branch):
+    keeps_first_snapshot = True
+
     _participant = ""
     _earlier_call_wrote = False
     _first_counters: object = None  # before the request's first statement
     _counters: object = None  # the latest, until the application's next statement
     _succeeded = False
-    _first_reader: LocalTransaction | None = None  # whose statement may have fixed the snapshot
-    _known_level: Isolation | None = None  # of the branch, even if that is the session's
-
-    def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
-        if self.read_only_may_differ and not (transaction.last_statement or transaction.read_write):
-            # The session's default applies when a transaction begins, and so not to a savepoint.
-            with self.fragile():
-                transaction.read_only |= bool(self.query(_READ_ONLY_DEFAULT)[0][0])
-        if transaction.read_only and statement.is_dml:
-            raise Error("cannot write in a read-only transaction", self.request.id)
-
-        if "write" in statement.traits or not statement.outline.startswith(("set ", "use ")):
-            self._check_snapshot(transaction, statement)
-
-    def _check_snapshot(self, transaction: LocalTransaction, statement: Statement) -> None:
-        """At REPEATABLE READ, the default, the first plain read fixes the snapshot of the whole branch.
-
-        But a transaction that locks a row and then reads relies on a snapshot from after that lock. Nothing shows
-        whether it does, so the application must declare a level.
-        """
-        if not self._first_reader:
-            if not statement.is_dml and not statement.is_locking_read:
-                self._first_reader = transaction
-            return
-
-        inherits_snapshot = transaction.scope and transaction is not self._first_reader
-        if not inherits_snapshot or self.request.isolation == "REPEATABLE READ":
-            return
-
-        self._known_level = self._known_level or self._isolation or self._session_level()
-        if self._known_level == "REPEATABLE READ":
-            owner = "the whole service" if self.held else "the route or transaction"
-            raise self.request.forbid(
-                "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what "
-                f'was committed since: give {owner} the option isolation="READ COMMITTED", or "REPEATABLE READ" to '
-                "share that snapshot"
-            )
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -76,6 +69,10 @@ class MySQLBranch(Branch):
         with super().executing(statement):
             yield
 
+    def is_read_only_by_default(self) -> bool:
+        with self.fragile():
+            return bool(self.query(_READ_ONLY_DEFAULT)[0][0])
+
     def write_counters(self) -> object:
         self._counters = self._counters or self.query(_COUNTERS)
         return self._counters
@@ -90,14 +87,14 @@ class MySQLBranch(Branch):
 
     def _call(self, procedure: str) -> str:
         """The procedures of the database bank are in concordat_bank."""
-        return f"CALL `concordat_{self.database.mysql_name.replace('`', '``')}`.concordat_{procedure}"
+        return f"CALL `concordat_{self.database.name.replace('`', '``')}`.concordat_{procedure}"
 
     def _question(self, routine: str, argument: str) -> str:
         return self._call(f"{routine}({argument})")
 
     def _begin(self, isolation: Isolation | None) -> None:
-        if not self.database.mysql_name:
-            self.database.mysql_name = self.query("SELECT DATABASE()")[0][0] or ""
+        if not self.database.name:
+            self.database.name = self.query("SELECT DATABASE()")[0][0] or ""
         receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self._start(isolation)
@@ -112,9 +109,9 @@ class MySQLBranch(Branch):
         self._earlier_call_wrote |= wrote
         self.defer(self._call("end_call()"))  # a routine or trigger may have set a user variable, such as a tenant
 
-    def hand_over(self, request: Request) -> Branch:
+    def hand_over(self, state: RunState, step: int | None) -> Branch:
         self._first_counters = self._counters = None
-        return super().hand_over(request)
+        return super().hand_over(state, step)
 
     def _participant_name(self) -> str:
         return self._participant
@@ -126,7 +123,7 @@ class MySQLBranch(Branch):
             self.query(f"XA START {self._xid}")
         self._open = True
 
-        if self.request.hold:
+        if self.step is not None:
             # Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
             with self.fragile():
                 self.query(self._call("hold_branch()"))

@@ -1,18 +1,21 @@
-"""A branch in PostgreSQL."""
+"""The dialect of PostgreSQL, and a branch there."""
 
 from __future__ import annotations
 
 import secrets
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from typing import Any, Final
 
-from ._branch import Branch
-from ._driver import error_code
-from ._errors import ConflictError
-from ._isolation import Isolation, parse_level
-from ._request import Failure, milliseconds
-from ._savepoints import LocalTransaction
-from ._statements import Statement
+from ..wire.errors import ConflictError
+from ..wire.failure import Failure
+from ..wire.names import milliseconds
+from .branch import Branch
+from .dialect import Dialect, Query
+from .driver import Lease
+from .isolation import Isolation, parse_level
+from .sqlerror import error_code
+from .statement import Statement
 
 _UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()"
 _WRITE_WITHOUT_LOCK = (
@@ -22,8 +25,41 @@ _WRITE_WITHOUT_LOCK = (
 )
 
 
+class _Postgres(Dialect):
+    error_aborts_transaction = True
+    read_only = "SET LOCAL transaction_read_only = on"
+    read_only_by_default = (
+        "SELECT pg_catalog.set_config('transaction_read_only', 'on', true)"
+        " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool"
+    )
+    set_may_read = False
+    destination = (
+        "SELECT pg_catalog.inet_server_addr(), pg_catalog.inet_server_port(), pg_catalog.current_database(), "
+        "current_user, current_schema"
+    )
+
+    def session_level(self, lease: Lease, query: Query) -> Isolation | None:
+        of_driver = parse_level(lease.setting("isolation_level"))
+        return of_driver or parse_level(query("SHOW default_transaction_isolation")[0][0])
+
+    def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
+        return ["BEGIN", f"SET TRANSACTION ISOLATION LEVEL {isolation}"] if isolation else ["BEGIN"]
+
+    def interrupter(self, connection: Any) -> Callable[[], object]:
+        cancel: Callable[[], object] = connection.cancel
+        return cancel
+
+    def is_in_transaction(self, connection: Any) -> bool:
+        return not connection.closed and bool(connection.info.transaction_status)
+
+
+POSTGRES: Final[Dialect] = _Postgres()
+
+
 class PostgresBranch(Branch):
-    saves_settings = True
+    saves_settings = shares_reads = True
+    cached_subtransactions = 64
+
     _had_autocommit = True
 
     _changed_rows = False  # an INSERT, UPDATE or DELETE has succeeded
@@ -35,18 +71,16 @@ class PostgresBranch(Branch):
     _locks_changed = False  # a statement may have taken or released one since then
     _exempt_locks = ""  # those that a borrowed connection had before
 
-    def admit(self, transaction: LocalTransaction, statement: Statement) -> None:
+    def admit(self, changes_rows: bool) -> None:
         # The statement would commit by itself.
         if self.lease.left_postgres_transaction:
-            raise self.request.forbid(
+            raise self.state.forbid(
                 "the application has ended the transaction on the driver's own connection, as with "
                 "cursor.connection.rollback(): end local transactions through the ORM"
             )
 
-        transaction.locked_rows |= statement.is_locking_read
-        transaction.changed_rows |= "write" in statement.traits and not statement.is_locking_read
-        if transaction.changed_rows and self._lost_locks:
-            raise self.request.forbid(_WRITE_WITHOUT_LOCK)
+        if changes_rows and self._lost_locks:
+            raise self.state.forbid(_WRITE_WITHOUT_LOCK)
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -63,8 +97,14 @@ class PostgresBranch(Branch):
         try:
             self._kept_locks = self.query(f"SELECT concordat.keep_locks('{self._kept_locks}')")[0][0]
         except Exception as error:
-            raise self.request.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
+            raise self.state.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
         self._locks_changed = statement.names_session_lock
+
+    def remember_locks(self) -> None:
+        self.defer("CALL concordat.remember_locks()")
+
+    def refuse_new_locks(self) -> None:
+        self.defer("CALL concordat.refuse_new_locks()")
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)
@@ -77,12 +117,12 @@ class PostgresBranch(Branch):
 
     def _end_call(self, wrote: bool) -> None:
         if wrote and self._lost_locks and self._call_has_written():  # the text does not show a function's writes
-            self.request.forbid(_WRITE_WITHOUT_LOCK)
+            self.state.forbid(_WRITE_WITHOUT_LOCK)
 
         # A locking read counts as a write, unless its call has failed. The caller relies on no lock of a failed call.
-        if wrote and self.scheduler.rolled_back_locking_read:
+        if wrote and self.rolled_back_locking_read:
             # The stricter levels prevent a lost update without the lock.
-            self._lost_locks = (self._isolation or self._session_level()) in ("READ UNCOMMITTED", "READ COMMITTED")
+            self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
 
         self.defer("CALL concordat.end_call()")
 
@@ -146,13 +186,13 @@ class PostgresBranch(Branch):
         if error_code(error) == "53200":
             self._fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
         elif error_code(error) == "0A000" and "NOTIFY" in str(error):
-            self.request.forbid(
+            self.state.forbid(
                 "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare: let the receiver poll a "
                 "table instead, as docs/guides/job-queues.md shows for job queues such as Procrastinate",
                 error,
             )
         elif error_code(error) == "0A000":
-            self.request.forbid(
+            self.state.forbid(
                 "PostgreSQL cannot prepare a temporary table, or a session lock that is still held: release session "
                 f"locks before the request ends ({error})",
                 error,
@@ -160,11 +200,11 @@ class PostgresBranch(Branch):
 
     def _receipt(self, watched: str) -> str | None:
         """Return None if the branch only read."""
-        request, last = self.request, self.database.last_receipts.get(self.lease.driver)
+        state, last = self.state, self.database.last_receipts.get(self.lease.driver)
         if last and self._changed_rows:  # this saves a round trip, and mark_branch checks the result
             participant, owner = last.partition("=")[0], last.split(":")[2]
-            qualifier = f"{owner}:{milliseconds(request.remaining())}:{secrets.token_hex(6)}"
-            return f"{participant}={request.id}:{request.run}:{qualifier}"
+            qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
+            return f"{participant}={state.id}:{state.run}:{qualifier}"
 
         may_lock = str(self.is_writer or self._uses_session_locks).lower()
         receipt: str | None = self.query(f"SELECT concordat.name_branch({watched}, {may_lock})")[0][0]

@@ -1,25 +1,9 @@
-"""Test mode, in which a run is an ordinary transaction in each database. ``concordat.testing`` turns it on."""
+"""A branch in test mode, which is an ordinary transaction in any dialect."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Any
-
-from ._branch import Branch
-from ._isolation import Isolation
-
-
-@dataclass
-class Mode:
-    """The state of test mode."""
-
-    force_retry: bool
-    payloads: list[tuple[str, Any]] = field(default_factory=list)
-    """The participant and the payload of each submitted branch that has committed, in order."""
-
-
-# This is no context variable, because a test client may run the application in another thread.
-active: Mode | None = None
+from .branch import Branch
+from .isolation import Isolation
 
 
 class OrdinaryBranch(Branch):
@@ -39,15 +23,8 @@ class OrdinaryBranch(Branch):
         self._open = True
         if self.lease.in_transaction:
             self.query("SAVEPOINT concordat_run")
-            return
-
-        level = [f"SET TRANSACTION ISOLATION LEVEL {isolation}"] if isolation else []
-        if self.database.dialect == "postgres":
-            self._batch("BEGIN", *level)
-        elif self.database.dialect == "mysql":
-            self._batch(*level, "BEGIN")
-        elif not self.lease.setting("in_transaction"):  # sqlite3 with autocommit=False always has one
-            self.query("BEGIN")
+        else:
+            self._batch(*self.dialect.begin_ordinary(self.lease, isolation))
 
     def _prepare(self) -> None:
         self.flush()

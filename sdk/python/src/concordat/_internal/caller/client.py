@@ -8,15 +8,20 @@ import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, ParamSpec, TypeVar, overload
 
-from . import _testmode
-from ._cluster import Cluster
-from ._errors import Error
-from ._headers import load_keys
-from ._isolation import Isolation, strictest
-from ._node import Node, StrPath
-from ._request import Request, current
-from ._runtime import Asyncio, Runtime, Threads, drive
-from ._transaction import Deadlocks, Options, Outcome, Result, Transaction, TransactionInTestMode
+from ..branch.isolation import Isolation, strictest
+from ..cluster.client import Cluster
+from ..cluster.node import Node, StrPath
+from ..request import testmode
+from ..request.context import current
+from ..request.request import Request
+from ..runtime import Asyncio, Runtime, Threads, drive
+from ..wire.errors import Error
+from ..wire.signing import load_keys
+from .commit import Committer
+from .options import Options, Outcome, Result
+from .retry import Transaction
+from .run import Attempts, Deadlocks
+from .testmode import CommitterInTestMode
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -202,10 +207,12 @@ def _name(function: Callable[..., Any]) -> str:
 
 
 def _begin(client: Client | None, runtime: Runtime, options: Options) -> Transaction:
-    if mode := _testmode.active:
-        return TransactionInTestMode(mode, runtime, options)
-    client = client or default_client()
-    return Transaction(client._cluster, client._keys, client._deadlocks, runtime, options)
+    if mode := testmode.active:
+        attempts = Attempts(runtime, options, in_test_mode=True)
+        return Transaction(attempts, CommitterInTestMode(mode, attempts), [], Deadlocks())
+
+    client, attempts = client or default_client(), Attempts(runtime, options)
+    return Transaction(attempts, Committer(client._cluster, attempts), client._keys, client._deadlocks)
 
 
 async def _run(client: Client | None, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Result[Any]:
@@ -217,17 +224,17 @@ async def _run(client: Client | None, runtime: Runtime, options: Options, functi
 async def _join(request: Request, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Any:
     if options.id:
         raise Error("a transaction inside a run joins it, and cannot choose the id", request.id)
-    request.check()
+    request.state.check()
 
     if options.hold and request.header.tickets is None and not request.in_test_mode:
-        raise request.forbid(
+        raise request.state.forbid(
             "this function needs the option hold, but joins a transaction without it: set it on the outermost one"
         )
 
     # A branch that has begun with a weaker level refuses its next statement.
-    request.isolation = strictest(request.isolation, options.isolation)
+    request.state.isolation = strictest(request.state.isolation, options.isolation)
     try:
-        return await runtime.call(function, request.remaining())
+        return await runtime.call(function, request.state.remaining())
     except BaseException as error:
-        request.forbid(f"a transaction function inside the run has failed: {error!r}", error)
+        request.state.forbid(f"a transaction function inside the run has failed: {error!r}", error)
         raise

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from ._tracing import missing_trace_headers
+from ..wire.tracing import missing_trace_headers
 
 T = TypeVar("T")
 Json = dict[str, Any]

@@ -10,11 +10,13 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Generic, TypeVar
 
-from ._errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
-from ._headers import PARTICIPANT, RUN_HEADER, TRANSACTION_HEADER, ReceiptsHeader, TransactionHeader, printable
-from ._request import CONFLICT_KINDS, Failure, Request, lost_hold, milliseconds
-from ._runtime import Runtime, resolve
-from ._tracing import missing_trace_headers
+from ..branch.state import RunState
+from ..runtime import Runtime, resolve
+from ..wire.errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
+from ..wire.failure import CONFLICT_KINDS, Failure, lost_hold
+from ..wire.names import PARTICIPANT, milliseconds
+from ..wire.signing import RUN_HEADER, TRANSACTION_HEADER, ReceiptsHeader, TransactionHeader, printable
+from ..wire.tracing import missing_trace_headers
 
 R = TypeVar("R")
 
@@ -92,19 +94,19 @@ class Delivery:
         return answer
 
     async def send(
-        self, request: Request, header: TransactionHeader, deadline: float
+        self, state: RunState, header: TransactionHeader, deadline: float
     ) -> tuple[Answer[Any], ReceiptsHeader | None]:
         """Return the final answer and its header, if that is valid. The deadline is a time of time.monotonic."""
         headers = {**(self.headers if header.end else {}), **missing_trace_headers(self.headers)}
         if header.tickets is not None:
-            headers[RUN_HEADER] = f"{request.id}:{request.run}"
+            headers[RUN_HEADER] = f"{state.id}:{state.run}"
 
         patience = (time.monotonic() + deadline) / 2
         misses: list[str] = []
         rejections = 0
         while True:
-            remaining = milliseconds(request.remaining())
-            value, signature = replace(header, timeout_ms=remaining).sign(request.keys[0], self.method)
+            remaining = milliseconds(state.remaining())
+            value, signature = replace(header, timeout_ms=remaining).sign(state.keys[0], self.method)
             timeout = max(0.001, deadline - time.monotonic())
             answer = await self.send_once(
                 Transmission({**headers, TRANSACTION_HEADER: value}, timeout, bool(header.end))
@@ -122,7 +124,7 @@ class Delivery:
                 await self._after_rejection(rejections, patience)
             else:
                 if _is_outage(answer) or (receipts and receipts.unavailable):
-                    request.unavailable = True
+                    state.unavailable = True
                 return answer, receipts
 
             # A balancer that chooses a replica for each connection would send every try to the same one.

@@ -18,13 +18,27 @@ import stat
 import tempfile
 import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from ._request import logger
-from ._servers import Reply, Worker
+from ..log import logger
+from ..wire.reply import Reply
+
+Emit = Callable[[Any], None]
+
+
+@dataclass(frozen=True)
+class Worker:
+    """A request in a process that may share its port with others."""
+
+    address: object  # at which the request has arrived
+    request: dict[str, Any]
+    serve: Callable[[dict[str, Any], bytes, Emit], None]  # runs the request of another worker, in a new thread
+    blocks: bool  # passing a request on occupies one of the server's threads
 
 
 def _private_directory() -> Path:

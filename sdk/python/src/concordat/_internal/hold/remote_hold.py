@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import re
+import time
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 
-from ._delivery import Delivery, UndeliverableError, discard
-from ._errors import RollbackOnlyError
-from ._request import Failure, Request, lost_hold
-from ._runtime import Runtime
+from ..branch.state import RunState
+from ..runtime import Runtime
+from ..wire.errors import RollbackOnlyError
+from ..wire.failure import Failure, lost_hold
+from ..wire.names import Tickets
+from .delivery import Delivery, UndeliverableError, discard
+
+Keep = Callable[[list[str], Tickets], None]
 
 # A gateway needs the first call's credentials and routing headers again. But these describe only that call.
 _OF_ONE_CALL = re.compile(
@@ -26,10 +32,10 @@ class RemoteHold:
         headers = {name: value for name, value in delivery.headers.items() if not _OF_ONE_CALL.fullmatch(name)}
         self._delivery = replace(delivery, method="OPTIONS", headers=headers)
 
-    async def prepare(self, request: Request) -> None:
-        """Exchange the ticket for receipts, or record a failure."""
+    async def prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> None:
+        """Exchange the ticket for receipts, which go to ``keep``, or record a failure."""
         try:
-            failure = await request.runtime.delegate(self._delivery.runtime, self._prepare(request))
+            failure = await state.runtime.delegate(self._delivery.runtime, self._prepare(state, tickets, keep))
         except UndeliverableError as error:
             failure = error.failure
         except Exception as error:
@@ -37,12 +43,12 @@ class RemoteHold:
             problem = f"{self._delivery.target} has not answered the request to prepare: {type(error).__name__}"
             failure = lost_hold(problem)
 
-        if failure and request.remaining() > 0:  # otherwise the cause is the run's timeout
-            request.fail(failure)
+        if failure and state.remaining() > 0:  # otherwise the cause is the run's timeout
+            state.fail(failure)
 
-    async def _prepare(self, request: Request) -> Failure | None:
-        header = replace(request.header, tickets=request.tickets, end="prepare")
-        answer, outcome = await self._delivery.send(request, header, request.expires)
+    async def _prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> Failure | None:
+        header = replace(state.header, tickets=tickets, end="prepare")
+        answer, outcome = await self._delivery.send(state, header, state.expires)
         body = await discard(answer, read=outcome is not None or answer.status >= 400)
         if failure := self._delivery.failure(answer, outcome):
             reason = outcome.reason if outcome else ""
@@ -50,7 +56,7 @@ class RemoteHold:
 
         receipts = outcome.receipts(header) if outcome else None
         if outcome and receipts is not None and answer.status < 400:
-            request.keep(receipts, outcome.tickets)
+            keep(receipts, outcome.tickets)
             return None
 
         problem = f"{self._delivery.target} has answered the request to prepare with status {answer.status}"
@@ -59,15 +65,33 @@ class RemoteHold:
         advice = "gateways and routers must pass OPTIONS requests and their headers to the service"
         return Failure(RollbackOnlyError, f"{problem} but without receipts: {advice}")
 
-    async def drop(self, request: Request, runtime: Runtime, deadline: float) -> set[str] | None:
+    async def drop(self, state: RunState, runtime: Runtime, deadline: float) -> set[str] | None:
         """Ask the service to roll back. Return where that has ended protected reads, or None if it has not told."""
-        header = replace(request.header, tickets={self._name: self._first_ticket}, end="drop")
+        header = replace(state.header, tickets={self._name: self._first_ticket}, end="drop")
 
         async def send() -> set[str] | None:
-            answer, outcome = await self._delivery.send(request, header, deadline)
+            answer, outcome = await self._delivery.send(state, header, deadline)
             await discard(answer, read=outcome is not None)
             return set(outcome.reads) if outcome and outcome.value == "none" else None
 
         with suppress(Exception):  # the agents end the hold's sessions when the run ends (H8)
             return await runtime.delegate(self._delivery.runtime, send())
         return None
+
+
+async def drop_and_continue(state: RunState, holds: list[RemoteHold], runtime: Runtime) -> None:
+    """Drop holds whose reads the run may rely on, and remove them from the list. Stop if the run has failed."""
+    while holds and state.may_commit():
+        reads = await holds.pop().drop(state, runtime, state.expires)
+        if reads is None:  # a later write could lose an update unnoticed (L3)
+            state.fail(lost_hold("a service has not confirmed the rollback of a failed call"))
+        else:
+            state.protected_reads.update(reads)
+
+
+async def drop_holds(state: RunState, holds: list[RemoteHold]) -> None:
+    """Drop holds on which nothing relies, for at most 1 s in all, and empty the list."""
+    deadline = time.monotonic() + 1
+    while holds:
+        share = (deadline - time.monotonic()) / len(holds)  # one that hangs must leave time for the others
+        await holds.pop().drop(state, state.runtime, time.monotonic() + share)

@@ -9,12 +9,10 @@ from __future__ import annotations
 
 import enum
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
-from ._statements import Statement
-
-if TYPE_CHECKING:
-    from ._branch import Branch
+from ..branch.branch import Branch
+from ..branch.statement import Statement
+from .settings import RESTORE_SETTINGS
 
 
 class Written(enum.Enum):
@@ -57,7 +55,7 @@ class SharedReads:
         """Precede anything but a plain read."""
         if self._reads:
             # The later reads would have inherited a changed setting, so it is too late to restore one.
-            compare = "CALL concordat.end_shared_reads()" if self._reads > 1 else "SELECT concordat.restore_settings()"
+            compare = "CALL concordat.end_shared_reads()" if self._reads > 1 else RESTORE_SETTINGS
             branch.defer("RELEASE SAVEPOINT concordat_0", compare)
         self._reads = 0
 
@@ -70,7 +68,7 @@ class SharedReads:
         with suppress(Exception):  # the branch is then broken, and cannot commit
             self._ask(branch)
         if self._written is Written.YES:
-            raise branch.request.forbid(
+            raise branch.state.forbid(
                 "a read has written, as through a view, and that was undone when a later read failed in the savepoint "
                 "that they shared: run the read that writes in a local transaction of its own"
             )

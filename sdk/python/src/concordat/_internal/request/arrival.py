@@ -13,13 +13,11 @@ import io
 import math
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Mapping, MutableMapping
-from concurrent.futures import Future
 from dataclasses import dataclass, field
 from typing import Any
 
-from ._runtime import Asyncio, wait_for
-
-Emit = Callable[[Any], None]
+from ..hold.relay import Emit, Worker
+from ..runtime import Asyncio, wait_for
 
 # A passed request skips what surrounds our middleware. These packages keep no tenant or user there.
 _NEUTRAL_PACKAGES = {
@@ -33,27 +31,6 @@ _ASGI_REQUEST = {
 }
 _PASSED = "concordat.passed"
 _HIDDEN = "concordat.transaction"
-
-
-@dataclass(frozen=True)
-class Reply:
-    """A response that the middleware must send instead of the application's."""
-
-    status: int
-    headers: list[tuple[str, str]]
-    body: bytes
-    callbacks_done: Future[None] | None = None
-    """As in IncomingRequest, if this request has prepared a hold."""
-
-
-@dataclass(frozen=True)
-class Worker:
-    """A request in a process that may share its port with others."""
-
-    address: object  # at which the request has arrived
-    request: dict[str, Any]
-    serve: Callable[[dict[str, Any], bytes, Emit], None]  # runs the request of another worker, in a new thread
-    blocks: bool  # passing a request on occupies one of the server's threads
 
 
 def hide_header(request: MutableMapping[str, Any]) -> None:

@@ -10,12 +10,15 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 from urllib.parse import urlsplit
 
-from ._delivery import Answer, Delivery, Transmission, UndeliverableError, discard
-from ._errors import TWO_ENGINES, ConflictError, MissingReceiptError, SecondCallError
-from ._headers import KEYS_VARIABLE, ReceiptsHeader, Tickets
-from ._request import Failure, current, has_wrapped, require_request
-from ._runtime import Asyncio, Threads, drive
-from ._tickets import RemoteHold
+from ..hold.delivery import Answer, Delivery, Transmission, UndeliverableError, discard
+from ..hold.remote_hold import RemoteHold, drop_and_continue
+from ..runtime import Asyncio, Threads, drive
+from ..wire.errors import ConflictError, MissingReceiptError, SecondCallError
+from ..wire.failure import TWO_ENGINES, Failure
+from ..wire.names import Tickets
+from ..wire.signing import KEYS_VARIABLE, ReceiptsHeader
+from .context import current, require_request
+from .request import has_wrapped
 
 R = TypeVar("R")
 
@@ -50,7 +53,7 @@ class OutgoingCall:
             response = call.send(method, url, headers, transmit, repeatable=True)
 
     Pass each redirect to ``send`` too, and let the client's exceptions leave the block. The constructor raises
-    NoTransactionError outside a transaction.
+    NoTransactionError outside a transaction. Like all of ``concordat.adapters``, this class is unstable.
     """
 
     def __init__(self) -> None:
@@ -65,8 +68,8 @@ class OutgoingCall:
         self._scopes = list(self._request.open_scopes)
 
     def __enter__(self) -> OutgoingCall:
-        with self._request.mutex:
-            self._request.check()
+        with self._request.state.mutex:
+            self._request.state.check()
             self._request.calls_in_progress += 1
         self._token = _current.set(self)
         return self
@@ -77,7 +80,7 @@ class OutgoingCall:
         if kind:
             self._note_error(kind)
 
-        with self._request.mutex:
+        with self._request.state.mutex:
             self._request.calls_in_progress -= 1
 
     @contextmanager
@@ -97,7 +100,7 @@ class OutgoingCall:
     def _note_error(self, kind: type[BaseException]) -> None:
         """The application takes the call as not done. It may go on without the write, or repeat it."""
         if self._kept_writes:
-            self._request.forbid(
+            self._request.state.forbid(
                 f"a service has written and answered with a success, but the call then raised {kind.__name__}, perhaps "
                 "while it read the body. That write cannot be undone alone: repeat the whole transaction"
             )
@@ -156,9 +159,9 @@ class OutgoingCall:
 
     async def _send(self, delivery: Delivery) -> Any:
         request = self._request
-        request.check()
+        request.state.check()
         if request.in_test_mode:
-            return (await delivery.send_once(Transmission({}, request.remaining()))).response
+            return (await delivery.send_once(Transmission({}, request.state.remaining()))).response
 
         self._check_sendable(delivery)
         request.called = True
@@ -166,17 +169,17 @@ class OutgoingCall:
 
         try:
             header = replace(request.header, tickets=tickets, end="")
-            answer, outcome = await delivery.send(request, header, request.expires)
+            answer, outcome = await delivery.send(request.state, header, request.state.expires)
         except UndeliverableError as error:
-            request.check_failure()
-            raise request.fail(error.failure) from None
+            request.state.check_failure()
+            raise request.state.fail(error.failure) from None
         except Exception:  # there is no response
-            request.unavailable = True
+            request.state.unavailable = True
             raise
 
         failure = self._reported_failure(delivery, answer, outcome) or self._receive(delivery, answer, outcome, tickets)
         if failure:
-            request.fail(failure)
+            request.state.fail(failure)
 
         self._redirected_by = delivery.url if answer.status in REDIRECTS else None
         if not self.redirected:
@@ -202,8 +205,8 @@ class OutgoingCall:
         raise failure.error(request.id)
 
     def _check_sendable(self, delivery: Delivery) -> None:
-        forbid = self._request.forbid
-        if not self._request.keys:
+        forbid = self._request.state.forbid
+        if not self._request.state.keys:
             raise forbid(f"a call must be signed: give the caller and its services the same {KEYS_VARIABLE}")
 
         if self.holding and not delivery.repeatable:
@@ -227,24 +230,26 @@ class OutgoingCall:
 
         self._turn = self._turn or request.call_queue.join()
         while not self._turn.done():
-            await delivery.runtime.until(self._turn, request.remaining())
-            request.check()
+            await delivery.runtime.until(self._turn, request.state.remaining())
+            request.state.check()
 
-        await request.drop_and_continue(request.unwanted_holds, delivery.runtime)  # this call may need their locks
-        request.check()
+        await drop_and_continue(
+            request.state, request.unwanted_holds, delivery.runtime
+        )  # this call may need their locks
+        request.state.check()
         return request.tickets | self._work.tickets
 
     def _reported_failure(
         self, delivery: Delivery, answer: Answer[Any], outcome: ReceiptsHeader | None
     ) -> Failure | None:
         if outcome:
-            self._request.protected_reads.update(outcome.reads)
+            self._request.state.protected_reads.update(outcome.reads)
 
         failure = delivery.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
             self._request.keep(self._work.receipts, {})  # they show that a retry would fail in the same way
             if self._request.header.tickets is None:  # the service's own error page may lack the advice
-                failure.message += f": {self._request.second_call_advice}"
+                failure.message += f": {self._request.state.second_call_advice}"
             if self._work.wrote:
                 failure.message += ". Or follow no redirect after a write (requests: allow_redirects=False)"
         return failure
@@ -285,7 +290,7 @@ class OutgoingCall:
         request = self._request
         work, self._work = self._work, _Work()
 
-        with request.mutex:
+        with request.state.mutex:
             if work.wrote and not succeeded:  # a write, a redirect and then an error: the application saw a failure
                 request.unwanted_holds += work.holds
             else:

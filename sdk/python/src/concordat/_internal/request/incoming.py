@@ -10,36 +10,26 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ._branch import Branch
-from ._calls import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
-from ._errors import ConflictError, RollbackOnlyError, SecondCallError
-from ._headers import DONE, RECEIPTS_HEADER, ReceiptsHeader, Signature, Tickets
-from ._holder import Holder
-from ._request import MANY_SUBTRANSACTIONS, Bound, Failure, Request, current, has_wrapped, logger, require_request
-from ._runtime import Asyncio, Backoff, drive
-from ._servers import Reply
-from ._tracing import Span
+from ..branch.branch import Branch
+from ..context import Bound
+from ..hold.holder import Holder
+from ..log import logger
+from ..runtime import Asyncio, Backoff, drive
+from ..wire.errors import ConflictError, RollbackOnlyError, SecondCallError
+from ..wire.failure import Failure
+from ..wire.names import DONE, Tickets
+from ..wire.reply import Reply, text_reply, transaction_headers
+from ..wire.signing import ReceiptsHeader, Signature
+from ..wire.tracing import Span
+from .calls import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
+from .context import current, require_request
+from .request import Request, has_wrapped
+from .warnings import MANY_SUBTRANSACTIONS, NO_WORK
 
 Headers = Iterable[tuple[str, str]]
 
 _MARKER_LIFE = 60  # for how many seconds after the timeout a database remembers the commit of a watched branch
 _MAX_BUFFERED = 1 << 20
-_NO_WORK = (
-    "%s has succeeded in transaction %s without a wrapped database or a call. If it has written, that has committed "
-    "outside the transaction: wrap the database, and pass the context on to other threads. This is logged once for "
-    "each route"
-)
-
-
-def _transaction_headers(receipts: str) -> list[tuple[str, str]]:
-    """A response may show data that never commits, so no cache may store it."""
-    return [(RECEIPTS_HEADER, receipts), ("Cache-Control", "no-store")]
-
-
-def text_reply(status: int, text: str, receipts: str | None = None) -> Reply:
-    body = f"concordat: {text}\n".encode()
-    headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(body)))]
-    return Reply(status, [*headers, *_transaction_headers(receipts)] if receipts else headers, body)
 
 
 class IncomingRequest:
@@ -47,6 +37,8 @@ class IncomingRequest:
 
     Run the handler inside ``context()``, and buffer its response. Call ``end`` or ``aend`` once, before the first
     byte is sent. Then send the Reply that it returns, or else the response with ``headers``.
+
+    Like all of ``concordat.adapters``, this class is unstable.
     """
 
     receipts: str
@@ -87,12 +79,12 @@ class IncomingRequest:
     @property
     def headers(self) -> list[tuple[str, str]]:
         """The response's Concordat-Receipts and Cache-Control, after ``end``. They replace those of the handler."""
-        return _transaction_headers(self.receipts)
+        return transaction_headers(self.receipts)
 
     @property
     def failed(self) -> bool:
         """Whether the run cannot commit. The caller is told why, so a resulting exception need not be logged."""
-        return self._request.failure is not None
+        return self._request.state.failure is not None
 
     def cancel(self) -> None:
         """Free the locks soon, because the caller has closed the connection. ``end`` is still needed."""
@@ -124,7 +116,7 @@ class IncomingRequest:
         try:
             with self._span.current():
                 if succeeded and self._exception and not await request.end_and_ask_if_read_only():
-                    request.forbid(
+                    request.state.forbid(
                         f"the handler has raised {type(self._exception).__name__} after a write or a callback, but an "
                         f"exception handler has answered with status {status}: answer with 400 or more, or catch the "
                         "exception in the handler if it is harmless"
@@ -136,15 +128,15 @@ class IncomingRequest:
                 await request.hold.forget(earlier_steps)
         finally:
             if request.hold:
-                await request.hold.leave(request)
+                await request.hold.leave(request.state)
             else:
                 self._holder.budget.release(self._signature)
             self._span.end(failed=self.failed or not succeeded, id=request.id)
 
-        if request.has_many_subtransactions:
+        if request.state.has_many_subtransactions:
             self._warn(MANY_SUBTRANSACTIONS, self.pattern, request.id)
 
-        failure = request.failure
+        failure = request.state.failure
         self.receipts = self._signature.sign_response(str(outcome))
         if not failure:
             return text_reply(500, "the handler has failed", self.receipts) if status is None else None
@@ -181,10 +173,10 @@ class IncomingRequest:
         if prepared and watched:
             self.callbacks_done = holder.spawn_callbacks(request.runtime, self._watch(watched))
         elif not prepared:  # a step has taken the callbacks of a request that is held
-            self.callbacks_done = holder.report_rollback(request, request.take_callbacks())
+            self.callbacks_done = holder.report_rollback(request.state, request.take_callbacks())
 
-        reads, unavailable = sorted(request.protected_reads), request.unavailable
-        if failure := request.failure:
+        reads, unavailable = sorted(request.state.protected_reads), request.state.unavailable
+        if failure := request.state.failure:
             return replace(failure.header, reads=reads, unavailable=unavailable)
         if not succeeded and not read_only:
             return ReceiptsHeader("none", reads, unavailable=unavailable)
@@ -196,20 +188,20 @@ class IncomingRequest:
     def _check_success(self, status: int | None) -> Branch | None:
         """Fail the run if the response cannot be trusted. Return the branch whose outcome the callbacks wait for."""
         request = self._request
-        used = [branch for branch in list(request.branches.values()) if branch.connected]
+        used = [branch for branch in request.branches if branch.connected]
 
         has_no_work = not used and not request.called and status not in REDIRECTS_WITHOUT_EFFECT
         if has_no_work and self._expects_work:
             if has_wrapped.is_set():  # it may be correct, as when a cache had the answer
-                self._warn(_NO_WORK, self.pattern, request.id)
+                self._warn(NO_WORK, self.pattern, request.id)
             else:
-                request.forbid(
+                request.state.forbid(
                     "this service has wrapped no database and no HTTP client, so the handler's work may have committed "
                     "already: use concordat.sqlalchemy.wrap, concordat.httpx.wrap or concordat.requests.wrap"
                 )
 
         if request.header.no_redirect and status in REDIRECTS:
-            request.forbid(
+            request.state.forbid(
                 "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing "
                 "its receipts: call the final URL, or turn off redirects in that client and add the adapter that its "
                 "library's README shows"
@@ -221,7 +213,7 @@ class IncomingRequest:
         if hold and (hold.has_branches or any(branch.begun for branch in used)):  # the prepare will choose among them
             return None
         if not used:
-            request.forbid(
+            request.state.forbid(
                 "a service learns the outcome from its database: use one, or move the callback or the "
                 "background task to the caller"
             )
@@ -235,7 +227,9 @@ class IncomingRequest:
     async def _watch(self, branch: Branch) -> None:
         """Poll a prepared branch until it is settled, and then run the callbacks."""
         request = self._request
-        marker_ends = min(request.expires, request.hold.first.expires if request.hold else math.inf) + _MARKER_LIFE
+        marker_ends = (
+            min(request.state.expires, request.hold.first.expires if request.hold else math.inf) + _MARKER_LIFE
+        )
         backoff = Backoff(request.runtime, marker_ends, longest=1)
         while await backoff.pause():
             try:

@@ -10,18 +10,18 @@ import os
 import re
 import threading
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
-from typing import TYPE_CHECKING, Literal, TypedDict
+from typing import TYPE_CHECKING
 
-from . import _testmode
-from ._headers import (
-    BUSY,
+from ..hold.holder import Holder
+from ..runtime import Asyncio, Runtime, Threads, drive, resolve
+from ..wire.failure import INDEPENDENT_CALLS, lost_hold
+from ..wire.names import BUSY, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, milliseconds
+from ..wire.reply import Reply, text_reply
+from ..wire.signing import (
     KEYS_VARIABLE,
-    MAX_TICKETS,
-    MAX_TIMEOUT,
-    SERVICE_NAME,
     TRANSACTION_HEADER,
     ReceiptsHeader,
     Signature,
@@ -29,13 +29,12 @@ from ._headers import (
     load_keys,
     verify_request,
 )
-from ._holder import Holder
-from ._incoming import IncomingRequest, current_incoming, text_reply
-from ._isolation import Isolation, check_level
-from ._request import INDEPENDENT_CALLS, Request, Warnings, lost_hold, milliseconds
-from ._runtime import Asyncio, Runtime, Threads, drive, resolve
-from ._servers import Arrival, Reply
-from ._tracing import Span
+from ..wire.tracing import Span
+from . import testmode
+from .arrival import Arrival
+from .incoming import IncomingRequest, current_incoming
+from .request import Request
+from .routes import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack
@@ -44,96 +43,26 @@ if TYPE_CHECKING:
 _ordinals = itertools.count()
 
 
-class Route(TypedDict, total=False):
-    """How the requests of a route take part. As options of the service, these apply to all its routes."""
-
-    incoming: Literal["accept", "require", "ignore"]
-    """Without this option, a request in a transaction is refused with status 403.
-
-    "accept" joins a verified transaction, and "require" also answers 400 without one. "ignore" serves every request as
-    if it had none. It is for a route that only handles a gateway's subrequests, such as those of nginx's auth_request.
-    """
-    isolation: Isolation | None
-    """The isolation level of a request's branches, such as "SERIALIZABLE"."""
-
-
-class ServiceOptions(Route, total=False):
-    """The options of every middleware."""
-
-    signing_keys: Sequence[str]
-    """The keys that are shared with the callers, each at least 32 characters. The default is CONCORDAT_SIGNING_KEYS."""
-    max_timeout: float
-    """How long a request may hold locks, in seconds. The default and the maximum are 60."""
-    service_name: str
-    """The name in this service's tickets: 1 to 64 of [A-Za-z0-9._-], the same in all replicas and in no other service.
-
-    The default is FastAPI's title if one is set, the name of Flask's application, or the package of ROOT_URLCONF.
-    """
-    max_holds: int
-    """How many connections of each pool may stay in a transaction between calls. 0 turns holding off.
-
-    The default is three quarters of the pool's size, or 8 if it has no limit.
-    """
-    threads: int
-    """The threads for requests in each process. Holding needs it in a WSGI server, which does not tell them."""
-    routes: Mapping[str, Route]
-    """The routes that take part, by pattern such as "/orders/*" or "POST /bookings". The first that matches applies.
-
-    A pattern is as for ``fnmatch``, so * also matches slashes. Trailing and repeated slashes do not count. These are
-    no decorators, because they must apply before the statements of other middleware, such as an authentication.
-    """
-
-
-def _check_options(options: Route, known: Iterable[str]) -> None:
-    if unknown := options.keys() - set(known):
-        raise TypeError(f"the options {sorted(unknown)} are unknown: use {sorted(known)}")
-    if options.get("incoming", "accept") not in ("accept", "require", "ignore"):
-        raise ValueError(f"incoming is {options['incoming']!r}, and must be 'accept', 'require' or 'ignore'")
-    check_level(options.get("isolation"))
-
-
-def _normalize(path: str) -> str:
-    """Routers tolerate extra slashes, or a final line feed, which must not evade a route's options."""
-    return "/" + "/".join(filter(None, path.rstrip("\n").split("/")))
-
-
-def _has_dot_segment(path: str) -> bool:
-    """Some routers resolve these and others do not, so "/orders/../login" may lead to a route that takes no part."""
-    return not {".", ".."}.isdisjoint(_normalize(path).split("/"))
-
-
 def _outer_request() -> IncomingRequest | None:
     """Return the request that a middleware further out is serving. One that has ended is only a leaked context."""
     outer = current_incoming()
-    return outer if outer and not outer._request.ended else None
+    return outer if outer and not outer._request.state.ended else None
 
 
 def _installed_twice(outer: IncomingRequest) -> Reply:
     problem = "the middleware is installed twice: remove the inner one, and name its routes in the outer one"
-    return text_reply(500, str(outer._request.forbid(problem)))
-
-
-class _RouteEntry:
-    """A route of the configuration."""
-
-    def __init__(self, options: Route) -> None:
-        self.options = options
-        self.incoming = options.get("incoming")
-        self._warnings = Warnings()
-
-    def should_work(self, method: str) -> bool:
-        return self.incoming == "require" or method in ("POST", "PUT", "PATCH", "DELETE")
-
-    def warn(self, method: str, path: str, warning: str, pattern: str, id: str) -> None:
-        self._warnings.log_once(warning, (method, pattern), f"{method} {path!r}", id)
+    return text_reply(500, str(outer._request.state.forbid(problem)))
 
 
 class Service:
-    """The options of one middleware. A wrong one raises ValueError or TypeError."""
+    """The options of one middleware. A wrong one raises ValueError or TypeError.
+
+    Like all of ``concordat.adapters``, this class is unstable.
+    """
 
     def __init__(self, **options: Unpack[ServiceOptions]) -> None:
-        _check_options(options, ServiceOptions.__optional_keys__)
-        self._default = _RouteEntry(options)
+        check_options(options, ServiceOptions.__optional_keys__)
+        self._default = RouteEntry(options)
         self._keys = load_keys(options.get("signing_keys"))
 
         self._max_timeout = options.get("max_timeout", MAX_TIMEOUT)
@@ -154,17 +83,17 @@ class Service:
         self._holders: dict[int, Holder] = {}  # by process
         self._stopping = False
 
-        self._routes: list[tuple[str | None, str, _RouteEntry]] = []
+        self._routes: list[tuple[str | None, str, RouteEntry]] = []
         for pattern, route in options.get("routes", {}).items():
-            _check_options(route, Route.__optional_keys__)
+            check_options(route, Route.__optional_keys__)
             match = re.fullmatch("(?:([A-Z]+) )?(/[^{<]*)", pattern)  # a router's own placeholders would never match
             if not match:
                 raise ValueError(f"the route {pattern!r} is not a pattern such as '/orders/*' or 'POST /bookings'")
 
-            entry = _RouteEntry(self._default.options | route)
+            entry = RouteEntry(self._default.options | route)
             if not entry.incoming:
                 raise ValueError(f"the route {pattern!r} would take no part: give it incoming='accept', or remove it")
-            self._routes.append((match[1], _normalize(match[2]), entry))
+            self._routes.append((match[1], normalize(match[2]), entry))
 
     def check_key(self) -> None:
         """Raise ValueError if a route takes part, but there is no key to verify a transaction, except in test mode.
@@ -173,7 +102,7 @@ class Service:
         """
         routes = [self._default, *(route for _, _, route in self._routes)]
         takes_part = any(route.incoming in ("accept", "require") for route in routes)
-        if takes_part and not self._keys and not _testmode.active:
+        if takes_part and not self._keys and not testmode.active:
             raise ValueError(
                 "this service has routes that take part in transactions, but no key to verify one: set "
                 f"{KEYS_VARIABLE} or the option signing_keys. In a test, turn on concordat.testing before the "
@@ -233,7 +162,7 @@ class Service:
         if outer := _outer_request():
             return _installed_twice(outer)
 
-        if self._route(method, path).incoming == "require" and not _testmode.active:
+        if self._route(method, path).incoming == "require" and not testmode.active:
             return text_reply(400, f"this route requires a transaction, and the header {TRANSACTION_HEADER} is missing")
         return None
 
@@ -241,7 +170,7 @@ class Service:
         self, runtime: Runtime, method: str, path: str, arrival: Arrival
     ) -> IncomingRequest | Reply | None:
         route = self._route(method, path)
-        if route.incoming == "ignore" and not _has_dot_segment(path):
+        if route.incoming == "ignore" and not has_dot_segment(path):
             return self._ordinary(method, path)
 
         try:
@@ -253,14 +182,14 @@ class Service:
             return _installed_twice(outer)  # it would replace the receipts of this one
 
         expects_work = route.should_work(method) and not header.end
-        warn = functools.partial(route.warn, method, _normalize(path))
+        warn = functools.partial(route.warn, method, normalize(path))
         holder = self._holder(arrival)
         return await _Admission(
             self, holder, runtime, arrival, header, signature, route.options, expects_work, warn
         ).decide()
 
     def _verify(
-        self, method: str, path: str, route: _RouteEntry, arrival: Arrival
+        self, method: str, path: str, route: RouteEntry, arrival: Arrival
     ) -> tuple[TransactionHeader, Signature]:
         """Return the header with the timeout that applies here, or raise a ValueError that says why it is refused."""
         now = milliseconds(time.time())
@@ -268,14 +197,14 @@ class Service:
 
         if header.end and method != "OPTIONS":
             raise ValueError("a request that ends a hold must have the method OPTIONS")
-        if _has_dot_segment(path):
+        if has_dot_segment(path):
             raise ValueError(
-                f"routers disagree about the path {_normalize(path)}, so its route is unknown: send it without the "
+                f"routers disagree about the path {normalize(path)}, so its route is unknown: send it without the "
                 "segments '.' and '..'"
             )
         if not route.incoming and not header.end:  # the hold's route may accept only POST
             raise ValueError(
-                f"{method} {_normalize(path)} takes no part in transactions: name it in the option routes with "
+                f"{method} {normalize(path)} takes no part in transactions: name it in the option routes with "
                 "incoming='accept', or call it as local work"
             )
 
@@ -289,10 +218,10 @@ class Service:
                 self._holders[os.getpid()] = Holder(name, self._ordinal)
             return self._holders[os.getpid()]
 
-    def _route(self, method: str, path: str) -> _RouteEntry:
+    def _route(self, method: str, path: str) -> RouteEntry:
         methods = (None, method, "GET") if method == "HEAD" else (None, method)  # routers give HEAD to a GET handler
         for wanted, pattern, route in self._routes:
-            if wanted in methods and any(fnmatchcase(_normalize(path) + end, pattern) for end in ("", "/")):
+            if wanted in methods and any(fnmatchcase(normalize(path) + end, pattern) for end in ("", "/")):
                 return route
         return self._default
 
@@ -357,13 +286,13 @@ class _Admission:
             return await self._busy()
 
         request = self._new_request(holding=False)
-        request.second_call_advice = advice or request.second_call_advice
+        request.state.second_call_advice = advice or request.state.second_call_advice
         return self._join(request)
 
     async def _begin_hold(self) -> IncomingRequest | Reply:
         if obstacle := self._obstacle():
             request = self._new_request(holding=False)
-            request.forbid(f"this service cannot hold a transaction between calls, because {obstacle}")
+            request.state.forbid(f"this service cannot hold a transaction between calls, because {obstacle}")
             return await self._answer(request)
 
         # Workers that all spent their threads on new holds could not pass on the calls of the hold that they wait for.
@@ -373,9 +302,9 @@ class _Admission:
             return await self._busy()
 
         request = self._new_request(holding=True)
-        self.holder.begin(request, self.signature, self.service._max_holds)
+        request.hold = self.holder.begin(request.state, request.abandon, self.signature, self.service._max_holds)
         if worker:
-            self.holder.relay.listen(worker, request.remaining())
+            self.holder.relay.listen(worker, request.state.remaining())
         return self._join(request)
 
     def _obstacle(self) -> str:
@@ -398,31 +327,36 @@ class _Admission:
     async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
         request, hold = self._new_request(holding=True), self.holder.find(self.header, step)
         if not hold:  # a new branch would not see the earlier calls
-            request.fail(lost_hold("the service has rolled back the earlier calls of this transaction"))
+            request.state.fail(lost_hold("the service has rolled back the earlier calls of this transaction"))
             return await self._answer(request)
 
         try:
-            await hold.enter(request, step)
+            if await hold.enter(request.state, request.abandon):
+                request.hold = hold
+                await hold.rewind(request.state, step)
         except BaseException as error:  # a cancellation, perhaps in the middle of a rollback
-            request.fail(lost_hold("a call was cancelled", error))
+            request.state.fail(lost_hold("a call was cancelled", error))
             await self._join(request).aend(None)
             raise
 
-        if self.header.end and not request.failure:
-            hold.take_all(request)
-        return await self._answer(request) if self.header.end or request.failure else self._join(request)
+        if self.header.end and not request.state.failure:
+            request.adopt(hold.take_all(request.state))
+        return await self._answer(request) if self.header.end or request.state.failure else self._join(request)
 
     async def _drop_hold(self, step: str) -> Reply:
         request = self._new_request(holding=False)
         if hold := self.holder.find(self.header, step):
-            await hold.drop(request)
+            request.adopt(hold.drop(request.state))
+            await hold.end()
+            await request.close(commit=False)
+            self.holder.report_rollback(request.state, request.take_callbacks())
         else:
-            request.fail(lost_hold("it has ended already, so its protected reads are unknown"))
+            request.state.fail(lost_hold("it has ended already, so its protected reads are unknown"))
         await request.vote(succeeded=False)
 
-        if failure := request.failure:
+        if failure := request.state.failure:
             return text_reply(409, failure.message, self.signature.sign_response(str(failure.header)))
-        outcome = ReceiptsHeader("none", sorted(request.protected_reads))
+        outcome = ReceiptsHeader("none", sorted(request.state.protected_reads))
         return text_reply(200, "the hold is rolled back", self.signature.sign_response(str(outcome)))
 
     async def _answer(self, request: Request) -> Reply:

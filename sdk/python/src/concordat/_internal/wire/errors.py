@@ -1,3 +1,5 @@
+"""The errors that the application sees."""
+
 from __future__ import annotations
 
 
@@ -67,8 +69,3 @@ class ClusterError(Error):
         super().__init__(message, id)
         self.details = details or {}
         self.reason = self.details.get("reason", "")
-
-
-TWO_ENGINES = (
-    "if this request reaches the database through two engines or aliases, such as a sync and an async one, use only one"
-)

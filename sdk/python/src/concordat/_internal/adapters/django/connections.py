@@ -29,17 +29,23 @@ from django.db import close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.utils import load_backend
 
-from .. import _testmode, _versions
-from .._callbacks import followers
-from .._database import Database, Dialect, check_strict
-from .._dbapi import Connection
-from .._driver import Lease, PoolTimeoutError
-from .._request import LOCAL, Bound, Request, callback_decorators, context, current, has_wrapped
-from .._runtime import Callback, thread_cleanups
-from ._rollback import RollbackHooks
-from ._session import FirstSession, SessionChanges
+from ...branch.dialect import UNSUPPORTED, Dialect
+from ...branch.driver import Lease, PoolTimeoutError
+from ...branch.mysql import MYSQL
+from ...branch.pool import Database
+from ...branch.postgres import POSTGRES
+from ...context import LOCAL, Bound, context
+from ...request import testmode
+from ...request.callbacks import followers
+from ...request.context import check_strict, current
+from ...request.request import Request, callback_decorators, has_wrapped
+from ...runtime import Callback, thread_cleanups
+from .. import versions
+from ..dbapi import Connection
+from .rollback import RollbackHooks
+from .session import FirstSession, SessionChanges
 
-_DIALECTS: dict[str, Dialect] = {"postgresql": "postgres", "mysql": "mysql"}
+_DIALECTS: dict[str, Dialect] = {"postgresql": POSTGRES, "mysql": MYSQL}
 
 
 def install() -> None:
@@ -56,7 +62,7 @@ def install() -> None:
 
 def check_databases() -> None:
     """Raise ImproperlyConfigured for a database that cannot take part, except in test mode."""
-    for alias, entry in () if _testmode.active else connections.settings.items():
+    for alias, entry in () if testmode.active else connections.settings.items():
         is_exempt = entry.get("CONCORDAT", {}).get("LOCAL") or entry["ENGINE"] == "django.db.backends.dummy"
         if not is_exempt and load_backend(entry["ENGINE"]).DatabaseWrapper.vendor not in _DIALECTS:
             raise ImproperlyConfigured(f"{_refusal(alias)}. In a test, call concordat.testing.start() in the settings")
@@ -92,7 +98,7 @@ def _extend(wrapper: Any) -> Any:
         return wrapper
 
     if missing := [name for name in (*_blank_state(), "_close", "_set_autocommit") if not hasattr(wrapper, name)]:
-        raise ImproperlyConfigured(f"{_versions.needs('django')}, whose DatabaseWrapper lacks {missing}")
+        raise ImproperlyConfigured(f"{versions.needs('django')}, whose DatabaseWrapper lacks {missing}")
     wrapper.__class__ = _with_mixin(wrapper.__class__)
     wrapper._init_mixin()
     return wrapper
@@ -147,6 +153,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
         self._init_mixin()
 
     def _init_mixin(self) -> None:
+        self._concordat_dialect = _DIALECTS.get(self.vendor, UNSUPPORTED)
         self._loan: _Loan | None = None
         self._loan_lock = threading.RLock()  # another thread may return the loan
         self._last_request: Request | None = None  # that has used the session last
@@ -166,7 +173,7 @@ class _Mixin(_Backend):  # type: ignore[misc]
             super().connect()
             return
 
-        request.check()
+        request.state.check()
         with Bound(LOCAL):
             _refuse_open_transaction(self, request)
             autocommit = self.settings_dict["AUTOCOMMIT"]
@@ -174,17 +181,22 @@ class _Mixin(_Backend):  # type: ignore[misc]
                 autocommit = self.autocommit
             database = _database(self)
 
-        branch = database.join(request, lambda wait: _Loan(self, database, request, wait).lease)
+        scheduler = request.join(database, lambda wait: _Loan(self, database, request, wait).lease)
+        branch = scheduler.branch
         if branch.held and branch not in request.storage:
-            request.storage[branch] = held = Connection(branch, autocommit=True)
+            request.storage[branch] = held = Connection(request, scheduler, autocommit=True)
             try:
                 branch.lease.pooled.adapt(held, self)
             except Exception as error:  # the handler must not catch it and go on with the first call's tenant
-                raise request.forbid(f"the held session could not be given this call's settings: {error}") from error
+                raise request.state.forbid(
+                    f"the held session could not be given this call's settings: {error}"
+                ) from error
             finally:
                 held.close()
 
-        _state(self).update(_blank_state(), connection=Connection(branch, autocommit), autocommit=autocommit)
+        _state(self).update(
+            _blank_state(), connection=Connection(request, scheduler, autocommit), autocommit=autocommit
+        )
         self._notice_other_session()  # connecting may have run statements as local work
 
     def close(self) -> None:
@@ -302,8 +314,8 @@ class _Mixin(_Backend):  # type: ignore[misc]
 def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
     """The run could not see that transaction's work, would wait for its locks, and would not roll back with it."""
     is_open = wrapper.in_atomic_block
-    if wrapper.vendor == "postgresql" and wrapper.connection is not None and not wrapper.connection.closed:
-        is_open = is_open or bool(wrapper.connection.info.transaction_status)
+    if wrapper.connection is not None:
+        is_open = is_open or wrapper._concordat_dialect.is_in_transaction(wrapper.connection)
 
     if request.in_test_mode:
         # A test may have one. But a block inside those of a TestCase is the application's, and fails in production.
@@ -311,7 +323,7 @@ def _refuse_open_transaction(wrapper: _Mixin, request: Request) -> None:
         is_open = any(of_test_case) and not of_test_case[-1]
 
     if is_open:
-        raise request.forbid(
+        raise request.state.forbid(
             f"an atomic block on {wrapper.alias!r} is older than the transaction, which cannot commit inside it: move "
             "the block into the transaction function. With ATOMIC_REQUESTS, mark the view with non_atomic_requests"
         )
@@ -324,12 +336,12 @@ def _guard(execute: Callable[..., Any], sql: str, params: Any, many: bool, detai
             check_strict()
         wrapper._session_changes.note(sql, params, wrapper)
     elif not hasattr(details["cursor"], "concordat_joined"):
-        raise request.forbid(
+        raise request.state.forbid(
             f"this cursor of {wrapper.alias!r} is older than the transaction, and would commit apart from it: "
             "open a cursor inside the transaction, or both open and use it in concordat.local()"
         )
     elif wrapper.atomic_blocks and wrapper.atomic_blocks[0].durable:
-        raise request.forbid(
+        raise request.state.forbid(
             "atomic(durable=True) promises a commit at its end, but the transaction commits later: remove durable and "
             "make what relies on the commit a job, as docs/guides/job-queues.md shows. If it may be lost, move it to "
             "on_commit; if the block may commit alone, run it in concordat.local()"
@@ -348,7 +360,7 @@ class _Loan:
         wrapper._connect_within(wait)
         connection, self._session_changes = wrapper.connection, wrapper._session_changes
 
-        if request.in_test_mode and (wrapper.in_atomic_block or database.dialect == "other"):
+        if request.in_test_mode and (wrapper.in_atomic_block or database.dialect is UNSUPPORTED):
             # Another connection would not see the test's transaction, or its database in memory.
             self.lease = Lease(connection, lambda: None, lambda: None, in_transaction=wrapper.in_atomic_block)
             return
@@ -396,7 +408,7 @@ class _Alias(Database):
 
     def __init__(self, wrapper: _Mixin) -> None:
         super().__init__(
-            _DIALECTS.get(wrapper.vendor, "other"),
+            wrapper._concordat_dialect,
             wrapper.settings_dict.get("CONCORDAT", {}).get("PARTICIPANT"),
             _refusal(wrapper.alias),
         )

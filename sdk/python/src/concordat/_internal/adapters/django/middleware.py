@@ -23,9 +23,12 @@ from django.http import HttpRequest, HttpResponse, HttpResponseBase, StreamingHt
 from django.urls import set_urlconf
 from django.utils.module_loading import import_string
 
-from .. import local
-from ..adapters import Arrival, IncomingRequest, Reply, Service, hide_header, report_exception
-from ._connections import check_databases
+from ...request.arrival import Arrival, hide_header
+from ...request.context import local
+from ...request.incoming import IncomingRequest, report_exception
+from ...request.service import Service
+from ...wire.reply import Reply
+from .connections import check_databases
 
 Context = Callable[[], AbstractContextManager[None]]
 

@@ -12,11 +12,13 @@ from typing import Any
 
 from django.db.backends.signals import connection_created
 
-from .._dbapi import Connection
-from .._driver import PoolTimeoutError, query
-from .._errors import ConflictError
-from .._request import LOCAL, LOCK_TIMEOUT, Bound, Failure
-from .._statements import UNKNOWN, analyze
+from ...branch.driver import PoolTimeoutError, query
+from ...branch.statement import UNKNOWN
+from ...context import LOCAL, Bound
+from ...localtx.sqltext.analysis import analyze
+from ...wire.errors import ConflictError
+from ...wire.failure import LOCK_TIMEOUT, Failure
+from ..dbapi import Connection
 
 # Every ordinary statement passes here, so most must be ruled out cheaply.
 _COMMAND = re.compile(r"\s*(/\*|(set|reset|use)\b)", re.IGNORECASE)
@@ -39,7 +41,7 @@ class SessionChanges:
         if not may_change_session or sql.startswith(_OF_DJANGO):
             return
 
-        statement = analyze(sql, wrapper.vendor == "postgresql", parameters)
+        statement = analyze(sql, wrapper._concordat_dialect, parameters)
         if statement.session and UNKNOWN not in statement.session:
             self.names.update(statement.session)
         elif "session" in statement.traits:
@@ -56,12 +58,12 @@ class FirstSession:
 
     def adapt(self, held: Connection, wrapper: Any) -> None:
         """Copy the settings of a later call's own connection to the held one, or fail the run."""
-        request = held.branch.request
+        request = held.request
         with Bound(LOCAL):
             others, values = self._inspect(held, wrapper)
 
         if others != self.changes.others or repr(wrapper.settings_dict["OPTIONS"]) != self._options:
-            raise request.forbid(
+            raise request.state.forbid(
                 f"this call expects another session of {wrapper.alias!r} than the transaction's first call has opened, "
                 "perhaps with another tenant: use one alias for each tenant, or one transaction for each"
             )
@@ -83,12 +85,14 @@ class FirstSession:
         if not may_differ and not of_functions:  # the usual case, which needs no second connection
             return 0, {}
 
-        request = held.branch.request
+        request = held.request
         try:
-            wrapper._connect_within(request.connection_timeout)
+            wrapper._connect_within(request.state.connection_timeout)
         except PoolTimeoutError as error:
             message = "no connection of the pool became free, from which this call could take its settings"
-            raise request.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
+            raise request.state.fail(
+                Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)
+            ) from error.__cause__
 
         try:
             own = wrapper._session_changes

@@ -19,16 +19,24 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import sqlalchemy.pool
 from sqlalchemy import Engine, NullPool, Pool, PoolResetState, QueuePool, exc, util
 
-from .. import _testmode, _versions
-from .._branch import Branch
-from .._database import Database, Dialect, check_strict
-from .._dbapi import Connection, CursorCall
-from .._driver import Lease, PoolTimeoutError, query
-from .._errors import Error
-from .._request import LOCAL, Bound, Request, Scope, current, has_wrapped
-from .._runtime import Asyncio, Runtime
-from .._savepoints import LocalTransaction
-from .._statements import Statement
+from ...branch.dialect import UNSUPPORTED, Dialect
+from ...branch.driver import Lease, PoolTimeoutError, query
+from ...branch.mysql import MYSQL
+from ...branch.pool import Database
+from ...branch.postgres import POSTGRES
+from ...branch.state import RunState
+from ...branch.statement import Statement
+from ...context import LOCAL, Bound
+from ...localtx.overlap import Scheduler
+from ...localtx.scope import Scope
+from ...localtx.transaction import LocalTransaction
+from ...request import testmode
+from ...request.context import check_strict, current
+from ...request.request import Request, has_wrapped
+from ...runtime import Asyncio, Runtime
+from ...wire.errors import Error
+from .. import versions
+from ..dbapi import Connection, CursorCall
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine
@@ -38,22 +46,15 @@ EngineT = TypeVar("EngineT", "Engine", "AsyncEngine")
 
 # The library must know a driver's errors and transactions.
 _DRIVERS: dict[str, Dialect] = {
-    "psycopg": "postgres",
-    "psycopg2": "postgres",
-    "asyncpg": "postgres",
-    "mysqldb": "mysql",
-    "pymysql": "mysql",
-    "aiomysql": "mysql",
-    "asyncmy": "mysql",
+    "psycopg": POSTGRES,
+    "psycopg2": POSTGRES,
+    "asyncpg": POSTGRES,
+    "mysqldb": MYSQL,
+    "pymysql": MYSQL,
+    "aiomysql": MYSQL,
+    "asyncmy": MYSQL,
 }
 
-_DESTINATION = {
-    "postgres": (
-        "SELECT pg_catalog.inet_server_addr(), pg_catalog.inet_server_port(), pg_catalog.current_database(), "
-        "current_user, current_schema"
-    ),
-    "mysql": "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER()",
-}
 
 _pool_wait: ContextVar[float] = ContextVar("concordat_pool_wait", default=float("inf"))
 
@@ -75,7 +76,7 @@ def wrap(
     sync = engine if isinstance(engine, Engine) else engine.sync_engine
     if wrapped_database(sync):
         raise ValueError("the engine or its pool is wrapped already")
-    if sync.driver not in _DRIVERS and not _testmode.active:
+    if sync.driver not in _DRIVERS and not testmode.active:
         raise ValueError(f"{_refusal(sync)}. In a test, turn on concordat.testing before the engine is wrapped")
     _check_private_parts(sync)
     has_wrapped.set()
@@ -86,7 +87,7 @@ def wrap(
 
     dialect.do_begin = _intercept(dialect.do_begin, _begin)
     dialect.set_isolation_level = _intercept(dialect.set_isolation_level, _set_isolation_level)
-    if database.dialect == "postgres":
+    if database.dialect.read_only:
         dialect.set_readonly = _intercept(dialect.set_readonly, _set_readonly)
     return engine
 
@@ -110,12 +111,12 @@ def _check_private_parts(engine: Engine) -> None:
         parts += [(engine.pool, "_timeout"), (engine.pool, "_max_overflow")]
 
     if missing := [name for owner, name in parts if not hasattr(owner, name)]:
-        raise RuntimeError(f"{_versions.needs('sqlalchemy')}, which lacks {missing}")
+        raise RuntimeError(f"{versions.needs('sqlalchemy')}, which lacks {missing}")
 
 
 class _Engine(Database):
     def __init__(self, engine: Engine, participant: str | None, delay_commit_listeners: bool | None) -> None:
-        super().__init__(_DRIVERS.get(engine.driver, "other"), participant, _refusal(engine))
+        super().__init__(_DRIVERS.get(engine.driver, UNSUPPORTED), participant, _refusal(engine))
         self.engine = engine
         self.delay_commit_listeners = delay_commit_listeners
         self._destination: object = None
@@ -124,7 +125,7 @@ class _Engine(Database):
     def may_route(self) -> bool:
         """Whether the application's code opens a connection for each checkout, and so could choose its database."""
         pool = self.engine.pool
-        if not isinstance(pool, NullPool) or self.dialect not in _DESTINATION:
+        if not isinstance(pool, NullPool) or not self.dialect.destination:
             return False
         has_creator = getattr(pool._creator, "__module__", None) != sqlalchemy.create_engine.__module__
         return has_creator or bool(self.engine.dialect.dispatch.do_connect)
@@ -155,7 +156,7 @@ class _Engine(Database):
         return lease
 
     def _check_destination(self, connection: Any) -> None:
-        destination = query(connection, _DESTINATION[self.dialect])
+        destination = query(connection, self.dialect.destination)
         self._destination = self._destination or destination
         if destination != self._destination:
             raise Error(
@@ -167,9 +168,9 @@ class _Engine(Database):
 class _AsyncEngine(_Engine):
     blocks = False
 
-    def new_lock(self, request: Request) -> AbstractContextManager[object]:
-        if not isinstance(request.runtime, Asyncio) or request.runtime.loop is not asyncio.get_running_loop():
-            raise request.forbid(
+    def new_lock(self, state: RunState) -> AbstractContextManager[object]:
+        if not isinstance(state.runtime, Asyncio) or state.runtime.loop is not asyncio.get_running_loop():
+            raise state.forbid(
                 "an asyncio engine needs the ASGI middleware or an async transaction function on its loop"
             )
         return _GreenletLock()
@@ -226,12 +227,12 @@ def _check_out(pool: Pool, database: _Engine, request: Request) -> PooledConnect
         if database._destination:
             try:
                 with Bound(LOCAL):
-                    database.lease(request.remaining()).release()  # to see where this checkout would go
+                    database.lease(request.state.remaining()).release()  # to see where this checkout would go
             except Error as error:
-                raise request.forbid(str(error)) from None
+                raise request.state.forbid(str(error)) from None
 
-    branch = database.join(request, database.lease)
-    connection = PooledConnection(branch, autocommit=True)
+    connection = PooledConnection(request, request.join(database, database.lease), autocommit=True)
+    branch = connection.branch
 
     # The pool's listeners may set a tenant for each checkout, but the pool has seen only the request's first. So tell
     # them that the connection has come back and is taken again.
@@ -266,7 +267,7 @@ class _ListenerState:
 
 
 def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bool) -> None:
-    branch, request = connection.branch, connection.branch.request
+    branch, request = connection.branch, connection.request
     assert request.hold
     states, record = request.hold.storage, branch.lease.pooled._connection_record
 
@@ -298,7 +299,7 @@ def _check_out_in_hold(pool: Pool, connection: PooledConnection, begins_call: bo
             (state.variables.copy() if begins_call else copy_context()).run(check_in)
             pool.dispatch.checkout(connection, record, connection)
     except Exception as error:  # the handler must not catch it and go on with another tenant
-        raise request.forbid(f"a listener of the pool has failed on the held session: {error}") from error
+        raise request.state.forbid(f"a listener of the pool has failed on the held session: {error}") from error
 
     if not restores_settings:  # the listeners will undo their own changes, as they do between any two requests
         branch.unrestorable_session, states[record] = unrestorable, _ListenerState.of(connection)
@@ -312,8 +313,8 @@ def _keeping_user_variables(connection: PooledConnection, begins_call: bool) -> 
     believes it has cleared @tenant would leave the first call's tenant in place. So its statements are sent again.
     """
     branch = connection.branch
-    assert branch.request.hold
-    sent: list[CursorCall] = branch.request.hold.storage.setdefault(branch.lease.pooled, [])
+    assert connection.request.hold
+    sent: list[CursorCall] = connection.request.hold.storage.setdefault(branch.lease.pooled, [])
 
     for method, args, options in sent if begins_call else ():
         with connection.cursor() as cursor:
@@ -342,14 +343,14 @@ class PooledConnection(Connection):
 
     is_detached = False
 
-    def __init__(self, branch: Branch, autocommit: bool) -> None:
-        super().__init__(branch, autocommit)
+    def __init__(self, request: Request, scheduler: Scheduler, autocommit: bool) -> None:
+        super().__init__(request, scheduler, autocommit)
         self.is_valid = True
         self.session_scope: Scope | None = None  # of the session that has opened this connection
         self.after_commit: Callable[[], None] | None = None
         self._rolled_back: LocalTransaction | None = None
 
-        self._pooled = pooled = branch.lease.pooled
+        self._pooled = pooled = self.branch.lease.pooled
         self.info, self.record_info = pooled.info, pooled.record_info
         # The callbacks reset options, which end with this object anyway.
         self._connection_record = SimpleNamespace(finalize_callback=[], starttime=pooled._connection_record.starttime)

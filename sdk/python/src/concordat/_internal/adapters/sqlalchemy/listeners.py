@@ -17,7 +17,7 @@ from sqlalchemy import inspect, util
 from sqlalchemy.orm import Session
 from sqlalchemy.orm.attributes import set_committed_value
 
-from .._request import Request
+from ...request.request import Request
 
 _BUILT_IN = {*vars(Session()), *dir(Session)} - {"info"}
 _REMEDY = "let them give their effects to concordat.after_commit, and pass delay_commit_listeners=False to wrap"
@@ -62,7 +62,7 @@ class RollbackListeners:
         dispatch: Any = session.dispatch
         listeners = [listener for listener in dispatch.after_rollback if listener is not self._own]
         soft_listeners = list(dispatch.after_soft_rollback)
-        if not (listeners or soft_listeners) or request.ended or request.failure:
+        if not (listeners or soft_listeners) or request.state.ended or request.state.failure:
             return
 
         transaction = session.get_transaction()
@@ -105,7 +105,7 @@ class CommitListeners:
         def delay(session: Session) -> None:
             self.restore()
             self._own(session)
-            if not self._request.ended:  # otherwise this only ends a transaction that has read
+            if not self._request.state.ended:  # otherwise this only ends a transaction that has read
                 self._delay(listeners, on_loop, declared)
 
         if listeners := [listener for listener in dispatch.after_commit if listener is not self._own]:
@@ -119,11 +119,11 @@ class CommitListeners:
     def _delay(self, listeners: Iterable[Callable[[Session], object]], on_loop: bool, declared: bool) -> None:
         self._at_commits.append(_collected(self._session))
         if not declared:
-            self._request.forbid(
+            self._request.state.forbid(
                 "the session has after_commit listeners, which would run although the transaction may still roll back: "
                 f"{_REMEDY}. If they keep their data only on the session, pass delay_commit_listeners=True instead"
             )
-        if self._request.failure:  # an exception here would leave the session in the middle of its commit
+        if self._request.state.failure:  # an exception here would leave the session in the middle of its commit
             return
 
         loaded = [(instance, dict(inspect(instance).dict)) for instance in self._session]
@@ -141,7 +141,7 @@ class CommitListeners:
     def check(self) -> None:
         """Only the listeners know which part of the collected data belongs to which local transaction."""
         if any(collected != _collected(self._session) for collected in self._at_commits):
-            self._request.forbid(
+            self._request.state.forbid(
                 "the session's after_commit listeners must wait for the global commit, but session.info or an "
                 f"attribute has changed since their local commit: commit once, or {_REMEDY}"
             )

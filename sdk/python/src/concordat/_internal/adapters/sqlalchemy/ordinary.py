@@ -13,8 +13,8 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
-from .._callbacks import followers
-from .._request import current
+from ...request.callbacks import followers
+from ...request.context import current
 
 
 @dataclass
@@ -59,7 +59,7 @@ def _note_connection(session: Session, transaction: SessionTransaction, connecti
         followed.connections.append(connection)
 
 
-# The listeners of _sessions call the next two. A further listener of these events would count as the application's.
+# The module sessions calls the next two. A further listener of these events would count as the application's.
 def note_commit(session: Session) -> None:
     if followed := _innermost(session):
         followed.committed = True

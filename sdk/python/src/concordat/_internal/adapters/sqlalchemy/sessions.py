@@ -8,12 +8,16 @@ from typing import Any
 from sqlalchemy import Connection, Engine, event, inspect, util
 from sqlalchemy.orm import InstanceState, Session, SessionTransaction, SessionTransactionOrigin
 
-from .._dbapi import Cursor
-from .._driver import query
-from .._request import LEFT_OPEN, Request, Scope, current, logger
-from . import _ordinary
-from ._engines import PooledConnection, wrapped_database
-from ._listeners import CommitListeners, RollbackListeners
+from ...branch.driver import query
+from ...localtx.scope import Scope
+from ...localtx.transaction import LEFT_OPEN
+from ...log import logger
+from ...request.context import current
+from ...request.request import Request
+from ..dbapi import Cursor
+from . import ordinary
+from .engines import PooledConnection, wrapped_database
+from .listeners import CommitListeners, RollbackListeners
 
 _OLDER = "commit or close the session before the transaction function, or open one inside the transaction"
 
@@ -29,7 +33,7 @@ class _Sessions:
         self.written: weakref.WeakKeyDictionary[InstanceState[Any], bool] = weakref.WeakKeyDictionary()  # if inserted
         self.scopes: dict[SessionTransaction | None, Scope] = {}  # of the transactions that have not committed
         self._test_connections: set[Connection] = set()
-        request.before_vote.append(self.check)
+        request.state.before_vote.append(self.check)
         request.after_run.append(self.end)
         request.after_response.append(self._detach_listeners)
 
@@ -44,11 +48,11 @@ class _Sessions:
         """Changes that no statement has sent yet would commit alone later."""
         try:
             if any(s.new or s.deleted or any(map(s.is_modified, s.dirty)) for s in list(self.begun)):
-                self.request.forbid(LEFT_OPEN)
+                self.request.state.forbid(LEFT_OPEN)
             for listeners in list(self.begun.values()):
                 listeners.check()
         except Exception as error:
-            self.request.forbid(f"a session was still in use when the request ended: {error!r}", error)
+            self.request.state.forbid(f"a session was still in use when the request ended: {error!r}", error)
 
     def _detach_listeners(self) -> None:
         for listeners in list(self.begun.values()):
@@ -93,7 +97,7 @@ class _Sessions:
 
 
 def _sessions(request: Request) -> _Sessions:
-    with request.mutex:
+    with request.state.mutex:
         sessions: _Sessions = request.storage.get(Session) or request.storage.setdefault(Session, _Sessions(request))
     return sessions
 
@@ -105,7 +109,7 @@ def _innermost(session: Session) -> SessionTransaction | None:
 @event.listens_for(Session, "after_transaction_create")
 def _note_begin(session: Session, transaction: SessionTransaction) -> None:
     if (request := current()) and transaction.origin is not SessionTransactionOrigin.SUBTRANSACTION:
-        _sessions(request).scopes[transaction] = Scope(request)
+        _sessions(request).scopes[transaction] = Scope(request.open_scopes)
         if not transaction.parent and session not in _sessions(request).begun:
             _sessions(request).begun[session] = CommitListeners(
                 request, session, _note_commit, RollbackListeners(request, session, _note_rollback)
@@ -114,14 +118,14 @@ def _note_begin(session: Session, transaction: SessionTransaction) -> None:
 
 @event.listens_for(Session, "after_commit")
 def _note_commit(session: Session) -> None:
-    _ordinary.note_commit(session)
+    ordinary.note_commit(session)
     if (request := current()) and (scope := _sessions(request).scopes.pop(_innermost(session), None)):
         scope.close()
 
 
 @event.listens_for(Session, "after_rollback")
 def _note_rollback(session: Session) -> None:
-    _ordinary.note_rollback(session)
+    ordinary.note_rollback(session)
     if (request := current()) and (scope := _sessions(request).scopes.get(_innermost(session))):
         scope.rolled_back = True
 
@@ -141,7 +145,7 @@ def _refuse_older(request: Request, session: Session) -> _Sessions:
     # Its connection is not the branch's. Ending its transaction here would silently end a SET LOCAL or a snapshot.
     sessions = _sessions(request)
     if session not in sessions.begun:
-        raise request.forbid(f"this session's transaction is older than the run: {_OLDER}")
+        raise request.state.forbid(f"this session's transaction is older than the run: {_OLDER}")
     return sessions
 
 
@@ -176,7 +180,7 @@ def _refuse_undone(session: Session, state: InstanceState[Any]) -> None:
     if request := current():
         _refuse_older(request, session)
         if state.has_identity and state in _undone:
-            raise request.forbid(
+            raise request.state.forbid(
                 f"a run that has failed has written this {state.class_.__name__}, so SQLAlchemy would not write it "
                 "again: create or load it inside the transaction function"
             )
@@ -197,6 +201,6 @@ def _refuse_bypass(cursor: object, *statement_and_context: Any) -> None:
         return
     else:
         advice = _OLDER
-    raise request.forbid(
+    raise request.state.forbid(
         f"this connection would commit apart from the run: {advice}; or do the work in concordat.local()"
     )

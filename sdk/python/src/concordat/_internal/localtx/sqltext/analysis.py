@@ -8,14 +8,11 @@ from __future__ import annotations
 
 import functools
 import re
-from dataclasses import dataclass, field
-from typing import Any, Final, Literal
+from typing import Any, Final
 
-from ._tokens import Token, split, tokenize
-
-Trait = Literal["control", "notify", "session-lock", "advisory-lock", "advisory-unlock", "write", "session", "own-wait"]
-
-UNKNOWN: Final = "?"  # a setting whose name or scope the text does not show
+from ...branch.dialect import Dialect
+from ...branch.statement import UNKNOWN, Statement
+from .tokens import Token, split, tokenize
 
 # These patterns match the outline of one statement: its keywords and symbols, each followed by a space.
 _SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?\S+ $")
@@ -53,39 +50,8 @@ _PLAIN_WORDS = """
 PLAIN_WORDS: Final = frozenset(_PLAIN_WORDS.split())
 
 
-@dataclass
-class Statement:
-    """All that is sent to the database as one text. Instances are cached, so do not change them."""
-
-    traits: set[Trait] = field(default_factory=set)
-    local: list[str] = field(default_factory=list)  # PostgreSQL's settings that it changes for the transaction
-    session: list[str] = field(default_factory=list)  # and those that it changes for the session
-    mentions_isolation: bool = False
-    is_plain_read: bool = False  # as sdk/testdata/plain-reads.json defines it, for PostgreSQL
-
-    # These are set only if the text is a single statement.
-    outline: str = ""
-    savepoint: tuple[str, str] | None = None  # the verb (savepoint, release or rollback) and the name
-
-    @property
-    def is_dml(self) -> bool:
-        return self.outline.startswith(("insert ", "update ", "delete ", "replace "))
-
-    @property
-    def is_locking_read(self) -> bool:
-        return "write" in self.traits and self.outline.lstrip("( ").startswith("select ")
-
-    @property
-    def names_session_lock(self) -> bool:
-        """Whether it takes or releases one of PostgreSQL's advisory locks for the session."""
-        return not self.traits.isdisjoint({"advisory-lock", "advisory-unlock"})
-
-    @property
-    def changes_settings(self) -> bool:
-        return bool(self.local) or "session" in self.traits
-
-
-def analyze(sql: str, postgres: bool, parameters: object = None) -> Statement:
+def analyze(sql: str, dialect: Dialect, parameters: object = None) -> Statement:
+    postgres = dialect.has_postgres_syntax
     statement = _cached(sql, postgres) if len(sql) <= _LONGEST_CACHED_TEXT else _analyze(sql, postgres)
     if parameters and UNKNOWN in statement.local + statement.session:
         return _analyze(sql, postgres, parameters)

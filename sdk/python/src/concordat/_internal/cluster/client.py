@@ -1,4 +1,4 @@
-"""The calls to the cluster: finding a node, and repeating tries."""
+"""The calls to the cluster, such as Submit and Release: finding a node, and repeating tries."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from concurrent import futures
 from contextlib import suppress
 from dataclasses import dataclass
 
-from ._detector import FailureDetector
-from ._errors import ClusterError
-from ._node import STATUS_TIMEOUT, Json, Node, Status, TryError, in_background
-from ._runtime import Backoff, Runtime
+from ..runtime import Backoff, Runtime
+from ..wire.errors import ClusterError
+from .detector import FailureDetector
+from .node import STATUS_TIMEOUT, Json, Node, Status, TryError, in_background
 
 TRY_TIMEOUT = 5.0
 
@@ -65,7 +65,22 @@ class Cluster:
             if not await backoff.pause():
                 raise ClusterError(f"no leader was found before the deadline: {problem}")
 
-    async def call(
+    async def submit(self, runtime: Runtime, body: Json, deadline: float, tries: Tries) -> Json:
+        """Ask for the commit of the transaction that the body names."""
+        return await self._call(runtime, body["id"], "", body, deadline, tries)
+
+    async def release(self, runtime: Runtime, id: str, body: Json, deadline: float) -> Json:
+        """Ask for the rollback of a run. The answer has its outcome, which may be COMMIT."""
+        return await self._call(runtime, id, f"/{id}:release", body, deadline)
+
+    async def get(self, runtime: Runtime, id: str, deadline: float) -> Json:
+        return await self._call(runtime, id, f"/{id}", None, deadline)
+
+    async def check(self, runtime: Runtime, id: str, deadline: float) -> Json:
+        """Ask whether a chosen id is free."""
+        return await self._call(runtime, id, f"/{id}:check", {}, deadline)
+
+    async def _call(
         self, runtime: Runtime, id: str, path: str, body: Json | None, deadline: float, tries: Tries | None = None
     ) -> Json:
         """Repeat a request until it has an answer, after ``admit``."""
@@ -94,11 +109,12 @@ class Cluster:
         finally:
             self._unanswered.discard(token)
 
-    async def notify(self, runtime: Runtime, path: str, body: Json) -> None:
-        """Send one try of at most 1 s, and ignore its result."""
+    async def report(self, runtime: Runtime, id: str, report: Json) -> None:
+        """Tell of a rollback, with one try of at most 1 s whose result is ignored."""
+        content = json.dumps({"report": report}).encode()
         if status := self._status:
             with suppress(TryError):
-                await runtime.block(functools.partial(status.send, path, json.dumps(body).encode(), 1))
+                await runtime.block(functools.partial(status.send, f"/{id}:report", content, 1))
 
     def _try(self, status: Status, path: str, content: bytes | None, timeout: float) -> Json:
         """Send one try, and wait until it has ended or is better sent to another node."""

@@ -5,29 +5,29 @@ from __future__ import annotations
 import hmac
 import os
 import re
-import secrets
-import string
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
+
+from .names import (
+    BUSY,
+    DONE,
+    ID,
+    MAX_RECEIPTS,
+    MAX_TICKETS,
+    MAX_TIMEOUT,
+    PARTICIPANT,
+    SERVICE_NAME,
+    Tickets,
+    random_name,
+)
 
 TRANSACTION_HEADER: Final = "Concordat-Transaction"
 RECEIPTS_HEADER: Final = "Concordat-Receipts"
 RUN_HEADER: Final = "Concordat-Run"
 KEYS_VARIABLE: Final = "CONCORDAT_SIGNING_KEYS"
 
-# A name of one of these forms is safe in a SQL literal.
-ID: Final = r"(?!\.+(?::|$))[A-Za-z0-9._-]{1,48}"
-PARTICIPANT: Final = r"[a-z0-9-]{1,64}"
 
-SERVICE_NAME: Final = r"[A-Za-z0-9._-]{1,64}"
-Tickets = dict[str, str]  # from the name of a service to HOLDER.STEP, BUSY or DONE
-BUSY: Final = "busy"
-DONE: Final = "done"
-
-MAX_RECEIPTS: Final = 64
-MAX_TICKETS: Final = 32
-MAX_TIMEOUT: Final = 60.0
 CLOCK_SKEW: Final = 30.0
 MAX_REASON: Final = 1000  # the most characters that a service can put into its caller's error
 
@@ -37,15 +37,6 @@ _PARAMETERS = {
     "expires": "[0-9]{1,15}",
     "call": "[A-Za-z0-9]{16}",
 }
-
-
-def random_name(length: int, alphabet: str = string.ascii_letters + string.digits) -> str:
-    number = secrets.randbelow(len(alphabet) ** length)  # a system call for each character would be slow
-    characters = []
-    for _ in range(length):
-        number, digit = divmod(number, len(alphabet))
-        characters.append(alphabet[digit])
-    return "".join(characters)
 
 
 def load_keys(keys: Sequence[str] | None) -> list[str]:

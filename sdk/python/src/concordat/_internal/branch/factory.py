@@ -1,0 +1,21 @@
+"""Chooses the kind of a new branch."""
+
+from __future__ import annotations
+
+from .branch import Branch
+from .dialect import Dialect
+from .mysql import MYSQL, MySQLBranch
+from .pool import Database
+from .postgres import POSTGRES, PostgresBranch
+from .state import RunState
+from .testmode import OrdinaryBranch
+
+_BRANCHES: dict[Dialect, type[Branch]] = {POSTGRES: PostgresBranch, MYSQL: MySQLBranch}
+
+
+def new_branch(state: RunState, database: Database, step: int | None, in_test_mode: bool) -> Branch:
+    """Return a branch without a connection, or fail the run if the database cannot take part."""
+    kind = OrdinaryBranch if in_test_mode else _BRANCHES.get(database.dialect)
+    if not kind:
+        raise state.forbid(database.refusal)
+    return kind(state, database, step)

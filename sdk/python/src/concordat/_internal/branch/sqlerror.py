@@ -1,0 +1,34 @@
+"""What the errors of the databases mean. A string is a SQLSTATE of PostgreSQL, and a number is of MariaDB and MySQL."""
+
+from __future__ import annotations
+
+from ..wire.failure import LOCK_TIMEOUT
+
+CONFLICTS: dict[object, str] = {
+    **dict.fromkeys(["55P03", 1205, 3572], LOCK_TIMEOUT),
+    **dict.fromkeys(["40P01", 1213, 1614], "deadlock"),
+    **dict.fromkeys(["40001", 1020], "serialization"),
+    1613: "",
+}
+NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
+REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
+NO_ROUTINE = {"3F000", "42883", 1305, 1370}
+SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
+COMMITTED_BY_APPLICATION = "YC003"
+IMPLICIT_COMMIT = 1399
+READ_ONLY_VIOLATION = "25006"
+
+
+def error_code(error: BaseException) -> object:
+    """Return the error number of MariaDB and MySQL, or the SQLSTATE of PostgreSQL."""
+    if error.args and isinstance(error.args[0], int):
+        return error.args[0]
+    return getattr(error, "sqlstate", None) or getattr(error, "pgcode", None)
+
+
+def is_disconnection(error: BaseException) -> bool:
+    """Return whether the session has ended. The drivers' own errors have no code, or one of MySQL's client."""
+    code = error_code(error)
+    if isinstance(error, OSError) or not code:
+        return True
+    return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in (1053, 1927, 2006, 2013, 4031)

@@ -1,0 +1,89 @@
+"""All that a branch knows about the run for which it works."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Sequence
+
+from ..runtime import Runtime
+from ..wire.errors import Error, NoTransactionError, RollbackOnlyError, RunTimeoutError
+from ..wire.failure import Failure
+from ..wire.signing import TransactionHeader
+from .isolation import Isolation
+
+
+class RunState:
+    """The terms of a run in one request, and whether it has failed. Durations are seconds.
+
+    The request makes it and passes it down. So branches, local transactions and holds need not know the request.
+    """
+
+    def __init__(
+        self, runtime: Runtime, header: TransactionHeader, keys: Sequence[str], isolation: Isolation | None, limit: str
+    ) -> None:
+        """``limit`` completes the message "the run has exceeded"."""
+        self.runtime = runtime
+        self.header = header
+        self.id = header.id
+        self.run = header.run
+        self.keys = keys
+        self.isolation = isolation
+        self.independent = False
+        self.second_call_advice = ""
+        self.reports_reads = False  # the run may go on after this request, and must know its protected reads (L3)
+        self.expires = time.monotonic() + header.timeout_ms / 1000
+        self.timeout = Failure(RunTimeoutError, f"the run has exceeded {limit}")
+        self.mutex = threading.RLock()  # never held while waiting
+
+        self.has_begun_branch = False
+        self.has_many_subtransactions = False
+        self.protected_reads: set[str] = set()  # the participants where one has ended
+        self.before_vote: list[Callable[[], object]] = []  # called only if the request would succeed
+
+        self.failure: Failure | None = None
+        self.unavailable = False  # a database or service could not take part; only the report depends on it (L14)
+        self.ended = False  # it takes no more work
+        self.voted = False  # the failure is final
+
+    @property
+    def connection_timeout(self) -> float:
+        """How many seconds it waits for a connection that others use: one of the pool, or that of a branch."""
+        return max(1, self.header.lock_timeout_ms / 1000)
+
+    def remaining(self) -> float:
+        return self.expires - time.monotonic()
+
+    def fail(self, failure: Failure) -> Error:
+        """Record a failure unless a graver one is known, and return its error."""
+        with self.mutex:
+            if not self.voted and (not self.failure or failure.gravity > self.failure.gravity):
+                self.failure = failure
+        return failure.error(self.id)
+
+    def forbid(self, message: str, cause: BaseException | None = None) -> Error:
+        """Forbid the commit. An earlier failure stays, because it may be the reason, and a conflict may be retried."""
+        with self.mutex:
+            return self.fail(self.failure or Failure(RollbackOnlyError, message, cause))
+
+    def check(self) -> None:
+        """Raise an error unless the request may do more work."""
+        if self.ended:
+            raise NoTransactionError(
+                "the request has ended, or has begun to stream its response: do this work earlier, or with a new "
+                "session in concordat.local() if it may commit alone. Work for after the commit belongs in a job "
+                "queue: see docs/guides/job-queues.md",
+                self.id,
+            )
+        self.check_failure()
+
+    def check_failure(self) -> None:
+        if self.failure:
+            raise self.failure.error(self.id)
+        if self.remaining() <= 0:
+            raise self.fail(self.timeout)
+
+    def may_commit(self) -> bool:
+        if not self.failure and self.remaining() <= 0:
+            self.fail(self.timeout)
+        return not self.failure

@@ -1,0 +1,220 @@
+"""The end of a run: the caller asks the cluster to commit what is prepared, or releases it."""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+
+from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
+from ..cluster.node import Json
+from ..runtime import Backoff
+from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
+from ..wire.names import participant_of
+from .options import Outcome, Result
+from .report import Report
+from .run import Attempts, RetryError, Run
+
+
+def _aborted(id: str, answer: Json) -> AbortedError:
+    reason = answer.get("reason") or {}
+    code, participant = reason.get("code", ""), reason.get("participant", "")
+    message = f"transaction {id} was aborted by {participant or 'the cluster'} ({code}): {reason.get('message', '')}"
+    return AbortedError(message, id, code, participant)
+
+
+def _outcome(id: str, answer: Json) -> Outcome:
+    heuristic = answer.get("heuristic", "HEURISTIC_NONE")
+    if heuristic != "HEURISTIC_NONE":
+        advice = "a branch was lost or settled by hand, so an operator must check the data"
+        raise UnknownOutcomeError(f"transaction {id} has the outcome {heuristic}: {advice}", id, heuristic)
+    return Outcome(answer["outcome"]) if answer.get("outcome") in ("COMMIT", "ABORT") else Outcome.UNDECIDED
+
+
+class Committer:
+    """Makes the calls to the cluster for one transaction. It raises RetryError if another run may succeed."""
+
+    def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
+        self._cluster = cluster
+        self._attempts = attempts
+        self._chosen_id = attempts.options.id
+        self.report = Report(cluster, attempts)
+
+    async def get(self, id: str) -> Outcome:
+        await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
+        return _outcome(id, await self._cluster.get(self._attempts.runtime, id, self._attempts.deadline))
+
+    async def admit(self) -> tuple[str, str]:
+        """Wait until a run may start. Return the prefix of its id, and its ``since``."""
+        status = await self._cluster.admit(self._attempts.runtime, self._attempts.deadline)
+        return status.body.get("id_prefix", ""), status.body["index"]
+
+    async def await_unused(self, id: str) -> None:
+        """Return if a chosen id is free. Otherwise report what another call has done with it."""
+        deadline = max(self._attempts.deadline, time.monotonic() + 1)
+        backoff, seen_undecided = Backoff(self._attempts.runtime, deadline), False
+        while True:
+            try:
+                answer = await self._cluster.check(self._attempts.runtime, id, deadline)
+            except ClusterError as error:
+                if seen_undecided or error.reason == "MAY_HAVE_COMMITTED":
+                    raise self._unknown(error) from error.__cause__
+                raise
+            if answer.get("free"):
+                return
+
+            other = answer.get("transaction") or {}
+            outcome = _outcome(id, other)
+            if outcome is Outcome.COMMIT:
+                raise AlreadyCommittedError(f"transaction {id} has been committed before", id)
+            if outcome is Outcome.ABORT:
+                raise _aborted(id, other)
+
+            seen_undecided = True
+            if not await backoff.pause():
+                raise UnknownOutcomeError(f"another call has begun transaction {id}, which is still undecided", id)
+
+    async def submit_payloads(self, branches: list[Json], id: str, since: str) -> Result[None]:
+        """Commit a transaction that has no run."""
+        tries = Tries()
+        try:
+            answer = await self._submit(id, {"since": since, "branches": branches}, tries, self._attempts.deadline)
+        except ClusterError as error:
+            raise (self._unknown(error) if tries.unanswered else self._failed(error)) from error.__cause__
+        return self._result(id, answer)
+
+    async def end(self, run: Run, succeeded: bool) -> Result[None] | None:
+        """Return None if the run is rolled back without a Submit."""
+        result, rolled_back = None, False
+        try:
+            prepared = await run.vote(succeeded)
+            if not prepared or run.cancelled:
+                await run.close(commit=False)
+                may_have_left_branches = run.called or run.own_receipts()
+                if may_have_left_branches:
+                    await self._release(run)
+                rolled_back = True
+                return None
+
+            self.report.is_logged = True
+            result = await self._commit(run)
+        except (Error, RetryError) as error:
+            rolled_back = not isinstance(error, UnknownOutcomeError)
+            raise
+        finally:
+            await run.close()
+            for reset in run.after_run:
+                await reset(result is not None)
+            if rolled_back:
+                await run.run_callbacks(committed=False)
+
+        if run.called and not run.all_receipts():
+            await self._release(run)  # a failed call, also one of a service, may have left a branch
+        await run.run_callbacks(committed=True)
+        return result
+
+    async def _commit(self, run: Run) -> Result[None]:
+        if not run.all_receipts() and not run.payloads:
+            return Result(None, run.id)
+
+        own, tries = run.own_receipts(), Tries()
+        body: Json = {
+            **run.identity(),
+            "report": self.report.body(),
+            "receipts": run.receipts,
+            "own_receipts": own,
+            "branches": run.payloads,
+        }
+        try:
+            answer, others_awaited = await self._submit(run.id, body, tries, self._attempts.deadline), True
+        except ClusterError as error:
+            answer, others_awaited = await self._recover(run, error, tries), False
+
+        # The decision is logged, so the caller may settle its own branches without waiting for their agents.
+        committed = answer["outcome"] == "COMMIT"
+        settled = await run.close(committed)
+        if committed and not settled:
+            # The agents commit them, and the cluster waits for that unless they are listed as the caller's own.
+            body |= {"receipts": run.receipts + own, "own_receipts": []}
+            answer["pending"] = sorted({*answer.get("pending", ()), *map(participant_of, own)})
+
+        # The application's next read must see the commit. A repeated Submit only waits for the agents (L7).
+        if committed and not (settled and others_awaited):
+            deadline = min(self._attempts.deadline, time.monotonic() + TRY_TIMEOUT)
+            with suppress(ClusterError):  # the agents commit the rest later
+                answer |= {"pending": (), **await self._submit(run.id, body, Tries(), deadline)}
+        return self._result(run.id, answer)
+
+    async def _recover(self, run: Run, error: ClusterError, tries: Tries) -> Json:
+        """Handle a failed Submit. Return an answer if the run has committed nevertheless."""
+        if not tries.sent:
+            await run.close(commit=False)
+
+        # A proxy may have repeated a Submit that was sent, so only the Release can allow a rollback.
+        outcome = await self._release(run)
+        if outcome == "COMMIT":
+            participants = [*map(participant_of, run.receipts), *(branch["participant"] for branch in run.payloads)]
+            return {"outcome": outcome, "pending": sorted(set(participants))}
+        if outcome == "ABORT":
+            await run.close(commit=False)
+        elif tries.unanswered:
+            raise self._unknown(error)
+        elif tries.sent:
+            run.take_callbacks()  # none may run while a copy of the Submit could commit
+        raise self._failed(error)
+
+    def _failed(self, error: ClusterError) -> Exception:
+        """Return what to raise for a Submit that has certainly not committed."""
+        self.report.is_logged = False
+        if error.details.get("action") != "RETRY":
+            self.report.note_failure("CLUSTER_ERROR")
+            return error
+
+        self.report.note_failure("OTHER_CONFLICT", error.details.get("participant", ""))
+        self._cluster.doubt()  # the next run needs a new Status
+        conflict = ConflictError(str(error), error.id)
+        conflict.__cause__ = error
+        return RetryError(conflict)
+
+    async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
+        body = {"id": id, "wait": "COMPLETED", "chosen_id": self._chosen_id is not None, **body}
+        deadline = max(deadline, time.monotonic() + 1)  # a hopeless try would only make the outcome unknown
+        tries.stop_runs = not body["branches"]  # with payloads, it may only be waiting for a slow vote
+        answer = await self._cluster.submit(self._attempts.runtime, body, deadline, tries)
+        if answer.get("outcome") not in ("COMMIT", "ABORT"):
+            tries.sent = tries.unanswered = True
+            raise ClusterError("the response to the Submit has no outcome", id)
+        return answer
+
+    async def _release(self, run: Run) -> str | None:
+        # The tries go on after the waiting, or the locks would stay until the run's timeout.
+        return await self._attempts.runtime.wait(self._send_release(run), 1)
+
+    async def _send_release(self, run: Run) -> str | None:
+        body = {**run.identity(), "receipts": run.all_receipts()}
+        if run.state.failure and run.state.failure.participant:
+            body["participant"] = run.state.failure.participant
+        try:
+            answer = await self._cluster.release(self._attempts.runtime, run.id, body, time.monotonic() + 10)
+        except ClusterError:
+            return None  # the agents roll back at the run's timeout
+        return answer.get("outcome")
+
+    def _result(self, id: str, answer: Json) -> Result[None]:
+        if _outcome(id, answer) is Outcome.ABORT:
+            error = _aborted(id, answer)
+            if error.code == "CONFLICT" and not self._chosen_id:  # a chosen id stays aborted
+                self.report.note_failure("OTHER_CONFLICT", error.participant)
+                raise RetryError(ConflictError(str(error), id))
+            raise error
+
+        results = {
+            branch["participant"]: branch[key]
+            for branch in answer.get("branches", ())
+            for key in ("result", "result_base64")
+            if key in branch
+        }
+        return Result(None, id, tuple(answer.get("pending", ())), results)
+
+    def _unknown(self, error: ClusterError) -> UnknownOutcomeError:
+        message = f"transaction {error.id} may have committed: ask for its outcome with Client.get ({error})"
+        return UnknownOutcomeError(message, error.id)

@@ -1,0 +1,51 @@
+"""What `tx list`, the console and the span show about a transaction (L14)."""
+
+from __future__ import annotations
+
+import time
+
+from ..cluster.client import Cluster
+from ..cluster.node import Json
+from ..wire.errors import AbortedError, AlreadyCommittedError, UnknownOutcomeError
+from .run import Attempts
+
+
+class Report:
+    """That of one transaction, over all its runs."""
+
+    def __init__(self, cluster: Cluster, attempts: Attempts) -> None:
+        self._cluster = cluster
+        self._attempts = attempts
+        self._last_failure: Json = {}
+
+        self.last_id = ""
+        self.was_raised_by_function = False  # the error that ends the transaction
+        self.is_logged = False  # the cluster has, or may have, a decision about the last run
+
+    def body(self) -> Json:
+        duration = f"{time.monotonic() - self._attempts.started:.3f}s"
+        return {
+            "name": self._attempts.options.name[-100:],
+            "duration": duration,
+            "retries": self._attempts.retries,
+            **self._last_failure,
+        }
+
+    def note_failure(self, kind: str, participant: str = "") -> None:
+        self._last_failure = {"failure": kind, **({"participant": participant} if participant else {})}
+
+    async def send_rollback(self, error: BaseException) -> None:
+        """Tell the cluster of a rollback that it has not logged, so that `tx list` and the console show it (L14)."""
+        has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
+        if not self.last_id or self.is_logged or (has_other_outcome and not self.was_raised_by_function):
+            return
+
+        cancelled = not isinstance(error, Exception)
+        if cancelled:
+            self.note_failure("CANCELED")
+
+        sending = self._cluster.report(self._attempts.runtime, self.last_id, self.body())
+        if cancelled:
+            self._attempts.runtime.spawn(sending)
+        else:
+            await sending

@@ -1,0 +1,105 @@
+"""One run of the caller's function, and how long it waits for locks (L5 and L9)."""
+
+from __future__ import annotations
+
+import json
+import random
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from ..cluster.node import Json
+from ..request.request import Request
+from ..runtime import Runtime
+from ..wire.errors import Error
+from ..wire.names import MAX_TIMEOUT, milliseconds, random_name
+from ..wire.signing import TransactionHeader
+from .options import Options
+
+
+@dataclass
+class Attempts:
+    """How many runs a transaction has had, and how many more it may have. Times are those of time.monotonic."""
+
+    runtime: Runtime
+    options: Options
+    in_test_mode: bool = False
+    started: float = field(default_factory=time.monotonic)
+    retries: int = 0
+
+    @property
+    def deadline(self) -> float:
+        return self.started + self.options.deadline
+
+    @property
+    def may_retry(self) -> bool:
+        return self.options.max_retries is None or self.retries < self.options.max_retries
+
+
+class Deadlocks:
+    """The names of a client's transactions that probably deadlock: a long lock wait has timed out in the last 10 s."""
+
+    def __init__(self) -> None:
+        self._until: dict[str, float] = {}
+
+    def __contains__(self, name: str) -> bool:
+        return self._until.get(name, 0) > time.monotonic()
+
+    def add(self, name: str) -> None:
+        # Threads need no lock for a copy. A name that a race loses comes back with its next timeout.
+        now = time.monotonic()
+        self._until = {other: until for other, until in self._until.items() if until > now} | {name: now + 10}
+
+
+def payload_branch(participant: str, payload: object) -> Json:
+    # The copy fails now if the payload is not JSON, and stays the same for all tries.
+    return {"participant": participant, "payload": json.loads(json.dumps(payload, allow_nan=False))}
+
+
+class Run(Request):
+    is_caller = True
+
+    def __init__(self, attempts: Attempts, keys: Sequence[str], deadlocks: Deadlocks, id: str, since: str) -> None:
+        options = attempts.options
+        timeout = min(options.timeout, attempts.deadline - time.monotonic())
+        self.cut_short = timeout < options.timeout
+        if self.cut_short:
+            limit = "the deadline: raise the option deadline, or do less"
+        else:
+            limit = f"its timeout of {timeout:g} s: raise the option timeout, or do less"
+
+        # A run must wait in the database's queue, or it never gets a popular row. But no database sees a deadlock
+        # across two databases, and only a lock timeout ends one. The jitter lets one side survive.
+        self.detects_deadlocks = False
+        if not attempts.may_retry:
+            lock_timeout = timeout * random.uniform(0.25, 0.5)
+        elif options.name in deadlocks:
+            age = time.monotonic() - attempts.started
+            lock_timeout = min((0.010 + 0.003 * age) * random.uniform(0.5, 1.5), MAX_TIMEOUT)
+        else:
+            lock_timeout = min(random.uniform(1, 1.5), timeout / 2)
+            self.detects_deadlocks = True
+
+        times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)
+        self.in_test_mode = attempts.in_test_mode
+        holds = options.hold and not self.in_test_mode
+        header = TransactionHeader(id, random_name(15), *times, tickets={} if holds else None)
+        super().__init__(attempts.runtime, header, keys, options.isolation, limit)
+
+        self.since = since
+        self.payloads: list[Json] = []
+        self.cancelled = False
+
+    def add_payload(self, participant: str, payload: object) -> None:
+        self.payloads.append(payload_branch(participant, payload))
+
+    def identity(self) -> Json:
+        """Return the fields that the Submit and the Release share. With "held", the agents end lost holds."""
+        return {"run": self.header.run, "since": self.since, **({} if self.tickets is None else {"held": True})}
+
+
+class RetryError(Exception):
+    """The run is rolled back, and the next one may succeed."""
+
+    def __init__(self, error: Error) -> None:
+        self.error = error

@@ -1,0 +1,45 @@
+"""The caller in test mode, which needs no cluster (L13)."""
+
+from __future__ import annotations
+
+from ..branch.testmode import OrdinaryBranch
+from ..cluster.client import Cluster, Tries
+from ..cluster.node import Json
+from ..request.testmode import Mode
+from ..wire.errors import ClusterError, ConflictError
+from .commit import Committer
+from .options import Outcome, Result
+from .run import Attempts, RetryError, Run
+
+
+class CommitterInTestMode(Committer):
+    """It replaces every call to the cluster. Outcomes are not recorded, so a chosen id is always free."""
+
+    def __init__(self, mode: Mode, attempts: Attempts) -> None:
+        super().__init__(Cluster([]), attempts)
+        self._mode = mode
+
+    async def get(self, id: str) -> Outcome:
+        raise ClusterError("test mode does not record outcomes", id, {"reason": "NOT_FOUND"})
+
+    async def admit(self) -> tuple[str, str]:
+        return "", "0"
+
+    async def await_unused(self, id: str) -> None:
+        return None
+
+    async def _release(self, run: Run) -> str | None:
+        return None
+
+    async def _submit(self, id: str, body: Json, tries: Tries, deadline: float) -> Json:
+        self._mode.payloads += [(branch["participant"], branch["payload"]) for branch in body["branches"]]
+        return {"outcome": "COMMIT"}
+
+    async def _commit(self, run: Run) -> Result[None]:
+        if self._mode.force_retry and self._attempts.may_retry and not self._attempts.retries:
+            raise RetryError(ConflictError("test mode has forced a retry", run.id))
+
+        for branch in run.branches:
+            assert isinstance(branch, OrdinaryBranch)
+            await branch.run(branch.commit)
+        return await super()._commit(run)

@@ -1,0 +1,84 @@
+"""Holds must leave threads and connections for other requests (H7)."""
+
+from __future__ import annotations
+
+import functools
+import threading
+import time
+from collections.abc import Callable
+
+from ..branch.driver import Lease
+from ..branch.pool import Database
+from ..branch.state import RunState
+from ..wire.errors import ConflictError
+from ..wire.failure import LOCK_TIMEOUT, Failure
+
+_MAX_HOLDS_WITHOUT_POOL_LIMIT = 8
+
+
+class ThreadBudget:
+    """Keeps one of the server's threads free.
+
+    If all of them waited for a row that a hold has locked, the call that would unlock it could not enter.
+    """
+
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()
+        self._holds: set[object] = set()  # each reserves a thread until it ends
+        self._requests: set[object] = set()  # the other requests of runs
+
+    def admit_hold(self, key: object, threads: float) -> bool:
+        with self._mutex:
+            if admitted := self._has_room(threads):
+                self._holds.add(key)
+        return admitted
+
+    def admit_request(self, key: object, threads: float, other_worker_holds: bool) -> bool:
+        with self._mutex:
+            if admitted := self._has_room(threads) or not (self._holds or other_worker_holds):
+                self._requests.add(key)
+        return admitted
+
+    def release(self, key: object) -> None:
+        with self._mutex:
+            self._holds.discard(key)
+            self._requests.discard(key)
+
+    def _has_room(self, threads: float) -> bool:
+        return len(self._holds) + len(self._requests) + 1 < threads
+
+
+@functools.cache
+def budget_of(process: int) -> ThreadBudget:
+    """All services of a process share the server's threads."""
+    return ThreadBudget()
+
+
+def lease_for_hold(
+    state: RunState, database: Database, max_holds: int | None, lease: Callable[[float], Lease], seconds: float
+) -> Lease:
+    """Take a connection within that many seconds, once there is a place among the pool's held branches."""
+    deadline = time.monotonic() + seconds
+    size = database.pool_size()
+    if size == 1:
+        raise state.forbid(
+            "this service cannot hold, because its pool has one connection, which ordinary requests need too: "
+            "raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
+        )
+
+    limit = max_holds or (size * 3 // 4 if size else _MAX_HOLDS_WITHOUT_POOL_LIMIT)
+    place = database.held_branches.join(limit)
+    try:
+        if not place.done():
+            database.wait(place, seconds)
+        if not place.done():
+            state.check()
+            message = f"the pool has had its max holds of {limit} for {seconds:.1f} s: raise its size or max_holds"
+            raise state.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
+        taken = lease(max(0.001, deadline - time.monotonic()))
+    except BaseException:
+        database.held_branches.leave(place)
+        raise
+
+    taken.after_return = lambda: database.held_branches.leave(place)
+    return taken

@@ -1,0 +1,213 @@
+"""A local transaction is a savepoint of the branch. Its commit releases that, and its rollback returns to it (L1).
+
+Only one, the *current* transaction, has savepoints. The module overlap decides which.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+
+from ..branch.branch import Branch
+from ..branch.statement import Statement
+from .settings import Settings
+from .shared_reads import SharedReads
+from .transaction import LocalTransaction, Savepoint, forbid_overlap
+
+
+class Savepoints:
+    """Those of one request in one branch."""
+
+    def __init__(self, branch: Branch, settings: Settings, shared: SharedReads) -> None:
+        self._branch = branch
+        self._state = branch.state
+        self._dialect = branch.dialect
+        self._settings = settings
+        self._shared = shared
+
+        self.open: set[LocalTransaction] = set()  # that have sent a statement
+        self.current: LocalTransaction | None = None
+        self.finished = False  # the request has had its last turn
+
+    # What the application asks for. These take the branch's lock.
+
+    def set_savepoint(self, transaction: LocalTransaction, name: str) -> None:
+        with self._branch.lock:
+            assert transaction.scope
+            transaction.savepoints.append(Savepoint(name, transaction.scope.for_savepoint()))
+            if self.has_savepoints(transaction):
+                self._branch.defer(f"SAVEPOINT concordat_{len(transaction.savepoints)}")
+
+    def release_savepoint(self, transaction: LocalTransaction, index: int) -> None:
+        with self._branch.lock:
+            self._close_savepoints(transaction, index, rolled_back=False)
+            if self.has_savepoints(transaction):
+                self._branch.defer(f"RELEASE SAVEPOINT concordat_{index + 1}")
+
+    def roll_back_to(self, transaction: LocalTransaction, index: int) -> None:
+        with self._branch.lock:
+            savepoint = transaction.savepoints[index]
+            self._close_savepoints(transaction, index, rolled_back=not transaction.read_only)
+            transaction.savepoints.append(Savepoint(savepoint.name, savepoint.scope.for_savepoint()))
+            transaction.aborted = False
+
+            if savepoint.lost_settings:
+                forbid_overlap(
+                    self._state,
+                    "one has run while the other had a SET LOCAL in a savepoint, which cannot be undone now",
+                )
+            if self.has_savepoints(transaction):
+                self._undo(transaction, index + 1)
+
+    def end(self, transaction: LocalTransaction, commit: bool) -> None:
+        """Commit or roll back. A commit raises an error if the transaction's writes are lost."""
+        committed = commit and not transaction.aborted  # PostgreSQL's COMMIT rolls back after an error
+        if transaction.scope:
+            transaction.scope.rolled_back |= not committed and not transaction.read_only
+            transaction.scope.close()
+        self._close_savepoints(transaction, 0, rolled_back=False)
+
+        if self._branch.connected and transaction.last_statement:
+            with self._branch.lock:
+                self.finish(transaction, commit)
+
+        if commit and transaction.wrote:
+            if self.finished or not self._branch.connected:
+                self._state.check()
+            self._branch.check()
+
+    # For the scheduler, which has the lock.
+
+    def has_written(self, current: LocalTransaction) -> bool:
+        if not current.wrote:
+            with self._branch.fragile():
+                current.wrote = self._branch.has_written(current.counters)
+        return current.wrote
+
+    def has_savepoints(self, transaction: LocalTransaction) -> bool:
+        return transaction is self.current and self._branch.running
+
+    @contextmanager
+    def inside(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
+        """Make a transaction the current one, and surround its statement."""
+        transaction.wrote |= "write" in statement.traits
+        if transaction is not self.current:
+            # A read-only savepoint would pass that on to the next read.
+            is_alone = not transaction.scope and not transaction.read_only
+            transaction.shares_savepoint = is_alone and statement.is_plain_read and self._branch.shares_reads
+            self._resume(transaction)
+
+        session = None
+        if not transaction.aborted:
+            self._branch.keep_locks(statement)
+            self._settings.before_change(transaction, statement)
+            session = self._settings.session_values(statement)
+
+        try:
+            with self._branch.executing(statement):
+                yield
+        except Exception:
+            transaction.wrote = True  # the database cannot be asked now
+            transaction.aborted = self._dialect.error_aborts_transaction
+            raise
+
+        if "session" in statement.traits:
+            self._settings.keep(statement)
+            if session is None or session != self._settings.session_values(statement):
+                self._settings.note_session_change(transaction.checkout)
+
+    def _needs_savepoint(self, transaction: LocalTransaction) -> bool:
+        """A single statement needs one only if its failure would abort the whole branch."""
+        return self._dialect.error_aborts_transaction or transaction.scope is not None
+
+    def _resume(self, transaction: LocalTransaction) -> None:
+        if transaction.shares_savepoint and self._shared.can_reuse(self._branch):
+            self.current = transaction
+            return
+        self._shared.release(self._branch)
+
+        may_be_asked = transaction.scope or transaction.read_only or len(self.open) > 1
+        if may_be_asked and not transaction.wrote:
+            transaction.counters = self._branch.write_counters()
+
+        self.current = transaction
+        if self._needs_savepoint(transaction):
+            self._branch.defer("SAVEPOINT concordat_0")
+        if transaction.read_only and self._dialect.read_only:
+            self._branch.defer(self._dialect.read_only)
+        elif self._dialect.read_only_by_default and self._branch.read_only_may_differ and not transaction.read_write:
+            self._branch.defer(self._dialect.read_only_by_default)
+        self._settings.resume(transaction)
+        self._branch.defer(*(f"SAVEPOINT concordat_{i + 1}" for i in range(len(transaction.savepoints))))
+
+    def suspend(self, transaction: LocalTransaction) -> None:
+        self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        self._settings.suspend(transaction)
+        self.current = None
+
+    def finish(self, transaction: LocalTransaction, commit: bool) -> None:
+        """End a transaction in the database."""
+        self.open.discard(transaction)
+        try:
+            if not self.has_savepoints(transaction):
+                return  # it is suspended, or the whole branch is rolled back
+            if commit and not transaction.aborted:
+                self._commit(transaction)
+            else:
+                self._roll_back(transaction)
+        finally:
+            if transaction is self.current:
+                self.current = None
+            if transaction.ended and not transaction.ended.done():
+                transaction.ended.set_result(None)
+
+    def _commit(self, transaction: LocalTransaction) -> None:
+        if transaction.stale and self.has_written(transaction) and self._branch.prevents_lost_updates():
+            raise forbid_overlap(
+                self._state,
+                "one has read, the other has written since, and the first could now lose that update, which the "
+                "isolation level forbids",
+            )
+        if transaction.read_only and not self._dialect.read_only and self.has_written(transaction):
+            raise self._state.forbid("a read-only transaction has written: make it and its session read-write")
+
+        readers = [other for other in self.open if 0 < other.first_read < transaction.last_statement]
+        if not all(reader.stale for reader in readers) and self.has_written(transaction):
+            for reader in readers:
+                reader.stale = True
+
+        if transaction.shares_savepoint:
+            self._shared.keep_open()
+            return
+        if self._needs_savepoint(transaction):
+            self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        self._settings.restore(transaction)
+
+    def _roll_back(self, transaction: LocalTransaction) -> None:
+        if transaction.scope and transaction.scope.has_branches:
+            with suppress(Exception):  # the branch is then broken
+                self.has_written(transaction)  # closing a session that only read does not affect its calls
+
+        only_locked = transaction.locked_rows and not transaction.changed_rows and not transaction.aborted
+        self._branch.rolled_back_locking_read |= only_locked
+        self._undo(transaction, 0)
+        self._branch.defer("RELEASE SAVEPOINT concordat_0")
+        if transaction.shares_savepoint:
+            self._shared.check_rollback(self._branch)
+
+    def _undo(self, transaction: LocalTransaction, depth: int) -> None:
+        if transaction.read_beside:
+            # A request that fails anyway keeps its own error.
+            self._state.before_vote.append(
+                lambda: forbid_overlap(self._state, "one has read what the other then rolled back")
+            )
+
+        self._branch.defer(f"ROLLBACK TO SAVEPOINT concordat_{depth}")
+        with suppress(Exception):  # the branch is then broken, which rolls back too
+            self._branch.flush()
+
+    def _close_savepoints(self, transaction: LocalTransaction, index: int, rolled_back: bool) -> None:
+        for savepoint in transaction.savepoints[index:]:
+            savepoint.scope.rolled_back = rolled_back
+            savepoint.scope.close()
+        del transaction.savepoints[index:]

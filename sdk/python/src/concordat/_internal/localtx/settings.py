@@ -1,0 +1,106 @@
+"""Ends the settings of a local transaction with it, and keeps those of one checkout from another.
+
+PostgreSQL keeps a SET LOCAL when its savepoint is released, so the next transaction would inherit it. The routines also
+compare values to find what functions have changed, so they run even if no text names a setting.
+"""
+
+from __future__ import annotations
+
+from ..branch.branch import Branch
+from ..branch.statement import UNKNOWN, Statement
+from .transaction import Checkout, LocalTransaction, forbid_overlap
+
+RESTORE_SETTINGS = "SELECT concordat.restore_settings()"
+_SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
+
+
+class Settings:
+    """Those of a branch's session, during one request."""
+
+    def __init__(self, branch: Branch, checkouts: set[Checkout]) -> None:
+        self._branch = branch
+        self._state = branch.state
+        self._checkouts = checkouts
+        self._unknown_settings = False  # a committed transaction has left one behind
+
+    def check(self, transaction: LocalTransaction, open_transactions: set[LocalTransaction]) -> None:
+        """Fail the run if a transaction would get a setting that is not its own."""
+        own = transaction.checkout
+        if own.disturbed or any(other.changed_session for other in self._checkouts - {own}):
+            raise forbid_overlap(
+                self._state, "one has changed a setting of the session, which would also apply to the other"
+            )
+
+        if self._unknown_settings or any(other.unknown_settings for other in open_transactions - {transaction}):
+            raise self._state.forbid(
+                "an earlier local transaction has changed a setting whose name or scope is not clear from its text, so "
+                "it cannot be restored: give set_config a literal name and scope, and use one scope in each text"
+            )
+
+    def before_change(self, transaction: LocalTransaction, statement: Statement) -> None:
+        if not self._branch.saves_settings or not statement.changes_settings:
+            return
+
+        local, session = set(statement.local), set(statement.session)
+        if UNKNOWN in local or local & session or (UNKNOWN in session and transaction.saved_settings):
+            transaction.unknown_settings = True
+        if UNKNOWN in session or transaction.unknown_settings:
+            self._branch.unrestorable_session = (
+                "that call has changed a setting whose name or scope is not clear from its text: give set_config a "
+                "literal name and scope"
+            )
+
+        for savepoint in transaction.savepoints:
+            savepoint.changed_settings = True
+
+        transaction.saved_settings |= bool(local)
+        if local or self._branch.step is not None:  # a change for the session is undone only if another call follows
+            self._branch.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
+
+    def keep(self, statement: Statement) -> None:
+        """Without this, the comparison would take the statement's change of the session for a function's."""
+        if self._branch.saves_settings and statement.session:
+            self._branch.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
+
+    def restore(self, transaction: LocalTransaction) -> None:
+        """Follow the release of a committed transaction's savepoint."""
+        if self._branch.saves_settings:
+            self._branch.defer(RESTORE_SETTINGS)
+        self._unknown_settings |= transaction.unknown_settings
+
+    def suspend(self, transaction: LocalTransaction) -> None:
+        if self._branch.saves_settings and not transaction.scope:  # it will not continue, but it is compared too
+            self._branch.defer(_SUSPEND_SETTINGS)
+        elif self._branch.saves_settings:
+            with self._branch.fragile():
+                transaction.suspended_settings = self._branch.query(_SUSPEND_SETTINGS)[0][0]
+
+        for savepoint in transaction.savepoints:
+            savepoint.lost_settings = savepoint.changed_settings
+
+    def hide(self) -> None:
+        """Keep the writer's tenant or role from a read beside it. The rollback after that read brings them back."""
+        if self._branch.saves_settings:
+            self._branch.defer(_SUSPEND_SETTINGS)
+
+    def resume(self, transaction: LocalTransaction) -> None:
+        if transaction.suspended_settings:
+            self._branch.defer(f"CALL concordat.resume_settings('{transaction.suspended_settings}')")
+
+    def session_values(self, statement: Statement) -> object:
+        """Return the settings that a statement sets, if another checkout cares: the same value disturbs nobody."""
+        if len(self._checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
+            return None
+        with self._branch.fragile():
+            values = ", ".join(f"pg_catalog.current_setting('{name}', true)" for name in statement.session)
+            return self._branch.query(f"SELECT ARRAY[{values}]::pg_catalog.text")
+
+    def note_session_change(self, checkout: Checkout) -> None:
+        checkout.changed_session = True
+        for other in self._checkouts - {checkout}:
+            other.disturbed = True
+
+
+def _names(settings: list[str]) -> str:
+    """Return the argument of a routine for settings."""
+    return "'" + " ".join(name for name in settings if name != UNKNOWN) + "'"

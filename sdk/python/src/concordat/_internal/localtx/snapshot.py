@@ -1,0 +1,44 @@
+"""In MariaDB and MySQL, a local transaction must not inherit the snapshot of an earlier one unawares."""
+
+from __future__ import annotations
+
+from ..branch.branch import Branch
+from ..branch.isolation import Isolation
+from ..branch.statement import Statement
+from .transaction import LocalTransaction
+
+
+class Snapshot:
+    """That of a branch, over all its calls."""
+
+    def __init__(self) -> None:
+        self._first_reader: LocalTransaction | None = None  # whose statement may have fixed it
+        self._known_level: Isolation | None = None
+
+    def check(self, branch: Branch, transaction: LocalTransaction, statement: Statement) -> None:
+        """At REPEATABLE READ, the default, the first plain read fixes the snapshot of the whole branch.
+
+        But a transaction that locks a row and then reads relies on a snapshot from after that lock. Nothing shows
+        whether it does, so the application must declare a level.
+        """
+        only_sets = "write" not in statement.traits and statement.outline.startswith(("set ", "use "))
+        if only_sets or not branch.keeps_first_snapshot:
+            return
+
+        if not self._first_reader:
+            if not statement.is_dml and not statement.is_locking_read:
+                self._first_reader = transaction
+            return
+
+        inherits_snapshot = transaction.scope and transaction is not self._first_reader
+        if not inherits_snapshot or branch.state.isolation == "REPEATABLE READ":
+            return
+
+        self._known_level = self._known_level or branch.level()
+        if self._known_level == "REPEATABLE READ":
+            owner = "the whole service" if branch.held else "the route or transaction"
+            raise branch.state.forbid(
+                "at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what "
+                f'was committed since: give {owner} the option isolation="READ COMMITTED", or "REPEATABLE READ" to '
+                "share that snapshot"
+            )

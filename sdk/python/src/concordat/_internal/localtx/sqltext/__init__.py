@@ -1,0 +1,1 @@
+"""The scanner, which finds out what the text of a statement tells."""

@@ -1,0 +1,31 @@
+"""Warnings about code that works, but probably not as intended."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ..log import logger
+
+MANY_SUBTRANSACTIONS: Final = (
+    "%s has written in 64 or more local transactions or single statements in transaction %s. In PostgreSQL these are "
+    "subtransactions, and so many slow down the snapshots of other sessions, above all on standbys: put one local "
+    "transaction around the loop, or send a batch. This is logged once for each route or name of a transaction"
+)
+NO_WORK: Final = (
+    "%s has succeeded in transaction %s without a wrapped database or a call. If it has written, that has committed "
+    "outside the transaction: wrap the database, and pass the context on to other threads. This is logged once for "
+    "each route"
+)
+
+
+class Warnings:
+    """Logs each warning once for each place in the application's code."""
+
+    def __init__(self) -> None:
+        self._first: dict[tuple[str, object], object] = {}
+
+    def log_once(self, warning: str, place: object, subject: str, id: str) -> None:
+        """The warning has a %s for the subject, and one for the transaction's id."""
+        mark = object()
+        if self._first.setdefault((warning, place), mark) is mark:  # atomic, unlike a test and an insertion
+            logger.warning(warning, subject, id)

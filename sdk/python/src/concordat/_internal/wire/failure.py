@@ -1,0 +1,74 @@
+"""Why a run cannot commit, and how a service tells its caller, and a caller the cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from .errors import ConflictError, Error, MissingReceiptError, RollbackOnlyError, RunTimeoutError, SecondCallError
+from .signing import ReceiptsHeader
+
+LOCK_TIMEOUT: Final = "lock-timeout"
+
+# Advice in the message about a second call.
+INDEPENDENT_CALLS: Final = (
+    "with concordat.independent(). But independent calls do not see each other's writes, wait for each other's locks, "
+    "and can lose updates"
+)
+TWO_ENGINES = (
+    "if this request reaches the database through two engines or aliases, such as a sync and an async one, use only one"
+)
+
+# The failures, the gravest last, as a service reports them to its caller and a caller to the cluster.
+_FAILURES: dict[type[Error], tuple[str, str]] = {
+    ConflictError: ("conflict", "OTHER_CONFLICT"),
+    SecondCallError: ("second-call", "SECOND_CALL"),
+    MissingReceiptError: ("missing-receipt", "MISSING_RECEIPT"),
+    RunTimeoutError: ("rollback-only", "RUN_TIMEOUT"),
+    RollbackOnlyError: ("rollback-only", "ROLLBACK_ONLY"),
+}
+CONFLICT_KINDS: Final = {
+    LOCK_TIMEOUT: "LOCK_TIMEOUT",
+    "deadlock": "DEADLOCK",
+    "serialization": "SERIALIZATION_FAILURE",
+    "lost-hold": "LOST_HOLD",
+}
+
+
+@dataclass
+class Failure:
+    """Why a run cannot commit."""
+
+    kind: type[Error]
+    message: str
+    cause: BaseException | None = None
+    conflict: str = ""  # one of CONFLICT_KINDS, if known
+    participant: str = ""  # where it has happened, if known
+
+    @property
+    def is_lock_timeout(self) -> bool:
+        return self.conflict == LOCK_TIMEOUT
+
+    @property
+    def gravity(self) -> tuple[int, bool]:
+        return list(_FAILURES).index(self.kind), self.is_lock_timeout
+
+    @property
+    def header(self) -> ReceiptsHeader:
+        detail = self.participant if self.kind is SecondCallError else self.conflict
+        value = f"failed {_FAILURES[self.kind][0]} {detail}".rstrip()
+        return ReceiptsHeader(value, participant=self.participant, reason=self.message)
+
+    @property
+    def reported_kind(self) -> str:
+        return CONFLICT_KINDS.get(self.conflict, _FAILURES[self.kind][1])
+
+    def error(self, id: str) -> Error:
+        error = self.kind(self.message, id)
+        if self.cause:
+            error.__cause__ = self.cause
+        return error
+
+
+def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
+    return Failure(ConflictError, f"a hold is lost: {message}", cause, "lost-hold")

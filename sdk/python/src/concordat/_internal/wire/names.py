@@ -1,0 +1,38 @@
+"""The forms of names, and the limits that all libraries share."""
+
+from __future__ import annotations
+
+import math
+import secrets
+import string
+from typing import Final
+
+# A name of one of these forms is safe in a SQL literal.
+ID: Final = r"(?!\.+(?::|$))[A-Za-z0-9._-]{1,48}"
+PARTICIPANT: Final = r"[a-z0-9-]{1,64}"
+
+SERVICE_NAME: Final = r"[A-Za-z0-9._-]{1,64}"
+Tickets = dict[str, str]  # from the name of a service to HOLDER.STEP, BUSY or DONE
+BUSY: Final = "busy"
+DONE: Final = "done"
+
+MAX_RECEIPTS: Final = 64
+MAX_TICKETS: Final = 32
+MAX_TIMEOUT: Final = 60.0
+
+
+def random_name(length: int, alphabet: str = string.ascii_letters + string.digits) -> str:
+    number = secrets.randbelow(len(alphabet) ** length)  # a system call for each character would be slow
+    characters = []
+    for _ in range(length):
+        number, digit = divmod(number, len(alphabet))
+        characters.append(alphabet[digit])
+    return "".join(characters)
+
+
+def participant_of(receipt: str) -> str:
+    return receipt.partition("=")[0]
+
+
+def milliseconds(seconds: float) -> int:
+    return max(1, math.ceil(round(seconds * 1000, 3)))

@@ -1,0 +1,30 @@
+"""The responses that a service's library sends by itself."""
+
+from __future__ import annotations
+
+from concurrent.futures import Future
+from dataclasses import dataclass
+
+from .signing import RECEIPTS_HEADER
+
+
+@dataclass(frozen=True)
+class Reply:
+    """A response that the middleware must send instead of the application's."""
+
+    status: int
+    headers: list[tuple[str, str]]
+    body: bytes
+    callbacks_done: Future[None] | None = None
+    """As in IncomingRequest, if this request has prepared a hold."""
+
+
+def transaction_headers(receipts: str) -> list[tuple[str, str]]:
+    """A response may show data that never commits, so no cache may store it."""
+    return [(RECEIPTS_HEADER, receipts), ("Cache-Control", "no-store")]
+
+
+def text_reply(status: int, text: str, receipts: str | None = None) -> Reply:
+    body = f"concordat: {text}\n".encode()
+    headers = [("Content-Type", "text/plain; charset=utf-8"), ("Content-Length", str(len(body)))]
+    return Reply(status, [*headers, *transaction_headers(receipts)] if receipts else headers, body)
