@@ -4,25 +4,30 @@ import (
 	"fmt"
 	"maps"
 	"net/http"
+	"os"
+	"os/exec"
 	"path/filepath"
 	"slices"
+	"strings"
 	"time"
 )
 
 func init() {
 	const (
 		uncancellable = "a blocking function cannot be cancelled"
+		named         = "Flask and Django give every application a name"
 		poolless      = "Django has no pool for MariaDB and MySQL: each thread opens a session of its own"
 	)
 	blocking := Skip{"L9/cancellation*": uncancellable, "cluster/cancellation*": uncancellable, "asyncio/*": uncancellable}
-	wsgi := Skip{"L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
+	wsgi := Skip{"H1/max holds without a name*": named, "L2/cancellation*": "WSGI does not tell that the client has left", "FastAPI/*": "another framework"}
 	asgi := Skip{"gunicorn/*": "another server", "Django/WSGI*": "each request has a thread of its own"}
 	inDependency := Skip{"L7/a callback outside a run runs at once": "an async dependency keeps a local transaction open, which the callback follows"}
 	sqlalchemy := Skip{
 		"Django/*": "another ORM", "L2/a handled exception*callback": "FastAPI rolls back the session of its dependency, which drops the callback",
 		"L1/shared reads: a view that*": "SQLAlchemy runs every read in a local transaction",
 	}
-	django := Skip{"FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
+	django := Skip{"H1/max holds without a name*": named, "FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
+	flask := Skip{"Python/a service without a key*": "WSGI has no start, so its requests fail instead"}
 	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
 	skip := func(parts ...Skip) Skip {
 		all := Skip{}
@@ -37,15 +42,11 @@ func init() {
 		Variants: []Variant{
 			{Name: "sqlalchemy-asyncio+fastapi+httpx", Main: true, On: []Engine{MariaDB, Postgres, MySQL}, Skip: skip(sqlalchemy, asgi, inDependency)},
 			{Name: "django+wsgi+requests", Main: true, On: []Engine{Postgres, Pgbouncer}, Skip: skip(django, wsgi, blocking)},
-			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MariaDB, MySQL}, Skip: skip(sqlalchemy, wsgi, blocking)},
+			{Name: "sqlalchemy+flask+requests", On: []Engine{Postgres, Pgbouncer, MariaDB, MySQL}, Skip: skip(sqlalchemy, wsgi, blocking, flask)},
 			{Name: "sqlalchemy-psycopg2+fastapi+httpx2", On: []Engine{Postgres}, Skip: skip(sqlalchemy, asgi, blocking)},
 			{Name: "sqlalchemy-asyncio-psycopg+fastapi+httpx2", On: []Engine{Postgres, MariaDB}, Skip: skip(sqlalchemy, asgi, inDependency)},
 			{Name: "django-asyncio+asgi+httpx", On: []Engine{Postgres}, Skip: skip(django, asgi, Skip{"Django/on_commit keeps*": "the steps of this variant need the event loop"})},
 			{Name: "django+asgi+httpx", On: []Engine{MariaDB, MySQL}, Skip: skip(django, asgi, blocking, withoutPool)},
-		},
-		Skip: Skip{
-			"H1/max holds without a name*":  "the framework may give the name, which is known only with the first request",
-			"L1/shared reads: a view that*": "not built yet", "L1/subtransactions*": "not built yet", "L6/a function's transaction lock*": "not built yet", "L6/declared locks: a session*": "not built yet",
 		},
 		Cases: slices.Concat(pythonCases, pythonHoldCases, roundTripCases("python")),
 	}
@@ -80,6 +81,14 @@ var chosenSchema = Query("tenants", "SELECT concat(current_schema())")
 
 var pythonCases = []Case{
 	jobQueueCase("Procrastinate", "django+wsgi+requests"),
+	{Name: "Python/a service without a key does not start", On: []Engine{Postgres}, Run: func(c *C) {
+		command, env := c.System.appCommand(c, c.Language, c.Variant, c.Pools, freePort(c), []string{KeysVariable + "=", "ROUTES_WITHOUT_KEY=1"})
+		app := exec.CommandContext(c.ctx, command[0], command[1:]...)
+		app.Dir, app.Env = c.TempDir(), append(os.Environ(), env...)
+
+		output, err := app.CombinedOutput()
+		c.Check(err != nil && strings.Contains(string(output), "set "+KeysVariable), "the application has ended with %v: %s", err, output)
+	}},
 	{Name: "Python/each use has the tenant that the application has chosen", On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.Request(chooseSchema("tenant"), chosenSchema, chooseSchema("public"), chosenSchema).OK("tenant", "public")
 	}},

@@ -45,6 +45,8 @@ SERVICE = {
         **{f"/{name}": {"incoming": "accept", "isolation": level} for name, level in LEVELS.items()},
     },
 }
+if not os.environ.get("CONCORDAT_SIGNING_KEYS") and not os.environ.get("ROUTES_WITHOUT_KEY"):
+    del SERVICE["routes"]  # with them, it would not start
 if os.environ.get("SERVICE_NAME"):
     SERVICE["service_name"] = os.environ["SERVICE_NAME"]
 if os.environ.get("MAX_HOLDS"):
