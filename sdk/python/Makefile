@@ -12,7 +12,7 @@ unexport PYTHONDONTWRITEBYTECODE
 check: .venv/installed
 	.venv/bin/ruff format --check --config pyproject.toml . $(APP)
 	.venv/bin/ruff check --config pyproject.toml . $(APP)
-	PYTHONPATH=src .venv/bin/lint-imports --no-cache
+	PYTHONPATH=src .venv/bin/lint-imports --no-cache --no-logo
 	.venv/bin/mypy
 	.venv/bin/pytest -q
 

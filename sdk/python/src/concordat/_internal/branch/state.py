@@ -16,7 +16,7 @@ from .isolation import Isolation
 class RunState:
     """The terms of a run in one request, and whether it has failed. Durations are seconds.
 
-    The request makes it and passes it down. So branches, local transactions and holds need not know the request.
+    The request makes it and passes it down, so that branches, local transactions and holds need not know the request.
     """
 
     def __init__(

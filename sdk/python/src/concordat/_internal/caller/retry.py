@@ -77,14 +77,8 @@ class Transaction:
                 raise
             finally:
                 report = self._report.body()
-                failure = report.get("failure", "")
-                span.end(
-                    failed,
-                    name=report["name"],
-                    id=self._report.last_id,
-                    retries=self._attempts.retries,
-                    failure=failure,
-                )
+                id, failure = self._report.last_id, report.get("failure", "")
+                span.end(failed, name=report["name"], id=id, retries=report["retries"], failure=failure)
 
     async def _retry(self, once: Callable[[str, str], Awaitable[Result[T]]]) -> Result[T]:
         while True:
@@ -109,9 +103,8 @@ class Transaction:
             with suppress(ClusterError):
                 await self._committer.await_unused(self._chosen_id)  # another call may have committed it
         if not self._attempts.may_retry:
-            advice = (
-                f"if the function can safely run again, raise the option max_retries, which is {self._attempts.retries}"
-            )
+            retries = self._attempts.retries
+            advice = f"if the function can safely run again, raise the option max_retries, which is {retries}"
             error.args = (f"{error}; {advice}",)
         raise error
 

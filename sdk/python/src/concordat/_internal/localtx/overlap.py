@@ -71,16 +71,16 @@ class Scheduler:
             if self.savepoints.finished or not self.branch.connected:
                 self._state.check()
             self._settings.check(transaction, self.savepoints.open)
-            if (
-                transaction.aborted and transaction is not self.savepoints.current
-            ):  # its read beside a writer has failed
+
+            is_current = transaction is self.savepoints.current
+            if transaction.aborted and not is_current:  # its read beside a writer has failed
                 raise Error("the current transaction is aborted: roll it back first", self._state.id)
 
             if not transaction.aborted:
                 self.branch.begin(transaction.isolation, single_statement=not transaction.scope)
             self._admit(transaction, statement)
 
-            writer = self.savepoints.current if self.savepoints.current is not transaction else None
+            writer = None if is_current else self.savepoints.current
             if writer and (writer.aborted or not _can_run_beside(statement)):
                 problem = "has failed and is not yet rolled back" if writer.aborted else "has written and is still open"
                 raise forbid_overlap(self._state, f"one {problem}, and cannot end while the other waits")
