@@ -124,6 +124,14 @@ def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(se
     assert call.incoming.end(200)
 
 
+def test_a_read_that_writes_is_safe_in_a_local_transaction(service: Service, server: Server) -> None:
+    call = Call(service, server)
+    explicit = call.connect(autocommit=False)
+    explicit.execute(WRITING_READ)
+    explicit.commit()
+    call.send(READ, FAILING_READ).end()
+
+
 def test_the_failure_of_the_first_read_in_a_savepoint_undoes_nothing_else(service: Service, server: Server) -> None:
     Call(service, server).send(WRITING_READ, "SHOW timezone", FAILING_READ).end()
     assert QUESTION not in server.sent

@@ -89,7 +89,7 @@ class Scheduler:
                 self._note_session_lock(transaction.checkout)
 
             self._count(transaction, statement)
-            self._history.shared_reads.note_statement(statement)
+            self._history.shared_reads.note_statement(statement, in_local_transaction=transaction.scope is not None)
             if writer:
                 place = self._beside(writer, transaction, statement)
             else:

@@ -18,7 +18,7 @@ from .settings import RESTORE_SETTINGS
 class Written(enum.Enum):
     """Whether a branch has written, in any of its calls."""
 
-    NO = enum.auto()  # unless a plain read has
+    NO = enum.auto()  # unless a plain read outside a local transaction has
     UNKNOWN = enum.auto()
     YES = enum.auto()
 
@@ -30,10 +30,10 @@ class SharedReads:
         self._written = Written.NO
         self._reads = 0  # that have succeeded in the open savepoint; 0 if none is open
 
-    def note_statement(self, statement: Statement) -> None:
+    def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
         if "write" in statement.traits:
             self._written = Written.YES
-        elif not statement.is_plain_read:
+        elif in_local_transaction or not statement.is_plain_read:  # a read that writes is advised to run there
             self.note_doubt()
 
     def note_doubt(self) -> None:
