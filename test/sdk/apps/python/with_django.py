@@ -81,7 +81,11 @@ class Database:
             MIDDLEWARE=["concordat.django.Middleware", f"{__name__}.Guard"],
             CONCORDAT_SERVICE=script.SERVICE,
             DATABASES={"default": {}} | databases,
-            LOGGING={"version": 1, "loggers": {"django.request": {"level": "CRITICAL"}}},  # scripts fail on purpose
+            LOGGING={
+                "version": 1,
+                "disable_existing_loggers": False,
+                "loggers": {"django.request": {"level": "CRITICAL"}},  # scripts fail on purpose
+            },
         )
         django.setup()
         if queue == "worker":
