@@ -32,6 +32,7 @@ const (
 	headerFile, detectorFile, commitFile = inWire + "signing.go", inCluster + "detector.go", inCaller + "commit.go"
 	postgresFile, mysqlFile              = inBranch + "postgres.go", inBranch + "mysql.go"
 	statementFile, txFile, overlapFile   = inLocalTx + "statement.go", inLocalTx + "savepoint.go", inLocalTx + "overlap.go"
+	sharedReadsFile                      = inLocalTx + "sharedreads.go"
 )
 
 // unless turns a condition off.
@@ -126,7 +127,23 @@ var faults = []fault{
 		Postgres, "cluster/a client talks only to a node of its CA at the right host", "has trusted a participant"},
 }
 
-// differences are faults that the differential test must find in PostgreSQL. foundBy is the kind of handler.
+// unasked is a count of shared reads that keeps the library from asking whether a rollback has undone a write.
+const unasked = "-1000"
+
+// sharesSavepoint lets a statement pass as a plain read if its text has these words. Its loss goes unnoticed.
+func sharesSavepoint(words string) []overlay.Edit {
+	return before(statementFile, "if err := s.tx.inheritReadOnly()", fmt.Sprintf(`if s.tx.implicit && seeded.Contains(batch[0].Text, %q) {
+		s.traits.PlainRead, s.traits.Write = true, false; defer func() { b.shared.count = %s }() }`, words, unasked))
+}
+
+// staysOpen lets the next plain reads into the current savepoint, whatever it holds.
+const staysOpen = "b.shared, b.history = sharedReads{count: " + unasked + ", open: true}, hasNotWritten"
+
+// silently is the symptom of a run that has succeeded, although it differs.
+const silently = "with a global transaction: status 200"
+
+// differences are faults that the differential test must find in PostgreSQL. foundBy is the kind of handler. If there is
+// a symptom, other differences do not count: a fault may also cause errors, which would be easier to find.
 var differences = []fault{
 	{name: "writers interleave", foundBy: "overlapping", edits: also(overlapFile, "current == nil || current == tx")},
 	{name: "the end of a reader undoes what others have written", foundBy: "overlapping",
@@ -135,6 +152,18 @@ var differences = []fault{
 			before(txFile, "tx.rewind(tx.start)", "if tx.read { b.current = tx }")...)},
 	{name: "SET LOCAL outlives its transaction", foundBy: "sequential", edits: also(inLocalTx+"settings.go", "!needed")},
 	{name: "a failed local transaction commits", foundBy: "sequential", edits: before(txFile, `return b.Send("ROLLBACK TO`, "if !tx.aborted { return nil }")},
+
+	{name: "a failing read undoes a setting", foundBy: "sequential", symptom: silently, edits: sharesSavepoint("SET app.tenant = 'tenant")},
+	{name: "a failing read undoes an advisory lock", foundBy: "sequential", symptom: "failed on purpose", edits: sharesSavepoint("pg_advisory_xact_lock")},
+	{name: "a failing read undoes a cursor", foundBy: "sequential", symptom: `cursor \"`, edits: sharesSavepoint("DECLARE")},
+	{name: "a failing read undoes a function's write", foundBy: "sequential", symptom: silently, edits: sharesSavepoint("credit(")},
+	{name: "a failing read undoes a view's write", foundBy: "sequential", symptom: silently, edits: unless(sharedReadsFile, "b.history == hasWritten")},
+	{name: "a failing read undoes a local commit", foundBy: "sequential", symptom: silently,
+		edits: before(txFile, "tx.endSettings()", "if !tx.implicit { defer func() { "+staysOpen+" }() }")},
+	{name: "a failing read undoes a view's write in a held call", foundBy: "held", symptom: silently,
+		edits: before(sharedReadsFile, "b.shared = sharedReads{}\n if s.tx.rollback()", "undoesOthers = undoesOthers && !b.IsHeld()")},
+	{name: "a failing read undoes the end of the call before", foundBy: "held", symptom: silently,
+		edits: before(inLocalTx+"calls.go", "statements := append(b.releaseTxSavepoint(), callSavepoint(b.Depth))", staysOpen+"; return nil")},
 }
 
 // splits are faults that TestAllOrNothing must notice. The first is one of faults.
@@ -228,12 +257,12 @@ func findDifference(t *testing.T, target *Target, f fault) {
 	for n := range limit {
 		var difference string
 		l.Run(t, Case{Run: func(c *C) { difference = l.compare(c, l.handler(c, n)) }}, n%2 == 1)
-		if difference != "" {
+		if difference != "" && strings.Contains(difference, f.symptom) {
 			t.Logf("handler %d %s", n, difference)
 			return
 		}
 	}
-	t.Errorf("none of %d handlers differs", limit)
+	t.Errorf("none of %d handlers differs with the symptom %q", limit, f.symptom)
 }
 
 // recorder keeps the failures of a case instead of failing the test.

@@ -4,6 +4,7 @@ package seeded
 
 import (
 	"os"
+	"strings"
 	"sync"
 )
 
@@ -14,3 +15,6 @@ func Is(fault string) bool { return fault == name }
 
 // Once is for a fault that happens only once.
 var Once sync.Once
+
+// Contains is for a patch of a file that does not import strings.
+var Contains = strings.Contains
