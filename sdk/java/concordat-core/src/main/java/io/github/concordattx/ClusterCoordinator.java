@@ -1,19 +1,25 @@
 package io.github.concordattx;
 
+import java.lang.System.Logger.Level;
 import java.util.Collections;
 import java.util.LinkedHashMap;
 import java.util.Map;
 import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.ThreadLocalRandom;
 
 /** Runs transactions against a cluster, and retries them. */
 final class ClusterCoordinator implements Coordinator {
+    private static final System.Logger LOG = System.getLogger(Transaction.class.getName());
     private static final int MAX_REPEATED_CALLS = 3;
 
     private final Cluster cluster;
     private final SigningKeys keys;
     private final Tracing tracing;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
+    /** The names of the transactions for which a warning was logged, each with that warning. */
+    private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
     ClusterCoordinator(Cluster cluster, SigningKeys keys, Tracing tracing) {
         this.cluster = cluster;
@@ -75,6 +81,7 @@ final class ClusterCoordinator implements Coordinator {
             Terms terms = Terms.ofNewRun(id, timeout, lockTimeout.millis());
             Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
             Request request = new Request(Request.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
+            request.warnings = remark -> warnOnce(id, options.name(), remark);
 
             report.runBegins(id, status);
             try {
@@ -107,6 +114,14 @@ final class ClusterCoordinator implements Coordinator {
             }
             String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
             throw mayRetry ? last : last.withAdvice("It was not retried, because " + obstacle.orElse(limit));
+        }
+    }
+
+    private void warnOnce(String id, String name, String remark) {
+        if (warned.add(name + " " + remark)) {
+            LOG.log(
+                    Level.WARNING,
+                    "transaction " + id + ": " + name + " " + remark + ". This is logged once for each name");
         }
     }
 

@@ -36,9 +36,31 @@ public final class ConcordatDataSource implements DataSource {
     /** The name that PostgreSQL has given for reports, or null before the first failure. */
     volatile String onlyParticipant;
 
-    /** Wraps the pool of a database that has one participant. */
+    /**
+     * Wraps the pool of a database that has one participant.
+     *
+     * @throws IllegalArgumentException if the pool's URL names a database that cannot take part, such as H2 or Oracle
+     */
     public ConcordatDataSource(DataSource pool) {
-        this(Objects.requireNonNull(pool, "pool"), null, false, false);
+        this(checkDriver(Objects.requireNonNull(pool, "pool")), null, false, false);
+    }
+
+    /**
+     * Like the constructor, but accepts any URL. It is for {@link TestMode}, which works with databases such as H2. In any
+     * other run, a database that cannot take part is refused at its first use.
+     */
+    public static ConcordatDataSource ofAnyDatabase(DataSource pool) {
+        return new ConcordatDataSource(Objects.requireNonNull(pool, "pool"), null, false, false);
+    }
+
+    private static DataSource checkDriver(DataSource pool) {
+        KnownPools.unsupportedDriver(pool).ifPresent(driver -> {
+            throw new IllegalArgumentException("the URL of this pool starts with " + driver + ", but only PostgreSQL,"
+                    + " MariaDB and MySQL can take part in transactions. To let its statements commit alone, do not wrap"
+                    + " it; in Spring, set concordat.data-sources.BEAN.enabled=false. A test can use @ConcordatTestMode in"
+                    + " Spring, and otherwise ConcordatDataSource.ofAnyDatabase");
+        });
+        return pool;
     }
 
     private ConcordatDataSource(DataSource pool, String participant, boolean strict, boolean plainPool) {

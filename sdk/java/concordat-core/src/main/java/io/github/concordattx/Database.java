@@ -133,6 +133,30 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
 
     abstract void rollbackTo(String name) throws SQLException;
 
+    /** Returns whether the release of a savepoint is the only thing that the library has not sent yet. */
+    boolean canCancelRelease(String name) {
+        return false;
+    }
+
+    /** Keeps the savepoint of {@link #canCancelRelease} open, and its settings too. */
+    void cancelRelease() {}
+
+    /** Asks whether the branch has written, even if that was rolled back. It sends nothing but the question. */
+    boolean hasEverWritten() throws SQLException {
+        return hasWritten();
+    }
+
+    /** Returns whether a savepoint that writes costs the server a subtransaction, of which it caches only a few. */
+    boolean hasSubtransactions() {
+        return false;
+    }
+
+    /** Notes the session's locks, in a savepoint that will be rolled back. */
+    void rememberLocks() {}
+
+    /** Makes the next round trip fail if the session has got more locks since {@link #rememberLocks}. */
+    void refuseNewLocks() {}
+
     /** Returns the question whether anything has written since now. Ask it while the next savepoint is the outermost. */
     abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 
@@ -151,6 +175,9 @@ abstract sealed class Database permits Postgres, Mysql, TestDatabase {
 
     /** Lets the SET LOCAL of the current local transaction end with its commit. */
     void endLocalSettings() {}
+
+    /** Takes the place of {@link #endLocalSettings} after reads that have shared a savepoint. No setting may have changed. */
+    void endSharedReads() {}
 
     /** Sets aside the SET LOCAL of the current local transaction, and returns the action that applies them again. */
     Runnable suspendLocalSettings() throws SQLException {

@@ -5,7 +5,6 @@ import java.util.ArrayList;
 import java.util.Comparator;
 import java.util.List;
 import java.util.Objects;
-import java.util.function.Consumer;
 import java.util.function.Supplier;
 import java.util.stream.Stream;
 
@@ -17,7 +16,7 @@ import java.util.stream.Stream;
 public final class IncomingRequest {
     final Request request;
     private final SignedHeader header;
-    private final Consumer<String> onNoWork;
+    private final Runnable onNoWork;
     private final Holds holds;
     private volatile Throwable handlerError;
     private volatile String pattern = "";
@@ -32,7 +31,7 @@ public final class IncomingRequest {
      */
     public record Reply(String receipts, int status, String text) {}
 
-    IncomingRequest(Request request, SignedHeader header, Consumer<String> onNoWork, Holds holds) {
+    IncomingRequest(Request request, SignedHeader header, Runnable onNoWork, Holds holds) {
         this.request = request;
         this.header = header;
         this.onNoWork = onNoWork;
@@ -55,6 +54,10 @@ public final class IncomingRequest {
     /** Reports the pattern that the framework's router has matched, so that a warning is logged once for each. */
     public void matched(String routePattern) {
         pattern = Objects.requireNonNull(routePattern, "routePattern");
+    }
+
+    String pattern() {
+        return pattern;
     }
 
     /** Reports an exception that the framework has caught. None of the request's writes then commit, whatever its status. */
@@ -137,7 +140,7 @@ public final class IncomingRequest {
                     null);
         }
         if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
-            onNoWork.accept(pattern);
+            onNoWork.run();
         }
     }
 

@@ -5,6 +5,7 @@ import java.util.Arrays;
 import java.util.Collection;
 import java.util.List;
 import java.util.Map;
+import java.util.Optional;
 import java.util.stream.Collectors;
 import javax.sql.DataSource;
 
@@ -51,6 +52,13 @@ final class KnownPools {
             "getConnectionInitializationCallback",
             "getConnHooks");
 
+    /** The same for the JDBC URL, also of the drivers' own data sources. */
+    private static final List<String> URL_GETTERS = List.of("getJdbcUrl", "getUrl", "getURL");
+
+    /** Any other driver may be a wrapper around one that is supported, so only its connection can tell. */
+    private static final List<String> UNSUPPORTED_DRIVERS = List.of(
+            "jdbc:h2:", "jdbc:hsqldb:", "jdbc:derby:", "jdbc:sqlite:", "jdbc:oracle:", "jdbc:sqlserver:", "jdbc:db2:");
+
     private static final ClassValue<Map<String, Method>> GETTERS = new ClassValue<>() {
         @Override
         protected Map<String, Method> computeValue(Class<?> type) {
@@ -67,6 +75,14 @@ final class KnownPools {
         return SIZE_GETTERS.stream()
                 .mapToInt(getters -> get(pool, getters) instanceof Integer size ? size : 0)
                 .reduce(0, Math::max);
+    }
+
+    /** Returns the start of the pool's URL if that names a database which cannot take part. It does not connect. */
+    static Optional<String> unsupportedDriver(DataSource pool) {
+        return URL_GETTERS.stream()
+                .map(getter -> String.valueOf(get(pool, getter)))
+                .flatMap(url -> UNSUPPORTED_DRIVERS.stream().filter(url::startsWith))
+                .findFirst();
     }
 
     /** Returns whether the pool may run the application's code at each checkout, which could set a tenant. */

@@ -51,7 +51,15 @@ final class LocalTransaction {
     boolean hasUnknownSetting;
 
     private final Branch branch;
-    private final String start;
+    private final SharedReads sharedReads;
+    /** The name of its outermost savepoint. */
+    private String start;
+    /** It is a single statement that may share its savepoint. */
+    private boolean isPlainRead;
+    /** An earlier read has used its savepoint. */
+    private boolean sharesSavepoint;
+
+    private boolean sentWrite;
     private boolean written;
     private boolean hasLockingRead;
     private boolean changedRows;
@@ -64,8 +72,9 @@ final class LocalTransaction {
 
     private Runnable suspendedSettings = () -> {};
 
-    LocalTransaction(Branch branch, Kind kind) {
+    LocalTransaction(Branch branch, SharedReads sharedReads, Kind kind) {
         this.branch = branch;
+        this.sharedReads = sharedReads;
         this.kind = kind;
         scope = new LocalScope(branch.request);
         start = "concordat_" + branch.nextSavepoint();
@@ -86,6 +95,14 @@ final class LocalTransaction {
 
         boolean mayBeAsked = kind != Kind.STATEMENT || othersHaveRead;
         writeProbe = readOnly || (mayBeAsked && !next.has(SqlText.Trait.WRITE)) ? database.watchWrites() : null;
+
+        isPlainRead = kind == Kind.STATEMENT && next.isPlainRead();
+        String shared = isPlainRead ? sharedReads.take() : null;
+        if (shared != null) {
+            start = shared;
+            sharesSavepoint = true;
+            return;
+        }
 
         if (needsSavepoint()) {
             database.setSavepoint(start);
@@ -143,7 +160,13 @@ final class LocalTransaction {
         return readOnly && !writesAreForbidden && branch.own(writeProbe);
     }
 
+    /** Returns whether this would be its first statement that looks like a write. */
+    boolean isFirstWrite(SqlText text) {
+        return !sentWrite && text.has(SqlText.Trait.WRITE);
+    }
+
     void beforeStatement(SqlText text) {
+        sentWrite |= text.has(SqlText.Trait.WRITE);
         hasLockingRead |= text.queries && text.has(SqlText.Trait.WRITE);
         written |= text.has(SqlText.Trait.WRITE);
         changedRows |= text.mayChangeRows();
@@ -189,13 +212,24 @@ final class LocalTransaction {
         if (needsSavepoint()) {
             branch.database.releaseSavepoint(start);
         }
-        branch.database.endLocalSettings();
+
+        if (sharesSavepoint) {
+            branch.database.endSharedReads();
+        } else {
+            branch.database.endLocalSettings();
+        }
+        if (isPlainRead) {
+            sharedReads.offer(start);
+        }
     }
 
     void rollback() throws SQLException {
         if (needsSavepoint()) {
             branch.database.rollbackTo(start);
             branch.database.releaseSavepoint(start);
+        }
+        if (sharesSavepoint) {
+            sharedReads.checkRollback();
         }
 
         boolean onlyLocked = hasLockingRead && !changedRows && !mayBeAborted;

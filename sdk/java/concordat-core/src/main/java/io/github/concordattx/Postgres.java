@@ -12,11 +12,18 @@ import java.util.stream.Collectors;
 /** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
 final class Postgres extends Database {
     private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
+    private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
+    private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
+    private static final String RELEASE = "RELEASE SAVEPOINT ";
 
     private final List<String> pending = new ArrayList<>();
     private boolean changedRows;
-    /** A local transaction has committed, and its settings have not ended yet. */
-    private boolean restoreIsDue;
+    /** The statement that ends the settings of a local transaction that has committed, or null if none is due. */
+    private String dueRestore;
+    /** The text of a statement could take an advisory lock. Otherwise the routines may not need to look for one. */
+    private boolean mayLock;
+    /** The text of a statement has taken or released a session lock. */
+    private boolean usedSessionLocks;
     /** The last result of the routine keep_locks. */
     private String keptLocks = "";
     /** A statement may have taken or released a session lock since then. */
@@ -54,7 +61,7 @@ final class Postgres extends Database {
 
         try {
             boolean named = name(watched);
-            if (!keptLocks.isEmpty()) {
+            if (usedSessionLocks) { // even if none is kept yet, because the last statement may have taken one
                 pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
             }
 
@@ -83,7 +90,7 @@ final class Postgres extends Database {
             return true;
         }
 
-        String text = query("SELECT concordat.name_branch(" + watched + ")");
+        String text = query("SELECT concordat.name_branch(" + watched + ", " + mayLock + ")");
         if (text != null) {
             setReceipt(text);
             source.lastReceipts.put(physical, receipt);
@@ -135,8 +142,11 @@ final class Postgres extends Database {
 
     @Override
     void endCall() {
+        if (RESTORE_SETTINGS.equals(dueRestore)) {
+            dueRestore = null; // end_call includes it.
+        }
+        restoreIfDue();
         pending.add("CALL concordat.end_call()"); // It goes with the next call's savepoint, or with the prepare.
-        restoreIsDue = false;
     }
 
     @Override
@@ -164,7 +174,10 @@ final class Postgres extends Database {
 
     /** Asks the database before and after each statement that takes or releases a session lock. */
     private void keepLocks(SqlText text) throws SQLException {
-        boolean changes = text.has(SqlText.Trait.ADVISORY_LOCK) || text.has(SqlText.Trait.ADVISORY_UNLOCK);
+        boolean changes = text.changesAdvisoryLocks();
+        usedSessionLocks |= changes;
+        mayLock |= changes || text.has(SqlText.Trait.WRITE);
+
         if (changes || locksChanged) {
             keptLocks = query("SELECT concordat.keep_locks('" + keptLocks + "')");
         }
@@ -193,7 +206,38 @@ final class Postgres extends Database {
 
     @Override
     void releaseSavepoint(String name) {
-        pending.add("RELEASE SAVEPOINT " + name);
+        pending.add(RELEASE + name);
+    }
+
+    @Override
+    boolean canCancelRelease(String name) {
+        return pending.equals(List.of(RELEASE + name));
+    }
+
+    @Override
+    void cancelRelease() {
+        pending.clear();
+        dueRestore = null;
+    }
+
+    @Override
+    boolean hasEverWritten() throws SQLException {
+        return run("SELECT concordat.savepoint_has_written(0)::pg_catalog.text").contains("true");
+    }
+
+    @Override
+    boolean hasSubtransactions() {
+        return true;
+    }
+
+    @Override
+    void rememberLocks() {
+        pending.add("CALL concordat.remember_locks()");
+    }
+
+    @Override
+    void refuseNewLocks() {
+        pending.add("CALL concordat.refuse_new_locks()");
     }
 
     @Override
@@ -223,7 +267,12 @@ final class Postgres extends Database {
 
     @Override
     void endLocalSettings() {
-        restoreIsDue = true; // even if no text has named a setting, because the routine also compares values
+        dueRestore = RESTORE_SETTINGS; // even if no text has named a setting, because the routine also compares values
+    }
+
+    @Override
+    void endSharedReads() {
+        dueRestore = END_SHARED_READS;
     }
 
     @Override
@@ -245,9 +294,9 @@ final class Postgres extends Database {
     }
 
     private void restoreIfDue() {
-        if (restoreIsDue) {
-            pending.add("SELECT concordat.restore_settings()");
-            restoreIsDue = false;
+        if (dueRestore != null) {
+            pending.add(dueRestore);
+            dueRestore = null;
         }
     }
 

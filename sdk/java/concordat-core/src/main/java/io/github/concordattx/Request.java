@@ -55,6 +55,9 @@ final class Request {
     /** A database or service could not take part. That is no failure of the run: only the report depends on it. */
     volatile boolean unavailable;
 
+    /** Logs a remark about this request's route or transaction, unless it has been logged for that already. */
+    volatile Consumer<String> warnings = remark -> {};
+
     volatile Isolation isolation;
     volatile boolean called;
     volatile boolean triedToPrepare;
@@ -140,6 +143,11 @@ final class Request {
     synchronized void setRollbackOnly(String message) {
         checkOpen();
         failUnlessFailed(message, null);
+    }
+
+    /** The remark continues a sentence whose subject is the route or the transaction. */
+    void warnOnce(String remark) {
+        warnings.accept(remark);
     }
 
     synchronized void forbidSuccess(String message) {

@@ -28,11 +28,19 @@ public final class Service {
     private final SigningKeys keys;
     private final Tracing tracing;
     private final Holds holds;
-    /** The methods and patterns of the routes for which a request without work was logged. */
+    /** The methods and patterns of the routes for which a warning was logged, each with that warning. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
     private Service(Builder builder) {
         keys = builder.keys != null ? builder.keys : SigningKeys.fromEnvironment();
+        if (builder.requireKey && keys.keys.isEmpty()) {
+            throw new IllegalStateException(
+                    "this service has no signing key, so it would refuse every transaction. Set "
+                            + SigningKeys.VARIABLE
+                            + " (in Spring also concordat.signing-keys) as in its callers. A test can use"
+                            + " @ConcordatTestMode in Spring, and otherwise Service.Builder.requireKey(false)");
+        }
+
         tracing = builder.tracing;
         holds = new Holds(builder.name, builder.maxHolds, builder.threads);
 
@@ -241,11 +249,23 @@ public final class Service {
         trace.span().attribute("concordat.id", terms.id());
 
         Request request = new Request(Request.Role.SERVICE, terms, keys, arrival.route.isolation(), tickets, trace);
-        return new IncomingRequest(request, arrival.header, pattern -> noteNoWork(arrival, request, pattern), holds);
+        IncomingRequest incoming =
+                new IncomingRequest(request, arrival.header, () -> noteNoWork(arrival, request), holds);
+        request.warnings = remark -> warnOnce(arrival, incoming, remark);
+        return incoming;
+    }
+
+    private void warnOnce(Arrival arrival, IncomingRequest incoming, String remark) {
+        if (warned.add(arrival.method + " " + incoming.pattern() + " " + remark)) {
+            LOG.log(
+                    Level.WARNING,
+                    "transaction " + incoming.request.id + ": " + arrival.method + " " + arrival.path + " " + remark
+                            + ". This is logged once for each route");
+        }
     }
 
     /** The handler may have used a pool that is not wrapped. But it may also be correct, as when a cache had the answer. */
-    private void noteNoWork(Arrival arrival, Request request, String pattern) {
+    private void noteNoWork(Arrival arrival, Request request) {
         if (!arrival.route.expectsWork(arrival.method)) {
             return;
         }
@@ -255,13 +275,10 @@ public final class Service {
                     "this service has wrapped no data source and no HTTP client, so the handler's work may have"
                             + " committed already. Use ConcordatDataSource or ConcordatHttpClient",
                     null);
-        } else if (warned.add(arrival.method + " " + pattern)) {
-            LOG.log(
-                    Level.WARNING,
-                    arrival.method + " " + arrival.path + " has succeeded in transaction " + request.id
-                            + " without a wrapped data source or a call. If it has written, that has committed outside"
-                            + " the transaction: wrap the pool, and use Concordat.propagate for other threads. This is"
-                            + " logged once for each route");
+        } else {
+            request.warnOnce(
+                    "has succeeded without a wrapped data source or a call. If it has written, that has committed"
+                            + " outside the transaction: wrap the pool, and use Concordat.propagate for other threads");
         }
     }
 
@@ -310,12 +327,22 @@ public final class Service {
         private String name;
         private Integer maxHolds;
         private int threads = 200;
+        private boolean requireKey = true;
 
         private Builder() {}
 
         /** Sets the keys that the service shares with its callers. The default is {@link SigningKeys#fromEnvironment}. */
         public Builder signingKeys(SigningKeys value) {
             keys = value;
+            return this;
+        }
+
+        /**
+         * Sets whether {@link #build} fails without a signing key, as it does by default. Turn that off in a test, or if no
+         * route takes part. A service without a key refuses every transaction, and serves all other requests.
+         */
+        public Builder requireKey(boolean on) {
+            requireKey = on;
             return this;
         }
 
@@ -367,7 +394,8 @@ public final class Service {
         /**
          * Returns the service.
          *
-         * @throws IllegalStateException if {@link #maxHolds} is above 0, but the service has no name or a single thread
+         * @throws IllegalStateException if the service has no signing key; or if {@link #maxHolds} is above 0, but it has
+         *     no name or a single thread
          */
         public Service build() {
             return new Service(this);

@@ -162,7 +162,7 @@ final class Session {
     <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             try {
-                return branch.watch(text, statement, method);
+                return turns.watch(text, statement, method);
             } catch (SQLException e) {
                 if (turns.isCurrent(transaction)) {
                     transaction.statementFailed();

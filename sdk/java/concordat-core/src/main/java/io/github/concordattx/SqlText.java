@@ -70,6 +70,8 @@ final class SqlText {
 
     private final boolean mysql;
     private boolean readsTables;
+    private boolean hasPlainForm;
+    private boolean hasOtherForm;
     /** The statement that is being examined. */
     private List<Token> tokens;
 
@@ -81,6 +83,7 @@ final class SqlText {
         SqlText text = new SqlText(mysql);
         for (List<Token> statement : split(SqlTokens.of(sql, mysql, parameters))) {
             text.tokens = statement;
+            text.examineForm();
             text.examineWords();
             text.examineCommand();
         }
@@ -110,6 +113,16 @@ final class SqlText {
 
     boolean has(Trait trait) {
         return traits.contains(trait);
+    }
+
+    /** Returns whether it only queries, as far as a text can tell. A view may still write or change a setting. */
+    boolean isPlainRead() {
+        return hasPlainForm && !hasOtherForm && traits.isEmpty();
+    }
+
+    /** Returns whether it takes or releases a session lock of PostgreSQL. */
+    boolean changesAdvisoryLocks() {
+        return has(Trait.ADVISORY_LOCK) || has(Trait.ADVISORY_UNLOCK);
     }
 
     boolean changesSettings() {
@@ -161,6 +174,14 @@ final class SqlText {
         }
         statements.add(all.subList(start, all.size()));
         return statements;
+    }
+
+    private void examineForm() {
+        if (PlainReads.matches(tokens)) {
+            hasPlainForm = true;
+        } else if (!tokens.isEmpty()) {
+            hasOtherForm = true;
+        }
     }
 
     private void examineCommand() {

@@ -17,10 +17,16 @@ import java.util.concurrent.locks.Condition;
 final class Turns {
     private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
     private static final String BESIDE = "concordat_beside";
+    /** PostgreSQL caches this many subtransactions of a transaction. */
+    private static final int CACHED_SUBTRANSACTIONS = 64;
 
     private final Branch branch;
     private final Condition turnEnded;
     private final Set<LocalTransaction> open = new HashSet<>();
+    private final SharedReads sharedReads;
+    /** The number of local transactions that have sent a write, over all calls of a hold. */
+    private int writers;
+
     private LocalTransaction current;
     /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
     private LocalTransaction overdueWriter;
@@ -37,11 +43,14 @@ final class Turns {
     Turns(Branch branch, Condition turnEnded) {
         this.branch = branch;
         this.turnEnded = turnEnded;
+        sharedReads = new SharedReads(branch);
     }
 
     /** The calls of a hold share a snapshot, as the local transactions of one request do. */
     void continueAfter(Turns earlierCall) {
         firstReader = earlierCall.firstReader;
+        writers = earlierCall.writers;
+        sharedReads.continueAfter(earlierCall.sharedReads);
     }
 
     /** Forgets the open transactions of a call that is rolled back as a whole. */
@@ -52,7 +61,7 @@ final class Turns {
     }
 
     LocalTransaction begin(LocalTransaction.Kind kind) {
-        LocalTransaction transaction = new LocalTransaction(branch, kind);
+        LocalTransaction transaction = new LocalTransaction(branch, sharedReads, kind);
         open.add(transaction);
         return transaction;
     }
@@ -87,6 +96,7 @@ final class Turns {
                             + " setting would leak into this one. Use a literal or a parameter for both");
         }
         checkSnapshot(transaction, text);
+        sharedReads.beforeStatement(text);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints.isEmpty();
 
         // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
@@ -100,17 +110,39 @@ final class Turns {
 
         if (!transaction.isAborted()) { // Otherwise the database refuses all but ROLLBACK TO.
             beforeStatement(session, text);
+            if (transaction.isFirstWrite(text)) {
+                countWriter();
+            }
             transaction.beforeStatement(text);
             unknownSetter = transaction.hasUnknownSetting ? transaction : null;
         }
         try {
-            T result = branch.watch(text, statement, method);
+            T result = watch(text, statement, method);
             branch.database.keepSettings(text);
             text.savepoints.forEach(command -> follow(transaction, command));
             return result;
         } catch (SQLException e) {
             transaction.statementFailed();
             throw e;
+        }
+    }
+
+    /** Runs a statement that has been admitted, or fetches its rows. */
+    <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        try {
+            return branch.watch(text, statement, method);
+        } catch (SQLException e) {
+            sharedReads.mayHaveWritten();
+            throw e;
+        }
+    }
+
+    private void countWriter() {
+        writers++;
+        if (writers == CACHED_SUBTRANSACTIONS && branch.database.hasSubtransactions()) {
+            branch.request.warnOnce("has written in " + writers + " local transactions or single statements, which are"
+                    + " subtransactions in PostgreSQL. More than that make the snapshots of other sessions slower, above"
+                    + " all on standbys. Put one local transaction around the loop, or use a batch");
         }
     }
 
@@ -217,11 +249,17 @@ final class Turns {
         Work<Boolean, SQLException> wrote = database.forbidWrites() ? () -> false : branch.own(database::watchWrites);
         database.hideLocalSettings(); // The rollback below applies them again.
         reader.resumeSettings();
+
+        // The rollback would release a lock that a function takes for the reader's transaction.
+        boolean watchesLocks = reader.kind != LocalTransaction.Kind.STATEMENT && !text.changesAdvisoryLocks();
+        if (watchesLocks) {
+            database.rememberLocks();
+        }
         beforeStatement(session, text);
 
         T result;
         try {
-            result = branch.watch(text, statement, method);
+            result = watch(text, statement, method);
         } catch (SQLException | RuntimeException e) {
             if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
                 throw overlap(twoWriters);
@@ -232,6 +270,9 @@ final class Turns {
         }
         if (branch.own(wrote)) {
             throw overlap(twoWriters);
+        }
+        if (watchesLocks) {
+            database.refuseNewLocks();
         }
         branch.ownRun(reader::suspendSettings);
         endReadBeside();

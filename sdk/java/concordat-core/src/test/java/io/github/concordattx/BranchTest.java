@@ -6,6 +6,8 @@ import static org.assertj.core.api.Assertions.assertThatThrownBy;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.ArrayList;
+import java.util.List;
 import java.util.concurrent.FutureTask;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
@@ -101,6 +103,56 @@ class BranchTest {
                         "UPDATE 1",
                         "RELEASE SAVEPOINT s3; restore_settings; SAVEPOINT s1; resume_settings; SAVEPOINT \"mine\"",
                         "ROLLBACK TO mine");
+    }
+
+    @Test
+    void aBranchThatOnlyReadDeclaresThatItTookNoLock() throws Exception {
+        serve(() -> execute(source.getConnection(), "SELECT 1"));
+        assertThat(String.join("; ", database.texts))
+                .contains("name_branch(false, false)")
+                .doesNotContain("transfer_locks");
+    }
+
+    @Test
+    void aLockOfTheLastStatementIsTransferred() throws Exception {
+        serve(() -> execute(source.getConnection(), "SELECT pg_advisory_lock(1)"));
+        assertThat(String.join("; ", database.texts)).contains("name_branch(false, true)", "transfer_locks");
+    }
+
+    @Test
+    void onlyATransactionsReadBesideAWriterIsWatchedForLocks() throws Exception {
+        serve(() -> {
+            Connection writer = transaction();
+            execute(writer, "UPDATE 1");
+            execute(source.getConnection(), "SELECT alone()");
+            execute(transaction(), "SELECT inside()");
+            writer.commit();
+        });
+
+        int inside = database.trips.indexOf("SELECT inside()");
+        assertThat(database.trips.subList(0, inside - 1)).noneMatch(trip -> trip.contains("_locks"));
+        assertThat(database.trips.get(inside - 1)).endsWith("remember_locks");
+        assertThat(database.trips.get(inside + 1)).startsWith("refuse_new_locks");
+    }
+
+    @Test
+    void the64thLocalTransactionThatWritesCausesAWarning() throws Exception {
+        List<String> warnings = new ArrayList<>();
+        handler.request.warnings = warnings::add;
+
+        serve(() -> {
+            Connection connection = transaction();
+            for (int i = 0; i < 63; i++) {
+                execute(connection, "UPDATE 1");
+                execute(connection, "UPDATE 2");
+                connection.commit();
+            }
+            assertThat(warnings).isEmpty();
+
+            execute(source.getConnection(), "UPDATE 3");
+            execute(source.getConnection(), "UPDATE 4");
+        });
+        assertThat(warnings).singleElement().asString().contains("subtransactions");
     }
 
     @Test

@@ -5,19 +5,25 @@ import java.sql.Connection;
 import java.sql.DatabaseMetaData;
 import java.sql.ResultSet;
 import java.sql.ResultSetMetaData;
+import java.sql.SQLException;
 import java.sql.Statement;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicReference;
-import java.util.function.BiFunction;
 import javax.sql.DataSource;
 
-/** A pool that records one line for each round trip. The suite in test/sdk uses real databases. */
+/** A pool that records one line for each round trip, and fails a statement on the table "missing". The suite in test/sdk uses real databases. */
 final class FakePostgres {
     final List<String> trips = new CopyOnWriteArrayList<>();
+    /** The same lines, with the arguments of the routines. */
+    final List<String> texts = new CopyOnWriteArrayList<>();
+
     final AtomicInteger inUse = new AtomicInteger();
+    /** What the database says when it is asked whether anything has written. */
+    volatile boolean hasWritten;
+
     final DataSource pool = fake(DataSource.class, (method, args) -> connect());
 
     private Connection connect() {
@@ -44,15 +50,21 @@ final class FakePostgres {
         return fake(Statement.class, (method, args) -> switch (method) {
             case "execute" -> {
                 String sql = (String) args[0];
+                texts.add(sql);
                 trips.add(sql.replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
                         .replace("; SELECT pg_catalog.pg_advisory_unlock_all()", "")
+                        .replace("::pg_catalog.text", "")
                         .replace("concordat_", "s"));
+                if (sql.contains("missing")) {
+                    throw new SQLException("no such table", "42P01");
+                }
                 yield sql.contains("SELECT concordat.");
             }
             case "getResultSet" ->
                 result(
                         switch (trips.get(trips.size() - 1)) {
                             case "protected_reads" -> "";
+                            case "savepoint_has_written" -> String.valueOf(hasWritten);
                             case "branch_outcome" -> "committed";
                             default -> "shop=id:Run45678:q";
                         });
@@ -70,7 +82,11 @@ final class FakePostgres {
         });
     }
 
-    static <T> T fake(Class<T> type, BiFunction<String, Object[], Object> answer) {
+    interface Answer {
+        Object apply(String method, Object[] args) throws SQLException;
+    }
+
+    static <T> T fake(Class<T> type, Answer answer) {
         return type.cast(Proxy.newProxyInstance(
                 FakePostgres.class.getClassLoader(),
                 new Class<?>[] {type},

@@ -21,6 +21,16 @@ class ServiceTest {
     }
 
     @Test
+    void aServiceNeedsAKeyUnlessItDeclaresOtherwise() {
+        Service.Builder builder = Service.builder().signingKeys(SigningKeys.parse(null));
+        assertThatThrownBy(builder::build).hasMessageContaining("CONCORDAT_SIGNING_KEYS");
+
+        Service withoutKey = builder.requireKey(false).build();
+        assertThatThrownBy(() -> withoutKey.join(Route.ACCEPT, "GET", "/", Fixtures.headers(null)))
+                .hasMessageContaining("refused");
+    }
+
+    @Test
     void aPathWithADotSegmentIsRefused() throws Exception {
         Route ignoring = Route.ACCEPT.withIncoming(Route.Incoming.IGNORE);
         for (String path : List.of("/a/../b", "/a/./b", "/a/..", "/a/%2e%2E/b", "/a/..;x=1/b", "/a%2F..%2fb")) {

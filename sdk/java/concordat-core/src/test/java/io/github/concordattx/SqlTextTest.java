@@ -7,6 +7,7 @@ import java.util.Collections;
 import java.util.List;
 import java.util.Locale;
 import java.util.Map;
+import java.util.function.Predicate;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.DynamicTest;
 import org.junit.jupiter.api.Test;
@@ -62,5 +63,15 @@ class SqlTextTest {
     @Test
     void anEscapedCallMayWrite() {
         assertThat(SqlText.parse("{? = call debit(?)}", false, Map.of()).traits).containsExactly(SqlText.Trait.WRITE);
+    }
+
+    @Test
+    void agreesWithTheSharedPlainReads() throws IOException {
+        Json cases = Fixtures.shared("plain-reads.json");
+        Predicate<String> isPlain = sql -> SqlText.parse(sql, false, Map.of()).isPlainRead();
+
+        assertThat(PlainReads.WORDS).containsExactlyInAnyOrderElementsOf(Fixtures.strings(cases.at("/words")));
+        assertThat(Fixtures.strings(cases.at("/plain"))).isNotEmpty().allMatch(isPlain);
+        assertThat(Fixtures.strings(cases.at("/other"))).isNotEmpty().noneMatch(isPlain);
     }
 }

@@ -19,7 +19,7 @@ class TestModeTest {
     private final TestMode mode = new TestMode();
     private final Transaction transaction = mode.client().transaction();
     private final JdbcDataSource h2 = new JdbcDataSource();
-    private final DataSource source = new ConcordatDataSource(h2);
+    private final DataSource source = ConcordatDataSource.ofAnyDatabase(h2);
 
     @BeforeEach
     void createTable() throws SQLException {

@@ -7,6 +7,7 @@ import java.time.Duration;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.stream.Stream;
 import org.springframework.boot.context.properties.ConfigurationProperties;
 import org.springframework.boot.context.properties.bind.Binder;
 import org.springframework.boot.context.properties.bind.DefaultValue;
@@ -118,6 +119,12 @@ public record ConcordatProperties(
     /** Post-processors and advisors are created before the bean of the properties. */
     static ConcordatProperties bind(Environment environment) {
         return Binder.get(environment).bindOrCreate("concordat", ConcordatProperties.class);
+    }
+
+    /** Returns whether any route joins the transactions of its callers. */
+    boolean acceptsTransactions() {
+        return Stream.concat(Stream.of(service.incoming()), routes.stream().map(RouteOverride::incoming))
+                .anyMatch(incoming -> incoming != null && incoming != Route.Incoming.IGNORE);
     }
 
     SigningKeys keys() {

@@ -61,7 +61,8 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
         if (!options.enabled()) {
             disabled.add(source);
         }
-        return FinalBeans.wrap(beans, bean, name, DataSource.class, () -> wrap(source, options));
+        boolean checksDriver = !TestModeConfiguration.isOn(beans);
+        return FinalBeans.wrap(beans, bean, name, DataSource.class, () -> wrap(source, options, checksDriver));
     }
 
     @Override
@@ -79,21 +80,27 @@ final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdere
         }
     }
 
-    private DataSource wrap(DataSource source, ConcordatProperties.Pool options) {
+    private DataSource wrap(DataSource source, ConcordatProperties.Pool options, boolean checksDriver) {
         if (disabled.contains(source)
                 || source instanceof BeanProxies.Intercepted
                 || source instanceof ConcordatDataSource) {
             return source;
         }
-        DataSource delegate = SPRING_JDBC ? Delegates.wrapTargets(source, target -> wrap(target, options)) : null;
+
+        // A router gets targets while it serves requests. To refuse one then would also stop those without a
+        // transaction.
+        UnaryOperator<DataSource> wrapTarget = target -> wrap(target, options, checksDriver && !started);
+        DataSource delegate = SPRING_JDBC ? Delegates.wrapTargets(source, wrapTarget) : null;
         if (delegate == null && DYNAMIC_DATASOURCE) {
-            delegate = DynamicDataSources.wrapTargets(source, target -> wrap(target, options));
+            delegate = DynamicDataSources.wrapTargets(source, wrapTarget);
         }
         if (delegate != null) {
             return delegate;
         }
 
-        ConcordatDataSource lenient = new ConcordatDataSource(source)
+        ConcordatDataSource lenient = (checksDriver
+                        ? new ConcordatDataSource(source)
+                        : ConcordatDataSource.ofAnyDatabase(source))
                 .withParticipant(options.participant())
                 .withPlainPool(options.plainPool());
         DataSource wrapper = lenient.withStrict(options.strict());

@@ -14,6 +14,7 @@ import java.io.IOException;
 import java.util.List;
 import java.util.function.Function;
 import java.util.stream.Stream;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
 import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingFilterBean;
@@ -22,8 +23,10 @@ import org.springframework.boot.web.servlet.FilterRegistrationBean;
 import org.springframework.context.SmartLifecycle;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Configuration;
+import org.springframework.context.support.DefaultLifecycleProcessor;
 import org.springframework.core.Ordered;
 import org.springframework.core.PriorityOrdered;
+import org.springframework.core.SpringProperties;
 import org.springframework.core.env.Environment;
 import org.springframework.http.server.PathContainer;
 import org.springframework.util.StringUtils;
@@ -42,10 +45,12 @@ final class ServletConfiguration {
 
     @Bean
     @ConditionalOnMissingBean
-    Service concordatService(ConcordatProperties properties, Environment environment, Tracing tracing) {
+    Service concordatService(
+            ConcordatProperties properties, Environment environment, Tracing tracing, ListableBeanFactory beans) {
         ConcordatProperties.Service options = properties.service();
         Service.Builder service = Service.builder()
                 .signingKeys(properties.keys())
+                .requireKey(properties.acceptsTransactions() && !TestModeConfiguration.isOn(beans) && !isTrainingRun())
                 .tracing(tracing)
                 .name(StringUtils.hasText(options.name()) ? options.name() : applicationName(environment))
                 .threads(
@@ -57,6 +62,11 @@ final class ServletConfiguration {
             service.maxHolds(options.maxHolds());
         }
         return service.build();
+    }
+
+    /** A build step creates the beans and exits, to fill an archive of classes. It serves no request. */
+    private static boolean isTrainingRun() {
+        return "onRefresh".equalsIgnoreCase(SpringProperties.getProperty(DefaultLifecycleProcessor.EXIT_PROPERTY_NAME));
     }
 
     /** Spring allows any name, and installing the starter must not keep an application from starting. */

@@ -2,11 +2,17 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.TestMode;
+import org.springframework.beans.factory.ListableBeanFactory;
 import org.springframework.context.annotation.Bean;
 import org.springframework.context.annotation.Primary;
 
 /** The beans of {@link ConcordatTestMode}. It is no {@code @Configuration}, so that no component scan finds it. */
 final class TestModeConfiguration {
+    /** It creates no bean, so a post-processor may ask. */
+    static boolean isOn(ListableBeanFactory beans) {
+        return beans.getBeanNamesForType(TestMode.class, true, false).length > 0;
+    }
+
     @Bean
     TestMode concordatTestMode() {
         return new TestMode();

@@ -20,6 +20,7 @@ import org.junit.jupiter.api.Test;
 import org.springframework.beans.factory.InitializingBean;
 import org.springframework.boot.autoconfigure.AutoConfigurations;
 import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.boot.test.context.runner.WebApplicationContextRunner;
 import org.springframework.cache.concurrent.ConcurrentMapCacheManager;
 import org.springframework.context.annotation.Bean;
 import org.springframework.core.task.TaskDecorator;
@@ -38,7 +39,7 @@ class ConcordatAutoConfigurationTest {
 
     static class Pool extends DriverManagerDataSource {
         Pool() {
-            super("jdbc:h2:mem:");
+            super("jdbc:postgresql:shop");
         }
     }
 
@@ -126,18 +127,49 @@ class ConcordatAutoConfigurationTest {
         public void afterPropertiesSet() throws SQLException {
             try (Connection connection = source.getConnection();
                     Statement statement = connection.createStatement()) {
-                statement.execute("CREATE TABLE t (n int)");
+                statement.execute("CREATE TABLE u (n int)");
             }
         }
     }
 
     @Test
     void aStrictDataSourceAllowsMigrations() {
-        runner.withBean("dataSource", Pool.class, Pool::new)
+        runner.withBean("dataSource", H2.class, H2::new)
+                .withBean(TestMode.class)
                 .withBean(Migration.class)
                 .withPropertyValues("concordat.data-sources.dataSource.strict=true")
                 .run(context -> assertThatThrownBy(context.getBean(Migration.class)::afterPropertiesSet)
                         .hasCauseInstanceOf(ConcordatException.NoTransaction.class));
+    }
+
+    @Test
+    void anUnsupportedDatabaseStopsTheStartUnlessItIsDeclared() {
+        ApplicationContextRunner withH2 = runner.withBean("reports", H2.class, H2::new);
+        withH2.run(context -> assertThat(context).getFailure().hasMessageContainingAll("reports", "jdbc:h2:"));
+
+        withH2.withPropertyValues("concordat.data-sources.reports.enabled=false")
+                .run(context -> assertThat(context).hasNotFailed());
+        withH2.withUserConfiguration(TestModeConfiguration.class)
+                .run(context -> assertThat(context).hasNotFailed());
+    }
+
+    @Test
+    void aRouteThatTakesPartNeedsAKeyOutsideTestsAndBuildSteps() {
+        WebApplicationContextRunner web = new WebApplicationContextRunner()
+                .withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class))
+                .withPropertyValues("concordat.signing-keys=", "concordat.routes[0].paths=/seats");
+        web.withPropertyValues("concordat.routes[0].incoming=ignore")
+                .run(context -> assertThat(context).hasNotFailed());
+
+        WebApplicationContextRunner service = web.withPropertyValues("concordat.routes[0].incoming=accept");
+        service.run(context -> assertThat(context).getFailure().hasMessageContaining("CONCORDAT_SIGNING_KEYS"));
+
+        service.withUserConfiguration(TestModeConfiguration.class)
+                .run(context -> assertThat(context).hasNotFailed());
+
+        // Spring has read this property in the runs above, so it does not end the test's process.
+        service.withSystemProperties("spring.context.exit=onRefresh")
+                .run(context -> assertThat(context).hasNotFailed());
     }
 
     @Test

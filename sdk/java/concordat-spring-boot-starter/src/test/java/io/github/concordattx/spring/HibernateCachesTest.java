@@ -54,7 +54,7 @@ class HibernateCachesTest {
 
     private static final String UNCHANGED = "ann [old] [ann]";
 
-    private final DataSource source = new ConcordatDataSource(new H2());
+    private final DataSource source = ConcordatDataSource.ofAnyDatabase(new H2());
     private final EntityManagerFactory entities = start(source);
     private final Transaction transaction = new TestMode().client().transaction();
 

@@ -30,6 +30,7 @@ class MyBatisCachesTest {
     private static ApplicationContextRunner application(Consumer<Configuration> configure) {
         return new ApplicationContextRunner()
                 .withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class))
+                .withBean(TestMode.class)
                 .withBean("dataSource", DataSource.class, H2::new)
                 .withInitializer(context -> ((GenericApplicationContext) context)
                         .registerBean(SqlSessionFactory.class, () -> {

@@ -29,8 +29,9 @@ import org.springframework.transaction.support.TransactionSynchronizationManager
 import org.springframework.transaction.support.TransactionTemplate;
 
 class RoutingTest {
-    private final ApplicationContextRunner runner =
-            new ApplicationContextRunner().withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class));
+    private final ApplicationContextRunner runner = new ApplicationContextRunner()
+            .withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class))
+            .withBean(TestMode.class);
     private final Transaction transaction = new TestMode().client().transaction();
     private final DataSource a = new H2();
     private final DataSource b = new H2();
@@ -149,7 +150,8 @@ class RoutingTest {
     void anUnknownRouterWorksOverWrappedPools() {
         runner.withBean(
                         DataSource.class,
-                        () -> new UnknownRouter(new ConcordatDataSource(a), new ConcordatDataSource(b)))
+                        () -> new UnknownRouter(
+                                ConcordatDataSource.ofAnyDatabase(a), ConcordatDataSource.ofAnyDatabase(b)))
                 .run(context -> assertRoutesAndTakesPart(context.getBean(DataSource.class)));
     }
 
