@@ -169,7 +169,7 @@ final class Cluster {
     /** A request to the leader. The body is null for a GET. It keeps its trace, because another thread may send it. */
     private record Message(String path, Json body, Map<String, String> traceHeaders) {}
 
-    private record Connector(Credentials credentials, HttpClient http) {}
+    private record Connector(List<Credentials.Version> versions, Credentials credentials, HttpClient http) {}
 
     /** The last reply to a request, and what its failed tries may have done. */
     static final class Tries {
@@ -268,7 +268,10 @@ final class Cluster {
     /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
     @SuppressWarnings("FutureReturnValueIgnored")
     private Status askAll(String id, long deadline) throws InterruptedException {
-        http(id); // Unusable credentials fail here, on the application's thread.
+        // Unusable credentials fail here, on the application's thread. This also finds a renewal that kept a file's
+        // time.
+        http(id, true);
+
         long time = Timers.now();
         BlockingQueue<Map.Entry<Integer, Reply>> replies = new LinkedBlockingQueue<>();
         for (int i = 0; i < nodes.size(); i++) {
@@ -320,7 +323,7 @@ final class Cluster {
     /** Makes the next requests connect again. An HttpClient cannot close its idle connections, so it is replaced. */
     void reconnect() {
         Connector last = connector;
-        connector = new Connector(last.credentials, newHttpClient(last.http.sslContext()));
+        connector = new Connector(last.versions, last.credentials, newHttpClient(last.http.sslContext()));
     }
 
     private static HttpClient newHttpClient(SSLContext tls) {
@@ -333,12 +336,20 @@ final class Cluster {
     }
 
     /** Returns a new HTTP client if the files have changed. While they cannot be read, the old one stays. */
-    private HttpClient http(String id) {
+    private HttpClient http(String id, boolean alwaysRead) {
         Connector last = connector;
         try {
+            List<Credentials.Version> versions = Credentials.versions(credentialsPath, caPath);
+            boolean looksUnchanged = last != null && versions.equals(last.versions);
+            if (looksUnchanged && !alwaysRead) {
+                return last.http;
+            }
+
             Credentials read = Credentials.read(credentialsPath, caPath);
             if (last == null || !read.equals(last.credentials)) {
-                connector = new Connector(read, newHttpClient(read.toContext()));
+                connector = new Connector(versions, read, newHttpClient(read.toContext()));
+            } else if (!looksUnchanged) {
+                connector = new Connector(versions, read, last.http);
             }
         } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
             String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
@@ -474,7 +485,7 @@ final class Cluster {
     }
 
     private Reply send(int node, HttpRequest.Builder request, Json body, long timeout, Timers.Alarm alarm) {
-        HttpClient http = http(null);
+        HttpClient http = http(null, false);
         Body publisher = new Body(BodyPublishers.ofString(Objects.toString(body, "")), new AtomicBoolean());
         if (body != null) {
             request.header("Content-Type", "application/json").POST(publisher);

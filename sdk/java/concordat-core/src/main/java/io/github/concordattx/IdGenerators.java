@@ -1,7 +1,10 @@
 package io.github.concordattx;
 
 import java.util.Arrays;
+import java.util.Collections;
+import java.util.Map;
 import java.util.Set;
+import java.util.WeakHashMap;
 
 /**
  * Recognizes the id generators that reserve a block of ids in a table, on a connection of their own, and keep it in
@@ -27,9 +30,35 @@ final class IdGenerators {
         }
     };
 
+    /** Whether each class loader can find one of the types. */
+    private static final Map<ClassLoader, Boolean> FINDS_ONE = Collections.synchronizedMap(new WeakHashMap<>());
+
     private IdGenerators() {}
 
     static boolean isCalling() {
-        return STACK.walk(frames -> frames.limit(DEPTH).anyMatch(frame -> IS_GENERATOR.get(frame.getDeclaringClass())));
+        return mayBeCalling()
+                && STACK.walk(
+                        frames -> frames.limit(DEPTH).anyMatch(frame -> IS_GENERATOR.get(frame.getDeclaringClass())));
+    }
+
+    /**
+     * Walking the stack is slow, so an application without these types skips it. A container may share the library among
+     * applications that bring their own frameworks. It then names the running one's class loader in the thread.
+     */
+    static boolean mayBeCalling() {
+        return FINDS_ONE.computeIfAbsent(IdGenerators.class.getClassLoader(), IdGenerators::findsOne)
+                || FINDS_ONE.computeIfAbsent(Thread.currentThread().getContextClassLoader(), IdGenerators::findsOne);
+    }
+
+    private static boolean findsOne(ClassLoader loader) {
+        for (String type : TYPES) {
+            try {
+                Class.forName(type, false, loader);
+                return true;
+            } catch (ClassNotFoundException | NoClassDefFoundError absent) {
+                // The next type may be there.
+            }
+        }
+        return false;
     }
 }

@@ -104,7 +104,10 @@ final class Postgres extends Database {
         if (exemptLocks == null) { // The begin has failed, so all locks are from before.
             connection.rollback();
         } else if (exemptLocks.isEmpty()) {
-            run(connection, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()");
+            // If neither a statement nor the database's code takes locks, any lock is the pool's, as from a connect
+            // hook.
+            String condition = usedSessionLocks ? "" : " WHERE concordat.code_may_lock()";
+            run(connection, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()" + condition);
         } else {
             run(connection, "ROLLBACK", "CALL concordat.release_locks('" + exemptLocks + "')");
         }

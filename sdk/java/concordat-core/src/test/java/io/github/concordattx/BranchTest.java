@@ -119,6 +119,16 @@ class BranchTest {
         assertThat(String.join("; ", database.texts)).contains("name_branch(false, true)", "transfer_locks");
     }
 
+    @ParameterizedTest
+    @ValueSource(booleans = {false, true})
+    void aRollbackAsksBeforeItUnlocksUnlessAStatementHasLocked(boolean locks) throws Exception {
+        handler.run(() -> execute(source.getConnection(), locks ? "SELECT pg_advisory_lock(1)" : "UPDATE 1"));
+        handler.finish(500);
+
+        String ending = locks ? "pg_advisory_unlock_all()" : "WHERE concordat.code_may_lock()";
+        assertThat(database.texts).anyMatch(sql -> sql.startsWith("ROLLBACK") && sql.endsWith(ending));
+    }
+
     @Test
     void onlyATransactionsReadBesideAWriterIsWatchedForLocks() throws Exception {
         serve(() -> {

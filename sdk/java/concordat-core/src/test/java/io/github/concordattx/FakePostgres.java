@@ -52,7 +52,7 @@ final class FakePostgres {
                 String sql = (String) args[0];
                 texts.add(sql);
                 trips.add(sql.replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
-                        .replace("; SELECT pg_catalog.pg_advisory_unlock_all()", "")
+                        .replaceAll("; SELECT pg_catalog.pg_advisory_unlock_all.*", "")
                         .replace("::pg_catalog.text", "")
                         .replace("concordat_", "s"));
                 if (sql.contains("missing")) {
