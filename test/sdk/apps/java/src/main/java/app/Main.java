@@ -27,6 +27,9 @@ public final class Main {
         }
     }
 
+    /** One case starts the application without a key, which it must then declare. */
+    static final boolean HAS_KEY = variable("CONCORDAT_SIGNING_KEYS").isPresent();
+
     static Optional<String> variable(String name) {
         return Optional.ofNullable(System.getenv(name)).filter(value -> !value.isEmpty());
     }

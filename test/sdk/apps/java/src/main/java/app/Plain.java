@@ -79,6 +79,7 @@ final class Plain extends HttpServlet {
 
     private static Service configure() {
         Service.Builder builder = Service.builder().threads(Integer.parseInt(THREADS));
+        builder.requireKey(Main.HAS_KEY);
         Main.variable("SERVICE_NAME").ifPresent(builder::name);
         Main.variable("MAX_HOLDS").map(Integer::valueOf).ifPresent(builder::maxHolds);
         return builder.build();

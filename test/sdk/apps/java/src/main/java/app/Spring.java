@@ -3,6 +3,7 @@ package app;
 import com.zaxxer.hikari.HikariDataSource;
 import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
+import io.github.concordattx.Service;
 import io.github.concordattx.spring.ConcordatTransaction;
 import jakarta.persistence.EntityManagerFactory;
 import jakarta.servlet.Filter;
@@ -99,6 +100,9 @@ class Spring {
             context.registerAlias("entityManagerFactory", "aEntities");
             register(context, "b");
             register(context, "strict");
+            if (!Main.HAS_KEY) {
+                context.registerBean(Service.class, Service.builder().requireKey(false)::build);
+            }
         });
         ConfigurableApplicationContext started = application.run();
         if (Main.variable("QUEUE").filter("worker"::equals).isPresent()) {
