@@ -32,10 +32,7 @@ func init() {
 				"JDBC/*": withSpring, "L5/cancellation of a parallel call*": "Feign's default client cannot be interrupted",
 			}},
 		},
-		Skip: Skip{
-			"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back",
-			"L1/shared reads: a view that*": "not built yet", "L1/subtransactions*": "not built yet", "L6/a function's transaction lock*": "not built yet", "L6/declared locks: a session*": "not built yet",
-		},
+		Skip:  Skip{"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back"},
 		Cases: slices.Concat(javaCases, javaHoldCases, roundTripCases("java")),
 	}
 }

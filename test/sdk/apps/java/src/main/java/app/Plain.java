@@ -102,7 +102,7 @@ final class Plain extends HttpServlet {
         context.addFilter("security", security).addMappingForUrlPatterns(null, false, "/guarded");
         context.addFilter("concordat", new ConcordatFilter(service, Plain::route))
                 .addMappingForUrlPatterns(null, false, "/*");
-        context.addServlet("scripts", this).addMapping("/*", "/idle");
+        context.addServlet("scripts", this).addMapping("/*", "/idle", "/default", "/required");
     }
 
     private static Route route(HttpServletRequest request) {

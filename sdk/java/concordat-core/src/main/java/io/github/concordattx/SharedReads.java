@@ -29,11 +29,14 @@ final class SharedReads {
         state = earlierCall.state;
     }
 
-    /** Precedes each statement of the application. */
-    void beforeStatement(SqlText text) {
+    /**
+     * Precedes each statement of the application. A read in a local transaction may write through a view too. That is the
+     * remedy which {@link #checkRollback} names, so it must not be blamed on the reads that follow.
+     */
+    void beforeStatement(SqlText text, boolean inLocalTransaction) {
         if (text.has(SqlText.Trait.WRITE)) {
             state = State.HAS_WRITTEN;
-        } else if (!text.isPlainRead()) {
+        } else if (inLocalTransaction || !text.isPlainRead()) {
             mayHaveWritten();
         }
     }

@@ -96,7 +96,7 @@ final class Turns {
                             + " setting would leak into this one. Use a literal or a parameter for both");
         }
         checkSnapshot(transaction, text);
-        sharedReads.beforeStatement(text);
+        sharedReads.beforeStatement(text, transaction.kind != LocalTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints.isEmpty();
 
         // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.

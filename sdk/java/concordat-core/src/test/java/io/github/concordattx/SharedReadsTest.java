@@ -77,6 +77,21 @@ class SharedReadsTest {
     }
 
     @Test
+    void aViewMayWriteInALocalTransactionOfItsOwn() throws Exception {
+        database.hasWritten = true;
+        String receipts = serve(() -> {
+            try (Connection connection = source.getConnection();
+                    Statement statement = connection.createStatement()) {
+                connection.setAutoCommit(false);
+                statement.execute("TABLE a_view");
+                connection.commit();
+            }
+            assertThatThrownBy(() -> execute("SELECT 1", "TABLE missing")).hasMessage("no such table");
+        });
+        assertThat(receipts).doesNotStartWith("failed");
+    }
+
+    @Test
     void aFailedFirstReadUndoesNothingElse() throws Exception {
         database.hasWritten = true;
         String receipts = serve(() -> assertThatThrownBy(() -> execute("TABLE missing")));
