@@ -1,5 +1,16 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.caller.ClusterCoordinator;
+import io.github.concordattx.internal.caller.Coordinator;
+import io.github.concordattx.internal.caller.FrameworkHooks;
+import io.github.concordattx.internal.caller.Options;
+import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Effects;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.Json;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Names;
 import java.net.URI;
 import java.nio.file.Path;
 import java.util.List;
@@ -44,7 +55,7 @@ public final class Concordat {
 
     /** Returns a transaction with the default options. */
     public Transaction transaction() {
-        return new Transaction(coordinator, Transaction.Options.DEFAULT);
+        return new Transaction(coordinator, Options.DEFAULT);
     }
 
     /**
@@ -55,7 +66,7 @@ public final class Concordat {
      * @throws ConcordatException.UnknownOutcome if the cluster reports a heuristic
      */
     public Outcome get(String id) {
-        return coordinator.get(Transaction.checkId(id));
+        return coordinator.get(Names.checkId(id));
     }
 
     /** Returns whether this thread takes part in a transaction. */
@@ -70,7 +81,7 @@ public final class Concordat {
      */
     public static boolean seesUncommittedData() {
         Request request = Context.currentRequest();
-        return request != null && (request.tickets.followsHeldCalls() || hasWritten());
+        return request != null && (request.sender.tickets.followsHeldCalls() || hasWritten());
     }
 
     /**
@@ -79,9 +90,7 @@ public final class Concordat {
      */
     public static boolean hasWritten() {
         Request request = Context.currentRequest();
-        return request != null
-                && (request.effects.commitSomething()
-                        || request.branches().stream().anyMatch(Branch::hasWritten));
+        return request != null && (request.effects.commitSomething() || request.branches.haveWritten());
     }
 
     /**
@@ -93,15 +102,15 @@ public final class Concordat {
     public static void setRollbackOnly(String reason) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw new ConcordatException.NoTransaction(
-                    null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
+            throw Exceptions.factory()
+                    .noTransaction(null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
         }
-        request.setRollbackOnly("marked as rollback-only: " + reason);
+        request.run.setRollbackOnly("marked as rollback-only: " + reason);
     }
 
     /** Returns the id of the transaction that this thread takes part in. */
     public static Optional<String> currentId() {
-        return Optional.ofNullable(Context.current()).filter(Context::joined).map(context -> context.request().id);
+        return Optional.ofNullable(Context.current()).filter(Context::joined).map(context -> context.request().run.id);
     }
 
     /**
@@ -174,7 +183,7 @@ public final class Concordat {
     public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw new ConcordatException.NoTransaction(null, "addPayload needs a transaction function; or use submit");
+            throw Exceptions.factory().noTransaction(null, "addPayload needs a transaction function; or use submit");
         }
         request.addPayload(participant, Json.parse(json).toString());
     }
@@ -290,8 +299,8 @@ public final class Concordat {
                     && nodes.stream().anyMatch(node -> node.getScheme().equals("http"))) {
                 throw new IllegalArgumentException("a token must not be sent over http://; use https://, or no token");
             }
-            return new Concordat(
-                    new ClusterCoordinator(new Cluster(nodes, credentials, ca, token, tracing), signingKeys, tracing));
+            return new Concordat(new ClusterCoordinator(
+                    new Cluster(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));
         }
     }
 }

@@ -1,11 +1,17 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.wire.Exceptions;
+
 /**
  * The exceptions of this library. After all but {@link UnknownOutcome} and {@link AlreadyCommitted}, nothing was
  * committed. JDBC methods throw them as the cause of an {@code SQLException}.
  */
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
+    static {
+        Exceptions.install(new Factory());
+    }
+
     private final String id;
     private String advice;
 
@@ -19,11 +25,6 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return id;
     }
 
-    ConcordatException withAdvice(String sentence) {
-        advice = sentence;
-        return this;
-    }
-
     @Override
     public String getMessage() {
         return advice == null ? super.getMessage() : super.getMessage() + ". " + advice;
@@ -35,11 +36,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
      */
     public static final class Conflict extends ConcordatException {
         /** The participant because of which the cluster has refused the run, or the empty string. */
-        final String participant;
-
-        Conflict(String id, String message, Throwable cause) {
-            this(id, message, "", cause);
-        }
+        private final String participant;
 
         Conflict(String id, String message, String participant, Throwable cause) {
             super(id, message, cause);
@@ -143,6 +140,70 @@ public abstract sealed class ConcordatException extends RuntimeException {
         /** Returns the node's reason or code, such as {@code NOT_FOUND}; {@code UNAVAILABLE} if no node answered. */
         public String reason() {
             return reason;
+        }
+    }
+
+    /** Lets the internal packages call the constructors, which are not part of the API. */
+    private static final class Factory extends Exceptions {
+        @Override
+        public ConcordatException conflict(String id, String message, String participant, Throwable cause) {
+            return new Conflict(id, message, participant, cause);
+        }
+
+        @Override
+        public ConcordatException secondCall(String id, String message, Throwable cause) {
+            return new SecondCall(id, message, cause);
+        }
+
+        @Override
+        public ConcordatException missingReceipt(String id, String message, Throwable cause) {
+            return new MissingReceipt(id, message, cause);
+        }
+
+        @Override
+        public ConcordatException rollbackOnly(String id, String message, Throwable cause) {
+            return new RollbackOnly(id, message, cause);
+        }
+
+        @Override
+        public ConcordatException aborted(String id, String code, String participant, String message) {
+            return new Aborted(id, code, participant, message);
+        }
+
+        @Override
+        public ConcordatException alreadyCommitted(String id) {
+            return new AlreadyCommitted(id);
+        }
+
+        @Override
+        public ConcordatException unknownOutcome(String id, Throwable cause) {
+            return new UnknownOutcome(id, cause);
+        }
+
+        @Override
+        public ConcordatException heuristic(String id, String heuristic) {
+            return new UnknownOutcome(id, heuristic);
+        }
+
+        @Override
+        public ConcordatException noTransaction(String id, String message) {
+            return new NoTransaction(id, message);
+        }
+
+        @Override
+        public ConcordatException clusterError(String id, String reason, String message, Throwable cause) {
+            return new ClusterError(id, reason, message, cause);
+        }
+
+        @Override
+        public ConcordatException withAdvice(ConcordatException exception, String sentence) {
+            exception.advice = sentence;
+            return exception;
+        }
+
+        @Override
+        public String participantOf(Conflict conflict) {
+            return conflict.participant;
         }
     }
 }

@@ -7,6 +7,8 @@ import java.util.function.Consumer;
 /**
  * Lets a framework fit the state that it binds to a thread, such as a persistence context, into a caller's runs. The
  * library finds hooks with {@link ServiceLoader}, so that no client can be built without them.
+ *
+ * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
 public interface FrameworkHook {
     /**

@@ -1,23 +1,26 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.localtx.Scope;
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Request;
+
 /**
  * The extent of a local transaction or savepoint inside a run. A wrapped data source tracks its own. The adapter of a
  * transaction manager needs this class, because such a transaction may begin long before it takes a connection.
+ *
+ * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
  */
 public final class LocalScope {
-    private final Effects effects;
-    private final int start;
-    private final Thread thread = Thread.currentThread();
+    private final Scope scope;
 
-    LocalScope(Request request) {
-        effects = request.effects;
-        start = effects.position();
+    private LocalScope(Scope scope) {
+        this.scope = scope;
     }
 
     /** Begins a scope on this thread, or returns null outside a run. A scope that commits needs no further call. */
     public static LocalScope begin() {
         Request request = Context.currentRequest();
-        return request == null ? null : new LocalScope(request);
+        return request == null ? null : new LocalScope(request.effects.beginScope());
     }
 
     /**
@@ -26,6 +29,6 @@ public final class LocalScope {
      * can no longer succeed, because that work would still commit.
      */
     public void rolledBack() {
-        effects.rollBack(start, thread);
+        scope.rolledBack();
     }
 }

@@ -1,8 +1,8 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.wire.Terms;
 import java.time.Duration;
 import java.util.Objects;
-import java.util.Set;
 
 /**
  * How a route of a service takes part in the transactions of its callers. Start from {@link #ACCEPT}. A route without
@@ -16,8 +16,6 @@ public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout)
     /** Accepts transactions of up to 60 s. */
     public static final Route ACCEPT =
             new Route(Incoming.ACCEPT, Isolation.DEFAULT, Duration.ofMillis(Terms.MAX_TIMEOUT));
-
-    private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
 
     /** Whether a route joins its caller's transaction. */
     public enum Incoming {
@@ -35,11 +33,7 @@ public record Route(Incoming incoming, Isolation isolation, Duration maxTimeout)
     public Route {
         Objects.requireNonNull(incoming, "incoming");
         Objects.requireNonNull(isolation, "isolation");
-        Transaction.checkTimeout("maxTimeout", maxTimeout);
-    }
-
-    boolean expectsWork(String method) {
-        return incoming == Incoming.REQUIRE || WRITING_METHODS.contains(method);
+        Terms.checkTimeout("maxTimeout", maxTimeout);
     }
 
     public Route withIncoming(Incoming value) {

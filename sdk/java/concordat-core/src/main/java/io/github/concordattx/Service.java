@@ -1,14 +1,13 @@
 package io.github.concordattx;
 
-import java.lang.System.Logger.Level;
+import io.github.concordattx.internal.hold.Holder;
+import io.github.concordattx.internal.request.Admission;
+import io.github.concordattx.internal.request.Incoming;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.Ticket;
 import java.time.Duration;
-import java.util.List;
 import java.util.Objects;
 import java.util.Optional;
-import java.util.Set;
-import java.util.concurrent.ConcurrentHashMap;
-import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.regex.Pattern;
 
 /**
  * An application that joins the transactions of its callers. Create one for each server, and give it to {@link
@@ -17,45 +16,36 @@ import java.util.regex.Pattern;
  * <p>The adapter of another server calls {@link #endHold} before authentication, and {@link #join} after it.
  */
 public final class Service {
-    private static final System.Logger LOG = System.getLogger(Service.class.getName());
-
-    /** Whether this process has wrapped any data source or HTTP client. */
-    static final AtomicBoolean HAS_WRAPPED = new AtomicBoolean();
-
-    /** Finds the segments "." and "..", also escaped or with parameters, as in "..;x". Only some routers resolve them. */
-    private static final Pattern DOT_SEGMENT = Pattern.compile("(?i)(/|%2f)(\\.|%2e){1,2}($|/|%2f|;|%3b)");
-
-    private final SigningKeys keys;
-    private final Tracing tracing;
-    private final Holds holds;
-    /** The methods and patterns of the routes for which a warning was logged, each with that warning. */
-    private final Set<String> warned = ConcurrentHashMap.newKeySet();
+    private final Admission admission;
 
     private Service(Builder builder) {
-        keys = builder.keys != null ? builder.keys : SigningKeys.fromEnvironment();
-        if (builder.requireKey && keys.keys.isEmpty()) {
+        Keys keys = (builder.keys != null ? builder.keys : SigningKeys.fromEnvironment()).keys;
+        if (builder.requireKey && keys.isEmpty()) {
             throw new IllegalStateException(
                     "this service has no signing key, so it would refuse every transaction. Set "
-                            + SigningKeys.VARIABLE
+                            + Keys.VARIABLE
                             + " (in Spring also concordat.signing-keys) as in its callers. A test can use"
                             + " @ConcordatTestMode in Spring, and otherwise Service.Builder.requireKey(false)");
         }
 
-        tracing = builder.tracing;
-        holds = new Holds(builder.name, builder.maxHolds, builder.threads);
-
-        Optional<String> obstacle = holds.obstacle();
+        Holder holder = new Holder(builder.name, builder.maxHolds, builder.threads);
+        Optional<String> obstacle = holder.obstacle();
         boolean isMeantToHold = builder.maxHolds != null && builder.maxHolds > 0;
         if (isMeantToHold && obstacle.isPresent()) {
-            throw new IllegalStateException(Holds.cannotHold(obstacle.get()) + ". Or remove max holds");
+            throw new IllegalStateException(Holder.cannotHold(obstacle.get()) + ". Or remove max holds");
         }
+        admission = new Admission(keys, builder.tracing, holder);
     }
 
     public static Builder builder() {
         return new Builder();
     }
 
-    /** The library has answered a request itself, and the handler must not run. */
+    /**
+     * The library has answered a request itself, and the handler must not run.
+     *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+     */
     @SuppressWarnings("serial")
     public static final class Answered extends Exception {
         private final transient IncomingRequest.Reply reply;
@@ -80,6 +70,8 @@ public final class Service {
      * <p>Hide the header {@link OutgoingCall#TRANSACTION} from the handler. If that passed it on with the other headers,
      * the next service would prepare work that nobody commits.
      *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+     *
      * @param route null if the request's route takes no part
      * @param method the HTTP method as the caller has sent it, in upper case
      * @param path the path of the URL as it was sent. With a segment "." or "..", a transaction is refused
@@ -87,218 +79,28 @@ public final class Service {
      *     Concordat#local}
      */
     public IncomingRequest join(Route route, String method, String path, Transport.Headers headers) throws Answered {
-        boolean hasHeader = !headers.values(OutgoingCall.TRANSACTION).isEmpty();
-        if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
-            throw refuse("routers disagree about the path " + path
-                    + ", so its route is unknown. Send it without the segments \".\" and \"..\"");
+        try {
+            Incoming incoming = admission.join(route, method, path, headers);
+            return incoming == null ? null : new IncomingRequest(incoming);
+        } catch (Admission.Answered e) {
+            throw new Answered(IncomingRequest.toPublic(e.response));
         }
-
-        if (!hasHeader || ignores(route)) {
-            checkNotNested();
-            if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
-                String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
-                        + " client that sends the header " + OutgoingCall.TRANSACTION;
-                throw new Answered(new IncomingRequest.Reply(null, 400, advice));
-            }
-            return null;
-        }
-
-        endHold(route, method, headers);
-        if (route == null) {
-            throw refuse(method + " " + path
-                    + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
-                    + " (without Spring, in the routes of ConcordatFilter), or call it as local work");
-        }
-
-        Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
-        Holding holding = holding(arrival.header);
-        if (holding == Holding.ON) {
-            return ownTicket(arrival.header) == null ? beginHold(arrival) : resumeHold(arrival);
-        }
-        if (!holds.tryEnterWithoutHold()) {
-            throw busy(arrival.header);
-        }
-        return accept(arrival, arrival.terms(), new Tickets(holding));
     }
 
     /**
      * Answers the request with which a caller prepares or rolls back a held transaction, and does nothing for any other.
      * Its signature authorizes it. It is an OPTIONS request, which security and CORS middleware often reject.
      *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+     *
      * @param route as for {@link #join}. It need not take part, because the hold may belong to that of another method
      */
     public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
-        boolean endsHold = headers.values(OutgoingCall.TRANSACTION).stream().anyMatch(value -> value.contains(";end="));
-        if (!endsHold || ignores(route)) {
-            return;
-        }
-
-        SignedHeader header = verify(method, headers);
-        if (!method.equals("OPTIONS")) {
-            throw refuse("only an OPTIONS request can end a held transaction");
-        }
-
-        if (header.end() == SignedHeader.End.PREPARE) {
-            throw new Answered(resumeHold(new Arrival(header, Route.ACCEPT, method, "", headers))
-                    .prepareHold());
-        }
-
-        // The protected reads of a hold that has ended already are unknown, so its run must not go on.
-        Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
-        ReceiptsHeader dropped = hold.dropAndReportReads();
-        throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
-    }
-
-    /** If an adapter further out has joined this request and hidden its header, the handler would commit alone. */
-    private static void checkNotNested() throws Answered {
-        Context context = Context.current();
-        Request outer = context == null ? null : context.request();
-
-        if (outer != null && outer.role == Request.Role.SERVICE && !outer.ended) {
-            String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
-            outer.failUnlessFailed(problem, null);
-            throw new Answered(new IncomingRequest.Reply(null, 500, problem));
-        }
-    }
-
-    private static boolean ignores(Route route) {
-        return route != null && route.incoming() == Route.Incoming.IGNORE;
-    }
-
-    /** A request whose header is verified. */
-    private record Arrival(SignedHeader header, Route route, String method, String path, Transport.Headers headers) {
-        Terms terms() {
-            return header.terms().limit(route.maxTimeout().toMillis());
-        }
-    }
-
-    private SignedHeader verify(String method, Transport.Headers headers) throws Answered {
         try {
-            return SignedHeader.verify(
-                    method,
-                    String.join(",", headers.values(OutgoingCall.TRANSACTION)),
-                    keys,
-                    System.currentTimeMillis());
-        } catch (IllegalArgumentException e) {
-            throw refuse(e.getMessage());
+            admission.endHold(route, method, headers);
+        } catch (Admission.Answered e) {
+            throw new Answered(IncomingRequest.toPublic(e.response));
         }
-    }
-
-    private Holding holding(SignedHeader header) {
-        if (header.tickets() == null) {
-            return Holding.NOT_ASKED;
-        }
-        if (holds.areTurnedOff()) {
-            return Holding.TURNED_OFF;
-        }
-        return header.tickets().contains(new Ticket(holds.name, Ticket.BUSY)) ? Holding.CALL_BACK : Holding.ON;
-    }
-
-    private Ticket ownTicket(SignedHeader header) {
-        return header.tickets().stream()
-                .filter(ticket -> ticket.service().equals(holds.name))
-                .findAny()
-                .orElse(null);
-    }
-
-    private IncomingRequest beginHold(Arrival arrival) throws Answered {
-        Optional<String> obstacle = holds.obstacle();
-        if (obstacle.isPresent()) {
-            throw fail(arrival.header, Failure.rollbackOnly(Holds.cannotHold(obstacle.get()), null));
-        }
-
-        Hold hold = holds.tryOpen(arrival.terms());
-        if (hold == null) {
-            throw busy(arrival.header);
-        }
-
-        IncomingRequest incoming = acceptInto(hold, arrival);
-        hold.begin(incoming.request);
-        return incoming;
-    }
-
-    private IncomingRequest resumeHold(Arrival arrival) throws Answered {
-        // A new branch in place of a lost one would let the run commit without the work of the earlier calls.
-        Hold hold = findHold(arrival.header).orElseThrow(() -> fail(arrival.header, Hold.lost()));
-
-        IncomingRequest incoming = acceptInto(hold, arrival);
-        try {
-            hold.resume(incoming.request, ownTicket(arrival.header));
-            return incoming;
-        } catch (ConcordatException e) {
-            throw new Answered(incoming.finish(0));
-        }
-    }
-
-    private Optional<Hold> findHold(SignedHeader header) throws Answered {
-        Ticket ticket = ownTicket(header);
-        if (ticket != null && ticket.namesStep() && !ticket.isFrom(holds.holder)) {
-            throw answer(
-                    header, ReceiptsHeader.ELSEWHERE + holds.holder, 421, "another replica holds this transaction");
-        }
-        return holds.find(header.terms(), ticket);
-    }
-
-    private IncomingRequest acceptInto(Hold hold, Arrival arrival) {
-        return accept(
-                arrival, arrival.terms().limit(hold.timeLeft()), new Tickets(arrival.header.tickets(), holds.name));
-    }
-
-    private IncomingRequest accept(Arrival arrival, Terms terms, Tickets tickets) {
-        Trace trace = Trace.start(tracing, "concordat.request", arrival.headers);
-        trace.span().attribute("concordat.id", terms.id());
-
-        Request request = new Request(Request.Role.SERVICE, terms, keys, arrival.route.isolation(), tickets, trace);
-        IncomingRequest incoming =
-                new IncomingRequest(request, arrival.header, () -> noteNoWork(arrival, request), holds);
-        request.warnings = remark -> warnOnce(arrival, incoming, remark);
-        return incoming;
-    }
-
-    private void warnOnce(Arrival arrival, IncomingRequest incoming, String remark) {
-        if (warned.add(arrival.method + " " + incoming.pattern() + " " + remark)) {
-            LOG.log(
-                    Level.WARNING,
-                    "transaction " + incoming.request.id + ": " + arrival.method + " " + arrival.path + " " + remark
-                            + ". This is logged once for each route");
-        }
-    }
-
-    /** The handler may have used a pool that is not wrapped. But it may also be correct, as when a cache had the answer. */
-    private void noteNoWork(Arrival arrival, Request request) {
-        if (!arrival.route.expectsWork(arrival.method)) {
-            return;
-        }
-
-        if (!HAS_WRAPPED.get()) {
-            request.failUnlessFailed(
-                    "this service has wrapped no data source and no HTTP client, so the handler's work may have"
-                            + " committed already. Use ConcordatDataSource or ConcordatHttpClient",
-                    null);
-        } else {
-            request.warnOnce(
-                    "has succeeded without a wrapped data source or a call. If it has written, that has committed"
-                            + " outside the transaction: wrap the pool, and use Concordat.propagate for other threads");
-        }
-    }
-
-    private static Answered refuse(String reason) {
-        ReceiptsHeader refusal = ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(reason);
-        return new Answered(
-                new IncomingRequest.Reply(refusal.toString(), 403, "the transaction is refused: " + reason));
-    }
-
-    private static Answered busy(SignedHeader header) {
-        return answer(
-                header, ReceiptsHeader.BUSY, 429, "this replica has no thread for another transaction, or is stopping");
-    }
-
-    private static Answered fail(SignedHeader header, Failure failure) {
-        return answer(header, failure.header(List.of()).toString(), failure.status(), failure.message());
-    }
-
-    private static Answered answer(SignedHeader header, String value, int status, String text) {
-        return new Answered(new IncomingRequest.Reply(header.signResponse(value), status, text));
     }
 
     /**
@@ -306,8 +108,7 @@ public final class Service {
      * it while the server still accepts requests, because their callers must reach them.
      */
     public void drain(Duration limit) {
-        holds.setStopping(true);
-        holds.awaitEnd(limit.toMillis());
+        admission.drain(limit);
     }
 
     /**
@@ -315,9 +116,7 @@ public final class Service {
      * dropped. Call it after the last request and before the pools close. An interrupt ends the waiting.
      */
     public void stop() {
-        holds.dropAll();
-        OutcomeWatcher.awaitAll();
-        holds.setStopping(false); // The server may start again, as after a checkpoint of the JVM.
+        admission.stop();
     }
 
     /** Configures a service. */

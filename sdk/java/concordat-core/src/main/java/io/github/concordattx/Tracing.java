@@ -1,5 +1,6 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.wire.Trace;
 import java.util.Map;
 
 /** Connects the library to a tracer, so that one trace runs from the caller through services and nodes to the agents. */

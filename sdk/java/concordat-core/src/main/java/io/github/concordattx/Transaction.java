@@ -1,11 +1,15 @@
 package io.github.concordattx;
 
-import java.security.SecureRandom;
+import io.github.concordattx.internal.caller.Coordinator;
+import io.github.concordattx.internal.caller.FunctionNames;
+import io.github.concordattx.internal.caller.NestedFunctions;
+import io.github.concordattx.internal.caller.Options;
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.wire.Names;
+import io.github.concordattx.internal.wire.Terms;
 import java.time.Duration;
-import java.util.List;
 import java.util.Map;
 import java.util.Objects;
-import java.util.regex.Pattern;
 
 /**
  * The options of a transaction, and the methods that run it. It is immutable, and may be used any number of times.
@@ -18,17 +22,6 @@ import java.util.regex.Pattern;
  * }</pre>
  */
 public final class Transaction {
-    private static final Pattern ID = Pattern.compile(Receipt.ID);
-    static final SecureRandom RANDOM = new SecureRandom();
-    private static final String LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789";
-
-    /** The id and the name are null unless the application has chosen them. Times are milliseconds. */
-    record Options(
-            String id, String name, long timeout, long deadline, int maxRetries, Isolation isolation, boolean hold) {
-        static final Options DEFAULT =
-                new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false);
-    }
-
     private final Coordinator coordinator;
     private final Options options;
 
@@ -47,13 +40,13 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        checkId(id),
-                        options.name,
-                        options.timeout,
-                        options.deadline,
-                        options.maxRetries,
-                        options.isolation,
-                        options.hold));
+                        Names.checkId(id),
+                        options.name(),
+                        options.timeout(),
+                        options.deadline(),
+                        options.maxRetries(),
+                        options.isolation(),
+                        options.hold()));
     }
 
     /** Limits one run: 1 ms to 60 s, and 10 s by default. A run that exceeds it is rolled back and not retried. */
@@ -61,13 +54,13 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id,
-                        options.name,
-                        checkTimeout("timeout", limit),
-                        options.deadline,
-                        options.maxRetries,
-                        options.isolation,
-                        options.hold));
+                        options.id(),
+                        options.name(),
+                        Terms.checkTimeout("timeout", limit),
+                        options.deadline(),
+                        options.maxRetries(),
+                        options.isolation(),
+                        options.hold()));
     }
 
     /** Limits all runs together, and the wait for the cluster. The default is 30 s. */
@@ -78,13 +71,13 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id,
-                        options.name,
-                        options.timeout,
+                        options.id(),
+                        options.name(),
+                        options.timeout(),
                         limit.toMillis(),
-                        options.maxRetries,
-                        options.isolation,
-                        options.hold));
+                        options.maxRetries(),
+                        options.isolation(),
+                        options.hold()));
     }
 
     /** Limits the retries after a conflict; 0 means one run. By default, only the deadline limits them. */
@@ -95,13 +88,13 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id,
-                        options.name,
-                        options.timeout,
-                        options.deadline,
+                        options.id(),
+                        options.name(),
+                        options.timeout(),
+                        options.deadline(),
                         limit,
-                        options.isolation,
-                        options.hold));
+                        options.isolation(),
+                        options.hold()));
     }
 
     /**
@@ -113,13 +106,13 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id,
+                        options.id(),
                         name,
-                        options.timeout,
-                        options.deadline,
-                        options.maxRetries,
-                        options.isolation,
-                        options.hold));
+                        options.timeout(),
+                        options.deadline(),
+                        options.maxRetries(),
+                        options.isolation(),
+                        options.hold()));
     }
 
     /** Sets the isolation level in the caller's own databases. A service sets that of its {@link Route}. */
@@ -128,13 +121,13 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id,
-                        options.name,
-                        options.timeout,
-                        options.deadline,
-                        options.maxRetries,
+                        options.id(),
+                        options.name(),
+                        options.timeout(),
+                        options.deadline(),
+                        options.maxRetries(),
                         level,
-                        options.hold));
+                        options.hold()));
     }
 
     /**
@@ -146,32 +139,17 @@ public final class Transaction {
         return new Transaction(
                 coordinator,
                 new Options(
-                        options.id,
-                        options.name,
-                        options.timeout,
-                        options.deadline,
-                        options.maxRetries,
-                        options.isolation,
+                        options.id(),
+                        options.name(),
+                        options.timeout(),
+                        options.deadline(),
+                        options.maxRetries(),
+                        options.isolation(),
                         on));
     }
 
     private Transaction namedAfter(Object function) {
-        return options.name != null ? this : name(FunctionNames.of(function));
-    }
-
-    static String checkId(String id) {
-        if (!ID.matcher(id).matches()) {
-            throw new IllegalArgumentException(
-                    "id must be 1 to 48 of [A-Za-z0-9._-], and not only dots: \"" + id + "\"");
-        }
-        return id;
-    }
-
-    static long checkTimeout(String name, Duration limit) {
-        if (limit.toMillis() < 1 || limit.toMillis() > Terms.MAX_TIMEOUT) {
-            throw new IllegalArgumentException(name + " must be 1 ms to 60 s, not " + limit);
-        }
-        return limit.toMillis();
+        return options.name() != null ? this : name(FunctionNames.of(function));
     }
 
     /** Like {@link #call}, for a function that returns nothing. */
@@ -197,32 +175,9 @@ public final class Transaction {
     public <T, E extends Throwable> Result<T> call(Work<T, E> function) throws E {
         Context context = Context.current();
         if (context != null && context.joined()) {
-            return join(context.request(), function);
+            return NestedFunctions.join(context.request(), options, function);
         }
         return coordinator.call(namedAfter(function).options, function);
-    }
-
-    private <T, E extends Throwable> Result<T> join(Request request, Work<T, E> function) throws E {
-        request.check();
-        if (options.id != null && !options.id.equals(request.id)) {
-            throw request.refuse(
-                    "a function with the chosen id " + options.id
-                            + " cannot join this transaction, because it could then"
-                            + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.local");
-        }
-        if (options.hold && !request.tickets.areUsed() && request.role != Request.Role.TEST) {
-            throw request.refuse(
-                    "a function with the option hold cannot join a transaction that does not hold here. Set the"
-                            + " option on the outermost transaction; every service on the way must allow holds");
-        }
-
-        request.requireIsolation(options.isolation);
-        try {
-            return new Result<>(function.call(), request.id, List.of());
-        } catch (Throwable e) {
-            request.failUnlessFailed("a transaction function inside this run failed: " + e, e);
-            throw e;
-        }
     }
 
     /**
@@ -239,15 +194,5 @@ public final class Transaction {
                     "inside a run, submit would commit alone: use Concordat.addPayload, or Concordat.local if that is intended");
         }
         return coordinator.submit(options, payloads);
-    }
-
-    static String random(int length) {
-        byte[] bytes = new byte[length];
-        RANDOM.nextBytes(bytes);
-        StringBuilder text = new StringBuilder(length);
-        for (byte b : bytes) {
-            text.append(LETTERS.charAt((b & 0xff) % LETTERS.length()));
-        }
-        return text.toString();
     }
 }

@@ -15,6 +15,8 @@ import java.util.function.BiPredicate;
  * holds the transaction. So a transport must be able to send its body again. If the call begins a hold, the library
  * keeps the transport, and uses it at the end of the run for an OPTIONS request, perhaps on another thread.
  *
+ * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+ *
  * @param <R> the client's type of a response
  */
 @FunctionalInterface

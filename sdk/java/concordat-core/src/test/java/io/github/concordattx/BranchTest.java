@@ -3,6 +3,8 @@ package io.github.concordattx;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import io.github.concordattx.internal.request.OutcomeWatcher;
+import io.github.concordattx.internal.wire.Receipt;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
@@ -44,7 +46,7 @@ class BranchTest {
 
     @AfterEach
     void returnsItsConnections() {
-        handler.request.close();
+        Fixtures.requestOf(handler).close();
         assertThat(database.inUse).hasValue(0);
     }
 
@@ -73,7 +75,7 @@ class BranchTest {
         ConcordatDataSource single = new ConcordatDataSource(
                         FakePostgres.fake(DataSource.class, (method, args) -> physical))
                 .withPlainPool(true);
-        single.lastReceipts.put(physical, Receipt.parse("shop=old:Run00000:owner:1:0"));
+        single.pool.lastReceipts.put(physical, Receipt.parse("shop=old:Run00000:owner:1:0"));
 
         String receipts = serve(() -> execute(single.getConnection(), "UPDATE 1"));
         assertThat(receipts).matches("1 shop=id:Run45678:owner:[0-9]+:[0-9a-f]{12}");
@@ -83,7 +85,7 @@ class BranchTest {
     @Test
     void aNewConnectionAsksForItsReceipt() throws Exception {
         try (Connection other = database.pool.getConnection()) {
-            source.lastReceipts.put(other, Receipt.parse("shop=old:Run00000:owner:1:0"));
+            source.pool.lastReceipts.put(other, Receipt.parse("shop=old:Run00000:owner:1:0"));
             String receipts = serve(() -> execute(source.getConnection(), "UPDATE 1"));
             assertThat(receipts).isEqualTo("1 shop=id:Run45678:q");
         }
@@ -148,7 +150,7 @@ class BranchTest {
     @Test
     void the64thLocalTransactionThatWritesCausesAWarning() throws Exception {
         List<String> warnings = new ArrayList<>();
-        handler.request.warnings = warnings::add;
+        Fixtures.requestOf(handler).run.sendWarningsTo(warnings::add);
 
         serve(() -> {
             Connection connection = transaction();

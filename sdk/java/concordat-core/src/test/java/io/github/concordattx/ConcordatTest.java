@@ -3,6 +3,10 @@ package io.github.concordattx;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import io.github.concordattx.internal.caller.Coordinator;
+import io.github.concordattx.internal.caller.Options;
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.support.Timers;
 import java.net.URI;
 import java.nio.file.Path;
 import java.time.Duration;
@@ -17,11 +21,11 @@ import org.junit.jupiter.api.Test;
 
 class ConcordatTest {
     private final IncomingRequest handler = Fixtures.incoming();
-    private final Context run = Context.of(handler.request);
+    private final Context run = Context.of(Fixtures.requestOf(handler));
 
     @AfterEach
     void leavesNoContext() {
-        handler.request.close();
+        Fixtures.requestOf(handler).close();
         assertThat(Context.current()).isNull();
     }
 
@@ -49,7 +53,7 @@ class ConcordatTest {
             });
             Concordat.afterCompletion(seen::add);
         });
-        handler.request.complete(Outcome.COMMIT);
+        Fixtures.requestOf(handler).complete(Outcome.COMMIT);
         assertThat(seen).containsExactly(Outcome.COMMIT);
     }
 
@@ -93,7 +97,7 @@ class ConcordatTest {
     void aTransactionIsNamedAfterThePlaceOfItsFunction() {
         List<String> names = new ArrayList<>();
         Transaction transaction = new Concordat(FakePostgres.fake(Coordinator.class, (method, args) -> {
-                    names.add(((Transaction.Options) args[0]).name());
+                    names.add(((Options) args[0]).name());
                     return null;
                 }))
                 .transaction();

@@ -15,16 +15,16 @@ import java.util.concurrent.atomic.AtomicReference;
 import javax.sql.DataSource;
 
 /** A pool that records one line for each round trip, and fails a statement on the table "missing". The suite in test/sdk uses real databases. */
-final class FakePostgres {
-    final List<String> trips = new CopyOnWriteArrayList<>();
+public final class FakePostgres {
+    public final List<String> trips = new CopyOnWriteArrayList<>();
     /** The same lines, with the arguments of the routines. */
     final List<String> texts = new CopyOnWriteArrayList<>();
 
     final AtomicInteger inUse = new AtomicInteger();
     /** What the database says when it is asked whether anything has written. */
-    volatile boolean hasWritten;
+    public volatile boolean hasWritten;
 
-    final DataSource pool = fake(DataSource.class, (method, args) -> connect());
+    public final DataSource pool = fake(DataSource.class, (method, args) -> connect());
 
     private Connection connect() {
         inUse.incrementAndGet();

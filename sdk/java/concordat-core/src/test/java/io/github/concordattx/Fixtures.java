@@ -1,17 +1,27 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.Json;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Ticket;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.util.List;
+import java.util.concurrent.atomic.AtomicReference;
 
 /** Requests of a service, and the cases that the libraries of all languages share. */
-final class Fixtures {
+public final class Fixtures {
     static final SigningKeys KEYS = SigningKeys.parse("k".repeat(32));
+    /** The same keys, as the parts use them. */
+    static final Keys WIRE_KEYS = KEYS.keys;
 
     private Fixtures() {}
 
-    static IncomingRequest incoming() {
+    public static IncomingRequest incoming() {
         try {
             return Service.builder().signingKeys(KEYS).build().join(Route.ACCEPT, "GET", "/", headers(null));
         } catch (Service.Answered e) {
@@ -26,16 +36,23 @@ final class Fixtures {
 
     static Transport.Headers headers(List<Ticket> tickets, SignedHeader.End end) {
         Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000);
-        String header = SignedHeader.sign(end == null ? "GET" : "OPTIONS", terms, tickets, end, KEYS.keys.get(0))
+        String header = SignedHeader.sign(end == null ? "GET" : "OPTIONS", terms, tickets, end, WIRE_KEYS.first())
                 .value();
         return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();
     }
 
-    static Json shared(String file) throws IOException {
+    /** Returns the request behind the public class. */
+    static Request requestOf(IncomingRequest handler) {
+        AtomicReference<Request> request = new AtomicReference<>();
+        handler.run(() -> request.set(Context.currentRequest()));
+        return request.get();
+    }
+
+    public static Json shared(String file) throws IOException {
         return Json.parse(Files.readString(Path.of("../../testdata", file)));
     }
 
-    static List<String> strings(Json array) {
+    public static List<String> strings(Json array) {
         return array.elements().map(Json::text).toList();
     }
 }

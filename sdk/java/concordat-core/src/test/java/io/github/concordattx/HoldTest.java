@@ -3,6 +3,9 @@ package io.github.concordattx;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Ticket;
 import java.io.IOException;
 import java.net.URI;
 import java.sql.Connection;
@@ -80,10 +83,10 @@ class HoldTest {
     void aCallThatEndsWhileItsHoldIsBeingDroppedFails() throws Exception {
         IncomingRequest incoming = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
         incoming.run(() -> update(source));
-        Thread drop = new Thread(incoming.request.hold::drop);
+        Thread drop = new Thread(Fixtures.requestOf(incoming).hold()::drop);
 
         // The monitor stops the drop after it has ended the hold, and before it tells the request.
-        synchronized (incoming.request) {
+        synchronized (Fixtures.requestOf(incoming).run) {
             drop.start();
             while (drop.isAlive() && drop.getState() != Thread.State.BLOCKED) {
                 Thread.onSpinWait();
@@ -154,7 +157,8 @@ class HoldTest {
             }
 
             String header = message.headers().get(OutgoingCall.TRANSACTION).get(0);
-            String written = SignedHeader.verify(message.method(), header, Fixtures.KEYS, System.currentTimeMillis())
+            String written = SignedHeader.verify(
+                            message.method(), header, Fixtures.WIRE_KEYS, System.currentTimeMillis())
                     .signResponse("none;hold=stock@Holder7890123456.Step567890123456");
             return new Transport.Response<>("", 404, name -> List.of(written), () -> "", () -> {});
         };

@@ -4,6 +4,8 @@ import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import io.github.concordattx.http.ConcordatHttpClient;
+import io.github.concordattx.internal.request.Admission;
+import io.github.concordattx.internal.request.Context;
 import java.net.http.HttpClient;
 import java.util.List;
 import org.junit.jupiter.api.Test;
@@ -13,7 +15,7 @@ class ServiceTest {
 
     @Test
     void aServiceThatHasWrappedNothingFailsARequestThatShouldWrite() throws Exception {
-        Service.HAS_WRAPPED.set(false);
+        Admission.HAS_WRAPPED.set(false);
         assertThat(requestWithoutWork()).startsWith("failed rollback-only");
 
         new ConcordatHttpClient(HttpClient.newHttpClient());
@@ -49,7 +51,7 @@ class ServiceTest {
     @Test
     void aMountedApplicationWithARequestObjectOfItsOwnCannotCommitAlone() {
         IncomingRequest outer = Fixtures.incoming();
-        Context context = Context.of(outer.request);
+        Context context = Context.of(Fixtures.requestOf(outer));
         Work<IncomingRequest, Service.Answered> inner = () -> service.join(Route.ACCEPT, "GET", "/", name -> List.of());
 
         assertThatThrownBy(() -> Context.call(context, inner)).hasMessageContaining("installed twice");

@@ -3,6 +3,7 @@ package io.github.concordattx;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
+import io.github.concordattx.internal.branch.Dialect;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.sql.Statement;
@@ -36,7 +37,7 @@ class TestModeTest {
 
     private List<String> rows() throws SQLException {
         try (Connection connection = h2.getConnection()) {
-            return Database.run(connection, "SELECT n FROM t");
+            return Dialect.run(connection, "SELECT n FROM t");
         }
     }
 

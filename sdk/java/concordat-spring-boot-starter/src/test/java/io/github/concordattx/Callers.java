@@ -1,5 +1,8 @@
 package io.github.concordattx;
 
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Terms;
+
 /** Stands in for the caller of a service, so that a test has a real run without a cluster. */
 public final class Callers {
     public static final SigningKeys KEYS = SigningKeys.parse("k".repeat(32));
@@ -10,12 +13,12 @@ public final class Callers {
 
     /** Returns the receipts header with which a service that has written answers a request header. */
     public static String receiptFor(String method, String header) {
-        SignedHeader request = SignedHeader.verify(method, header, KEYS, System.currentTimeMillis());
+        SignedHeader request = SignedHeader.verify(method, header, KEYS.keys, System.currentTimeMillis());
         return request.signResponse("1 shop=" + request.terms().name() + ":q");
     }
 
     public static String header() {
-        return SignedHeader.sign("GET", Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.get(0))
+        return SignedHeader.sign("GET", Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.first())
                 .value();
     }
 }

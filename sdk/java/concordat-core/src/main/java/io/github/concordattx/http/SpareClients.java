@@ -13,6 +13,8 @@ import java.util.function.Supplier;
  * client allows no {@code Connection: close}, so only another client opens another connection. Each has a thread until
  * it is garbage-collected, so this class creates at most 32 a second.
  *
+ * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+ *
  * @param <T> the client, or what wraps it
  */
 public final class SpareClients<T> {

@@ -97,6 +97,8 @@ public final class ConcordatFilter implements Filter {
     /**
      * Reports an exception that a web framework has caught, so that the request is rolled back whatever status the
      * framework gives it. Without a transaction it does nothing.
+     *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
     public static void handlerFailed(ServletRequest request, Throwable error) {
         if (request.getAttribute(RESPONSE) instanceof BufferedResponse buffered) {
@@ -104,7 +106,11 @@ public final class ConcordatFilter implements Filter {
         }
     }
 
-    /** Reports the pattern that a web framework has matched; see {@link IncomingRequest#matched}. */
+    /**
+     * Reports the pattern that a web framework has matched; see {@link IncomingRequest#matched}.
+     *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
+     */
     public static void matched(ServletRequest request, String routePattern) {
         if (request.getAttribute(RESPONSE) instanceof BufferedResponse buffered) {
             buffered.incoming.matched(routePattern);
@@ -114,6 +120,8 @@ public final class ConcordatFilter implements Filter {
     /**
      * Reports that a web framework is about to write a complete response. Its flush then does not end the request, so
      * the framework can still use the database while it cleans up. Without a transaction it does nothing.
+     *
+     * <p><b>Unstable:</b> this is part of the API for adapters, which may change in any release before 1.0.
      */
     public static void handlerReturned(ServletRequest request) {
         if (request.getAttribute(RESPONSE) instanceof BufferedResponse buffered) {

@@ -2,6 +2,16 @@ package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
 import io.github.concordattx.Tracing;
+import io.github.concordattx.spring.internal.caches.CacheManagerPostProcessor;
+import io.github.concordattx.spring.internal.datasources.DataSourcePostProcessor;
+import io.github.concordattx.spring.internal.server.ServletConfiguration;
+import io.github.concordattx.spring.internal.support.BeanProxies;
+import io.github.concordattx.spring.internal.support.ClassPath;
+import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.FinalBeans;
+import io.github.concordattx.spring.internal.tracing.MicrometerTracing;
+import io.github.concordattx.spring.internal.transactions.TransactionAdvice;
+import io.github.concordattx.spring.internal.transactions.TransactionConfiguration;
 import java.nio.file.Path;
 import org.springframework.aop.Advisor;
 import org.springframework.beans.factory.BeanFactory;
@@ -42,7 +52,7 @@ public final class ConcordatAutoConfiguration {
     @Bean
     @ConditionalOnMissingBean
     Tracing concordatTracing(BeanFactory beans) {
-        return SpringHook.isPresent("io.micrometer.tracing.Tracer")
+        return ClassPath.has("io.micrometer.tracing.Tracer")
                 ? MicrometerTracing.find(beans).orElseGet(Tracing::detect)
                 : Tracing.detect();
     }

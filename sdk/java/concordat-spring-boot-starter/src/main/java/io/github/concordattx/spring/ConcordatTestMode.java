@@ -1,6 +1,7 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.TestMode;
+import io.github.concordattx.spring.internal.support.TestModeConfiguration;
 import java.lang.annotation.Documented;
 import java.lang.annotation.ElementType;
 import java.lang.annotation.Inherited;

@@ -1,6 +1,10 @@
 package io.github.concordattx.spring;
 
 import feign.Capability;
+import io.github.concordattx.spring.internal.support.BeanProxies;
+import io.github.concordattx.spring.internal.support.ClassPath;
+import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.FinalBeans;
 import java.lang.reflect.Method;
 import java.util.Arrays;
 import java.util.List;
@@ -36,9 +40,8 @@ import org.springframework.util.ReflectionUtils;
 @Import(HttpClientConfiguration.Customizers.class)
 final class HttpClientConfiguration {
     private static final String BOOT = "org.springframework.boot.";
-    static final boolean REST_CLIENT = SpringHook.isPresent("org.springframework.web.client.RestClient");
-    static final boolean WEB_CLIENT =
-            SpringHook.isPresent("org.springframework.web.reactive.function.client.WebClient");
+    static final boolean REST_CLIENT = ClassPath.has("org.springframework.web.client.RestClient");
+    static final boolean WEB_CLIENT = ClassPath.has("org.springframework.web.reactive.function.client.WebClient");
 
     static final class Customizers implements ImportBeanDefinitionRegistrar {
         @Override
@@ -86,7 +89,7 @@ final class HttpClientConfiguration {
     }
 
     static Class<?> typeOrNull(String name) {
-        return SpringHook.isPresent(name)
+        return ClassPath.has(name)
                 ? ClassUtils.resolveClassName(name, HttpClientConfiguration.class.getClassLoader())
                 : null;
     }

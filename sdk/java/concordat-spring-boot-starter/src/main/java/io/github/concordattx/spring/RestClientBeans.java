@@ -1,6 +1,7 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.Concordat;
+import io.github.concordattx.spring.internal.support.BeanProxies;
 import java.lang.reflect.Method;
 import java.lang.reflect.Modifier;
 import java.net.URI;

@@ -1,6 +1,7 @@
 package io.github.concordattx.spring;
 
 import io.github.concordattx.spring.WebClientTransport.RedirectPolicy;
+import io.github.concordattx.spring.internal.support.BeanProxies;
 import java.util.ArrayList;
 import java.util.List;
 import org.springframework.web.reactive.function.client.ExchangeFilterFunction;

@@ -7,17 +7,17 @@ import org.springframework.jdbc.core.JdbcTemplate;
 import org.springframework.jdbc.datasource.DriverManagerDataSource;
 
 /** A new database with the table t. */
-class H2 extends DriverManagerDataSource {
-    H2() {
+public class H2 extends DriverManagerDataSource {
+    public H2() {
         super("jdbc:h2:mem:" + UUID.randomUUID() + ";DB_CLOSE_DELAY=-1");
         new JdbcTemplate(this).execute("CREATE TABLE t (v varchar(40) PRIMARY KEY)");
     }
 
-    static void insert(DataSource source, String value) {
+    public static void insert(DataSource source, String value) {
         new JdbcTemplate(source).update("INSERT INTO t VALUES (?)", value);
     }
 
-    static List<String> rows(DataSource source) {
+    public static List<String> rows(DataSource source) {
         return new JdbcTemplate(source).queryForList("SELECT v FROM t ORDER BY v", String.class);
     }
 }

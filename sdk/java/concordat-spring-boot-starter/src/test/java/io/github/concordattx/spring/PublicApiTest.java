@@ -10,7 +10,6 @@ import java.nio.file.Path;
 import java.util.Arrays;
 import java.util.Set;
 import java.util.TreeSet;
-import java.util.regex.Pattern;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.Test;
 import org.springframework.core.io.Resource;
@@ -19,9 +18,6 @@ import org.springframework.core.type.classreading.SimpleMetadataReaderFactory;
 
 /** Applications that were written for a release must still compile. api.txt lists what both artifacts have promised. */
 class PublicApiTest {
-    /** Only Spring and ServiceLoader use these. Users know the properties by their names, not as a class. */
-    private static final Pattern INTERNAL = Pattern.compile(".*\\.(SpringHook|HibernateCaches|ConcordatProperties.*)");
-
     @Test
     void nothingThatWasReleasedHasDisappeared() throws Exception {
         Set<String> present = new TreeSet<>();
@@ -32,10 +28,12 @@ class PublicApiTest {
                     .getClassMetadata()
                     .getClassName();
             boolean isLibrary = !file.getURL().getPath().contains("/test-classes/");
-            if (isLibrary && !INTERNAL.matcher(name).matches()) {
+            if (isLibrary && !name.contains(".internal.")) {
                 describe(name).forEach(line -> present.add(line.replaceAll("io.github.concordattx.|java.lang.", "")));
             }
         }
+
+        assertThat(present).noneMatch(line -> line.contains("internal."));
 
         // At a release, this file replaces the promise.
         Files.write(Path.of("target/api.txt"), present);

@@ -7,6 +7,7 @@ import io.github.concordattx.Action;
 import io.github.concordattx.Concordat;
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.TestMode;
+import io.github.concordattx.spring.internal.transactions.LocalTransactions;
 import jakarta.persistence.Entity;
 import jakarta.persistence.EntityManager;
 import jakarta.persistence.EntityManagerFactory;

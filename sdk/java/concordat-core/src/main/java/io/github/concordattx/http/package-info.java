@@ -1,0 +1,4 @@
+/**
+ * The adapter for the JDK's HTTP client.
+ */
+package io.github.concordattx.http;

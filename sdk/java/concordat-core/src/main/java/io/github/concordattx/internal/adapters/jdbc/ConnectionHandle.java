@@ -1,0 +1,222 @@
+package io.github.concordattx.internal.adapters.jdbc;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.Levels;
+import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.localtx.Handle;
+import io.github.concordattx.internal.localtx.Session;
+import io.github.concordattx.internal.localtx.SqlScanner;
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.RunState;
+import java.lang.reflect.InvocationHandler;
+import java.lang.reflect.Method;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.sql.Statement;
+import java.sql.Wrapper;
+import java.util.regex.Pattern;
+
+/**
+ * A connection as the application sees it. Each call goes to the branch of the thread's request, or outside a run to
+ * a connection of its own. Its {@link Handle} has what it remembers in between.
+ */
+public final class ConnectionHandle implements InvocationHandler {
+    private static final Pattern SETTING =
+            Pattern.compile("(?i)\\s*+(SET(?!\\s+(LOCAL|TRANSACTION|CONSTRAINTS)\\b)|USE)\\b");
+
+    final Connection proxy = Proxies.create(Pool.Wrapped.class, this);
+
+    private final Handle handle;
+    private final boolean strict;
+    /** Both are null outside a run. */
+    private Session session;
+
+    private Request owner;
+
+    private ConnectionHandle(Handle handle, boolean strict) {
+        this.handle = handle;
+        this.strict = strict;
+    }
+
+    /** Returns a connection for the application. A strict one refuses statements that may have lost their transaction. */
+    public static Connection open(Pool pool, boolean strict) throws SQLException {
+        Context context = Context.current();
+        if (context != null && context.joined() && IdGenerators.isCalling()) {
+            return pool.dataSource.getConnection();
+        }
+        if (pool.isPlain()) {
+            return new ConnectionHandle(new Handle(pool, null), strict).connect();
+        }
+
+        // A router over wrapped pools needs nothing more.
+        Connection connection = pool.dataSource.getConnection();
+        return Pool.isWrapped(connection)
+                ? connection
+                : new ConnectionHandle(new Handle(pool, connection), strict).connect();
+    }
+
+    private Connection connect() throws SQLException {
+        try {
+            if (route() == null) {
+                handle.own();
+            }
+        } catch (ConcordatException e) {
+            close();
+            throw Proxies.toSql(e);
+        }
+        return proxy;
+    }
+
+    boolean owns(Connection connection) {
+        return handle.owns(connection);
+    }
+
+    /** Returns the session that this call belongs to, or null if it is outside a run. */
+    Session route() throws SQLException {
+        Request request = Context.currentRequest();
+        if (session != null && !owner.equals(request)) {
+            if (request == null && !Context.isLocal() && !owner.hasReturnedToCaller()) {
+                return session; // The connection was passed to another thread, or kept after its request.
+            }
+            handle.leave(session);
+            session = null;
+            owner = null;
+        }
+
+        if (request != null && session == null) {
+            handle.pool.checkUseInRun(request.run);
+            if (handle.isInOwnTransaction() && request.run.role != RunState.Role.TEST) {
+                throw request.run.refuse(
+                        "this connection has a local transaction from before the run, which would commit"
+                                + " alone. Begin the local transaction inside the transaction function");
+            }
+            session = request.open(handle);
+            owner = request;
+        }
+        return session;
+    }
+
+    @Override
+    public Object invoke(Object self, Method method, Object[] args) throws SQLException {
+        Connection own = handle.ownIfAny();
+        return switch (method.getName()) {
+            case "toString" -> "Concordat handle " + Integer.toHexString(System.identityHashCode(self));
+            case "isClosed" -> handle.isClosed() || (own != null && own.isClosed());
+            case "close" -> close();
+            case "getWarnings", "clearWarnings" -> own == null ? null : Proxies.call(own, method, args);
+            default -> dispatch(method, args);
+        };
+    }
+
+    private Object dispatch(Method method, Object[] args) throws SQLException {
+        if (handle.isClosed()) {
+            if (method.getName().equals("isValid")) {
+                return false;
+            }
+            throw new SQLException("the connection is closed", "08003");
+        }
+        if (method.getDeclaringClass() == Wrapper.class && ((Class<?>) args[0]).isInstance(proxy)) {
+            return method.getName().equals("unwrap") ? proxy : true;
+        }
+
+        Session current = route();
+        Object result = current == null ? outside(method, args) : inside(current, method, args);
+        switch (method.getName()) {
+            case "setAutoCommit" -> handle.setAutoCommit((Boolean) args[0]);
+            case "setReadOnly" -> handle.setReadOnly((Boolean) args[0]);
+            default -> {}
+        }
+        if (!(result instanceof Statement statement)) {
+            return result;
+        }
+
+        if (current != null) {
+            current.opened(statement);
+        }
+        String sql = args != null && args[0] instanceof String text ? text : "";
+        return Proxies.create(
+                method.getReturnType(), new StatementHandle(this, current, handle.ownIfAny(), statement, sql));
+    }
+
+    private Object outside(Method method, Object[] args) throws SQLException {
+        Object result = Proxies.call(handle.own(), method, args);
+        switch (method.getName()) {
+            case "setAutoCommit" -> handle.setInOwnTransaction(args[0].equals(false));
+            case "commit", "rollback" -> handle.setInOwnTransaction(handle.isInOwnTransaction() && args != null);
+            case "setSchema", "setCatalog" -> handle.changedSettings();
+            case "setTransactionIsolation" -> handle.setIsolation(Levels.fromJdbc((Integer) args[0]));
+            default -> {}
+        }
+        return result;
+    }
+
+    /** Every statement outside a run passes here, so only a suspicious text is parsed. */
+    void beforeStatementOutside(String sql) {
+        checkUseOutsideRun();
+        handle.setInOwnTransaction(!handle.autoCommit());
+        if (SETTING.matcher(sql).lookingAt() || SqlScanner.callsSetConfigForSession(sql)) {
+            handle.changedSettings();
+        }
+    }
+
+    private Object inside(Session current, Method method, Object[] args) throws SQLException {
+        switch (method.getName()) {
+            case "setAutoCommit" -> {
+                if (!args[0].equals(handle.autoCommit())) {
+                    current.switchAutoCommit((Boolean) args[0]);
+                }
+            }
+            case "setReadOnly" -> {}
+            case "setTransactionIsolation" -> current.setIsolation(Levels.fromJdbc((Integer) args[0]));
+            case "setSchema" -> current.setSchema((String) args[0]);
+            case "setCatalog" -> current.setCatalog((String) args[0]);
+            case "commit" -> current.commit();
+            case "releaseSavepoint" -> current.endSavepoint((Savepoint) args[0], false);
+            case "rollback" -> {
+                if (args == null) {
+                    current.rollback();
+                } else {
+                    current.endSavepoint((Savepoint) args[0], true);
+                }
+            }
+            default -> {
+                return ask(current, method, args);
+            }
+        }
+        return null;
+    }
+
+    private Object ask(Session current, Method method, Object[] args) throws SQLException {
+        Work<Object, SQLException> driver = () -> Proxies.call(current.connection, method, args);
+        return switch (method.getName()) {
+            case "getAutoCommit" -> handle.autoCommit();
+            case "isReadOnly" -> handle.readOnly();
+            case "getTransactionIsolation" -> Levels.toJdbc(current.getIsolation());
+            case "getSchema" -> current.getSchema();
+            case "setSavepoint" -> current.setSavepoint();
+            // The application may write through the driver's own interface, so the branch must begin first.
+            case "unwrap" -> current.execute(SqlText.of(SqlText.Trait.WRITE), null, driver);
+            default -> method.getName().startsWith("set") ? current.configure(driver) : current.use(driver);
+        };
+    }
+
+    private Object close() throws SQLException {
+        handle.close(session);
+        return null;
+    }
+
+    private void checkUseOutsideRun() {
+        if (strict && !Context.isLocal()) {
+            throw Exceptions.factory()
+                    .noTransaction(
+                            null,
+                            "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
+                                    + " a task on another thread, or Concordat.local for work that should commit alone");
+        }
+    }
+}

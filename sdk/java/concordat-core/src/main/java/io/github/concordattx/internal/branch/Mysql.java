@@ -1,0 +1,191 @@
+package io.github.concordattx.internal.branch;
+
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.RunState;
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.List;
+
+/** A branch in MariaDB or MySQL, which is an XA transaction. */
+final class Mysql extends Dialect {
+    private static final String WRITE_COUNTERS =
+            "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')";
+
+    /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
+    static final String SNAPSHOT_ISOLATION =
+            "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
+
+    /** What qualifies the name of a routine. */
+    private String routines = "";
+
+    /** The session's default database before a call of a hold has switched it, or null. */
+    private String catalogToRestore;
+
+    private boolean lookedLikeWrite;
+    /** Null until the first statement that looks like a read. */
+    private List<String> initialCounters;
+    /** Null if a statement has run since they were read. */
+    private List<String> counters;
+
+    Mysql(Connection connection, Pool pool, RunState state) {
+        super(Product.MYSQL, connection, pool, state);
+    }
+
+    @Override
+    boolean takesSnapshotLate() {
+        return true;
+    }
+
+    private String xid() {
+        return "'" + receipt.id() + ":" + receipt.run() + "','" + receipt.qualifier() + "'";
+    }
+
+    @Override
+    void begin(Isolation isolation, boolean independent) throws SQLException {
+        // The routines of the database bank are in concordat_bank. The application may later switch to a tenant's.
+        String catalog = connection.getCatalog();
+        routines = catalog == null || catalog.isEmpty() ? "" : "`concordat_" + catalog.replace("`", "``") + "`.";
+
+        setReceipt(run(call("begin_branch", beginArguments(independent))).get(0));
+
+        if (isolation != Isolation.DEFAULT) {
+            run("SET TRANSACTION ISOLATION LEVEL " + Levels.sql(isolation));
+        }
+        run("XA START " + xid());
+        if (state.isHeldCall()) {
+            // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
+            run(call("hold_branch", ""));
+        }
+    }
+
+    private String call(String routine, Object arguments) {
+        return "CALL " + routines + "concordat_" + routine + "(" + arguments + ")";
+    }
+
+    @Override
+    boolean prepare(boolean watched) throws SQLException {
+        if (!watched && !hasWritten()) {
+            rollback();
+            return false;
+        }
+
+        run(call("mark_branch", watched));
+        run("XA END " + xid());
+        run("XA PREPARE " + xid());
+        run(call("end_branch", ""));
+        return true;
+    }
+
+    @Override
+    void rollback() throws SQLException {
+        if (receipt != null) {
+            try {
+                run("XA END " + xid());
+            } catch (SQLException e) {
+                Log.LOG.log(Level.TRACE, "XA END fails after a deadlock", e);
+            }
+            run("XA ROLLBACK " + xid());
+        }
+        run(call("end_branch", ""));
+    }
+
+    @Override
+    void settle(boolean commit) throws SQLException {
+        run((commit ? "XA COMMIT " : "XA ROLLBACK ") + xid());
+    }
+
+    @Override
+    void freeSessionLocks() throws SQLException {
+        if (!borrowed) {
+            run(call("refuse_session_locks", ""));
+        }
+    }
+
+    @Override
+    List<String> protectedReads(Isolation level) throws SQLException {
+        return ReceiptsHeader.parseParticipants(
+                run(call("protected_reads", Levels.literal(level))).get(0));
+    }
+
+    @Override
+    public void endCall() throws SQLException {
+        run(call("end_call", ""));
+        counters = null; // A rollback may have changed them.
+
+        if (catalogToRestore != null) {
+            // A driver skips setCatalog if it has missed the application's USE, and must still learn of this one.
+            run("USE `" + catalogToRestore.replace("`", "``") + "`");
+            connection.setCatalog(catalogToRestore);
+            catalogToRestore = null;
+        }
+    }
+
+    @Override
+    String outcomeQuery() {
+        return call("branch_outcome", "'" + receipt.branch() + "'");
+    }
+
+    /** The server would go on with a statement, and keep its locks, after a socket timeout of the driver. */
+    @Override
+    String killStatement() {
+        return receipt == null ? null : "KILL IS_USED_LOCK('" + receipt.qualifier() + "')";
+    }
+
+    @Override
+    public void beforeStatement(SqlText text) throws SQLException {
+        if (state.isHeldCall()
+                && catalogToRestore == null
+                && text.sessionSettings().contains(SqlText.CATALOG)) {
+            catalogToRestore = run("SELECT DATABASE()").get(0);
+        }
+
+        lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
+        if (!lookedLikeWrite && initialCounters == null) {
+            initialCounters = counters();
+        }
+        counters = null;
+    }
+
+    @Override
+    public boolean hasWritten() throws SQLException {
+        return lookedLikeWrite || (initialCounters != null && !counters().equals(initialCounters));
+    }
+
+    @Override
+    public Work<Boolean, SQLException> watchWrites() throws SQLException {
+        List<String> before = counters();
+        return () -> !counters().equals(before);
+    }
+
+    @Override
+    public boolean isReadOnlyByDefault() throws SQLException {
+        return run("SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ + 0")
+                .contains("1");
+    }
+
+    private List<String> counters() throws SQLException {
+        if (counters == null) {
+            counters = run(WRITE_COUNTERS);
+        }
+        return counters;
+    }
+
+    @Override
+    public void setSavepoint(String name) throws SQLException {
+        run("SAVEPOINT " + name);
+    }
+
+    @Override
+    public void releaseSavepoint(String name) {
+        // A savepoint costs less than the round trip that would release it, and a new one replaces its namesake.
+    }
+
+    @Override
+    public void rollbackTo(String name) throws SQLException {
+        run("ROLLBACK TO SAVEPOINT " + name);
+    }
+}

@@ -1,0 +1,315 @@
+package io.github.concordattx.internal.branch;
+
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.RunState;
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Objects;
+import java.util.Set;
+import java.util.stream.Collectors;
+
+/** A branch in PostgreSQL. It collects the library's statements, so that they share one round trip. */
+final class Postgres extends Dialect {
+    private static final String SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
+    private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
+    private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
+    private static final String RELEASE = "RELEASE SAVEPOINT ";
+
+    private final List<String> pending = new ArrayList<>();
+    private boolean changedRows;
+    /** The statement that ends the settings of a local transaction that has committed, or null if none is due. */
+    private String dueRestore;
+    /** The text of a statement could take an advisory lock. Otherwise the routines may not need to look for one. */
+    private boolean mayLock;
+    /** The text of a statement has taken or released a session lock. */
+    private boolean usedSessionLocks;
+    /** The last result of the routine keep_locks. */
+    private String keptLocks = "";
+    /** A statement may have taken or released a session lock since then. */
+    private boolean locksChanged;
+    /** The locks that a borrowed connection had before the branch, or null until they are known. */
+    private String exemptLocks;
+
+    Postgres(Connection connection, Pool pool, RunState state) {
+        super(Product.POSTGRES, connection, pool, state);
+    }
+
+    @Override
+    void begin(Isolation isolation, boolean independent) throws SQLException {
+        connection.setAutoCommit(false);
+        if (isolation != Isolation.DEFAULT) {
+            pending.add("SET TRANSACTION ISOLATION LEVEL " + Levels.sql(isolation));
+        }
+        pending.add("CALL concordat.begin_branch(" + beginArguments(independent) + ")");
+        exemptLocks = borrowed ? query("SELECT concordat.exempt_locks()") : "";
+    }
+
+    @Override
+    boolean prepare(boolean watched) throws SQLException {
+        restoreIfDue(); // The branch must be prepared with the role of the connection.
+
+        try {
+            boolean named = name(watched);
+            if (usedSessionLocks) { // even if none is kept yet, because the last statement may have taken one
+                pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
+            }
+
+            if (named) {
+                pending.add("CALL concordat.mark_branch('" + receipt + "', " + watched + ")");
+                pending.add("PREPARE TRANSACTION '" + receipt.branch() + "'");
+            } else {
+                pending.add("CALL concordat.end_read_only_branch()");
+                pending.add("COMMIT"); // A ROLLBACK would undo the application's reset of a tenant's schema.
+            }
+            flush();
+            connection.setAutoCommit(true);
+            return named;
+        } catch (SQLException e) {
+            pool.lastReceipts.clear(); // They may all be outdated, and a retry may get another connection.
+            throw e;
+        }
+    }
+
+    /** Sets the receipt, or returns false if the branch needs none. */
+    private boolean name(boolean watched) throws SQLException {
+        Connection physical = connection.unwrap(Connection.class);
+        Receipt last = pool.lastReceipts.get(physical);
+        if (last != null && changedRows) {
+            receipt = last.derive(state);
+            return true;
+        }
+
+        String text = query("SELECT concordat.name_branch(" + watched + ", " + mayLock + ")");
+        if (text != null) {
+            setReceipt(text);
+            pool.lastReceipts.put(physical, receipt);
+        }
+        return text != null;
+    }
+
+    @Override
+    void rollback() throws SQLException {
+        // Session locks must not stay in the pool. A pooler may give another round trip to another session.
+        if (exemptLocks == null) { // The begin has failed, so all locks are from before.
+            connection.rollback();
+        } else if (exemptLocks.isEmpty()) {
+            // If neither a statement nor the database's code takes locks, any lock is the pool's, as from a connect
+            // hook.
+            String condition = usedSessionLocks ? "" : " WHERE concordat.code_may_lock()";
+            run(connection, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()" + condition);
+        } else {
+            run(connection, "ROLLBACK", "CALL concordat.release_locks('" + exemptLocks + "')");
+        }
+        connection.setAutoCommit(true);
+    }
+
+    @Override
+    void settle(boolean commit) throws SQLException {
+        run((commit ? "COMMIT" : "ROLLBACK") + " PREPARED '" + receipt.branch() + "'");
+    }
+
+    @Override
+    List<String> protectedReads(Isolation level) throws SQLException {
+        return ReceiptsHeader.parseParticipants(run("SELECT concordat.protected_reads(" + Levels.literal(level) + ")")
+                .get(0));
+    }
+
+    @Override
+    String participant() {
+        String known = super.participant();
+        if (!known.isEmpty()) {
+            return known;
+        }
+
+        try {
+            if (pool.onlyParticipant == null) {
+                pool.onlyParticipant = run("SELECT pg_catalog.min(name) FROM concordat.participant")
+                        .get(0);
+            }
+        } catch (SQLException e) {
+            Log.LOG.log(Level.DEBUG, "the report of this failure will name no participant", e);
+        }
+        return Objects.requireNonNullElse(pool.onlyParticipant, "");
+    }
+
+    @Override
+    public void endCall() {
+        if (RESTORE_SETTINGS.equals(dueRestore)) {
+            dueRestore = null; // end_call includes it.
+        }
+        restoreIfDue();
+        pending.add("CALL concordat.end_call()"); // It goes with the next call's savepoint, or with the prepare.
+    }
+
+    @Override
+    String outcomeQuery() {
+        return "SELECT concordat.branch_outcome('" + receipt.branch() + "')";
+    }
+
+    @Override
+    public void beforeStatement(SqlText text) throws SQLException {
+        // A change for the session is undone only if another call follows.
+        if (!text.localSettings().isEmpty()
+                || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
+            pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
+                    + join(text.sessionSettings()) + "')");
+        }
+        keepLocks(text);
+        flush();
+    }
+
+    @Override
+    public void keepSettings(SqlText text) {
+        if (!text.sessionSettings().isEmpty()) {
+            pending.add("CALL concordat.keep_settings('" + join(text.sessionSettings()) + "')");
+        }
+    }
+
+    /** Asks the database before and after each statement that takes or releases a session lock. */
+    private void keepLocks(SqlText text) throws SQLException {
+        boolean changes = text.changesAdvisoryLocks();
+        usedSessionLocks |= changes;
+        mayLock |= changes || text.has(SqlText.Trait.WRITE);
+
+        if (changes || locksChanged) {
+            keptLocks = query("SELECT concordat.keep_locks('" + keptLocks + "')");
+        }
+        locksChanged = changes;
+    }
+
+    private static String join(Set<String> settings) {
+        return settings.stream().filter(name -> !name.equals(SqlText.UNKNOWN)).collect(Collectors.joining(" "));
+    }
+
+    @Override
+    void afterSuccess(SqlText text) {
+        changedRows |= text.has(SqlText.Form.ROW_CHANGE);
+    }
+
+    @Override
+    public boolean hasWritten() throws SQLException {
+        return changedRows || query("SELECT pg_catalog.pg_current_xact_id_if_assigned()") != null;
+    }
+
+    @Override
+    public void setSavepoint(String name) {
+        restoreIfDue(); // This precedes the savepoint, whose rollback would bring the settings back.
+        pending.add("SAVEPOINT " + name);
+    }
+
+    @Override
+    public void releaseSavepoint(String name) {
+        pending.add(RELEASE + name);
+    }
+
+    @Override
+    public boolean canCancelRelease(String name) {
+        return pending.equals(List.of(RELEASE + name));
+    }
+
+    @Override
+    public void cancelRelease() {
+        pending.clear();
+        dueRestore = null;
+    }
+
+    @Override
+    public boolean hasEverWritten() throws SQLException {
+        return run("SELECT concordat.savepoint_has_written(0)::pg_catalog.text").contains("true");
+    }
+
+    @Override
+    public boolean hasSubtransactions() {
+        return true;
+    }
+
+    @Override
+    public void rememberLocks() {
+        pending.add("CALL concordat.remember_locks()");
+    }
+
+    @Override
+    public void refuseNewLocks() {
+        pending.add("CALL concordat.refuse_new_locks()");
+    }
+
+    @Override
+    public void rollbackTo(String name) throws SQLException {
+        pending.add("ROLLBACK TO SAVEPOINT " + name);
+        flush();
+    }
+
+    @Override
+    public Work<Boolean, SQLException> watchWrites() {
+        int depth = callDepth + 1;
+        return () -> query("SELECT concordat.savepoint_has_written(" + depth + ")::pg_catalog.text")
+                .equals("true");
+    }
+
+    @Override
+    public boolean forbidWrites() {
+        pending.add("SET LOCAL transaction_read_only = on");
+        return true;
+    }
+
+    @Override
+    public void applyReadOnlyDefault() {
+        pending.add("SELECT pg_catalog.set_config('transaction_read_only', 'on', true)"
+                + " WHERE pg_catalog.current_setting('default_transaction_read_only')::pg_catalog.bool");
+    }
+
+    @Override
+    public void endLocalSettings() {
+        dueRestore = RESTORE_SETTINGS; // even if no text has named a setting, because the routine also compares values
+    }
+
+    @Override
+    public void endSharedReads() {
+        dueRestore = END_SHARED_READS;
+    }
+
+    @Override
+    public Runnable suspendLocalSettings() throws SQLException {
+        String state = query(SUSPEND_SETTINGS);
+        return state.isEmpty() ? () -> {} : () -> pending.add("CALL concordat.resume_settings('" + state + "')");
+    }
+
+    @Override
+    public void hideLocalSettings() {
+        pending.add(SUSPEND_SETTINGS);
+    }
+
+    @Override
+    public String setting(String name) throws SQLException {
+        return name.equals(SqlText.UNKNOWN)
+                ? null
+                : query("SELECT coalesce(pg_catalog.current_setting('" + name + "', true), '')");
+    }
+
+    private void restoreIfDue() {
+        if (dueRestore != null) {
+            pending.add(dueRestore);
+            dueRestore = null;
+        }
+    }
+
+    /** Sends the pending statements and a query for one value. */
+    private String query(String sql) throws SQLException {
+        pending.add(sql);
+        List<String> cells = flush();
+        return cells.get(cells.size() - 1);
+    }
+
+    private List<String> flush() throws SQLException {
+        String[] statements = pending.toArray(String[]::new);
+        pending.clear();
+        return statements.length == 0 ? List.of() : run(connection, statements);
+    }
+}

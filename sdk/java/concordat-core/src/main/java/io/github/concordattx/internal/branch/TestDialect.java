@@ -1,0 +1,116 @@
+package io.github.concordattx.internal.branch;
+
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.RunState;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.util.HashMap;
+import java.util.Map;
+
+/**
+ * A branch in test mode: an ordinary transaction, or a savepoint in the test's own. It uses only JDBC, and so
+ * cannot ask the database what has written, nor end a SET LOCAL before the run ends.
+ */
+final class TestDialect extends Dialect {
+    private final boolean inTestTransaction;
+    private final Map<String, Savepoint> savepoints = new HashMap<>();
+    private Savepoint start;
+    private Integer isolationToRestore;
+    private int writes;
+
+    TestDialect(Connection connection, Pool pool, RunState state, Product product, boolean inTestTransaction) {
+        super(product, connection, pool, state);
+        this.inTestTransaction = inTestTransaction;
+    }
+
+    @Override
+    void begin(Isolation isolation, boolean independent) throws SQLException {
+        if (inTestTransaction) {
+            start = connection.setSavepoint();
+            return;
+        }
+
+        if (isolation != Isolation.DEFAULT) {
+            isolationToRestore = connection.getTransactionIsolation();
+            connection.setTransactionIsolation(Levels.toJdbc(isolation));
+        }
+        connection.setAutoCommit(false);
+    }
+
+    @Override
+    boolean prepare(boolean watched) {
+        receipt = new Receipt("test", state.id, state.terms.run(), "test");
+        return true;
+    }
+
+    @Override
+    void rollback() throws SQLException {
+        settle(false);
+    }
+
+    @Override
+    void settle(boolean commit) throws SQLException {
+        if (inTestTransaction) {
+            if (!commit && start != null) {
+                connection.rollback(start);
+            }
+            return;
+        }
+
+        if (commit) {
+            commit();
+        } else {
+            connection.rollback();
+        }
+        if (isolationToRestore != null) {
+            connection.setTransactionIsolation(isolationToRestore);
+        }
+    }
+
+    /** Nothing was really prepared, so the commit can still fail, for example on a deferred constraint. */
+    private void commit() throws SQLException {
+        try {
+            connection.commit();
+        } catch (SQLException e) {
+            state.failUnlessFailed("the commit failed: " + e.getMessage(), e);
+            throw e;
+        }
+    }
+
+    @Override
+    public void beforeStatement(SqlText text) {
+        if (text.has(SqlText.Trait.WRITE)) {
+            writes++;
+        }
+    }
+
+    @Override
+    public boolean hasWritten() {
+        return writes > 0;
+    }
+
+    @Override
+    public Work<Boolean, SQLException> watchWrites() {
+        int before = writes;
+        return () -> writes > before;
+    }
+
+    @Override
+    public void setSavepoint(String name) throws SQLException {
+        savepoints.put(name, connection.setSavepoint());
+    }
+
+    @Override
+    public void releaseSavepoint(String name) {
+        savepoints.remove(name);
+    }
+
+    @Override
+    public void rollbackTo(String name) throws SQLException {
+        connection.rollback(savepoints.get(name));
+        setSavepoint(name); // Some drivers allow only one rollback to a savepoint.
+    }
+}

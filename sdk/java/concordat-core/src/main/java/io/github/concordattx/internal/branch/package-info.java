@@ -1,0 +1,7 @@
+/**
+ * One real transaction in one database. {@code Branch} begins, prepares and settles it, and knows no request. Only
+ * {@code Dialect} and its subclasses know which database it is.
+ *
+ * <p>The rules are in {@code docs/design/libraries/branch.md}.
+ */
+package io.github.concordattx.internal.branch;

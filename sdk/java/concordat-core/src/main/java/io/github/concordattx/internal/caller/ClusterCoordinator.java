@@ -1,0 +1,83 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Result;
+import io.github.concordattx.Tracing;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.support.Json;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.Trace;
+import java.util.Collections;
+import java.util.LinkedHashMap;
+import java.util.Map;
+
+/** Runs transactions against a cluster. */
+public final class ClusterCoordinator implements Coordinator {
+    private final Cluster cluster;
+    private final Tracing tracing;
+    private final Retry retry;
+
+    public ClusterCoordinator(Cluster cluster, Keys keys, Tracing tracing) {
+        this.cluster = cluster;
+        retry = new Retry(cluster, keys);
+        this.tracing = tracing;
+    }
+
+    @Override
+    public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
+        Report report = new Report(options.name());
+        Trace trace = Trace.start(tracing, "concordat.transaction", null);
+
+        boolean committed = false;
+        try {
+            Result<T> result = trace.span().call(() -> {
+                try {
+                    return retry.run(options, function, report, trace);
+                } finally {
+                    report.sendIfNews(cluster);
+                }
+            });
+            committed = true;
+            return result;
+        } finally {
+            report.endTrace(trace, committed);
+        }
+    }
+
+    @Override
+    public Result<Map<String, String>> submit(Options options, Map<String, String> payloads) {
+        long deadline = Timers.now() + options.deadline();
+        Cluster.Status status = cluster.status(options.id(), deadline, false);
+        String id = options.idFor(status);
+
+        Cluster.Tries tries =
+                cluster.submit(status, Run.submission(id, options.id() != null, status, payloads), deadline, false);
+        Cluster.Reply reply = tries.last;
+        if (reply.outcome() == Outcome.UNDECIDED && tries.unanswered) {
+            throw Exceptions.factory().unknownOutcome(id, reply.toException(id));
+        } else if (reply.outcome() != Outcome.COMMIT || reply.heuristic()) {
+            throw reply.toException(id);
+        }
+
+        Map<String, String> results = new LinkedHashMap<>();
+        reply.body().at("/branches").elements().forEach(branch -> {
+            Json result = branch.at(branch.at("/result").value() != null ? "/result" : "/result_base64");
+            if (result.value() != null) {
+                results.put(branch.at("/participant").text(), result.toString());
+            }
+        });
+        return new Result<>(Collections.unmodifiableMap(results), id, Run.pending(reply));
+    }
+
+    @Override
+    public Outcome get(String id) {
+        Cluster.Reply reply = cluster.get(id, Timers.now() + Options.DEFAULT.deadline());
+        if (reply.status() != 200 || reply.heuristic()) {
+            throw reply.toException(id);
+        }
+        return reply.outcome();
+    }
+}

@@ -1,0 +1,15 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Result;
+import io.github.concordattx.Work;
+import java.util.Map;
+
+/** What decides the transactions of a client: a cluster, or the test mode. */
+public interface Coordinator {
+    <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E;
+
+    Result<Map<String, String>> submit(Options options, Map<String, String> payloads);
+
+    Outcome get(String id);
+}

@@ -1,0 +1,40 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.FrameworkHook;
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.request.Context;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.wire.RunState;
+import java.util.List;
+import java.util.Optional;
+import java.util.ServiceLoader;
+import java.util.function.Consumer;
+
+/** Calls every {@link FrameworkHook} on the class path. */
+public final class FrameworkHooks {
+    private static final List<FrameworkHook> ALL =
+            ServiceLoader.load(FrameworkHook.class, FrameworkHook.class.getClassLoader()).stream()
+                    .map(ServiceLoader.Provider::get)
+                    .toList();
+
+    private FrameworkHooks() {}
+
+    static Optional<String> obstacleToRetry() {
+        return ALL.stream().flatMap(hook -> hook.obstacleToRetry().stream()).findFirst();
+    }
+
+    public static boolean followLocalTransaction(Consumer<Outcome> callback) {
+        return ALL.stream().anyMatch(hook -> hook.followLocalTransaction(callback));
+    }
+
+    /** Calls a transaction function in its request, with the hooks around it. */
+    static <T, E extends Throwable> T call(Request request, Work<T, E> function) throws E {
+        Work<T, E> outer = function;
+        for (FrameworkHook hook : ALL) {
+            Work<T, E> inner = outer;
+            outer = () -> hook.aroundRun(inner, request.run.role == RunState.Role.TEST);
+        }
+        return Context.call(Context.of(request), outer);
+    }
+}

@@ -1,0 +1,36 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.Result;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.wire.RunState;
+import java.util.List;
+
+/** Runs a transaction function that is called inside a run. It joins that run, and commits nothing itself. */
+public final class NestedFunctions {
+    private NestedFunctions() {}
+
+    public static <T, E extends Throwable> Result<T> join(Request request, Options options, Work<T, E> function)
+            throws E {
+        request.run.check();
+        if (options.id() != null && !options.id().equals(request.run.id)) {
+            throw request.run.refuse(
+                    "a function with the chosen id " + options.id()
+                            + " cannot join this transaction, because it could then"
+                            + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.local");
+        }
+        if (options.hold() && !request.sender.tickets.areUsed() && request.run.role != RunState.Role.TEST) {
+            throw request.run.refuse(
+                    "a function with the option hold cannot join a transaction that does not hold here. Set the"
+                            + " option on the outermost transaction; every service on the way must allow holds");
+        }
+
+        request.branches.options.requireIsolation(options.isolation());
+        try {
+            return new Result<>(function.call(), request.run.id, List.of());
+        } catch (Throwable e) {
+            request.run.failUnlessFailed("a transaction function inside this run failed: " + e, e);
+            throw e;
+        }
+    }
+}

@@ -1,0 +1,20 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.Isolation;
+import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.wire.Names;
+
+/** The options of a transaction. The id and the name are null unless the application has chosen them. Times are milliseconds. */
+public record Options(
+        String id, String name, long timeout, long deadline, int maxRetries, Isolation isolation, boolean hold) {
+    public static final Options DEFAULT =
+            new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false);
+
+    /** Returns the chosen id, or a new one. */
+    String idFor(Cluster.Status status) {
+        if (id != null && !id.startsWith(status.idPrefix())) {
+            throw new IllegalArgumentException("this client's ids must start with " + status.idPrefix() + ": " + id);
+        }
+        return id != null ? id : Names.checkId(status.idPrefix() + Names.random(20));
+    }
+}

@@ -1,0 +1,106 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Trace;
+import java.util.HashMap;
+import java.util.Locale;
+import java.util.Map;
+
+/**
+ * What the console shows about a transaction (L14). The cluster itself sees nothing of a run that rolls back before its
+ * Submit. A report has no messages, because those may contain the application's data.
+ */
+final class Report {
+    private static final int MAX_NAME = 100;
+
+    private final String name;
+    private final long start = Timers.now();
+    private int runs;
+    private String failure;
+    private String participant = "";
+
+    /** The id and the status of the last run, or null before the first. */
+    private String id;
+
+    private Cluster.Status status;
+    /** The last run has rolled back, and the cluster has no record of that. */
+    private boolean isNews;
+
+    Report(String name) {
+        int excess = name.codePointCount(0, name.length()) - MAX_NAME;
+        this.name = name.substring(name.offsetByCodePoints(0, Math.max(0, excess)));
+    }
+
+    void runBegins(String runId, Cluster.Status runStatus) {
+        runs++;
+        id = runId;
+        status = runStatus;
+        isNews = false;
+    }
+
+    /** The function has thrown an exception of its own. */
+    void functionFailed(Request request, Throwable error) {
+        boolean cancelled = Thread.currentThread().isInterrupted() || error instanceof InterruptedException;
+        String kind = request.run.wasUnavailable() ? "UNAVAILABLE" : "APPLICATION_ERROR";
+        set(cancelled ? "CANCELED" : kind, "", true);
+    }
+
+    void runFailed(Request request, ConcordatException error) {
+        if (error instanceof ConcordatException.Aborted aborted) {
+            set(
+                    aborted.code().equals("CONFLICT") ? Failure.Kind.OTHER_CONFLICT.name() : failure,
+                    aborted.participant(),
+                    false);
+        } else if (request.run.hasTimedOut()) {
+            set("RUN_TIMEOUT", "", true);
+        } else if (request.run.failure() != null) {
+            Failure.Kind kind = request.run.failure().kind();
+            boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.run.wasUnavailable();
+            set(isOutage ? "UNAVAILABLE" : kind.name(), request.run.failure().participant(), true);
+        } else if (error instanceof ConcordatException.Conflict refused) {
+            set(Failure.Kind.OTHER_CONFLICT.name(), Exceptions.factory().participantOf(refused), true);
+        } else {
+            boolean mayCommit = error instanceof ConcordatException.UnknownOutcome;
+            set("CLUSTER_ERROR", "", !mayCommit);
+        }
+    }
+
+    private void set(String kind, String where, boolean news) {
+        failure = kind;
+        participant = where;
+        isNews = news;
+    }
+
+    Map<String, Object> toJson() {
+        String duration = String.format(Locale.ROOT, "%.3fs", (Timers.now() - start) / 1000.0);
+        Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
+        if (failure != null) {
+            fields.put("failure", failure);
+            fields.put("participant", participant);
+        }
+        return fields;
+    }
+
+    /** Follows the last run. A commit needs no request, because its Submit has carried the report. */
+    void sendIfNews(Cluster cluster) {
+        if (isNews) {
+            boolean cancelled =
+                    failure.equals("CANCELED") || Thread.currentThread().isInterrupted();
+            cluster.report(status, id, toJson(), !cancelled);
+        }
+    }
+
+    void endTrace(Trace trace, boolean committed) {
+        trace.span().attribute("concordat.name", name);
+        if (id != null) {
+            trace.span().attribute("concordat.id", id);
+            trace.span().attribute("concordat.retries", runs - 1);
+        }
+        trace.end(failure, !committed);
+    }
+}

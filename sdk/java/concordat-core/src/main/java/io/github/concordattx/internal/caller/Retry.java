@@ -1,0 +1,157 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Result;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.hold.Tickets;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Holding;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Trace;
+import java.lang.System.Logger.Level;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.ThreadLocalRandom;
+
+/** Runs a caller's function until a run commits, its failure is final, or no retry is left. */
+final class Retry {
+    private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
+    private static final int MAX_REPEATED_CALLS = 3;
+
+    private final Cluster cluster;
+    private final Keys keys;
+    private final LockTimeouts lockTimeouts = new LockTimeouts();
+    /** The names of the transactions for which a warning was logged, each with that warning. */
+    private final Set<String> warned = ConcurrentHashMap.newKeySet();
+
+    Retry(Cluster cluster, Keys keys) {
+        this.cluster = cluster;
+        this.keys = keys;
+    }
+
+    <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, Report report, Trace trace) throws E {
+        long start = Timers.now();
+        long deadline = start + options.deadline();
+        Optional<String> obstacle = FrameworkHooks.obstacleToRetry();
+        int maxRetries = obstacle.isPresent() ? 0 : options.maxRetries();
+        int repeatedCalls = 0;
+        ConcordatException last = null;
+
+        for (int retries = 0; ; retries++) {
+            Cluster.Status status;
+            String id;
+            try {
+                status = cluster.status(options.id(), deadline, true);
+                id = options.idFor(status);
+                checkFree(options.id(), deadline);
+            } catch (ConcordatException.ClusterError e) {
+                // A retry may have only a moment left to reach the cluster. The run before tells where the time went.
+                boolean outOfTime = Timers.now() + Cluster.MAX_PAUSE >= deadline;
+                if (last == null || !outOfTime) {
+                    throw e;
+                }
+                last.addSuppressed(e);
+                throw last;
+            }
+
+            boolean mayRetry = retries < maxRetries;
+            long timeout = Math.max(1, Math.min(options.timeout(), deadline - Timers.now()));
+            LockTimeouts.Choice lockTimeout =
+                    lockTimeouts.choose(options.name(), mayRetry, timeout, Timers.now() - start);
+            Terms terms = Terms.ofNewRun(id, timeout, lockTimeout.millis());
+            Tickets tickets = new Tickets(options.hold() ? Holding.ON : Holding.NOT_ASKED);
+            Request request = new Request(RunState.Role.CALLER, terms, keys, options.isolation(), tickets, trace);
+            request.run.sendWarningsTo(remark -> warnOnce(id, options.name(), remark));
+
+            report.runBegins(id, status);
+            try {
+                return new Run(cluster, status, request, report, options.id() != null, deadline).execute(function);
+            } catch (Run.Failed failed) {
+                report.runFailed(request, failed.exception);
+
+                // If the deadline has cut this run short, the one before tells more.
+                boolean cutShort = request.run.hasTimedOut() && timeout < options.timeout() && last != null;
+                last = cutShort ? last : failed.exception;
+
+                // A second call that happens in every run comes from the application, and not from a proxy.
+                boolean keepsCallingTwice =
+                        last instanceof ConcordatException.SecondCall && ++repeatedCalls > MAX_REPEATED_CALLS;
+                if (!failed.retryable || keepsCallingTwice) {
+                    throw last;
+                }
+            }
+
+            if (request.run.failure() != null && request.run.failure().kind() == Failure.Kind.LOCK_TIMEOUT) {
+                lockTimeouts.timedOut(options.name(), lockTimeout);
+            }
+            if (mayRetry && backOff(retries + 1, deadline)) {
+                continue;
+            }
+
+            boolean failedAtSubmit = request.run.failure() == null;
+            if (failedAtSubmit) {
+                checkFree(options.id(), deadline); // The cluster may have refused because another call has committed.
+            }
+            String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
+            throw mayRetry
+                    ? last
+                    : Exceptions.factory().withAdvice(last, "It was not retried, because " + obstacle.orElse(limit));
+        }
+    }
+
+    private void warnOnce(String id, String name, String remark) {
+        if (warned.add(name + " " + remark)) {
+            LOG.log(
+                    Level.WARNING,
+                    "transaction " + id + ": " + name + " " + remark + ". This is logged once for each name");
+        }
+    }
+
+    /** Sleeps before the nth retry, and returns whether there is time left for it. */
+    private static boolean backOff(int retry, long deadline) {
+        long pause = ThreadLocalRandom.current().nextLong(125L << Math.min(retry, 4));
+        Timers.sleep(Math.min(pause, deadline - Timers.now()));
+        return Timers.now() < deadline;
+    }
+
+    /** Throws if the application has chosen an id that another call has used. */
+    private void checkFree(String chosenId, long deadline) {
+        if (chosenId == null) {
+            return;
+        }
+
+        boolean seenUndecided = false;
+        for (long pause = 10; ; pause = Math.min(2 * pause, Cluster.MAX_PAUSE)) {
+            Cluster.Reply reply;
+            try {
+                reply = cluster.check(chosenId, deadline);
+            } catch (ConcordatException.ClusterError e) {
+                // A cluster error promises that nothing was committed, which would be a guess in these two cases.
+                boolean mayCommit = seenUndecided || e.reason().equals("MAY_HAVE_COMMITTED");
+                throw mayCommit ? Exceptions.factory().unknownOutcome(chosenId, e) : e;
+            }
+            if (reply.isTrue("/free")) {
+                return;
+            }
+
+            Cluster.Reply transaction = reply.part("/transaction");
+            if (transaction.heuristic() || transaction.outcome() == Outcome.ABORT) {
+                throw transaction.toException(chosenId);
+            } else if (transaction.outcome() == Outcome.COMMIT) {
+                throw Exceptions.factory().alreadyCommitted(chosenId);
+            } else if (Timers.now() + pause >= deadline) {
+                throw Exceptions.factory().unknownOutcome(chosenId, null);
+            }
+            seenUndecided = true;
+            Timers.sleep(pause);
+        }
+    }
+}

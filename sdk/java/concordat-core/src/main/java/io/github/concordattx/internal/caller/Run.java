@@ -1,0 +1,257 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Result;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.support.Json;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.Receipts;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.CancellationException;
+import java.util.stream.Stream;
+
+/** One execution of a caller's function, and its end: the Submit or the Release. */
+final class Run {
+    /** The run did not commit, or its outcome is unknown. This is distinct from all that the function may throw. */
+    @SuppressWarnings("serial")
+    static final class Failed extends Exception {
+        final ConcordatException exception;
+        final boolean retryable;
+
+        private Failed(ConcordatException exception, boolean retryable) {
+            super(null, null, false, false);
+            this.exception = exception;
+            this.retryable = retryable;
+        }
+    }
+
+    private final Cluster cluster;
+    private final Cluster.Status status;
+    private final Request request;
+    private final Report report;
+    private final boolean chosenId;
+    private final long deadline;
+    private List<Receipt> own = List.of();
+    private Outcome outcome = Outcome.ABORT;
+
+    /** The deadline is that of the transaction. */
+    Run(Cluster cluster, Cluster.Status status, Request request, Report report, boolean chosenId, long deadline) {
+        this.cluster = cluster;
+        this.status = status;
+        this.request = request;
+        this.report = report;
+        this.chosenId = chosenId;
+        this.deadline = deadline;
+    }
+
+    <T, E extends Throwable> Result<T> execute(Work<T, E> function) throws E, Failed {
+        try {
+            T value = prepare(function);
+            return new Result<>(value, request.run.id, commit());
+        } finally {
+            request.close();
+            request.complete(outcome);
+        }
+    }
+
+    private <T, E extends Throwable> T prepare(Work<T, E> function) throws E, Failed {
+        T value;
+        try {
+            value = FrameworkHooks.call(request, function);
+            if (Thread.currentThread().isInterrupted()) {
+                throw new CancellationException("transaction " + request.run.id + ": cancelled by an interrupt");
+            }
+        } catch (Throwable e) {
+            request.run.checkTimeout();
+            giveUp();
+
+            // The application may have wrapped a conflict in an exception of its own, and still wants the retry.
+            if (request.run.failure() != null && e instanceof Exception) {
+                throw failed(e);
+            }
+            report.functionFailed(request, e);
+            throw e;
+        }
+
+        request.finishWork();
+        own = request.prepare(null, false);
+        if (request.run.failure() != null) {
+            giveUp();
+            throw failed(null);
+        }
+        return value;
+    }
+
+    private Failed failed(Throwable thrown) {
+        Failure failure = request.run.failure();
+        // Without a receipt or a read of that participant, a proxy has probably repeated the call (L3).
+        boolean repeatedCall = failure.kind() == Failure.Kind.SECOND_CALL
+                && !request.run.receipts.protectedReads().contains(failure.participant())
+                && request.run.receipts.all().stream()
+                        .noneMatch(r -> r.participant().equals(failure.participant()));
+        return new Failed(failure.toException(request.run.id, thrown), repeatedCall || failure.isConflict());
+    }
+
+    /** Rolls back a run whose Submit was never sent. */
+    private void giveUp() {
+        request.end();
+        settle(false);
+        request.sender.dropHolds();
+
+        // A lost response may have left a branch that this caller does not know. The Release frees its locks.
+        boolean mayHaveLeftBranches = request.hasCalled() || request.branches.haveTriedToPrepare();
+        if (mayHaveLeftBranches) {
+            release();
+        }
+    }
+
+    /** Returns whether all own branches are settled. */
+    private boolean settle(boolean commit) {
+        outcome = commit ? Outcome.COMMIT : Outcome.ABORT;
+        return request.branches.settle(commit);
+    }
+
+    private Outcome release() {
+        List<String> receipts = texts(all());
+        Map<String, Object> body = describeRun(receipts.subList(0, Math.min(receipts.size(), Receipts.MAX)));
+        if (request.run.failure() != null
+                && !request.run.failure().participant().isEmpty()) {
+            body.put("participant", request.run.failure().participant());
+        }
+        return cluster.release(status, request.run.id, body);
+    }
+
+    private Map<String, Object> describeRun(List<String> receipts) {
+        Map<String, Object> fields =
+                new HashMap<>(Map.of("run", request.run.terms.run(), "since", status.index(), "receipts", receipts));
+        if (request.sender.tickets.areUsed()) {
+            // The agents then end the holds that no request can reach, such as one whose first response was lost (H8).
+            fields.put("held", true);
+        }
+        return fields;
+    }
+
+    /** With a chosen id, only the run tells this Submit from that of another call with the same payloads. */
+    private boolean namesRun() {
+        return chosenId || !all().isEmpty();
+    }
+
+    private List<Receipt> all() {
+        return Stream.concat(request.run.receipts.all().stream(), own.stream()).toList();
+    }
+
+    /** Asks the cluster to commit, and settles the caller's branches as it decides. Returns the pending participants. */
+    private List<String> commit() throws Failed {
+        boolean hasReceipts = !all().isEmpty();
+        if (!hasReceipts && request.hasCalled()) {
+            release(); // A failed call, also one of a service, may have left a branch.
+        }
+        if (!hasReceipts && request.effects.payloads().isEmpty()) {
+            outcome = Outcome.COMMIT;
+            return List.of();
+        }
+
+        // From here on the run may commit at any moment, so only the cluster can tell this caller to roll back.
+        outcome = Outcome.UNDECIDED;
+        Cluster.Tries tries = submit(request.run.receipts.all(), own, deadline);
+        Cluster.Reply reply = tries.last;
+
+        // A branch was lost or settled by hand. The decision stands, but the data may not match it.
+        if (reply.heuristic()) {
+            if (reply.outcome() != Outcome.UNDECIDED) {
+                settle(reply.outcome() == Outcome.COMMIT);
+            }
+            throw unknown(reply);
+        }
+        if (reply.outcome() == Outcome.COMMIT) {
+            return settle(true) ? pending(reply) : awaitAll();
+        }
+
+        ConcordatException error = reply.toException(request.run.id);
+        if (reply.outcome() == Outcome.ABORT) {
+            settle(false);
+
+            // An ABORT is final for its id, so only a transaction that gets a new id can be retried.
+            boolean retryable = !chosenId && reply.text("/reason/code").equals("CONFLICT");
+            throw new Failed(error, retryable);
+        }
+        if (!tries.sent) {
+            giveUp();
+            throw new Failed(error, false);
+        }
+
+        return resolveError(tries, error);
+    }
+
+    /** A proxy may have repeated the Submit, so an error does not prove that the run will never commit. A Release does. */
+    private List<String> resolveError(Cluster.Tries tries, ConcordatException error) throws Failed {
+        Outcome released = namesRun() ? release() : Outcome.UNDECIDED;
+        if (released == Outcome.COMMIT) {
+            settle(true);
+            return awaitAll();
+        } else if (released == Outcome.ABORT) {
+            settle(false);
+        } else if (tries.unanswered) {
+            throw new Failed(Exceptions.factory().unknownOutcome(request.run.id, error), false);
+        }
+
+        // Without an ABORT, the outcome for the callbacks stays undecided, as it does for the branches.
+        if (tries.last.action() != Cluster.NextAction.RETRY) {
+            throw new Failed(error, false);
+        }
+        throw new Failed(tries.last.toConflict(request.run.id), true);
+    }
+
+    private Failed unknown(Cluster.Reply reply) {
+        outcome = Outcome.UNDECIDED;
+        return new Failed(reply.toException(request.run.id), false);
+    }
+
+    /** Waits until the agents have committed every branch of a committed run, so that the next read sees it (L7). */
+    private List<String> awaitAll() throws Failed {
+        Cluster.Reply reply = submit(all(), List.of(), Math.min(deadline, Timers.now() + 5000)).last;
+        if (reply.heuristic()) {
+            throw unknown(reply);
+        }
+        return reply.outcome() == Outcome.COMMIT
+                ? pending(reply)
+                : Stream.concat(all().stream().map(Receipt::participant), request.effects.payloads().keySet().stream())
+                        .distinct()
+                        .toList();
+    }
+
+    private Cluster.Tries submit(List<Receipt> receipts, List<Receipt> ownReceipts, long until) {
+        Map<String, Object> body = submission(request.run.id, chosenId, status, request.effects.payloads());
+        if (namesRun()) {
+            body.putAll(describeRun(texts(receipts)));
+            body.put("own_receipts", texts(ownReceipts));
+        }
+        body.put("report", report.toJson());
+        return cluster.submit(status, body, until, request.effects.payloads().isEmpty());
+    }
+
+    static Map<String, Object> submission(
+            String id, boolean chosen, Cluster.Status status, Map<String, String> payloads) {
+        List<?> branches = payloads.entrySet().stream()
+                .map(payload -> Map.of("participant", payload.getKey(), "payload", Json.parse(payload.getValue())))
+                .toList();
+        return new HashMap<>(Map.of(
+                "id", id, "chosen_id", chosen, "since", status.index(), "wait", "COMPLETED", "branches", branches));
+    }
+
+    static List<String> pending(Cluster.Reply reply) {
+        return reply.body().at("/pending").elements().map(Json::text).toList();
+    }
+
+    private static List<String> texts(List<Receipt> receipts) {
+        return receipts.stream().map(Receipt::toString).toList();
+    }
+}

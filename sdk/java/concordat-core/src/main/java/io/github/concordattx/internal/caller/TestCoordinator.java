@@ -1,0 +1,128 @@
+package io.github.concordattx.internal.caller;
+
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Result;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.hold.Tickets;
+import io.github.concordattx.internal.request.Request;
+import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Holding;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.Names;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Trace;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.BiConsumer;
+
+/** Decides the transactions of the test mode, in this process. */
+public final class TestCoordinator implements Coordinator {
+    private final Set<String> committed = ConcurrentHashMap.newKeySet();
+    private volatile boolean forceRetry;
+    /** Gets the participant and the JSON text of each payload that commits. */
+    private final BiConsumer<String, String> payloads;
+
+    public TestCoordinator(BiConsumer<String, String> payloads) {
+        this.payloads = payloads;
+    }
+
+    public void forceRetry(boolean on) {
+        forceRetry = on;
+    }
+
+    /** Forgets the committed ids, and forces no more retries. */
+    public void reset() {
+        committed.clear();
+        forceRetry = false;
+    }
+
+    @Override
+    public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
+        if (options.id() != null && committed.contains(options.id())) {
+            throw Exceptions.factory().alreadyCommitted(options.id());
+        }
+        if (forceRetry
+                && options.maxRetries() > 0
+                && FrameworkHooks.obstacleToRetry().isEmpty()) {
+            run(options, function, false);
+        }
+        return run(options, function, true);
+    }
+
+    private <T, E extends Throwable> Result<T> run(Options options, Work<T, E> function, boolean commit) throws E {
+        Terms terms = Terms.ofNewRun(id(options), options.timeout(), options.timeout());
+        Request request = new Request(
+                RunState.Role.TEST,
+                terms,
+                Keys.parse(null),
+                options.isolation(),
+                new Tickets(Holding.NOT_ASKED),
+                Trace.NONE);
+        Outcome outcome = Outcome.ABORT;
+        try {
+            T value = prepare(request, function);
+            if (commit) {
+                request.branches.settle(true);
+                throwFailure(request, null);
+                record(request.run.id, request.effects.payloads());
+                outcome = Outcome.COMMIT;
+            }
+            return new Result<>(value, request.run.id, List.of());
+        } finally {
+            request.end();
+            request.branches.settle(false);
+            request.complete(outcome);
+        }
+    }
+
+    private <T, E extends Throwable> T prepare(Request request, Work<T, E> function) throws E {
+        T value;
+        try {
+            value = FrameworkHooks.call(request, function);
+        } catch (Throwable e) {
+            if (e instanceof Exception) {
+                throwFailure(request, e);
+            }
+            throw e;
+        }
+
+        request.finishWork();
+        request.prepare(null, false);
+        throwFailure(request, null);
+        return value;
+    }
+
+    private void throwFailure(Request request, Throwable thrown) {
+        if (request.run.failure() != null) {
+            throw request.run.failure().toException(request.run.id, thrown);
+        }
+    }
+
+    @Override
+    public Result<Map<String, String>> submit(Options options, Map<String, String> submitted) {
+        String id = id(options);
+        record(id, submitted);
+        return new Result<>(Map.of(), id, List.of());
+    }
+
+    @Override
+    public Outcome get(String id) {
+        if (!committed.contains(id)) {
+            throw Exceptions.factory().clusterError(id, "NOT_FOUND", "this test has not committed it", null);
+        }
+        return Outcome.COMMIT;
+    }
+
+    private void record(String id, Map<String, String> added) {
+        if (committed.add(id)) {
+            added.forEach(payloads);
+        }
+    }
+
+    private String id(Options options) {
+        return options.id() != null ? options.id() : "test-" + Names.random(20);
+    }
+}

@@ -1,0 +1,527 @@
+package io.github.concordattx.internal.cluster;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Tracing;
+import io.github.concordattx.internal.support.Json;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Exceptions;
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.net.URI;
+import java.net.http.HttpClient;
+import java.net.http.HttpRequest;
+import java.net.http.HttpRequest.BodyPublisher;
+import java.net.http.HttpRequest.BodyPublishers;
+import java.net.http.HttpResponse;
+import java.net.http.HttpResponse.BodyHandlers;
+import java.nio.ByteBuffer;
+import java.nio.file.Path;
+import java.security.GeneralSecurityException;
+import java.security.cert.CertificateException;
+import java.util.ArrayList;
+import java.util.Collections;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Set;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.CancellationException;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Flow;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.concurrent.atomic.AtomicInteger;
+import java.util.concurrent.locks.ReentrantLock;
+import javax.net.ssl.SSLContext;
+
+/** The HTTP interface of the nodes: finds the leader, and repeats requests. Times are those of {@link Timers#now}. */
+public final class Cluster {
+    private static final String SUBMIT = "/v1/transactions";
+    private static final String RELEASE = ":release";
+    /** The longest pause between two tries. So a request may be given up this long before its deadline. */
+    public static final long MAX_PAUSE = 500;
+
+    static final long STATUS_TIMEOUT = 1000;
+
+    private static final long RELEASE_WAIT = 1000;
+    private static final long RELEASE_TIMEOUT = 10_000;
+    private static final long REPORT_TIMEOUT = 1000;
+    /** How long a search waits for the leader once it has another node to use. */
+    private static final long LEADER_WAIT = 100;
+
+    private static final long STATUS_LIFE = 10_000;
+    private static final long TRY_TIMEOUT = 5000;
+    private static final long MIN_TRY_TIMEOUT = 500;
+
+    /** What a node that knows the leader has said. The node is an index of the URLs. The time is that of the question. */
+    public record Status(int node, String index, String idPrefix, String cluster, String leader, long term, long time) {
+        /** Returns null unless the node can take a call to a leader. */
+        static Status of(int node, Reply reply, long time) {
+            String clusterId = reply.text("/cluster_id");
+            String leader = reply.text("/leader");
+            String term = reply.text("/term");
+
+            // A node that is still starting has not applied its log. Every node would reject a call without the id.
+            boolean starting = clusterId.isEmpty();
+            boolean knowsLeader = !leader.isEmpty() || reply.isTrue("/ready");
+            if (reply.status != 200 || starting || !knowsLeader) {
+                return null;
+            }
+            return new Status(
+                    node,
+                    reply.text("/index"),
+                    reply.text("/id_prefix"),
+                    clusterId + "/" + reply.text("/timeline"),
+                    leader,
+                    term.isEmpty() ? 0 : Long.parseLong(term),
+                    time);
+        }
+    }
+
+    /** What an error tells the caller to do: send the same request again, retry the transaction, or give up. */
+    public enum NextAction {
+        RESEND,
+        RETRY,
+        FAIL
+    }
+
+    /** The end of a try: an answer, or an error. The status is 0 without a response. */
+    public record Reply(int status, Json body, boolean sent, Throwable cause) {
+        static Reply of(HttpResponse<String> response) {
+            try {
+                Json body = Json.parse(response.body());
+                if (body.value() instanceof Map) {
+                    return new Reply(response.statusCode(), body, true, null);
+                }
+            } catch (IllegalArgumentException e) {
+                Log.LOG.log(Level.DEBUG, "a node or proxy answered without JSON", e);
+            }
+            String message = response.uri() + " answered " + response.statusCode() + " without JSON";
+            return new Reply(response.statusCode() == 200 ? 0 : response.statusCode(), error(message), true, null);
+        }
+
+        static Reply of(URI node, Throwable e, boolean sent) {
+            return new Reply(0, error("no answer from " + node + ": " + e), sent, e);
+        }
+
+        private static Json error(String message) {
+            return new Json(Map.of("code", "UNAVAILABLE", "message", message));
+        }
+
+        public String text(String pointer) {
+            return body.at(pointer).text();
+        }
+
+        public boolean isTrue(String pointer) {
+            return text(pointer).equals("true");
+        }
+
+        public Reply part(String pointer) {
+            return new Reply(status, body.at(pointer), sent, cause);
+        }
+
+        String reason() {
+            return text("/details/reason").isEmpty() ? text("/code") : text("/details/reason");
+        }
+
+        public Outcome outcome() {
+            return switch (status == 200 ? text("/outcome") : "") {
+                case "COMMIT" -> Outcome.COMMIT;
+                case "ABORT" -> Outcome.ABORT;
+                default -> Outcome.UNDECIDED;
+            };
+        }
+
+        /** Returns whether a branch was settled outside Concordat, so that the data may not match the outcome. */
+        public boolean heuristic() {
+            return status == 200 && !Set.of("", "HEURISTIC_NONE").contains(text("/heuristic"));
+        }
+
+        /** Returns whether a node vouches that the try has had no effect. A proxy's error never proves that. */
+        boolean rejected() {
+            return isTrue("/details/rejected");
+        }
+
+        public NextAction action() {
+            return switch (text("/details/action")) {
+                case "RESEND" -> NextAction.RESEND;
+                case "RETRY" -> NextAction.RETRY;
+                // No node has answered: the network or a proxy has failed.
+                case "" -> Set.of(0, 429, 502, 503, 504).contains(status) ? NextAction.RESEND : NextAction.FAIL;
+                default -> NextAction.FAIL;
+            };
+        }
+
+        public ConcordatException toException(String id) {
+            if (heuristic()) {
+                return Exceptions.factory().heuristic(id, text("/heuristic"));
+            }
+            return status == 200 && outcome() == Outcome.ABORT
+                    ? Exceptions.factory()
+                            .aborted(id, text("/reason/code"), text("/reason/participant"), text("/reason/message"))
+                    : Exceptions.factory().clusterError(id, reason(), text("/message"), cause);
+        }
+
+        /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
+        public ConcordatException toConflict(String id) {
+            return Exceptions.factory()
+                    .conflict(id, reason() + ": " + text("/message"), text("/details/participant"), null);
+        }
+    }
+
+    /** A request to the leader. The body is null for a GET. It keeps its trace, because another thread may send it. */
+    private record Message(String path, Json body, Map<String, String> traceHeaders) {}
+
+    private record Connector(List<Credentials.Version> versions, Credentials credentials, HttpClient http) {}
+
+    /** The last reply to a request, and what its failed tries may have done. */
+    public static final class Tries {
+        public Reply last;
+        public boolean sent;
+        public boolean unanswered;
+    }
+
+    private final List<URI> nodes;
+    private final Path credentialsPath;
+    private final Path caPath;
+    private final String token;
+    private final Tracing tracing;
+    private final ReentrantLock search = new ReentrantLock();
+    private final AtomicInteger unansweredSubmits = new AtomicInteger();
+    private final FailureDetector detector;
+    private volatile Connector connector;
+
+    /** Null if the last search found no leader, or a try has failed since. */
+    private volatile Status status;
+
+    private volatile Reply searchError;
+
+    /** The node of the last failed try, which the next search avoids, or -1. */
+    private volatile int failedNode = -1;
+
+    public Cluster(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
+        this.nodes = nodes;
+        this.credentialsPath = credentialsPath;
+        this.caPath = caPath;
+        this.token = token;
+        this.tracing = tracing;
+        this.detector = new FailureDetector(this, nodes.size());
+    }
+
+    /**
+     * Returns a recent status. Before a run it also waits while a Submit is unanswered: without a leader, each new run
+     * would leave prepared branches that nothing can decide (L8).
+     */
+    public Status status(String id, long deadline, boolean beforeRun) {
+        if (nodes.isEmpty()) {
+            throw new IllegalStateException(
+                    "no nodes are configured: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
+                            + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
+        }
+        for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
+            boolean blocked = beforeRun && unansweredSubmits.get() > 0;
+            Status found = blocked ? null : find(id, Math.max(deadline, Timers.now() + MIN_TRY_TIMEOUT));
+            if (found != null) {
+                return found;
+            }
+            Reply error = blocked ? null : searchError;
+            if (error != null && (isFinal(error) || Timers.now() >= deadline)) {
+                throw error.toException(id);
+            } else if (Timers.now() >= deadline) {
+                throw Exceptions.factory()
+                        .clusterError(id, "UNAVAILABLE", "no leader answers, so nothing was started", null);
+            }
+            Timers.sleep(Math.min(pause, deadline - Timers.now()));
+        }
+    }
+
+    private static boolean isFinal(Reply error) {
+        for (Throwable e = error.cause; e != null; e = e.getCause()) {
+            if (e instanceof CertificateException) {
+                return true;
+            }
+        }
+        return error.action() != NextAction.RESEND;
+    }
+
+    /** Returns the last status if it is recent, or else asks the nodes. One thread at a time does so. */
+    private Status find(String id, long deadline) {
+        Status known = status;
+        if (known != null && Timers.now() - known.time < STATUS_LIFE) {
+            return known;
+        }
+        try {
+            if (!search.tryLock(deadline - Timers.now(), TimeUnit.MILLISECONDS)) {
+                return null;
+            }
+            try {
+                if (Objects.equals(status, known) || status == null) {
+                    status = askAll(id, Math.min(deadline, Timers.now() + STATUS_TIMEOUT));
+                }
+                return status;
+            } finally {
+                search.unlock();
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            return null;
+        }
+    }
+
+    /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    private Status askAll(String id, long deadline) throws InterruptedException {
+        // Unusable credentials fail here, on the application's thread. This also finds a renewal that kept a file's
+        // time.
+        http(id, true);
+
+        long time = Timers.now();
+        BlockingQueue<Map.Entry<Integer, Reply>> replies = new LinkedBlockingQueue<>();
+        for (int i = 0; i < nodes.size(); i++) {
+            int node = i;
+            // The request outlives the search, so that a slow handshake can finish and serve the next one.
+            Timers.after(0, () -> replies.add(Map.entry(node, askStatus(node, TRY_TIMEOUT))));
+        }
+
+        long until = deadline;
+        int avoided = failedNode;
+        failedNode = -1;
+        Status best = null;
+        List<Reply> errors = new ArrayList<>();
+        for (int i = 0; i < nodes.size(); i++) {
+            Map.Entry<Integer, Reply> next = replies.poll(until - Timers.now(), TimeUnit.MILLISECONDS);
+            Reply reply = next == null ? null : next.getValue();
+            if (reply != null && reply.status != 200) {
+                errors.add(reply);
+            } else if (reply != null) {
+                Status found = Status.of(next.getKey(), reply, time);
+                if (found != null && reply.isTrue("/ready") && found.node != avoided) {
+                    return found;
+                } else if (found != null && (best == null || best.node == avoided)) {
+                    best = found;
+                    until = Math.min(until, Timers.now() + LEADER_WAIT); // A node that hangs must not delay every run.
+                }
+            }
+        }
+        // An error is final only if that of every node is.
+        searchError =
+                errors.size() < nodes.size() ? null : Collections.min(errors, Comparator.comparing(Cluster::isFinal));
+        return best;
+    }
+
+    Reply askStatus(int node, long timeout) {
+        return send(node, request(node, "/v1/cluster", STATUS_TIMEOUT), null, timeout, new Timers.Alarm());
+    }
+
+    /** Makes the client ask the nodes again, unless it has done so since that status; it then returns false. */
+    boolean forget(Status old) {
+        boolean current = old.equals(status);
+        if (current) {
+            failedNode = old.node;
+            status = null;
+        }
+        return current;
+    }
+
+    /** Makes the next requests connect again. An HttpClient cannot close its idle connections, so it is replaced. */
+    void reconnect() {
+        Connector last = connector;
+        connector = new Connector(last.versions, last.credentials, newHttpClient(last.http.sslContext()));
+    }
+
+    private static HttpClient newHttpClient(SSLContext tls) {
+        // Nothing that handles a response blocks, so it needs no hand-over to another thread.
+        return HttpClient.newBuilder()
+                .version(HttpClient.Version.HTTP_1_1)
+                .executor(Runnable::run)
+                .sslContext(tls)
+                .build();
+    }
+
+    /** Returns a new HTTP client if the files have changed. While they cannot be read, the old one stays. */
+    private HttpClient http(String id, boolean alwaysRead) {
+        Connector last = connector;
+        try {
+            List<Credentials.Version> versions = Credentials.versions(credentialsPath, caPath);
+            boolean looksUnchanged = last != null && versions.equals(last.versions);
+            if (looksUnchanged && !alwaysRead) {
+                return last.http;
+            }
+
+            Credentials read = Credentials.read(credentialsPath, caPath);
+            if (last == null || !read.equals(last.credentials)) {
+                connector = new Connector(versions, read, newHttpClient(read.toContext()));
+            } else if (!looksUnchanged) {
+                connector = new Connector(versions, read, last.http);
+            }
+        } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
+            String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
+            if (last == null) {
+                throw Exceptions.factory().clusterError(id, "UNAUTHENTICATED", message, e);
+            }
+            Log.LOG.log(Level.WARNING, message);
+        }
+        return connector.http;
+    }
+
+    private HttpRequest.Builder request(int node, String path, long timeout) {
+        HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(nodes.get(node) + path))
+                .header("Request-Timeout", timeout * 9 / 10 + "ms");
+        return token == null ? request : request.header("Authorization", "Bearer " + token);
+    }
+
+    private Message message(String path, Map<String, Object> body) {
+        return new Message(path, body == null ? null : new Json(body), tracing.headers());
+    }
+
+    public Reply get(String id, long deadline) {
+        return call(status(id, deadline, false), message(SUBMIT + "/" + id, null), deadline, false).last;
+    }
+
+    /** Asks whether an id is free, and throws a ClusterError if there is no answer. */
+    public Reply check(String id, long deadline) {
+        Reply reply = call(
+                        status(id, deadline, false), message(SUBMIT + "/" + id + ":check", Map.of()), deadline, false)
+                .last;
+        if (reply.status != 200) {
+            throw reply.toException(id);
+        }
+        return reply;
+    }
+
+    /** If it blocks runs, no run starts while it is unanswered (L8). A slow vote on a payload must not have that effect. */
+    public Tries submit(Status start, Map<String, Object> body, long deadline, boolean blocksRuns) {
+        return call(start, message(SUBMIT, body), deadline, blocksRuns);
+    }
+
+    /**
+     * Gives up a run, even if the thread is interrupted. If that fails, the agents roll back at the run's timeout. Only
+     * the waiting ends after 1 s, so that a slow try or a later one still frees the locks.
+     */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    public Outcome release(Status start, String id, Map<String, Object> body) {
+        Message message = message(SUBMIT + "/" + id + RELEASE, body);
+        long deadline = Timers.now() + RELEASE_TIMEOUT;
+
+        CompletableFuture<Outcome> outcome = new CompletableFuture<>();
+        Timers.after(
+                0,
+                () -> outcome.complete(
+                        call(start, message, deadline, false).last.outcome()));
+        Timers.after(RELEASE_WAIT, () -> outcome.complete(Outcome.UNDECIDED));
+        return outcome.join();
+    }
+
+    /** Sends a report once, and ignores the answer: no outcome depends on it. */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    public void report(Status start, String id, Map<String, Object> report, boolean wait) {
+        Message message = message(SUBMIT + "/" + id + ":report", Map.of("report", report));
+        Status target = Objects.requireNonNullElse(status, start);
+        Runnable send = () -> tryOnce(target.node, target.cluster, message, REPORT_TIMEOUT, new Timers.Alarm());
+        if (wait) {
+            send.run();
+        } else {
+            Timers.after(0, send);
+        }
+    }
+
+    /** Tries until there is an answer, the deadline passes, or the thread is interrupted. */
+    private Tries call(Status start, Message message, long deadline, boolean blocksRuns) {
+        Tries tries = new Tries();
+        Status target = Objects.requireNonNullElse(status, start);
+        int node = target.node;
+        String cluster = target.cluster;
+
+        try {
+            for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
+                long left = message.path.endsWith(RELEASE) ? TRY_TIMEOUT : deadline - Timers.now();
+                long timeout = Math.max(MIN_TRY_TIMEOUT, Math.min(TRY_TIMEOUT, left));
+                Reply reply;
+                try (FailureDetector.Watch watch = detector.watch(node, target)) {
+                    reply = tryOnce(node, cluster, message, timeout, watch.alarm);
+                }
+                tries.last = reply;
+                tries.sent |= reply.sent;
+
+                boolean undecided =
+                        message.path.equals(SUBMIT) && reply.status == 200 && reply.outcome() == Outcome.UNDECIDED;
+                if (reply.status == 200 && !undecided) {
+                    return tries;
+                }
+
+                // A later rejection says nothing about this try, which may still commit. So this is never reset.
+                boolean mayHaveEffect = reply.sent && !reply.rejected();
+                if (mayHaveEffect && !tries.unanswered) {
+                    tries.unanswered = true;
+                    unansweredSubmits.addAndGet(blocksRuns ? 1 : 0);
+                }
+
+                boolean leaderMayHaveChanged = !reply.rejected() || reply.action() != NextAction.FAIL;
+                if (leaderMayHaveChanged) {
+                    forget(target);
+                }
+
+                boolean worthResending = undecided || reply.action() == NextAction.RESEND;
+                if (!worthResending || Timers.now() + pause >= deadline) {
+                    return tries;
+                }
+
+                Timers.sleep(pause);
+                Status found = find(null, deadline);
+                node = found != null ? found.node : (node + 1) % nodes.size();
+                target = Objects.requireNonNullElse(found, target);
+                if (!tries.unanswered) { // Only the same cluster knows what an unanswered try did.
+                    cluster = target.cluster;
+                }
+            }
+        } catch (CancellationException e) {
+            return tries;
+        } finally {
+            unansweredSubmits.addAndGet(blocksRuns && tries.unanswered ? -1 : 0);
+        }
+    }
+
+    private Reply tryOnce(int node, String cluster, Message message, long timeout, Timers.Alarm alarm) {
+        HttpRequest.Builder request = request(node, message.path, timeout).header("Concordat-Cluster", cluster);
+        message.traceHeaders.forEach(request::header);
+        return send(node, request, message.body, timeout, alarm);
+    }
+
+    private Reply send(int node, HttpRequest.Builder request, Json body, long timeout, Timers.Alarm alarm) {
+        HttpClient http = http(null, false);
+        Body publisher = new Body(BodyPublishers.ofString(Objects.toString(body, "")), new AtomicBoolean());
+        if (body != null) {
+            request.header("Content-Type", "application/json").POST(publisher);
+        }
+        // The timeout of an HttpRequest would not cover the body of the response.
+        try {
+            return Reply.of(Timers.within(timeout, alarm, () -> http.send(request.build(), BodyHandlers.ofString())));
+        } catch (Exception e) {
+            if (e instanceof InterruptedException) {
+                Thread.currentThread().interrupt();
+            }
+            return Reply.of(nodes.get(node), e, !publisher.withdraw());
+        }
+    }
+
+    /** Knows whether a try was sent. The type of an exception would not prove that it was not, and never will be. */
+    private record Body(BodyPublisher bytes, AtomicBoolean taken) implements BodyPublisher {
+        boolean withdraw() {
+            return !taken.getAndSet(true);
+        }
+
+        @Override
+        public long contentLength() {
+            return bytes.contentLength();
+        }
+
+        @Override
+        public void subscribe(Flow.Subscriber<? super ByteBuffer> subscriber) {
+            (withdraw() ? bytes : BodyPublishers.noBody()).subscribe(subscriber);
+        }
+    }
+}

@@ -1,0 +1,171 @@
+package io.github.concordattx.internal.cluster;
+
+import java.io.ByteArrayInputStream;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.nio.file.attribute.BasicFileAttributes;
+import java.nio.file.attribute.FileTime;
+import java.security.GeneralSecurityException;
+import java.security.KeyException;
+import java.security.KeyFactory;
+import java.security.KeyStore;
+import java.security.PrivateKey;
+import java.security.cert.CertificateException;
+import java.security.cert.CertificateFactory;
+import java.security.cert.X509Certificate;
+import java.security.spec.PKCS8EncodedKeySpec;
+import java.util.ArrayList;
+import java.util.Base64;
+import java.util.List;
+import java.util.Objects;
+import java.util.regex.Pattern;
+import javax.net.ssl.KeyManagerFactory;
+import javax.net.ssl.SSLContext;
+import javax.net.ssl.TrustManager;
+import javax.net.ssl.TrustManagerFactory;
+import javax.net.ssl.X509TrustManager;
+
+/** The PEM text of a client's certificates and key, and of the CAs that it trusts. Either may be empty. */
+record Credentials(String identity, String authorities) {
+    private static final Pattern BLOCK = Pattern.compile("-----BEGIN ([A-Z ]+)-----([^-]*)-----END \\1-----");
+    private static final int URI_NAME = 6;
+
+    /** Reads the files. Either path may be null. */
+    static Credentials read(Path credentials, Path ca) throws IOException {
+        String identity = "";
+        String authorities = "";
+        if (credentials != null && Files.isDirectory(credentials)) {
+            identity =
+                    Files.readString(credentials.resolve("tls.crt")) + Files.readString(credentials.resolve("tls.key"));
+            authorities = ca != null ? "" : Files.readString(credentials.resolve("ca.crt"));
+        } else if (credentials != null) {
+            identity = Files.readString(credentials);
+            authorities = identity;
+        }
+        return new Credentials(identity, ca != null ? Files.readString(ca) : authorities);
+    }
+
+    /** Returns a value that changes when the files of {@link #read} are renewed. That is cheaper than reading them. */
+    static List<Version> versions(Path credentials, Path ca) throws IOException {
+        List<Version> versions = new ArrayList<>();
+        if (credentials != null) {
+            BasicFileAttributes attributes = Files.readAttributes(credentials, BasicFileAttributes.class);
+            if (attributes.isDirectory()) {
+                versions.add(Version.of(credentials.resolve("tls.crt")));
+                versions.add(Version.of(credentials.resolve("tls.key")));
+                if (ca == null) {
+                    versions.add(Version.of(credentials.resolve("ca.crt")));
+                }
+            } else {
+                versions.add(Version.of(attributes));
+            }
+        }
+        if (ca != null) {
+            versions.add(Version.of(ca));
+        }
+        return versions;
+    }
+
+    /** The key tells a file from one that has replaced it, as by a rename or a new symbolic link. It may be null. */
+    record Version(Object key, FileTime modified, long size) {
+        static Version of(Path file) throws IOException {
+            return of(Files.readAttributes(file, BasicFileAttributes.class));
+        }
+
+        static Version of(BasicFileAttributes file) {
+            return new Version(file.fileKey(), file.lastModifiedTime(), file.size());
+        }
+    }
+
+    SSLContext toContext() throws GeneralSecurityException, IOException {
+        char[] password = {};
+        KeyStore keys = emptyStore();
+        if (!identity.isEmpty()) {
+            keys.setKeyEntry("client", key(), password, certificates(identity).toArray(X509Certificate[]::new));
+        }
+        KeyManagerFactory keyManagers = KeyManagerFactory.getInstance(KeyManagerFactory.getDefaultAlgorithm());
+        keyManagers.init(keys, password);
+
+        KeyStore trusted = emptyStore();
+        for (X509Certificate certificate : certificates(authorities)) {
+            if (certificate.getBasicConstraints() >= 0) {
+                trusted.setCertificateEntry("ca" + trusted.size(), certificate);
+            }
+        }
+        if (trusted.size() == 0 && !authorities.equals(identity)) {
+            throw new CertificateException("the file of CAs has no CA certificate");
+        }
+        TrustManagerFactory trust = TrustManagerFactory.getInstance(TrustManagerFactory.getDefaultAlgorithm());
+        trust.init(trusted.size() == 0 ? null : trusted);
+
+        SSLContext context = SSLContext.getInstance("TLS");
+        TrustManager nodes = new OnlyNodes((X509TrustManager) trust.getTrustManagers()[0]);
+        context.init(keyManagers.getKeyManagers(), new TrustManager[] {nodes}, null);
+        return context;
+    }
+
+    /** Unlike PKCS #12, this type accepts a chain that includes the old and the new CA. */
+    private static KeyStore emptyStore() throws GeneralSecurityException, IOException {
+        KeyStore store = KeyStore.getInstance("JKS");
+        store.load(null, null);
+        return store;
+    }
+
+    private static List<byte[]> blocks(String pem, String label) {
+        return BLOCK.matcher(pem)
+                .results()
+                .filter(block -> block.group(1).equals(label))
+                .map(block -> Base64.getMimeDecoder().decode(block.group(2)))
+                .toList();
+    }
+
+    private static List<X509Certificate> certificates(String pem) throws CertificateException {
+        List<X509Certificate> certificates = new ArrayList<>();
+        for (byte[] der : blocks(pem, "CERTIFICATE")) {
+            certificates.add((X509Certificate)
+                    CertificateFactory.getInstance("X.509").generateCertificate(new ByteArrayInputStream(der)));
+        }
+        return certificates;
+    }
+
+    private PrivateKey key() throws GeneralSecurityException {
+        List<byte[]> keys = blocks(identity, "PRIVATE KEY");
+        List<X509Certificate> chain = certificates(identity);
+        if (keys.isEmpty() || chain.isEmpty()) {
+            throw new KeyException("the credentials need a certificate and a PKCS #8 key (BEGIN PRIVATE KEY);"
+                    + " `openssl pkcs8 -topk8 -nocrypt` converts other keys");
+        }
+        return KeyFactory.getInstance(chain.get(0).getPublicKey().getAlgorithm())
+                .generatePrivate(new PKCS8EncodedKeySpec(keys.get(0)));
+    }
+
+    @Override
+    public String toString() {
+        return "Credentials";
+    }
+
+    /** A participant on a node's host has a certificate of the same CA. The JDK adds the check of the host name. */
+    private record OnlyNodes(X509TrustManager trust) implements X509TrustManager {
+        @Override
+        public void checkServerTrusted(X509Certificate[] chain, String type) throws CertificateException {
+            trust.checkServerTrusted(chain, type);
+            for (List<?> name : Objects.requireNonNullElse(chain[0].getSubjectAlternativeNames(), List.<List<?>>of())) {
+                String uri = name.get(0).equals(URI_NAME) ? (String) name.get(1) : "";
+                if (uri.startsWith("spiffe://") && !uri.matches("spiffe://[^/]+/node/[^/]+")) {
+                    throw new CertificateException("the server is " + uri + ", which is not a node");
+                }
+            }
+        }
+
+        @Override
+        public void checkClientTrusted(X509Certificate[] chain, String type) throws CertificateException {
+            throw new CertificateException("a client accepts no connections");
+        }
+
+        @Override
+        public X509Certificate[] getAcceptedIssuers() {
+            return trust.getAcceptedIssuers();
+        }
+    }
+}

@@ -1,0 +1,187 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.localtx.CallBoundary;
+import io.github.concordattx.internal.localtx.Handle;
+import java.sql.SQLException;
+import java.util.ArrayList;
+import java.util.List;
+import java.util.concurrent.Semaphore;
+
+/**
+ * Separates the calls that share a held branch: each can be undone alone, and none sees the session state of another. It
+ * follows the connection from one call's {@link HeldBranch} to the next, and needs that branch's lock.
+ */
+final class CallSeparation implements CallBoundary {
+    private static final String LOST_LOCKS = "this write could lose an update: an earlier call has read with a lock,"
+            + " such as FOR UPDATE, and then released it by a rollback. Commit in that handler, or set the"
+            + " isolation of the whole service to REPEATABLE READ";
+
+    private final Hold hold;
+    /** The steps that have used the branch. Each has begun with a savepoint, which stays open. */
+    private final List<Integer> usedBy = new ArrayList<>();
+
+    /** Whether an earlier call has changed the session in a way that cannot be restored. */
+    private boolean inheritsSession;
+    /** Whether any call has changed the session. The pool must not get such a connection back. */
+    private boolean changedSession;
+
+    /** The steps whose rows the caller believes to be locked, although a rollback has released them. */
+    private final List<Integer> stepsWithLostLocks = new ArrayList<>();
+
+    // The running call
+    private int step;
+    private boolean inheritsConnection;
+    private boolean hasStatement;
+    private boolean wrote;
+    private boolean leavesSession;
+    private Work<Boolean, SQLException> writeProbe;
+
+    CallSeparation(Hold hold) {
+        this.hold = hold;
+        step = hold.stepCount();
+    }
+
+    void nextCall() {
+        step = hold.stepCount();
+        inheritsConnection = true;
+        inheritsSession = leavesSession;
+        hasStatement = false;
+        wrote = false;
+        writeProbe = null;
+    }
+
+    boolean hasStatement() {
+        return hasStatement;
+    }
+
+    /** Fails the run if this call would get the tenant or role of an earlier one. */
+    @Override
+    public void checkSession(Branch branch, Handle handle) {
+        if (handle.hasSettings()) {
+            throw branch.run.refuse(
+                    Holder.cannotHold("it uses a connection whose session was changed before the request joined the"
+                            + " transaction. Take the connection after Concordat's filter"));
+        }
+        if (inheritsSession) {
+            throw branch.run.refuse(
+                    "an earlier call has changed the database session in a way that cannot be restored, such"
+                            + " as a MySQL variable or a setting with a computed name, and this call would inherit that."
+                            + " Pass such values as parameters of your statements");
+        }
+        if (inheritsConnection && branch.pool.mayChangeSessionAtCheckout()) {
+            throw branch.run.refuse(
+                    Holder.cannotHold("its pool has a hook that may prepare the session for each request, and that"
+                            + " does not run again for a later call. Move it to a data source in front of the pool, such as Spring's"
+                            + " DelegatingDataSource. If it treats all requests alike, call withPlainPool(true), or in Spring set"
+                            + " concordat.data-sources.BEAN.plain-pool=true"));
+        }
+    }
+
+    @Override
+    public Semaphore places(Branch branch) {
+        return hold.owner.placesIn(branch.pool.dataSource, branch.run);
+    }
+
+    @Override
+    public void beforeStatement(Branch branch, SqlText text) {
+        if (text.mayChangeRows() && followsLostLocks()) {
+            throw branch.run.refuse(LOST_LOCKS);
+        }
+        branch.ownRun(() -> noteStatement(branch.dialect(), text));
+    }
+
+    private void noteStatement(Dialect dialect, SqlText text) throws SQLException {
+        wrote |= text.has(SqlText.Trait.WRITE);
+        if (!dialect.canRestore(text)) {
+            cannotRestoreSession();
+        }
+        if (hasStatement) {
+            return;
+        }
+
+        hasStatement = true;
+        setSavepoint(dialect);
+        usedBy.add(step);
+        dialect.setCallDepth(usedBy.size());
+    }
+
+    /** Marks where the running call begins. */
+    private void setSavepoint(Dialect dialect) throws SQLException {
+        // The probe asks about the next savepoint, so it comes first.
+        writeProbe = wrote && !followsLostLocks() ? null : dialect.watchWrites();
+        dialect.setSavepoint(savepoint(step));
+    }
+
+    /** Undoes the running call. The branch keeps its snapshot, even if this call has begun it. */
+    void rollBackCall(Dialect dialect) throws SQLException {
+        dialect.rollbackTo(savepoint(step));
+
+        // The caller knows that this call has failed, so it does not count on its locks.
+        stepsWithLostLocks.removeIf(other -> other == step);
+    }
+
+    /** A failed statement may have taken locks, and PostgreSQL may answer no question after it. */
+    @Override
+    public void statementFailed() {
+        wrote = true;
+    }
+
+    @Override
+    public void lockingReadRolledBack(Branch branch) {
+        if (branch.losesLocksAtRollback()) {
+            stepsWithLostLocks.add(step);
+        }
+    }
+
+    private boolean followsLostLocks() {
+        return stepsWithLostLocks.stream().anyMatch(earlier -> earlier < step);
+    }
+
+    /** A statement that looks like a read may have written in a function, which only the database can tell. */
+    void checkLostLocksAfterCall(Branch branch) throws SQLException {
+        if (hasStatement && followsLostLocks() && writeProbe.call()) {
+            throw branch.run.refuse(LOST_LOCKS);
+        }
+    }
+
+    @Override
+    public void cannotRestoreSession() {
+        leavesSession = true;
+    }
+
+    boolean callHasWritten() throws SQLException {
+        return wrote || (writeProbe != null && writeProbe.call());
+    }
+
+    /**
+     * Undoes all but the first steps. The branch keeps its snapshot even if a later step has begun it: a service in
+     * between may have turned that step's reads into a 404, on which the caller relies.
+     */
+    void rewind(Dialect dialect, int steps) throws SQLException {
+        stepsWithLostLocks.removeIf(later -> later >= steps);
+        List<Integer> undone = usedBy.stream().filter(later -> later >= steps).toList();
+        if (!undone.isEmpty()) {
+            dialect.rollbackTo(savepoint(undone.get(0)));
+            dialect.releaseSavepoint(savepoint(undone.get(0)));
+            usedBy.removeAll(undone);
+            dialect.setCallDepth(usedBy.size());
+        }
+    }
+
+    private static String savepoint(int step) {
+        return "concordat_call_" + step;
+    }
+
+    void endCall(boolean hasChangedSession) {
+        changedSession |= hasChangedSession;
+    }
+
+    @Override
+    public boolean hasChangedSession() {
+        return changedSession;
+    }
+}

@@ -1,0 +1,229 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.Transport;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Target;
+import io.github.concordattx.internal.wire.Ticket;
+import java.io.IOException;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.Collection;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ThreadLocalRandom;
+
+/**
+ * Sends one request of a run until a service accepts it. A replica that does not have the hold answers "elsewhere" (H4),
+ * and one without a free thread "busy" (H7). Neither has run the handler, so sending it again is safe.
+ */
+public final class Exchange<R> {
+    private static final String RUN = "Concordat-Run";
+    private static final int MAX_MISSES = 256;
+    private static final int MISSES_BEFORE_PAUSES = 32;
+    private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
+
+    /** The response of the replica that has accepted the request. The source describes it for messages. */
+    public record Answer<R>(Transport.Response<R> response, ReceiptsHeader header, String source) {
+        /** Returns the failure of the run that the response reports, or null. */
+        public Failure failure(Sender sender) {
+            boolean reportsOne = header.isFailure() || header.value().equals(ReceiptsHeader.REFUSED);
+            return reportsOne ? Failure.reported(header, source, this::body, sender.run.holding) : null;
+        }
+
+        private String body() {
+            try {
+                return response.body().call();
+            } catch (IOException e) {
+                return "";
+            }
+        }
+
+        public void discard() {
+            try {
+                response.discard().close();
+            } catch (IOException e) {
+                Log.LOG.log(Level.DEBUG, "cannot close a response", e);
+            }
+        }
+    }
+
+    /** No replica has accepted the request. */
+    @SuppressWarnings("serial")
+    public static final class NotAccepted extends Exception {
+        public final transient Failure failure;
+
+        private NotAccepted(Failure failure) {
+            super(failure.message(), null, false, false);
+            this.failure = failure;
+        }
+    }
+
+    private final Sender sender;
+    private final Target target;
+    private final Transport<R> transport;
+    private final long deadline;
+    private final long busyDeadline;
+
+    private int misses;
+    private String lastMiss = "";
+    private int missesInARow;
+    private int busyAnswers;
+    private boolean newConnections;
+
+    /** The timeout is in milliseconds. */
+    public Exchange(Sender sender, Target target, Transport<R> transport, long timeout) {
+        this.sender = sender;
+        this.target = target;
+        this.transport = transport;
+        deadline = Timers.now() + timeout;
+        busyDeadline = Timers.now() + timeout / 2;
+    }
+
+    /**
+     * Returns the first answer that is neither a miss nor busy.
+     *
+     * @param tickets those to send if the run is holding
+     * @param end null for a call of the application
+     */
+    public Answer<R> send(Collection<Ticket> tickets, SignedHeader.End end) throws IOException, NotAccepted {
+        while (true) {
+            SignedHeader header =
+                    sender.sign(target.method(), sender.tickets.areUsed() ? List.copyOf(tickets) : null, end);
+            if (transport.mayFollowRedirects()) {
+                header = header.withNoRedirect(target.method());
+            }
+
+            Transport.Response<R> response = transport.send(message(header));
+            int status = response.status();
+            Answer<R> answer =
+                    new Answer<>(response, verify(header, status, response.headers()), target + " answered " + status);
+
+            if (isMiss(status, answer.header)) {
+                answer.discard();
+                afterMiss(answer.header.value());
+            } else if (isBusy(status, answer.header)) {
+                answer.discard();
+                afterBusy();
+            } else {
+                if (isOutage(status, answer.header)) {
+                    sender.run.markUnavailable();
+                }
+                return answer;
+            }
+        }
+    }
+
+    private Transport.Message message(SignedHeader header) {
+        Map<String, List<String>> headers = Target.copy(target.headers());
+        headers.put(SignedHeader.HEADER, List.of(header.value()));
+        if (sender.tickets.areUsed()) {
+            headers.put(RUN, List.of(sender.run.terms.name()));
+        }
+
+        Duration timeout = Duration.ofMillis(Math.max(1, deadline - Timers.now() + 1));
+        return new Transport.Message(
+                target.uri(),
+                target.method(),
+                headers,
+                target.hasBody(),
+                timeout,
+                newConnections,
+                (status, received) -> isInternal(header, status, received));
+    }
+
+    private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
+        ReceiptsHeader header = verify(sent, status, received);
+        boolean becomesException = header.value().equals(ReceiptsHeader.REFUSED)
+                || (header.isFailure() && !Failure.Kind.parse(header.value()).isConflict());
+        boolean isFollowed = transport.wantsRedirects() && Target.isRedirect(status, received);
+        return sent.end() != null || becomesException || isFollowed || isMiss(status, header) || isBusy(status, header);
+    }
+
+    private static ReceiptsHeader verify(SignedHeader sent, int status, Transport.Headers received) {
+        List<String> values = received.values(ReceiptsHeader.HEADER);
+
+        // A refusal has no signature, because the service may lack the key. So nothing but its reason is read.
+        if (status == 403 && values.size() == 1) {
+            ReceiptsHeader unsigned = ReceiptsHeader.parse(values.get(0));
+            if (unsigned.value().equals(ReceiptsHeader.REFUSED)) {
+                return ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(unsigned.reason());
+            }
+        }
+
+        // Anything else counts only if it was signed for this request: a foreign server could invent receipts.
+        List<ReceiptsHeader> verified = values.stream()
+                .flatMap(value -> sent.verifyResponse(value).stream())
+                .map(ReceiptsHeader::parse)
+                .toList();
+        if (values.size() == 1 && verified.size() == 1) {
+            return verified.get(0);
+        }
+
+        // Of several lists of receipts, none can be trusted to be complete. A failure counts anyway.
+        return verified.stream()
+                .filter(ReceiptsHeader::isFailure)
+                .max(Comparator.comparingInt(header -> Failure.Kind.parse(header.value()).rank))
+                .orElse(ReceiptsHeader.MISSING);
+    }
+
+    /** Returns whether the service could not take part. Status 500 does not say that: many services decline with it. */
+    private static boolean isOutage(int status, ReceiptsHeader header) {
+        boolean isUnreachable = status == 502 || status == 503 || status == 504;
+        return isUnreachable || header.unavailable() || header.value().equals(ReceiptsHeader.REFUSED);
+    }
+
+    private static boolean isMiss(int status, ReceiptsHeader header) {
+        return status == 421 && header.value().startsWith(ReceiptsHeader.ELSEWHERE);
+    }
+
+    private static boolean isBusy(int status, ReceiptsHeader header) {
+        return status == 429 && header.value().equals(ReceiptsHeader.BUSY);
+    }
+
+    private void afterMiss(String replica) throws IOException, NotAccepted {
+        misses++;
+        if (misses >= MAX_MISSES || Timers.now() >= deadline) {
+            throw new NotAccepted(Failure.lostHold(
+                    misses + " requests to " + target
+                            + " did not reach the replica that has it. That process has ended,"
+                            + " or the load balancer must hash the header " + RUN
+                            + ", or two services have the same name",
+                    null));
+        }
+
+        // A load balancer that works by connection sends a pooled connection to the same replica forever.
+        missesInARow = replica.equals(lastMiss) ? missesInARow + 1 : 1;
+        lastMiss = replica;
+        newConnections |= missesInARow >= TRIES_BEFORE_NEW_CONNECTIONS;
+
+        // Senders that take turns at a round-robin balancer could otherwise keep missing in lockstep.
+        pause(misses >= MISSES_BEFORE_PAUSES ? ThreadLocalRandom.current().nextLong(3) : 0);
+    }
+
+    private void afterBusy() throws IOException, NotAccepted {
+        if (Timers.now() >= busyDeadline) {
+            throw new NotAccepted(Failure.conflict(
+                    Failure.Kind.OTHER_CONFLICT,
+                    target + " stayed busy: it has no thread for another transaction, or is stopping",
+                    null));
+        }
+
+        long pause = Math.min(2L << Math.min(busyAnswers, 5), 50);
+        busyAnswers++;
+        newConnections |= busyAnswers >= TRIES_BEFORE_NEW_CONNECTIONS;
+        pause(Math.round(pause * ThreadLocalRandom.current().nextDouble(0.5, 1.5)));
+    }
+
+    private static void pause(long millis) throws IOException {
+        try {
+            Thread.sleep(millis);
+        } catch (InterruptedException e) {
+            throw Timers.interruptedCall();
+        }
+    }
+}

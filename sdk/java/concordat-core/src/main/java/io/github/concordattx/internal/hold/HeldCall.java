@@ -1,0 +1,67 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.Outcome;
+import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.wire.RunState;
+import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
+import java.util.function.Consumer;
+import java.util.function.Supplier;
+
+/** One call of a {@link Hold}: what the request that serves it has begun, and leaves to the hold when it ends. */
+public final class HeldCall {
+    /**
+     * The callbacks that wait for the outcome of the call's work.
+     *
+     * @param take removes them, so that each runs at most once
+     * @param inherit adds those of an earlier call
+     * @param reportRollback tells callbacks that their work is rolled back, on another thread
+     */
+    public record Callbacks(
+            Supplier<List<Consumer<Outcome>>> take,
+            Consumer<List<Consumer<Outcome>>> inherit,
+            Consumer<List<Consumer<Outcome>>> reportRollback) {}
+
+    final RunState run;
+    final Sender sender;
+    final Callbacks callbacks;
+
+    private final HeldBranch.Opener opener;
+    private final List<HeldBranch> branches = new CopyOnWriteArrayList<>();
+    private volatile Hold hold;
+
+    public HeldCall(Sender sender, HeldBranch.Opener opener, Callbacks callbacks) {
+        run = sender.run;
+        this.sender = sender;
+        this.opener = opener;
+        this.callbacks = callbacks;
+    }
+
+    /** Returns null until a hold has let the call in. */
+    public Hold hold() {
+        return hold;
+    }
+
+    void enter(Hold itsHold) {
+        hold = itsHold;
+    }
+
+    /** Begins a branch in a pool that the hold has not used yet. */
+    public HeldBranch begin(Pool pool) {
+        return add(new HeldBranch(hold, pool, opener));
+    }
+
+    /** Takes over a branch of the call before, and returns it as this call has it. */
+    HeldBranch adopt(HeldBranch earlier) {
+        return add(earlier.handOver(run, opener));
+    }
+
+    private HeldBranch add(HeldBranch branch) {
+        branches.add(branch);
+        return branch;
+    }
+
+    public List<HeldBranch> branches() {
+        return List.copyOf(branches);
+    }
+}

@@ -1,0 +1,140 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.internal.branch.KnownPools;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Names;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Ticket;
+import java.util.Collections;
+import java.util.Map;
+import java.util.Objects;
+import java.util.Optional;
+import java.util.Set;
+import java.util.WeakHashMap;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Semaphore;
+import javax.sql.DataSource;
+
+/** The holds of one service in this process, and their limits on threads and connections (H7). */
+public final class Holder {
+    private static final int LIMIT_OF_UNBOUNDED_POOL = 8;
+
+    /** Tells this process from the service's other replicas, and from another service with the same name. */
+    public final String id = Names.random(16);
+    /** Null if the service has no name. */
+    public final String name;
+
+    private final Integer maxHolds;
+    private final int threads;
+    private final Set<Hold> open = ConcurrentHashMap.newKeySet();
+    private final Map<DataSource, Semaphore> places = Collections.synchronizedMap(new WeakHashMap<>());
+    private int requestsWithoutHold;
+    private boolean stopping;
+
+    /** If maxHolds is null, it depends on the pool. */
+    public Holder(String name, Integer maxHolds, int threads) {
+        this.name = name;
+        this.maxHolds = maxHolds;
+        this.threads = threads;
+    }
+
+    public boolean areTurnedOff() {
+        return maxHolds != null && maxHolds == 0;
+    }
+
+    /** Returns why this service cannot hold, and what to change. */
+    public Optional<String> obstacle() {
+        if (name == null) {
+            return Optional.of(
+                    "it has no service name. Set spring.application.name, or without Spring, Service.Builder.name");
+        }
+        if (threads == 1) {
+            return Optional.of("it has a single thread, which could wait for a lock that only the next call frees."
+                    + " Raise the server's threads, such as server.tomcat.threads.max");
+        }
+        return Optional.empty();
+    }
+
+    public static String cannotHold(String reason) {
+        return "this service cannot hold its transaction open between calls, because " + reason;
+    }
+
+    Ticket newTicket() {
+        return new Ticket(name, id + "." + Names.random(16));
+    }
+
+    public Optional<Hold> find(Terms terms, Ticket ticket) {
+        return open.stream().filter(hold -> hold.answersTo(terms, ticket)).findAny();
+    }
+
+    /**
+     * If all threads waited for a row that a hold has locked, the call that frees it could not enter. So each hold
+     * reserves a thread, and one more stays free for turning requests away.
+     */
+    private boolean hasFreeThread() {
+        return open.size() + requestsWithoutHold + 1 < threads;
+    }
+
+    /** Returns a new hold, or null if the sender must try again. */
+    public synchronized Hold tryOpen(Terms terms) {
+        if (stopping || !hasFreeThread()) {
+            return null;
+        }
+
+        Hold hold = new Hold(this, terms);
+        open.add(hold);
+        return hold;
+    }
+
+    synchronized void remove(Hold hold) {
+        open.remove(hold);
+        notifyAll();
+    }
+
+    /** Counts a request of a run that has no hold here. Returns false if the sender must try again. */
+    public synchronized boolean tryEnterWithoutHold() {
+        boolean admitted = open.isEmpty() || hasFreeThread();
+        if (admitted) {
+            requestsWithoutHold++;
+        }
+        return admitted;
+    }
+
+    public synchronized void leaveWithoutHold() {
+        requestsWithoutHold--;
+    }
+
+    /** Returns the places for held branches in a pool. They are fewer than its connections, for ordinary requests' sake. */
+    Semaphore placesIn(DataSource pool, RunState run) {
+        return places.computeIfAbsent(pool, unused -> {
+            int size = KnownPools.size(pool);
+            if (size == 1) {
+                throw run.refuse(cannotHold("its pool has only one connection. Raise the size of the pool, such as"
+                        + " spring.datasource.hikari.maximum-pool-size"));
+            }
+
+            int byDefault = size == 0 ? LIMIT_OF_UNBOUNDED_POOL : (int) (3L * size / 4);
+            return new Semaphore(Objects.requireNonNullElse(maxHolds, byDefault), true);
+        });
+    }
+
+    public synchronized void setStopping(boolean on) {
+        stopping = on;
+    }
+
+    public synchronized void awaitEnd(long millis) {
+        long deadline = Timers.now() + millis;
+        try {
+            for (long left = millis; left > 0 && !open.isEmpty(); left = deadline - Timers.now()) {
+                wait(left);
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+        }
+    }
+
+    public void dropAll() {
+        open.forEach(Hold::drop);
+    }
+}

@@ -1,0 +1,112 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.Transport;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Target;
+import io.github.concordattx.internal.wire.Ticket;
+import java.lang.System.Logger.Level;
+import java.util.Collection;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.TimeUnit;
+
+/**
+ * A hold in another service, as seen by the request whose call began it. That request must end it (H5), and does so
+ * with the URL, credentials and client of the call, so that the end passes the same gateways.
+ */
+public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
+    private static final long DROP_WAIT = 1000;
+
+    /** Exchanges the hold for receipts. If that fails, the request has a failure. */
+    void prepare(Sender sender) {
+        try {
+            Exchange.Answer<?> answer =
+                    send(sender, sender.tickets.latest().values(), SignedHeader.End.PREPARE, sender.run.timeLeft() + 1);
+            takeReceipts(sender, answer);
+            answer.discard();
+        } catch (Exchange.NotAccepted e) {
+            sender.run.checkTimeout();
+            sender.run.fail(e.failure);
+        } catch (Exception e) {
+            sender.run.checkTimeout();
+            sender.run.fail(Failure.lostHold(target + " did not answer the request to prepare", e));
+        }
+    }
+
+    private void takeReceipts(Sender sender, Exchange.Answer<?> answer) {
+        Failure failure = answer.failure(sender);
+        Optional<List<Receipt>> receipts = answer.header().receipts(sender.run.terms);
+        int status = answer.response().status();
+
+        if (failure != null) {
+            sender.run.fail(failure);
+        } else if (receipts.isPresent() && status < 400) {
+            sender.run.receipts.addAll(receipts.get());
+            sender.tickets.update(answer.header().tickets());
+            sender.requireDone(ticket.service());
+        } else if (status >= 500) {
+            sender.run.fail(Failure.lostHold(answer.source() + " to the request to prepare", null));
+        } else {
+            sender.run.refuse(
+                    answer.source() + " to the OPTIONS request that prepares a held transaction, without valid"
+                            + " receipts. API gateways, routers and security filters must pass OPTIONS on to Concordat's middleware");
+        }
+    }
+
+    /** Rolls holds back, and ignores errors: the agents and the timeout end a hold that it misses. */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    public static void dropAll(Sender sender, List<RemoteHold> holds) {
+        if (holds.isEmpty()) {
+            return;
+        }
+
+        CompletableFuture<?>[] drops = holds.stream()
+                .map(hold ->
+                        CompletableFuture.runAsync(() -> hold.drop(sender, DROP_WAIT), task -> Timers.after(0, task)))
+                .toArray(CompletableFuture<?>[]::new);
+        CompletableFuture.allOf(drops)
+                .completeOnTimeout(null, DROP_WAIT, TimeUnit.MILLISECONDS)
+                .join();
+    }
+
+    /** Without the answer, a later write could commit although it depends on a read that has lost its protection. */
+    public void dropAndLearnReads(Sender sender) {
+        long timeout = sender.run.failure() == null ? sender.run.timeLeft() + 1 : DROP_WAIT;
+        if (!drop(sender, timeout)) {
+            sender.run.fail(Failure.lostHold(target + " did not confirm its rollback, so its reads are unknown", null));
+        }
+    }
+
+    /** Returns whether the holder has confirmed it. */
+    private boolean drop(Sender sender, long timeout) {
+        try {
+            Exchange.Answer<?> answer = send(sender, List.of(ticket), SignedHeader.End.DROP, timeout);
+
+            // After a failure no write can follow, and these reads would only be mistaken for its cause.
+            if (sender.run.failure() == null) {
+                sender.run.receipts.addProtectedReads(answer.header().reads());
+            }
+            answer.discard();
+            return answer.header().value().equals(ReceiptsHeader.NONE);
+        } catch (Exception e) {
+            Log.LOG.log(Level.DEBUG, "cannot drop the hold at " + target, e);
+            return false;
+        }
+    }
+
+    private Exchange.Answer<?> send(Sender sender, Collection<Ticket> tickets, SignedHeader.End end, long timeout)
+            throws Exception {
+        Target options = target.toEndOfHold();
+        sender.trace.headers().forEach((name, value) -> options.headers().put(name, List.of(value)));
+
+        // Not every client can limit the time of a single request.
+        Exchange<?> exchange = new Exchange<>(sender, options, transport, timeout);
+        return Timers.within(timeout, () -> exchange.send(tickets, end));
+    }
+}

@@ -1,0 +1,73 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Ticket;
+import io.github.concordattx.internal.wire.Trace;
+import java.util.List;
+
+/** A request as the sender of others: it signs them, knows the run's tickets, and ends the holds that it has begun. */
+public final class Sender {
+    final RunState run;
+    public final Tickets tickets;
+    public final Trace trace;
+
+    private final Keys keys;
+
+    public Sender(RunState run, Keys keys, Tickets tickets, Trace trace) {
+        this.run = run;
+        this.keys = keys;
+        this.tickets = tickets;
+        this.trace = trace;
+    }
+
+    public void checkKey() {
+        if (keys.isEmpty()) {
+            throw run.refuse("a call in a transaction must be signed; set " + Keys.VARIABLE + " as in the services");
+        }
+    }
+
+    public SignedHeader sign(String method, List<Ticket> sent, SignedHeader.End end) {
+        return SignedHeader.sign(method, run.terms.limit(run.timeLeft()), sent, end, keys.first());
+    }
+
+    /** Exchanges the holds that the request has begun for receipts. If that fails, the run has a failure. */
+    public void prepareHolds() {
+        for (RemoteHold begun : tickets.begun()) {
+            if (run.failure() == null) {
+                begun.prepare(this);
+            }
+        }
+
+        // Services end the holds that they began. Only the caller can see that none was left out.
+        if (run.role == RunState.Role.CALLER) {
+            tickets.latest().keySet().forEach(this::requireDone);
+        }
+    }
+
+    void requireDone(String service) {
+        if (!tickets.isDone(service)) {
+            run.failUnlessFailed(
+                    "the service " + service + " has not prepared the transaction that it holds, so the commit would"
+                            + " lose its work. Check that all services have different names",
+                    null);
+        }
+    }
+
+    /** Rolls back the holds that the request has begun in other services. */
+    public void dropHolds() {
+        RemoteHold.dropAll(this, tickets.takeOpenHolds());
+    }
+
+    /** Like {@link #dropHolds}, in a run that goes on. If their protected reads stay unknown, the request has a failure. */
+    public void dropHoldsAndLearnReads() {
+        tickets.takeOpenHolds().forEach(begun -> begun.dropAndLearnReads(this));
+    }
+
+    public void checkTicketCount(int count) {
+        if (count > Ticket.MAX_IN_RUN) {
+            throw run.refuse("at most " + Ticket.MAX_IN_RUN + " services can hold one transaction");
+        }
+    }
+}

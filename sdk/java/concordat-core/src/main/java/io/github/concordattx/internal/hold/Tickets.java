@@ -1,0 +1,106 @@
+package io.github.concordattx.internal.hold;
+
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Holding;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Ticket;
+import java.io.IOException;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.LinkedHashMap;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.TimeUnit;
+
+/** What a request knows of its run's holds: the latest ticket of each service, and the holds that it must end. */
+public final class Tickets {
+    public final Holding holding;
+
+    private final Semaphore turn = new Semaphore(1, true);
+    private final Map<String, Ticket> latest = new LinkedHashMap<>();
+    private final Set<String> changed = new LinkedHashSet<>();
+    private final List<RemoteHold> begun = new ArrayList<>();
+    private final boolean followsHeldCalls;
+
+    /** Starts without tickets. */
+    public Tickets(Holding holding) {
+        this.holding = holding;
+        followsHeldCalls = false;
+    }
+
+    /** Starts a request of a service that holds. Its own ticket becomes busy, or a call-back would wait for itself. */
+    public Tickets(List<Ticket> received, String service) {
+        holding = Holding.ON;
+        followsHeldCalls = received.stream().anyMatch(Ticket::namesStep);
+        received.forEach(ticket -> latest.put(ticket.service(), ticket));
+        latest.put(service, new Ticket(service, Ticket.BUSY));
+    }
+
+    public boolean areUsed() {
+        return holding == Holding.ON;
+    }
+
+    /** Returns whether the run had holds before this request. A ticket does not tell whether they have written. */
+    public boolean followsHeldCalls() {
+        return followsHeldCalls;
+    }
+
+    /** Queues the parallel calls of a holding run, because each needs the tickets of the one before (H2). */
+    public <T> T inTurn(RunState run, Work<T, IOException> call) throws IOException {
+        if (!areUsed()) {
+            return call.call();
+        }
+
+        try {
+            while (!turn.tryAcquire(run.timeLeft(), TimeUnit.MILLISECONDS)) {
+                run.check();
+            }
+        } catch (InterruptedException e) {
+            throw Timers.interruptedCall();
+        }
+        try {
+            return call.call();
+        } finally {
+            turn.release();
+        }
+    }
+
+    public synchronized Map<String, Ticket> latest() {
+        return new LinkedHashMap<>(latest);
+    }
+
+    public synchronized List<Ticket> changed() {
+        return changed.stream().map(latest::get).toList();
+    }
+
+    public synchronized void update(Collection<Ticket> returned) {
+        for (Ticket ticket : returned) {
+            latest.put(ticket.service(), ticket);
+            changed.add(ticket.service());
+        }
+    }
+
+    public synchronized void addBegun(List<RemoteHold> holds) {
+        begun.addAll(holds);
+    }
+
+    synchronized List<RemoteHold> begun() {
+        return List.copyOf(begun);
+    }
+
+    /** Returns the holds that this request has begun and that are not prepared, and forgets them. */
+    synchronized List<RemoteHold> takeOpenHolds() {
+        List<RemoteHold> open =
+                begun.stream().filter(hold -> !isDone(hold.ticket().service())).toList();
+        begun.clear();
+        return open;
+    }
+
+    synchronized boolean isDone(String service) {
+        return new Ticket(service, Ticket.DONE).equals(latest.get(service));
+    }
+}

@@ -1,0 +1,192 @@
+package io.github.concordattx.internal.localtx;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Isolation;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.BranchOptions;
+import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.RunState;
+import java.lang.System.Logger.Level;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
+
+/**
+ * A branch with the connections of the application that share it, and what they have in common: the turns of their
+ * local transactions, and the settings of the one real session. The lock of the branch guards it.
+ */
+public final class LocalBranch {
+    public final Branch branch;
+    final CallBoundary calls;
+    final Turns turns;
+    final SessionSettings settings;
+    /** The statements that the application has not closed. */
+    final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
+
+    private final RunState run;
+    private final Supplier<Scope> scopes;
+    /** The session whose connection the branch has borrowed, or null if it has taken one from the pool. */
+    private Session lender;
+
+    private int savepoints;
+
+    /** Also creates the branch, which takes no connection before the first session opens. */
+    public LocalBranch(RunState run, BranchOptions options, Pool pool, CallBoundary calls, Supplier<Scope> scopes) {
+        this.run = run;
+        this.calls = calls;
+        this.scopes = scopes;
+        branch = new Branch(run, options, pool, new Heirs());
+        turns = new Turns(this, branch.newCondition());
+        settings = new SessionSettings(branch);
+    }
+
+    /**
+     * Opens a session. If the branch has no connection yet, it borrows that of the handle, or waits for one of the pool.
+     *
+     * @param poolWait for how many milliseconds
+     */
+    public Session open(Handle handle, long poolWait) throws SQLException {
+        return branch.use(() -> {
+            calls.checkSession(branch, handle);
+
+            // A held branch outlives the request, so it could not give a borrowed connection back.
+            boolean needsConnection = branch.dialect() == null;
+            Connection lent = needsConnection && !run.isHeldCall() ? handle.lend() : null;
+            if (needsConnection) {
+                connect(handle, lent, poolWait);
+            }
+            if (lent == null && (handle.hasSettings || handle.inOwnTransaction)) {
+                throw turns.overlap(
+                        "a connection has state from before this run, but the run already uses another connection");
+            }
+
+            Session session = new Session(this, handle);
+            settings.open(session, handle.hasSettings);
+            if (lent != null) {
+                lender = session;
+            }
+            return session;
+        });
+    }
+
+    private void connect(Handle handle, Connection lent, long poolWait) throws SQLException {
+        try {
+            if (lent == null) {
+                branch.connect(poolWait, calls.places(branch));
+            } else {
+                branch.borrow(lent, handle.inOwnTransaction);
+            }
+        } catch (SQLException e) {
+            run.markUnavailable();
+            throw e;
+        } finally {
+            if (lent != null && branch.dialect() == null && !handle.take(lent)) {
+                lent.close();
+            }
+        }
+    }
+
+    int nextSavepoint() {
+        return ++savepoints;
+    }
+
+    Scope beginScope() {
+        return scopes.get();
+    }
+
+    public boolean hasWritten() {
+        return branch.locked(() -> branch.hasBegun()
+                && (!branch.isUsable() || turns.isAborted() || branch.own(branch.dialect()::hasWritten)));
+    }
+
+    public boolean haveTouchedSettings() {
+        return settings.wereTouched();
+    }
+
+    /** Forgets the open transactions of a call that is rolled back as a whole. */
+    public void abandonTransactions() {
+        turns.abandon();
+    }
+
+    /** Passes the branch to a hold's next call. */
+    public void handOver(LocalBranch successor) {
+        branch.handOver(successor.branch);
+        successor.turns.continueAfter(turns);
+    }
+
+    /** A pool closes these when it gets its connection back. A result that is still streaming would block the next call. */
+    public void closeStatements() {
+        for (Statement statement : statements) {
+            branch.ownRun(statement::close);
+        }
+        statements.clear();
+    }
+
+    /**
+     * Ends the request's local transactions, before the branch is prepared or held.
+     *
+     * @param watched whether the branch must be prepared even if it only read
+     * @param early whether the application is still at work
+     */
+    public void endWork(boolean watched, boolean early) {
+        branch.lockedRun(() -> {
+            if (branch.isUsable()) {
+                turns.endOpenTransactions(early);
+                settings.verify(lender); // It gets the connection back.
+                if (watched && !branch.hasBegun()) {
+                    branch.begin(Isolation.DEFAULT, true);
+                }
+            }
+        });
+    }
+
+    /** Calls {@link #endWork} and {@link Branch#prepare}, and lets no statement come between them. */
+    public Receipt endWorkAndPrepare(boolean watched, boolean early) {
+        return branch.locked(() -> {
+            try {
+                endWork(watched, early);
+            } catch (ConcordatException recorded) {
+                Log.LOG.log(Level.DEBUG, "the local transactions cannot end", recorded);
+                branch.rollback();
+                return null;
+            }
+            return branch.prepare(watched);
+        });
+    }
+
+    /** Decides who gets the connection when the branch has ended. */
+    private final class Heirs implements Branch.Users {
+        /**
+         * Returns the session that keeps the connection, or null. A caller's connection that outlives its run, as with
+         * open-in-view, still needs the tenant that it has chosen, and resets it later.
+         */
+        private Session heir(boolean finished) {
+            boolean goesOn = finished && run.role != RunState.Role.SERVICE;
+            return lender == null && goesOn ? settings.soleOwner() : lender;
+        }
+
+        @Override
+        public boolean leaveIntendedSettings(boolean finished) {
+            // The end of a call restores settings only until the prepare, and a call that is undone may have had the
+            // reset.
+            boolean changed = settings.wereTouched() || calls.hasChangedSession();
+            if (finished) {
+                return run.isHeldCall() ? !changed : settings.belongOnlyTo(heir(true));
+            }
+
+            boolean rolledBackToPoolState = branch.dialect().rollsBackSettings() && lender == null;
+            return rolledBackToPoolState || !changed;
+        }
+
+        @Override
+        public boolean take(Connection connection, boolean finished) {
+            Session heir = heir(finished);
+            return heir != null && heir.handle.take(connection);
+        }
+    }
+}

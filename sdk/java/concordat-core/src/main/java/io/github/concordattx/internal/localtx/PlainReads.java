@@ -1,0 +1,56 @@
+package io.github.concordattx.internal.localtx;
+
+import io.github.concordattx.internal.localtx.SqlTokens.Kind;
+import io.github.concordattx.internal.localtx.SqlTokens.Token;
+import java.util.List;
+import java.util.Set;
+
+/** Recognizes the statements that only query, as defined by {@code sdk/testdata/plain-reads.json}. */
+final class PlainReads {
+    /** The keywords and built-in functions that may precede a parenthesis. Any other function could have an effect. */
+    static final Set<String> WORDS = Set.of("""
+            abs all and any array array_agg as avg between bool_and bool_or by case cast char character coalesce
+            concat count cube date_trunc decimal dense_rank distinct else escape except exists extract filter from
+            greatest group grouping having ilike in intersect join json_agg json_build_array json_build_object
+            jsonb_agg jsonb_build_array jsonb_build_object lateral least length like limit lower materialized max
+            min not now nullif numeric offset on or over rank rollup round row row_number select sets some
+            string_agg substring sum then timestamp to_json to_jsonb trim union unnest upper using values varchar
+            varying when where with zone
+            """.split("\\s+"));
+
+    private static final Set<String> COMMANDS = Set.of("select", "with", "values", "table");
+
+    private PlainReads() {}
+
+    /** Returns whether a statement has the form of one. It must also have no {@code SqlText.Trait}. */
+    static boolean matches(List<Token> statement) {
+        int first = 0;
+        while (syntax(statement, first).equals("(")) {
+            first++;
+        }
+        if (!COMMANDS.contains(syntax(statement, first))) {
+            return false;
+        }
+
+        for (int i = first; i < statement.size(); i++) {
+            boolean isCall = syntax(statement, i + 1).equals("(")
+                    && !statement.get(i).name().isEmpty();
+            if (syntax(statement, i).equals("into") || (isCall && !isBuiltIn(statement, i))) {
+                return false;
+            }
+        }
+        return true;
+    }
+
+    private static boolean isBuiltIn(List<Token> statement, int index) {
+        Token name = statement.get(index);
+        boolean isQualified = syntax(statement, index - 1).equals(".");
+        boolean isInCatalog = syntax(statement, index - 2).equals("pg_catalog")
+                && !syntax(statement, index - 3).equals(".");
+        return name.kind() == Kind.WORD && WORDS.contains(name.text()) && (!isQualified || isInCatalog);
+    }
+
+    private static String syntax(List<Token> statement, int index) {
+        return index >= 0 && index < statement.size() ? statement.get(index).syntax() : "";
+    }
+}

@@ -1,0 +1,347 @@
+package io.github.concordattx.internal.localtx;
+
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.branch.SqlText.Trait;
+import io.github.concordattx.internal.localtx.LocalTransaction.Kind;
+import io.github.concordattx.internal.localtx.LocalTransaction.Mark;
+import io.github.concordattx.internal.wire.RunState;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Savepoint;
+import java.sql.Statement;
+import java.util.HashMap;
+import java.util.Map;
+import java.util.Objects;
+
+/** What one connection of the application sees of a branch: it maps JDBC's methods to local transactions. */
+public final class Session {
+    /** What a pool may reset when the connection returns to it. */
+    private enum Namespace {
+        SCHEMA,
+        CATALOG;
+
+        String get(Connection connection) throws SQLException {
+            return this == SCHEMA ? connection.getSchema() : connection.getCatalog();
+        }
+
+        void set(Connection connection, String name) throws SQLException {
+            if (this == SCHEMA) {
+                connection.setSchema(name);
+            } else {
+                connection.setCatalog(name);
+            }
+        }
+    }
+
+    private record Switch(String from, String to) {}
+
+    public final RunState run;
+    final Handle handle;
+    public final Connection connection;
+
+    private final LocalBranch local;
+    private final Branch branch;
+    private final Turns turns;
+    /** Only to ask how the database behaves. Statements go through the branch, which may have lost its connection. */
+    private final Dialect dialect;
+
+    private final Map<Namespace, Switch> switches = new HashMap<>();
+    private volatile LocalTransaction transaction;
+    /** The level that the application has found on the connection, or null if it has not asked. */
+    private Isolation foundIsolation;
+
+    Session(LocalBranch local, Handle handle) {
+        this.local = local;
+        this.handle = handle;
+        branch = local.branch;
+        run = branch.run;
+        turns = local.turns;
+        dialect = branch.dialect();
+        connection = dialect.connection;
+        handle.pool.inheritAutoCommit(branch.pool);
+        if (!handle.autoCommit()) {
+            transaction = turns.begin(Kind.IMPLICIT);
+            if (handle.inOwnTransaction) {
+                turns.enclose(transaction);
+            }
+        }
+    }
+
+    boolean inTransaction() {
+        LocalTransaction open = transaction;
+        return open != null && (open.kind == Kind.EXPLICIT || open.thread != null);
+    }
+
+    public SqlText parse(String sql, Map<Integer, String> parameters) {
+        return SqlScanner.scan(sql, dialect.syntax(), parameters);
+    }
+
+    /** Calls a method of the driver that runs no statement. */
+    public <T> T use(Work<T, SQLException> method) throws SQLException {
+        return branch.use(method);
+    }
+
+    /** Sets a property of the driver, which only the pool knows how to reset. */
+    public <T> T configure(Work<T, SQLException> setter) throws SQLException {
+        return use(() -> {
+            local.calls.cannotRestoreSession();
+            return setter.call();
+        });
+    }
+
+    public void opened(Statement statement) {
+        handle.statements.add(statement);
+        local.statements.add(statement);
+    }
+
+    public void closed(Statement statement) {
+        handle.statements.remove(statement);
+        local.statements.remove(statement);
+    }
+
+    /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
+    public <T> T execute(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        return use(() -> {
+            admit(text);
+            branch.beforeStatement(text);
+            local.calls.beforeStatement(branch, text);
+            if (handle.autoCommit()) {
+                return executeAlone(text, statement, method);
+            }
+
+            LocalTransaction open = openTransaction();
+            if (open.thread == null) {
+                open.readOnly = handle.readOnly();
+            }
+            return turns.execute(this, open, text, statement, method);
+        });
+    }
+
+    private LocalTransaction openTransaction() {
+        if (transaction == null) {
+            transaction = turns.begin(Kind.IMPLICIT);
+        }
+        return transaction;
+    }
+
+    private <T> T executeAlone(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        LocalTransaction single = turns.begin(Kind.STATEMENT);
+        try {
+            T result = turns.execute(this, single, text, statement, method);
+            turns.commit(single);
+            return result;
+        } catch (Throwable e) {
+            turns.rollback(single);
+            throw e;
+        }
+    }
+
+    /** Refuses what cannot work in a branch, and begins the branch. */
+    private void admit(SqlText text) {
+        if (text.has(Trait.CONTROL)) {
+            throw run.refuse("a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction;"
+                    + " use the transactions of JDBC or of your framework, which become savepoints");
+        }
+        if (text.has(Trait.NOTIFY)) {
+            throw run.refuse("PostgreSQL cannot prepare NOTIFY, LISTEN or pg_notify; " + Dialect.ADVICE_FOR_NOTIFY);
+        }
+        if (text.has(SqlText.Form.SETS_ISOLATION)) {
+            throw run.refuse("an isolation level in SQL would not apply, because the request's transaction has begun."
+                    + " Set the option isolation of the route or of the transaction");
+        }
+
+        branch.begin(handle.isolation, handle.autoCommit());
+        if (text.has(Trait.SESSION_LOCK)) {
+            throw run.refuse("this session lock would be released before the global commit, and so protect nothing."
+                    + " Use a row lock (SELECT ... FOR UPDATE). In PostgreSQL, you can also send the lock and the unlock"
+                    + " as statements of their own");
+        }
+        if (text.has(Trait.ADVISORY_LOCK)) {
+            turns.takesSessionLock(this);
+        }
+    }
+
+    /** Moves in a result, which may fetch rows after the statement's turn has ended. */
+    public <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        return use(() -> {
+            try {
+                return turns.watch(text, statement, method);
+            } catch (SQLException e) {
+                if (turns.isCurrent(transaction)) {
+                    transaction.statementFailed();
+                } else if (dialect.abortsAtFailure()) { // It may have aborted the work of others.
+                    run.failUnlessFailed("reading a result failed: " + e.getMessage(), e);
+                }
+                throw e;
+            }
+        });
+    }
+
+    /** Precedes a change of the connection's auto-commit mode. */
+    public void switchAutoCommit(boolean on) throws SQLException {
+        if (on && inTransaction()) {
+            commit();
+        }
+        branch.lockedRun(() -> {
+            rollback(false); // It has had no statement.
+            transaction = on ? null : turns.begin(Kind.EXPLICIT);
+        });
+    }
+
+    /** The next transaction begins at once, so that its rollback also covers the calls before its first statement. */
+    private void beginNext() {
+        transaction = handle.autoCommit() ? null : turns.begin(Kind.IMPLICIT);
+    }
+
+    public void commit() throws SQLException {
+        use(() -> {
+            if (turns.isCurrent(transaction) && transaction.isAborted()) {
+                rollback(); // as PostgreSQL does with the COMMIT of a failed transaction
+            } else if (transaction != null) {
+                turns.commit(transaction);
+                beginNext();
+            }
+            return null;
+        });
+    }
+
+    public void rollback() {
+        branch.lockedRun(() -> {
+            rollback(true);
+            beginNext();
+        });
+    }
+
+    private void rollback(boolean includesCalls) {
+        LocalTransaction open = transaction;
+        transaction = null;
+        if (open != null) {
+            if (includesCalls && !handle.readOnly() && !run.hasEnded()) {
+                open.scope.rolledBack();
+            }
+            turns.rollback(open);
+        }
+    }
+
+    void close() throws SQLException {
+        branch.lockedRun(() -> {
+            // With auto-commit off in the pool, closing a connection that has only read says nothing about its calls.
+            boolean isDeliberate = transaction != null
+                    && (transaction.kind == Kind.EXPLICIT
+                            || (turns.isCurrent(transaction) && transaction.hasWritten()));
+            rollback(isDeliberate);
+
+            if (branch.isUsable() && !run.hasEnded()) {
+                switchBack();
+            }
+            local.settings.close(this);
+            turns.closed(this);
+        });
+    }
+
+    public Savepoint setSavepoint() throws SQLException {
+        return use(() -> {
+            if (handle.autoCommit()) {
+                throw new SQLException("a savepoint needs a local transaction", "25P01");
+            }
+            checkNotAborted();
+
+            Mark mark = openTransaction().addMark(null);
+            if (turns.isCurrent(transaction)) {
+                branch.ownRun(() -> branch.dialect().setSavepoint(mark.name()));
+            }
+            return mark;
+        });
+    }
+
+    public void endSavepoint(Savepoint savepoint, boolean rollback) throws SQLException {
+        if (run.failure() != null) {
+            return; // Everything is rolled back, and another error would hide the first.
+        }
+        use(() -> {
+            if (!(savepoint instanceof Mark mark) || transaction == null || !transaction.marks.contains(mark)) {
+                throw new SQLException("the savepoint no longer exists", "3B001");
+            }
+
+            if (turns.isCurrent(transaction) && rollback) {
+                branch.ownRun(() -> branch.dialect().rollbackTo(mark.name()));
+            } else if (turns.isCurrent(transaction)) {
+                checkNotAborted();
+                branch.ownRun(() -> branch.dialect().releaseSavepoint(mark.name()));
+            }
+            turns.endMark(transaction, mark, rollback);
+            return null;
+        });
+    }
+
+    private void checkNotAborted() throws SQLException {
+        if (turns.isCurrent(transaction) && transaction.isAborted()) {
+            throw new SQLException(
+                    "current transaction is aborted, commands ignored until end of transaction block", "25P02");
+        }
+    }
+
+    public Isolation getIsolation() throws SQLException {
+        if (handle.isolation != Isolation.DEFAULT) {
+            return handle.isolation;
+        }
+        foundIsolation = use(branch::defaultIsolation);
+        return foundIsolation;
+    }
+
+    /** The level takes effect with the next statement. */
+    public void setIsolation(Isolation level) {
+        handle.isolation = level == foundIsolation ? Isolation.DEFAULT : level;
+    }
+
+    /** In PostgreSQL this is a query, whose answer depends on the settings of the transaction that has the turn. */
+    public String getSchema() throws SQLException {
+        return !dialect.queriesSchema() || !branch.hasBegun()
+                ? use(connection::getSchema)
+                : execute(SqlText.of(), null, connection::getSchema);
+    }
+
+    public void setSchema(String name) throws SQLException {
+        switchTo(Namespace.SCHEMA, name);
+    }
+
+    public void setCatalog(String name) throws SQLException {
+        switchTo(Namespace.CATALOG, name);
+    }
+
+    /** This runs inside the branch, so that a rollback cannot undo the switch back without undoing the switch. */
+    private void switchTo(Namespace namespace, String name) throws SQLException {
+        if (run.failure() != null || run.hasEnded()) {
+            // This is the application's cleanup, and an error would keep it from closing the connection.
+            branch.lockedRun(local.settings::touch);
+            handle.hasSettings = true;
+            return;
+        }
+        execute(namespaceChange(), null, () -> {
+            String from = switches.containsKey(namespace) ? switches.get(namespace).from : namespace.get(connection);
+            namespace.set(connection, name);
+            return switches.put(namespace, new Switch(from, name));
+        });
+    }
+
+    /** The pool does not see this connection return, so its reset must happen here. */
+    private void switchBack() throws SQLException {
+        for (Namespace namespace : Namespace.values()) {
+            Switch last = switches.remove(namespace);
+            if (last != null && !Objects.equals(last.from, last.to)) {
+                executeAlone(namespaceChange(), null, () -> {
+                    namespace.set(connection, last.from);
+                    return null;
+                });
+            }
+        }
+    }
+
+    private SqlText namespaceChange() {
+        return SqlText.ofSessionSetting(dialect.namespaceSetting());
+    }
+}

@@ -1,0 +1,305 @@
+package io.github.concordattx.internal.localtx;
+
+import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.branch.SqlText.Form;
+import io.github.concordattx.internal.branch.SqlText.SavepointCommand;
+import io.github.concordattx.internal.branch.SqlText.Trait;
+import io.github.concordattx.internal.branch.Syntax;
+import io.github.concordattx.internal.localtx.SqlTokens.Kind;
+import io.github.concordattx.internal.localtx.SqlTokens.Token;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.Collections;
+import java.util.EnumSet;
+import java.util.LinkedHashSet;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.Set;
+import java.util.regex.Pattern;
+
+/** Finds what the text of a statement reveals, as defined by {@code sdk/testdata/statements.json}. */
+public final class SqlScanner {
+    private static final Pattern SETTING = Pattern.compile("[a-z0-9_.$]+");
+    private static final Pattern SESSION_LOCK = Pattern.compile("pg_(try_)?advisory_lock(_shared)?");
+    private static final Pattern SESSION_UNLOCK = Pattern.compile("pg_advisory_(unlock|unlock_shared|unlock_all)");
+    private static final Pattern TRANSACTION_LOCK = Pattern.compile("pg_(try_)?advisory_xact_lock(_shared)?");
+
+    private final Set<Trait> traits = EnumSet.noneOf(Trait.class);
+    private final Set<Form> forms = EnumSet.noneOf(Form.class);
+    private final Set<String> localSettings = new LinkedHashSet<>();
+    private final Set<String> sessionSettings = new LinkedHashSet<>();
+    private final List<SavepointCommand> savepoints = new ArrayList<>();
+
+    private final boolean mysql;
+    /** The statement that is being examined. */
+    private List<Token> tokens;
+
+    private SqlScanner(Syntax syntax) {
+        mysql = syntax == Syntax.MYSQL;
+    }
+
+    /** The parameters are the values of placeholders that may name a setting or its scope, by their index. */
+    static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters) {
+        return new SqlScanner(syntax).examine(sql, parameters);
+    }
+
+    /** Returns whether a text calls set_config for the session. It needs no connection, and scans only a suspicious text. */
+    public static boolean callsSetConfigForSession(String sql) {
+        boolean isSuspicious = sql.contains("set_config") || sql.contains("SET_CONFIG");
+        return isSuspicious && scan(sql, Syntax.POSTGRES, Map.of()).has(Trait.SESSION);
+    }
+
+    private SqlText examine(String sql, Map<Integer, String> parameters) {
+        for (List<Token> statement : split(SqlTokens.of(sql, mysql, parameters))) {
+            tokens = statement;
+            examineForm();
+            examineWords();
+            examineCommand();
+        }
+
+        // Such a setting would have to return to a value that exists only in the middle of the text.
+        if (!Collections.disjoint(localSettings, sessionSettings)) {
+            localSettings.add(SqlText.UNKNOWN);
+        }
+
+        // The library keeps a lock only between texts.
+        addIf(Trait.SESSION_LOCK, traits.contains(Trait.ADVISORY_LOCK) && traits.contains(Trait.ADVISORY_UNLOCK));
+        return new SqlText(traits, forms, localSettings, sessionSettings, savepoints);
+    }
+
+    /** Splits at semicolons, except those in the body of BEGIN [NOT] ATOMIC. */
+    private static List<List<Token>> split(List<Token> all) {
+        List<List<Token>> statements = new ArrayList<>();
+        int start = 0;
+        int depth = 0;
+        String previous = "";
+        for (int i = 0; i < all.size(); i++) {
+            String word = all.get(i).syntax();
+            boolean opensBody = word.equals("atomic")
+                    && (previous.equals("begin")
+                            || (i >= 2
+                                    && previous.equals("not")
+                                    && all.get(i - 2).syntax().equals("begin")));
+            if (opensBody || (depth > 0 && word.equals("case") && !previous.equals("end"))) {
+                depth++;
+            } else if (depth > 0 && word.equals("end")) {
+                depth--;
+            } else if (depth == 0 && word.equals(";")) {
+                statements.add(all.subList(start, i));
+                start = i + 1;
+            }
+            previous = word;
+        }
+        statements.add(all.subList(start, all.size()));
+        return statements;
+    }
+
+    private void examineForm() {
+        if (PlainReads.matches(tokens)) {
+            forms.add(Form.PLAIN);
+        } else if (!tokens.isEmpty()) {
+            forms.add(Form.NOT_PLAIN);
+        }
+    }
+
+    private void examineCommand() {
+        int first = 0;
+        while (first < tokens.size() && token(first).kind() == Kind.SYMBOL) { // parentheses and JDBC's escapes
+            first++;
+        }
+
+        int second = first + 1;
+        String command = token(first).syntax();
+        addIf(Form.OTHER_COMMAND, !is(first, "", "insert", "update", "delete", "replace"));
+        switch (command) {
+            case "select", "with" -> forms.add(Form.QUERY);
+            case "", "show", "values", "table" -> {}
+            case "insert", "update", "delete", "replace" -> {
+                forms.add(Form.ROW_CHANGE);
+                traits.add(Trait.WRITE);
+            }
+            case "commit", "abort", "xa" -> traits.add(Trait.CONTROL);
+            case "end" -> controlIf(!mysql);
+            case "begin" -> controlIf(!is(second, "not"));
+            case "start", "prepare" -> controlIf(is(second, "transaction"));
+            case "close", "discard" -> controlIf(is(second, "all"));
+            case "savepoint", "release" -> addSavepoint(command);
+            case "rollback" -> {
+                if (is(second, "to") || is(second + 1, "to")) {
+                    addSavepoint(command);
+                } else {
+                    traits.add(Trait.CONTROL);
+                }
+            }
+            case "notify", "listen", "unlisten" -> traits.add(Trait.NOTIFY);
+            case "lock" -> traits.add(mysql ? Trait.SESSION_LOCK : Trait.WRITE);
+            case "use" -> addSetting(SqlText.CATALOG, false);
+            case "set", "reset" -> examineSet(second);
+            case "do" -> examineBlock();
+            default -> traits.add(Trait.WRITE);
+        }
+    }
+
+    private void controlIf(boolean control) {
+        traits.add(control ? Trait.CONTROL : Trait.WRITE);
+    }
+
+    private void addSavepoint(String verb) {
+        Token name = token(tokens.size() - 1);
+        String quote = mysql ? "`" : "\"";
+        savepoints.add(new SavepointCommand(verb, quote + name.text().replace(quote, quote + quote) + quote));
+    }
+
+    /** Finds what may stand anywhere in a statement. */
+    private void examineWords() {
+        for (int i = 0; i < tokens.size(); i++) {
+            switch (token(i).syntax()) {
+                case "insert", "update", "delete", "merge" -> {
+                    traits.add(Trait.WRITE);
+                    addIf(Form.CONTAINS_DML, !is(i - 1, "for", "key"));
+                }
+                case "share" -> addIf(Trait.WRITE, is(i - 1, "for", "key", "in"));
+                case "nowait" -> traits.add(Trait.OWN_WAIT);
+                case "wait" -> addIf(Trait.OWN_WAIT, mysql && is(i - 1, "update", "share", "mode"));
+                case "innodb_lock_wait_timeout", "lock_wait_timeout" ->
+                    addIf(Trait.OWN_WAIT, mysql && is(i + 1, "=", ":="));
+                case "from" -> forms.add(Form.READS_TABLES);
+                default -> {}
+            }
+
+            boolean assignsVariable = mysql && (is(i, ":=") || (is(i, "into") && is(i + 1, "@")));
+            if (assignsVariable) {
+                addSetting(SqlText.UNKNOWN, false);
+            }
+            if (is(i + 1, "(")) {
+                examineCall(token(i).name(), i + 2);
+            }
+        }
+    }
+
+    private void examineCall(String function, int firstArgument) {
+        if (mysql) {
+            addIf(Trait.SESSION_LOCK, function.equals("get_lock"));
+        } else if (function.equals("set_config")) {
+            examineSetConfig(constantArguments(firstArgument));
+        } else if (function.startsWith("pg_")) {
+            addIf(Trait.NOTIFY, function.equals("pg_notify"));
+            addIf(Trait.ADVISORY_LOCK, SESSION_LOCK.matcher(function).matches());
+            addIf(Trait.ADVISORY_UNLOCK, SESSION_UNLOCK.matcher(function).matches());
+            addIf(Trait.WRITE, TRANSACTION_LOCK.matcher(function).matches());
+        }
+    }
+
+    private void examineSetConfig(List<String> arguments) {
+        switch (arguments.size() == 3 ? arguments.get(2) : SqlText.UNKNOWN) {
+            case "true", "t", "on", "yes", "y", "1" -> addSetting(arguments.get(0), true);
+            case "false", "f", "off", "no", "n", "0" -> addSetting(arguments.get(0), false);
+            default -> {
+                traits.add(Trait.SESSION);
+                localSettings.add(SqlText.UNKNOWN);
+            }
+        }
+    }
+
+    /** Returns the arguments of a call in lower case, with UNKNOWN for each that is computed. */
+    private List<String> constantArguments(int first) {
+        List<String> arguments = new ArrayList<>();
+        int start = first;
+        int depth = 0;
+        for (int i = first; i < tokens.size() && depth >= 0; i++) {
+            if (depth == 0 && is(i, ",", ")")) {
+                boolean literal = token(start).kind() == Kind.LITERAL || is(start, "true", "false");
+                boolean alone = i == start + 1 || (i == start + 3 && is(start + 1, "::"));
+                arguments.add(literal && alone ? token(start).text().toLowerCase(Locale.ROOT) : SqlText.UNKNOWN);
+                start = i + 1;
+            }
+            if (is(i, "(", "[")) {
+                depth++;
+            } else if (is(i, ")", "]")) {
+                depth--;
+            }
+        }
+        return arguments;
+    }
+
+    /** Examines what follows SET or RESET. */
+    private void examineSet(int start) {
+        boolean setsIsolation =
+                tokens.stream().anyMatch(token -> token.name().matches("((default_)?transaction_|tx_)isolation"))
+                        || tokens.stream().map(Token::syntax).toList().containsAll(List.of("isolation", "level"));
+        addIf(Form.SETS_ISOLATION, setsIsolation);
+
+        if (is(start, "constraints", "statement", "transaction", "all")) {
+            controlIf(is(start, "all"));
+        } else if (mysql) {
+            addSetting(SqlText.UNKNOWN, false);
+        } else if (is(start, "session") && is(start + 1, "characteristics")) {
+            for (String mode : List.of("isolation", "read_only", "deferrable")) {
+                addSetting("default_transaction_" + mode, false);
+            }
+        } else {
+            boolean hasScope = is(start, "local", "session") && !is(start + 1, "authorization", ".");
+            addSetting(settingName(hasScope ? start + 1 : start), hasScope && is(start, "local"));
+        }
+    }
+
+    private String settingName(int start) {
+        StringBuilder name = new StringBuilder(token(start).name());
+        for (int i = start + 1; is(i, "."); i += 2) {
+            name.append('.').append(token(i + 1).name());
+        }
+        return switch (name.toString()) {
+            case "schema" -> "search_path";
+            case "time" -> "timezone";
+            case "names" -> "client_encoding";
+            case "session" -> "session_authorization";
+            default -> name.toString();
+        };
+    }
+
+    /** The body of PostgreSQL's DO is a literal, but it runs at once. */
+    private void examineBlock() {
+        traits.add(Trait.WRITE);
+        List<Token> bodies = tokens.stream()
+                .filter(token -> !mysql && token.kind() == Kind.LITERAL)
+                .toList();
+        for (Token body : bodies) {
+            tokens = SqlTokens.of(body.text(), false, Map.of());
+            examineWords();
+            for (int i = 1; i < tokens.size(); i++) {
+                boolean startsStatement = is(i - 1, ";", "begin", "then", "else", "loop");
+                addIf(Trait.NOTIFY, startsStatement && is(i, "notify", "listen", "unlisten"));
+                if (startsStatement && is(i, "set", "reset")) {
+                    examineSet(i + 1);
+                }
+            }
+        }
+    }
+
+    private void addSetting(String name, boolean local) {
+        (local ? localSettings : sessionSettings).add(SETTING.matcher(name).matches() ? name : SqlText.UNKNOWN);
+        addIf(Trait.SESSION, !local);
+        addIf(Trait.OWN_WAIT, name.equals("lock_timeout"));
+    }
+
+    private void addIf(Trait trait, boolean condition) {
+        if (condition) {
+            traits.add(trait);
+        }
+    }
+
+    private void addIf(Form form, boolean condition) {
+        if (condition) {
+            forms.add(form);
+        }
+    }
+
+    private Token token(int index) {
+        return index >= 0 && index < tokens.size() ? tokens.get(index) : Token.NONE;
+    }
+
+    private boolean is(int index, String... alternatives) {
+        return Arrays.asList(alternatives).contains(token(index).syntax());
+    }
+}

@@ -1,0 +1,158 @@
+package io.github.concordattx.internal.localtx;
+
+import java.util.ArrayList;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+
+/** Splits SQL into tokens, by the rules of its database, so that no literal or comment is taken for a keyword. */
+final class SqlTokens {
+    private static final Pattern DOLLAR_QUOTE = Pattern.compile("\\$(?:[\\p{L}_][\\p{L}\\p{N}_]*)?\\$");
+    private static final Pattern EXECUTABLE_COMMENT = Pattern.compile("/\\*M?![0-9]*");
+
+    public enum Kind {
+        WORD,
+        QUOTED_NAME,
+        LITERAL,
+        SYMBOL
+    }
+
+    /** The text has no quotes. That of a word is in lower case. */
+    public record Token(Kind kind, String text) {
+        static final Token NONE = new Token(Kind.SYMBOL, "");
+
+        /** Returns a keyword or symbol, or "" for anything in quotes. */
+        String syntax() {
+            return kind == Kind.WORD || kind == Kind.SYMBOL ? text : "";
+        }
+
+        /** Returns an identifier in lower case, or "" for anything else. */
+        String name() {
+            return kind == Kind.WORD || kind == Kind.QUOTED_NAME ? text.toLowerCase(Locale.ROOT) : "";
+        }
+    }
+
+    private final String sql;
+    private final boolean mysql;
+    private final Map<Integer, String> parameters;
+    private final List<Token> tokens = new ArrayList<>();
+    private int position;
+    private int placeholders;
+
+    private SqlTokens(String sql, boolean mysql, Map<Integer, String> parameters) {
+        this.sql = sql;
+        this.mysql = mysql;
+        this.parameters = parameters;
+    }
+
+    /** A placeholder becomes a literal if its value is among the parameters, which count from 1. */
+    static List<Token> of(String sql, boolean mysql, Map<Integer, String> parameters) {
+        SqlTokens scanner = new SqlTokens(sql, mysql, parameters);
+        while (scanner.position < sql.length()) {
+            scanner.scan();
+        }
+        return scanner.tokens;
+    }
+
+    private void scan() {
+        char c = peek(0);
+        if (c <= ' ') {
+            position++;
+        } else if (atLineComment()) {
+            while (position < sql.length() && peek(0) != '\n' && (mysql || peek(0) != '\r')) {
+                position++;
+            }
+        } else if (at("/*")) {
+            blockComment();
+        } else if (c == '\'' || (mysql && c == '"')) {
+            quoted(Kind.LITERAL, mysql);
+        } else if (c == (mysql ? '`' : '"')) {
+            quoted(Kind.QUOTED_NAME, false);
+        } else if (!mysql && (at("E'") || at("e'"))) {
+            position++;
+            quoted(Kind.LITERAL, true);
+        } else if (!mysql && c == '$' && !match(DOLLAR_QUOTE).isEmpty()) {
+            dollarQuoted();
+        } else if (isWordPart(c)) {
+            int start = position;
+            while (isWordPart(peek(0))) {
+                position++;
+            }
+            tokens.add(new Token(Kind.WORD, sql.substring(start, position).toLowerCase(Locale.ROOT)));
+        } else {
+            symbol();
+        }
+    }
+
+    private boolean atLineComment() {
+        return mysql ? at("#") || (at("--") && peek(2) <= ' ') : at("--");
+    }
+
+    private void blockComment() {
+        String opening = mysql ? match(EXECUTABLE_COMMENT) : "";
+        if (!opening.isEmpty()) {
+            position += opening.length();
+            return;
+        }
+
+        position += 2;
+        for (int depth = 1; depth > 0 && position < sql.length(); position++) {
+            if (at("*/") || (!mysql && at("/*"))) { // Only PostgreSQL nests comments.
+                depth += at("*/") ? -1 : 1;
+                position++;
+            }
+        }
+    }
+
+    private void quoted(Kind kind, boolean backslashEscapes) {
+        char quote = sql.charAt(position++);
+        StringBuilder text = new StringBuilder();
+        for (; position < sql.length(); position++) {
+            boolean escaped = (backslashEscapes && peek(0) == '\\') || (peek(0) == quote && peek(1) == quote);
+            if (escaped) {
+                position++;
+            } else if (peek(0) == quote) {
+                break;
+            }
+            text.append(peek(0));
+        }
+        position++;
+        tokens.add(new Token(kind, text.toString()));
+    }
+
+    private void dollarQuoted() {
+        String quote = match(DOLLAR_QUOTE);
+        int start = position + quote.length();
+        int closing = sql.indexOf(quote, start);
+        int end = closing < 0 ? sql.length() : closing;
+        tokens.add(new Token(Kind.LITERAL, sql.substring(start, end)));
+        position = end + quote.length();
+    }
+
+    private void symbol() {
+        // In JDBC, ?? stands for PostgreSQL's operator ?.
+        String symbol = sql.substring(position, position + (at("??") || at("::") || at(":=") ? 2 : 1));
+        position += symbol.length();
+        String value = symbol.equals("?") ? parameters.get(++placeholders) : null;
+        tokens.add(value == null ? new Token(Kind.SYMBOL, symbol) : new Token(Kind.LITERAL, value));
+    }
+
+    private static boolean isWordPart(char c) {
+        return c == '_' || c == '$' || c > 127 || Character.isLetterOrDigit(c);
+    }
+
+    private char peek(int offset) {
+        return position + offset < sql.length() ? sql.charAt(position + offset) : '\0';
+    }
+
+    private boolean at(String text) {
+        return sql.startsWith(text, position);
+    }
+
+    private String match(Pattern pattern) {
+        Matcher matcher = pattern.matcher(sql).region(position, sql.length());
+        return matcher.lookingAt() ? matcher.group() : "";
+    }
+}

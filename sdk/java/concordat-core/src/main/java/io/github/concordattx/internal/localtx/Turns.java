@@ -1,0 +1,406 @@
+package io.github.concordattx.internal.localtx;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.Dialect;
+import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.wire.Failure;
+import java.sql.SQLException;
+import java.sql.Statement;
+import java.util.HashSet;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.locks.Condition;
+
+/**
+ * Decides which local transaction may use a branch. Two transactions on one connection do not lock each other out, and
+ * the rollback of one would undo the other. So only one, the current one, has savepoints. It gives way while it has
+ * nothing to undo, and after that others can only wait, or read beside it. Whatever no serial order of the transactions
+ * explains fails the run. All methods need the lock of the branch.
+ */
+final class Turns {
+    private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
+    private static final String BESIDE = "concordat_beside";
+    /** PostgreSQL caches this many subtransactions of a transaction. */
+    private static final int CACHED_SUBTRANSACTIONS = 64;
+
+    private final LocalBranch local;
+    private final Branch branch;
+    private final Condition turnEnded;
+    private final Set<LocalTransaction> open = new HashSet<>();
+    private final SharedReads sharedReads;
+    /** The number of local transactions that have sent a write, over all calls of a hold. */
+    private int writers;
+
+    private LocalTransaction current;
+    /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
+    private LocalTransaction overdueWriter;
+    /** The transaction whose statement may have fixed the snapshot of the branch, or null. */
+    private LocalTransaction firstReader;
+    /** The open session that has taken a session lock, or null. */
+    private Session locker;
+    /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
+    private LocalTransaction unknownSetter;
+
+    /** In test mode, the part of the test's own transaction that is inside the run, or null. */
+    private LocalTransaction enclosed;
+
+    Turns(LocalBranch local, Condition turnEnded) {
+        this.local = local;
+        branch = local.branch;
+        this.turnEnded = turnEnded;
+        sharedReads = new SharedReads(branch);
+    }
+
+    /** The calls of a hold share a snapshot, as the local transactions of one request do. */
+    void continueAfter(Turns earlierCall) {
+        firstReader = earlierCall.firstReader;
+        writers = earlierCall.writers;
+        sharedReads.continueAfter(earlierCall.sharedReads);
+    }
+
+    /** Forgets the open transactions of a call that is rolled back as a whole. */
+    void abandon() {
+        open.clear();
+        current = null;
+        turnEnded.signalAll();
+    }
+
+    LocalTransaction begin(LocalTransaction.Kind kind) {
+        LocalTransaction transaction = new LocalTransaction(local, sharedReads, kind);
+        open.add(transaction);
+        return transaction;
+    }
+
+    /** Nobody commits the test's own transaction, so its work in the run counts when the function returns. */
+    void enclose(LocalTransaction transaction) {
+        enclosed = transaction;
+    }
+
+    boolean isCurrent(LocalTransaction transaction) {
+        return current != null && current.equals(transaction) && branch.isUsable();
+    }
+
+    /** Returns whether PostgreSQL refuses every statement, until the current transaction rolls back. */
+    boolean isAborted() {
+        return current != null && current.isAborted();
+    }
+
+    /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
+    <T> T execute(
+            Session session,
+            LocalTransaction transaction,
+            SqlText text,
+            Statement statement,
+            Work<T, SQLException> method)
+            throws SQLException {
+        transaction.thread = Thread.currentThread();
+        boolean hasTurn = awaitTurn(transaction, text);
+        if (unknownSetter != null && !unknownSetter.equals(transaction)) {
+            throw branch.run.refuse(
+                    "another local transaction has called set_config with a computed name or scope, so its"
+                            + " setting would leak into this one. Use a literal or a parameter for both");
+        }
+        checkSnapshot(transaction, text);
+        sharedReads.beforeStatement(text, transaction.kind != LocalTransaction.Kind.STATEMENT);
+        transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
+
+        // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
+        boolean ignoresFetchSize = transaction.kind == LocalTransaction.Kind.STATEMENT
+                && branch.dialect().streamsOnlyInTransactions();
+        if (statement != null && (!hasTurn || ignoresFetchSize)) {
+            statement.setFetchSize(0);
+        }
+        if (!hasTurn) {
+            return readBeside(session, transaction, text, statement, method);
+        }
+
+        if (!transaction.isAborted()) { // Otherwise the database refuses all but ROLLBACK TO.
+            beforeStatement(session, text);
+            if (transaction.isFirstWrite(text)) {
+                countWriter();
+            }
+            transaction.beforeStatement(text);
+            unknownSetter = transaction.hasUnknownSetting ? transaction : null;
+        }
+        try {
+            T result = watch(text, statement, method);
+            branch.dialect().keepSettings(text);
+            text.savepoints().forEach(command -> follow(transaction, command));
+            return result;
+        } catch (SQLException e) {
+            transaction.statementFailed();
+            throw e;
+        }
+    }
+
+    /** Runs a statement that has been admitted, or fetches its rows. */
+    <T> T watch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
+        try {
+            return branch.watch(text, statement, method);
+        } catch (SQLException e) {
+            sharedReads.mayHaveWritten();
+            local.calls.statementFailed();
+            throw e;
+        }
+    }
+
+    private void countWriter() {
+        writers++;
+        if (writers == CACHED_SUBTRANSACTIONS && branch.dialect().hasSubtransactions()) {
+            branch.run.warnOnce("has written in " + writers + " local transactions or single statements, which are"
+                    + " subtransactions in PostgreSQL. More than that make the snapshots of other sessions slower, above"
+                    + " all on standbys. Put one local transaction around the loop, or use a batch");
+        }
+    }
+
+    /** A plain read or a procedure may fix the snapshot. A later transaction would expect one of its own. */
+    private void checkSnapshot(LocalTransaction transaction, SqlText text) {
+        boolean writes = text.has(SqlText.Trait.WRITE);
+        if (!writes && !text.has(SqlText.Form.QUERY)) {
+            return;
+        }
+
+        if (firstReader == null) {
+            boolean onlyLocks = text.onlyChangesRows() || (text.has(SqlText.Form.QUERY) && writes);
+            firstReader = onlyLocks ? null : transaction;
+        } else if (transaction.kind != LocalTransaction.Kind.STATEMENT && !transaction.equals(firstReader)) {
+            branch.checkSharedSnapshot();
+        }
+    }
+
+    /** A database session gets a lock that it has already, so one connection would not wait for the other. */
+    void takesSessionLock(Session session) {
+        if (locker != null && !locker.equals(session)) {
+            throw overlap("both take session locks, which would not exclude each other");
+        }
+        locker = session;
+    }
+
+    void closed(Session session) {
+        if (session.equals(locker)) {
+            locker = null;
+        }
+    }
+
+    private void beforeStatement(Session session, SqlText text) {
+        local.settings.beforeStatement(session, text);
+        branch.ownRun(() -> branch.dialect().beforeStatement(text));
+        if (text.mayChangeReadOnlyDefault()) {
+            branch.dialect().watchReadOnlyDefault();
+        }
+    }
+
+    /** Makes a transaction the current one. Returns false if its statement must run beside a writer instead. */
+    private boolean awaitTurn(LocalTransaction transaction, SqlText next) throws SQLException {
+        while (current != null && !current.equals(transaction)) {
+            if (!current.hasSomethingToUndo()) {
+                branch.ownRun(current::suspend);
+                current = null;
+            } else if (current.thread.equals(Thread.currentThread())) {
+                return false; // It cannot end while its thread waits.
+            } else if (current.equals(overdueWriter) && transaction.canRunBeside(next)) {
+                return false;
+            } else {
+                awaitWriter(transaction.canRunBeside(next));
+            }
+        }
+
+        if (current == null) {
+            branch.ownRun(
+                    () -> transaction.resume(next, !otherReaders(transaction).isEmpty()));
+            current = transaction;
+        }
+        return true;
+    }
+
+    /** Waits for the current transaction as for a lock. After the lock timeout, only a read can go on. */
+    private void awaitWriter(boolean canRunBeside) throws SQLException {
+        LocalTransaction writer = current;
+        long timeout = branch.run.connectionTimeout();
+        try {
+            long left = TimeUnit.MILLISECONDS.toNanos(timeout);
+            while (writer.equals(current) && left > 0) {
+                // A failure of the run sends no signal.
+                long pause = Math.min(left, FAILURE_CHECK_INTERVAL);
+                left -= pause - turnEnded.awaitNanos(pause);
+                branch.run.check();
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+            throw new SQLException("interrupted while waiting for another local transaction of this request", e);
+        }
+        if (!writer.equals(current)) {
+            return;
+        }
+
+        overdueWriter = writer;
+        if (!canRunBeside) {
+            String how = "one has written and did not end within " + timeout + " ms, while another waited to write";
+            throw branch.run.fail(Failure.lockTimeout(describe(how), null));
+        }
+    }
+
+    /** Runs a read inside the savepoint of a writer. The database confirms that it is one: its text could lie. */
+    private <T> T readBeside(
+            Session session, LocalTransaction reader, SqlText text, Statement statement, Work<T, SQLException> method)
+            throws SQLException {
+        String twoWriters = "one would write, lock or change a setting while another has written and is still open";
+        if (!reader.canRunBeside(text)) {
+            throw overlap(twoWriters);
+        }
+        if (current.isAborted()) {
+            throw overlap("one sent a statement while another has failed and is not rolled back yet");
+        }
+        current.wasReadBeside = true;
+
+        Dialect dialect = branch.dialect();
+        branch.ownRun(() -> dialect.setSavepoint(BESIDE));
+        Work<Boolean, SQLException> wrote = dialect.forbidWrites() ? () -> false : branch.own(dialect::watchWrites);
+        dialect.hideLocalSettings(); // The rollback below applies them again.
+        reader.resumeSettings();
+
+        // The rollback would release a lock that a function takes for the reader's transaction.
+        boolean watchesLocks = reader.kind != LocalTransaction.Kind.STATEMENT && !text.changesAdvisoryLocks();
+        if (watchesLocks) {
+            dialect.rememberLocks();
+        }
+        beforeStatement(session, text);
+
+        T result;
+        try {
+            result = watch(text, statement, method);
+        } catch (SQLException | RuntimeException e) {
+            if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
+                throw overlap(twoWriters);
+            }
+            reader.failedBeside |= dialect.abortsAtFailure(); // On its own connection, it could not commit a write now.
+            endReadBeside();
+            throw e;
+        }
+        if (branch.own(wrote)) {
+            throw overlap(twoWriters);
+        }
+        if (watchesLocks) {
+            dialect.refuseNewLocks();
+        }
+        branch.ownRun(reader::suspendSettings);
+        endReadBeside();
+        return result;
+    }
+
+    private void endReadBeside() {
+        branch.ownRun(() -> {
+            branch.dialect().rollbackTo(BESIDE);
+            branch.dialect().releaseSavepoint(BESIDE);
+        });
+    }
+
+    /** Tracks the savepoints that the application sets in SQL, so that they survive a suspension. */
+    private void follow(LocalTransaction transaction, SqlText.SavepointCommand command) {
+        if (command.verb().equals("savepoint")) {
+            transaction.addMark(command.name());
+            return;
+        }
+        transaction.marks.stream()
+                .filter(mark -> mark.name().equals(command.name()))
+                .reduce((earlier, later) -> later)
+                .ifPresent(mark -> endMark(transaction, mark, command.verb().equals("rollback")));
+    }
+
+    void endMark(LocalTransaction transaction, LocalTransaction.Mark mark, boolean rolledBack) {
+        transaction.endMark(mark, rolledBack);
+        if (rolledBack) {
+            checkDirtyRead(transaction);
+        }
+    }
+
+    void commit(LocalTransaction transaction) {
+        if (isCurrent(transaction)) {
+            if (transaction.violatesReadOnly()) {
+                throw branch.run.refuse(
+                        "a read-only local transaction has written; make it and its session read-write");
+            }
+            if (transaction.failedBeside && transaction.hasWritten()) {
+                throw overlap("one commits a write, although its statement has failed while another had written");
+            }
+            if (transaction.stale && transaction.hasWritten() && branch.preventsLostUpdates()) {
+                throw overlap("one has read, another has written since, and now the first commits a write, which could"
+                        + " be a lost update that the isolation level forbids");
+            }
+            markReadersStale(transaction);
+            branch.ownRun(transaction::commit);
+        }
+        end(transaction);
+    }
+
+    private void markReadersStale(LocalTransaction writer) {
+        List<LocalTransaction> readers = otherReaders(writer);
+        if (!readers.isEmpty() && writer.hasWritten()) {
+            readers.forEach(reader -> reader.stale = true);
+        }
+    }
+
+    private List<LocalTransaction> otherReaders(LocalTransaction transaction) {
+        return open.stream()
+                .filter(other -> other.hasRead && !other.equals(transaction))
+                .toList();
+    }
+
+    /** Sends nothing if the whole branch is lost anyway, so that it does not hide the first error. */
+    void rollback(LocalTransaction transaction) {
+        try {
+            if (isCurrent(transaction)) {
+                checkDirtyRead(transaction);
+                branch.ownRun(transaction::rollback);
+                unknownSetter = transaction.equals(unknownSetter) ? null : unknownSetter;
+            }
+        } finally {
+            end(transaction);
+        }
+    }
+
+    private void checkDirtyRead(LocalTransaction writer) {
+        if (writer.wasReadBeside) {
+            branch.run.forbidSuccess(describe("one has rolled back after another may have read its writes"));
+        }
+    }
+
+    private void end(LocalTransaction transaction) {
+        open.remove(transaction);
+        if (transaction.equals(current)) {
+            current = null;
+            turnEnded.signalAll();
+        }
+    }
+
+    /** Precedes the prepare. It is early if the application is still at work, and may be about to write or commit. */
+    void endOpenTransactions(boolean early) {
+        if (isCurrent(enclosed) && !enclosed.isAborted()) {
+            commit(enclosed);
+        }
+
+        boolean mayStillWrite =
+                early && open.stream().anyMatch(transaction -> transaction.kind == LocalTransaction.Kind.EXPLICIT);
+        if (mayStillWrite || (current != null && current.hasWritten())) {
+            throw branch.run.refuse(
+                    "a transaction of the application was still open when the request ended, so its work would"
+                            + " be lost; commit it or roll it back before the handler or the transaction function returns,"
+                            + " and before you flush or redirect");
+        }
+        if (current != null) {
+            rollback(current);
+        }
+    }
+
+    ConcordatException overlap(String how) {
+        return branch.run.refuse(describe(how));
+    }
+
+    static String describe(String how) {
+        return "two local transactions overlap: " + how + ". All connections of a request share one session in each"
+                + " database, so run the transactions one after the other, or use one";
+    }
+}

@@ -1,0 +1,281 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Route;
+import io.github.concordattx.Tracing;
+import io.github.concordattx.Transport;
+import io.github.concordattx.internal.hold.Hold;
+import io.github.concordattx.internal.hold.Holder;
+import io.github.concordattx.internal.hold.Tickets;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Holding;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.Response;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Ticket;
+import io.github.concordattx.internal.wire.Trace;
+import java.lang.System.Logger.Level;
+import java.time.Duration;
+import java.util.List;
+import java.util.Optional;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.atomic.AtomicBoolean;
+import java.util.regex.Pattern;
+
+/** Decides what becomes of each request to a service: it is refused, served without a transaction, or joins one. */
+public final class Admission {
+    private static final System.Logger LOG = System.getLogger("io.github.concordattx.Service");
+
+    /** Whether this process has wrapped any data source or HTTP client. */
+    public static final AtomicBoolean HAS_WRAPPED = new AtomicBoolean();
+
+    /** Finds the segments "." and "..", also escaped or with parameters, as in "..;x". Only some routers resolve them. */
+    private static final Pattern DOT_SEGMENT = Pattern.compile("(?i)(/|%2f)(\\.|%2e){1,2}($|/|%2f|;|%3b)");
+
+    private static final Set<String> WRITING_METHODS = Set.of("POST", "PUT", "PATCH", "DELETE");
+
+    private final Keys keys;
+    private final Tracing tracing;
+    private final Holder holder;
+    /** The methods and patterns of the routes for which a warning was logged, each with that warning. */
+    private final Set<String> warned = ConcurrentHashMap.newKeySet();
+
+    public Admission(Keys keys, Tracing tracing, Holder holder) {
+        this.keys = keys;
+        this.tracing = tracing;
+        this.holder = holder;
+    }
+
+    /** The library has answered a request itself, and the handler must not run. */
+    @SuppressWarnings("serial")
+    public static final class Answered extends Exception {
+        public final transient Response response;
+
+        private Answered(Response response) {
+            super(response.text(), null, false, false);
+            this.response = response;
+        }
+    }
+
+    public Incoming join(Route route, String method, String path, Transport.Headers headers) throws Answered {
+        boolean hasHeader = !headers.values(SignedHeader.HEADER).isEmpty();
+        if (hasHeader && DOT_SEGMENT.matcher(path).find()) {
+            throw refuse("routers disagree about the path " + path
+                    + ", so its route is unknown. Send it without the segments \".\" and \"..\"");
+        }
+
+        if (!hasHeader || ignores(route)) {
+            checkNotNested();
+            if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
+                String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
+                        + " client that sends the header " + SignedHeader.HEADER;
+                throw new Answered(new Response(null, 400, advice));
+            }
+            return null;
+        }
+
+        endHold(route, method, headers);
+        if (route == null) {
+            throw refuse(method + " " + path
+                    + " takes no part in transactions. Name it in concordat.routes with incoming=accept"
+                    + " (without Spring, in the routes of ConcordatFilter), or call it as local work");
+        }
+
+        Arrival arrival = new Arrival(verify(method, headers), route, method, path, headers);
+        Holding holding = holding(arrival.header);
+        if (holding == Holding.ON) {
+            return ownTicket(arrival.header) == null ? beginHold(arrival) : resumeHold(arrival);
+        }
+        if (!holder.tryEnterWithoutHold()) {
+            throw busy(arrival.header);
+        }
+        return accept(arrival, arrival.terms(), new Tickets(holding));
+    }
+
+    public void endHold(Route route, String method, Transport.Headers headers) throws Answered {
+        boolean endsHold = headers.values(SignedHeader.HEADER).stream().anyMatch(value -> value.contains(";end="));
+        if (!endsHold || ignores(route)) {
+            return;
+        }
+
+        SignedHeader header = verify(method, headers);
+        if (!method.equals("OPTIONS")) {
+            throw refuse("only an OPTIONS request can end a held transaction");
+        }
+
+        if (header.end() == SignedHeader.End.PREPARE) {
+            throw new Answered(resumeHold(new Arrival(header, Route.ACCEPT, method, "", headers))
+                    .prepareHold());
+        }
+
+        // The protected reads of a hold that has ended already are unknown, so its run must not go on.
+        Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
+        ReceiptsHeader dropped = hold.dropAndReportReads();
+        throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
+    }
+
+    /** If an adapter further out has joined this request and hidden its header, the handler would commit alone. */
+    private static void checkNotNested() throws Answered {
+        Context context = Context.current();
+        Request outer = context == null ? null : context.request();
+
+        if (outer != null && outer.run.role == RunState.Role.SERVICE && !outer.run.hasEnded()) {
+            String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
+            outer.run.failUnlessFailed(problem, null);
+            throw new Answered(new Response(null, 500, problem));
+        }
+    }
+
+    private static boolean ignores(Route route) {
+        return route != null && route.incoming() == Route.Incoming.IGNORE;
+    }
+
+    /** A request whose header is verified. */
+    private record Arrival(SignedHeader header, Route route, String method, String path, Transport.Headers headers) {
+        boolean expectsWork() {
+            return route.incoming() == Route.Incoming.REQUIRE || WRITING_METHODS.contains(method);
+        }
+
+        Terms terms() {
+            return header.terms().limit(route.maxTimeout().toMillis());
+        }
+    }
+
+    private SignedHeader verify(String method, Transport.Headers headers) throws Answered {
+        try {
+            return SignedHeader.verify(
+                    method, String.join(",", headers.values(SignedHeader.HEADER)), keys, System.currentTimeMillis());
+        } catch (IllegalArgumentException e) {
+            throw refuse(e.getMessage());
+        }
+    }
+
+    private Holding holding(SignedHeader header) {
+        if (header.tickets() == null) {
+            return Holding.NOT_ASKED;
+        }
+        if (holder.areTurnedOff()) {
+            return Holding.TURNED_OFF;
+        }
+        return header.tickets().contains(new Ticket(holder.name, Ticket.BUSY)) ? Holding.CALL_BACK : Holding.ON;
+    }
+
+    private Ticket ownTicket(SignedHeader header) {
+        return header.tickets().stream()
+                .filter(ticket -> ticket.service().equals(holder.name))
+                .findAny()
+                .orElse(null);
+    }
+
+    private Incoming beginHold(Arrival arrival) throws Answered {
+        Optional<String> obstacle = holder.obstacle();
+        if (obstacle.isPresent()) {
+            throw fail(arrival.header, Failure.rollbackOnly(Holder.cannotHold(obstacle.get()), null));
+        }
+
+        Hold hold = holder.tryOpen(arrival.terms());
+        if (hold == null) {
+            throw busy(arrival.header);
+        }
+
+        Incoming incoming = acceptInto(hold, arrival);
+        hold.begin(incoming.request.heldCall);
+        return incoming;
+    }
+
+    private Incoming resumeHold(Arrival arrival) throws Answered {
+        // A new branch in place of a lost one would let the run commit without the work of the earlier calls.
+        Hold hold = findHold(arrival.header).orElseThrow(() -> fail(arrival.header, Hold.lost()));
+
+        Incoming incoming = acceptInto(hold, arrival);
+        try {
+            hold.resume(incoming.request.heldCall, ownTicket(arrival.header));
+            return incoming;
+        } catch (ConcordatException e) {
+            throw new Answered(incoming.finish(0));
+        }
+    }
+
+    private Optional<Hold> findHold(SignedHeader header) throws Answered {
+        Ticket ticket = ownTicket(header);
+        if (ticket != null && ticket.namesStep() && !ticket.isFrom(holder.id)) {
+            throw answer(header, ReceiptsHeader.ELSEWHERE + holder.id, 421, "another replica holds this transaction");
+        }
+        return holder.find(header.terms(), ticket);
+    }
+
+    private Incoming acceptInto(Hold hold, Arrival arrival) {
+        return accept(
+                arrival, arrival.terms().limit(hold.timeLeft()), new Tickets(arrival.header.tickets(), holder.name));
+    }
+
+    private Incoming accept(Arrival arrival, Terms terms, Tickets tickets) {
+        Trace trace = Trace.start(tracing, "concordat.request", arrival.headers);
+        trace.span().attribute("concordat.id", terms.id());
+
+        Request request = new Request(RunState.Role.SERVICE, terms, keys, arrival.route.isolation(), tickets, trace);
+        Incoming incoming = new Incoming(request, arrival.header, () -> noteNoWork(arrival, request), holder);
+        request.run.sendWarningsTo(remark -> warnOnce(arrival, incoming, remark));
+        return incoming;
+    }
+
+    private void warnOnce(Arrival arrival, Incoming incoming, String remark) {
+        if (warned.add(arrival.method + " " + incoming.pattern() + " " + remark)) {
+            LOG.log(
+                    Level.WARNING,
+                    "transaction " + incoming.request.run.id + ": " + arrival.method + " " + arrival.path + " " + remark
+                            + ". This is logged once for each route");
+        }
+    }
+
+    /** The handler may have used a pool that is not wrapped. But it may also be correct, as when a cache had the answer. */
+    private void noteNoWork(Arrival arrival, Request request) {
+        if (!arrival.expectsWork()) {
+            return;
+        }
+
+        if (!HAS_WRAPPED.get()) {
+            request.run.failUnlessFailed(
+                    "this service has wrapped no data source and no HTTP client, so the handler's work may have"
+                            + " committed already. Use ConcordatDataSource or ConcordatHttpClient",
+                    null);
+        } else {
+            request.run.warnOnce(
+                    "has succeeded without a wrapped data source or a call. If it has written, that has committed"
+                            + " outside the transaction: wrap the pool, and use Concordat.propagate for other threads");
+        }
+    }
+
+    private static Answered refuse(String reason) {
+        ReceiptsHeader refusal = ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(reason);
+        return new Answered(new Response(refusal.toString(), 403, "the transaction is refused: " + reason));
+    }
+
+    private static Answered busy(SignedHeader header) {
+        return answer(
+                header, ReceiptsHeader.BUSY, 429, "this replica has no thread for another transaction, or is stopping");
+    }
+
+    private static Answered fail(SignedHeader header, Failure failure) {
+        return answer(header, failure.header(List.of()).toString(), failure.status(), failure.message());
+    }
+
+    private static Answered answer(SignedHeader header, String value, int status, String text) {
+        return new Answered(new Response(header.signResponse(value), status, text));
+    }
+
+    public void drain(Duration limit) {
+        holder.setStopping(true);
+        holder.awaitEnd(limit.toMillis());
+    }
+
+    public void stop() {
+        holder.dropAll();
+        OutcomeWatcher.awaitAll();
+        holder.setStopping(false); // The server may start again, as after a checkpoint of the JVM.
+    }
+}

@@ -1,0 +1,83 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.Isolation;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.BranchOptions;
+import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.localtx.CallBoundary;
+import io.github.concordattx.internal.localtx.LocalBranch;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.RunState;
+import java.util.ArrayList;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import javax.sql.DataSource;
+
+/** The branches of a request: one for each pool that it uses. It is safe for concurrent use. */
+public final class Branches {
+    public final BranchOptions options;
+
+    private final RunState run;
+    private final Effects effects;
+    private final Map<DataSource, LocalBranch> byPool = new LinkedHashMap<>();
+
+    Branches(RunState run, Isolation isolation, Effects effects) {
+        this.run = run;
+        this.effects = effects;
+        options = new BranchOptions(isolation);
+    }
+
+    /** Returns null if the request has no branch in that pool. */
+    synchronized LocalBranch find(Pool pool) {
+        return byPool.get(pool.dataSource);
+    }
+
+    synchronized LocalBranch add(Pool pool, CallBoundary calls) {
+        LocalBranch added = new LocalBranch(run, options, pool, calls, effects::beginScope);
+        byPool.put(pool.dataSource, added);
+        return added;
+    }
+
+    private synchronized List<LocalBranch> locals() {
+        return List.copyOf(byPool.values());
+    }
+
+    List<Branch> all() {
+        return locals().stream().map(local -> local.branch).toList();
+    }
+
+    /** Returns whether any may have written, also in an earlier call of a hold. This may send a query. */
+    public boolean haveWritten() {
+        return locals().stream().anyMatch(LocalBranch::hasWritten);
+    }
+
+    public boolean haveTriedToPrepare() {
+        return all().stream().anyMatch(Branch::hasTriedToPrepare);
+    }
+
+    /** Prepares them until the run has a failure, and returns their receipts. See {@link Request#prepare}. */
+    List<Receipt> prepare(Branch watched, boolean early) {
+        List<Receipt> own = new ArrayList<>();
+        for (LocalBranch local : locals()) {
+            Receipt receipt =
+                    run.failure() == null ? local.endWorkAndPrepare(local.branch.equals(watched), early) : null;
+            if (receipt != null) {
+                own.add(receipt);
+            }
+        }
+        return own;
+    }
+
+    /** Commits or rolls back a caller's own branches, and returns whether all are settled. */
+    public boolean settle(boolean commit) {
+        return Timers.uninterrupted(() -> {
+            boolean settled = true;
+            for (Branch branch : all()) {
+                settled &= branch.settle(commit);
+            }
+            return settled;
+        });
+    }
+}

@@ -1,0 +1,254 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Transport;
+import io.github.concordattx.internal.hold.Exchange;
+import io.github.concordattx.internal.hold.RemoteHold;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Target;
+import io.github.concordattx.internal.wire.Ticket;
+import java.io.IOException;
+import java.net.URI;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Objects;
+import java.util.concurrent.atomic.AtomicBoolean;
+
+/** One call of a request to a service. It follows redirects, and collects the receipts and tickets of the responses. */
+public final class Call {
+    private static final int MAX_REDIRECTS = 5;
+
+    private final Request request;
+    private final Effects.Effect effect;
+    private final Map<String, String> traceHeaders;
+    private final AtomicBoolean closed = new AtomicBoolean();
+
+    // What the responses have returned so far. It counts only when the whole call has ended.
+    private final List<Receipt> receipts = new ArrayList<>();
+    private final Map<String, Ticket> tickets = new LinkedHashMap<>();
+    private final List<RemoteHold> begun = new ArrayList<>();
+    private boolean wrote;
+
+    // Guarded by the request. An asynchronous client may report the error before the call has ended.
+    private boolean writesCount;
+    private Throwable bodyError;
+
+    private Call(Request request) {
+        this.request = request;
+        traceHeaders = request.sender.trace.headers();
+        request.beginCall();
+        effect = request.effects.begin();
+    }
+
+    public static Call begin() {
+        Request request = Context.currentRequest();
+        return request == null || request.run.role == RunState.Role.TEST ? null : new Call(request);
+    }
+
+    public String fallbackHeader(String method) {
+        return request.sender.sign(method, null, null).value();
+    }
+
+    public boolean isHolding() {
+        return request.sender.tickets.areUsed();
+    }
+
+    public <R> R send(URI uri, String method, Map<String, ? extends Collection<String>> headers, Transport<R> transport)
+            throws IOException {
+        Map<String, List<String>> all = Target.copy(headers);
+        boolean isInstrumented = all.containsKey("traceparent");
+        if (!isInstrumented) {
+            traceHeaders.forEach((name, value) -> all.putIfAbsent(name, List.of(value)));
+        }
+
+        return request.sender.tickets.inTurn(request.run, () -> {
+            boolean succeeded = false;
+            try {
+                Transport.Response<R> response = followRedirects(new Target(uri, method, all, true), transport);
+                succeeded = response.status() < 400;
+                return response.value();
+            } finally {
+                end(succeeded);
+            }
+        });
+    }
+
+    private <R> Transport.Response<R> followRedirects(Target first, Transport<R> transport) throws IOException {
+        Target target = first;
+        for (int redirects = 0; redirects <= MAX_REDIRECTS; redirects++) {
+            Exchange.Answer<R> answer = exchange(target, transport);
+            Transport.Response<R> response = answer.response();
+            if (!transport.wantsRedirects() || !Target.isRedirect(response.status(), response.headers())) {
+                return response;
+            }
+
+            answer.discard();
+            target = target.redirect(response);
+        }
+        throw new IOException(first + " has redirected more than " + MAX_REDIRECTS + " times");
+    }
+
+    private <R> Exchange.Answer<R> exchange(Target target, Transport<R> transport) throws IOException {
+        request.run.check();
+        if (closed.get()) {
+            throw new IOException("the call has been cancelled");
+        }
+
+        // After a redirect, an older ticket would undo the work of the request that was redirected.
+        Map<String, Ticket> known = request.sender.tickets.latest();
+        known.putAll(tickets);
+
+        Exchange.Answer<R> answer;
+        try {
+            answer = new Exchange<>(request.sender, target, transport, request.run.timeLeft())
+                    .send(known.values(), null);
+        } catch (Exchange.NotAccepted e) {
+            request.run.checkTimeout();
+            throw request.run.fail(e.failure);
+        } catch (IOException e) {
+            boolean wasCancelled = closed.get() || Thread.currentThread().isInterrupted();
+            if (!wasCancelled) {
+                request.run.markUnavailable();
+            }
+            throw e;
+        }
+
+        // A service lists its own ticket first. If that is new, this call has begun the hold, and must end it.
+        List<Ticket> returned = answer.header().tickets();
+        if (request.sender.tickets.areUsed()
+                && !returned.isEmpty()
+                && !known.containsKey(returned.get(0).service())) {
+            begun.add(new RemoteHold(returned.get(0), target, new LocalTransport<>(transport)));
+        }
+
+        try {
+            receive(answer, known);
+            return answer;
+        } catch (ConcordatException e) {
+            answer.discard();
+            throw e;
+        }
+    }
+
+    private void receive(Exchange.Answer<?> answer, Map<String, Ticket> known) {
+        ReceiptsHeader header = answer.header();
+        int status = answer.response().status();
+        request.run.receipts.addProtectedReads(header.reads());
+
+        Failure failure = answer.failure(request.sender);
+        if (failure != null) {
+            ConcordatException e = request.run.fail(failure);
+            if (!failure.isConflict()) {
+                throw e;
+            }
+            return;
+        }
+
+        // Tickets that this request would never exchange for receipts stand for work that would be lost.
+        boolean ticketsAreUsable =
+                header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
+        if (!ticketsAreUsable || header.equals(ReceiptsHeader.MALFORMED)) {
+            throw missingReceipt(answer);
+        }
+
+        boolean didNothing = header.equals(ReceiptsHeader.MISSING) && Target.isRedirectWithoutWork(status);
+        if (status < 400 && !didNothing) {
+            receipts.addAll(header.receipts(request.run.terms).orElseThrow(() -> missingReceipt(answer)));
+        }
+        header.tickets().forEach(ticket -> tickets.put(ticket.service(), ticket));
+        wrote |= !receipts.isEmpty() || (!header.tickets().isEmpty() && !header.readOnly());
+
+        known.putAll(tickets);
+        request.sender.checkTicketCount(known.size());
+        request.checkProtectedReads(receipts);
+    }
+
+    private ConcordatException missingReceipt(Exchange.Answer<?> answer) {
+        String message = answer.source()
+                + " without valid receipts, so its work may have committed alone. Add Concordat"
+                + " to that service, let a cache in front of it pass requests with the header " + SignedHeader.HEADER
+                + ", or wrap the call in Concordat.local if it should take no part"
+                + " (in Spring, concordat.excluded-clients excludes a whole client)";
+        return request.run.fail(new Failure(Failure.Kind.MISSING_RECEIPT, "", message, null));
+    }
+
+    /**
+     * The application takes a failed call as not done, so none of its writes may commit, even one before a redirect. Its
+     * reads stay held: in "GET gives 404, so POST", the POST depends on them.
+     */
+    private void end(boolean succeeded) {
+        boolean isAwaited;
+        boolean counts;
+        synchronized (request.run) {
+            isAwaited = !closed.get() && !request.run.hasEnded();
+            counts = isAwaited && (succeeded || !wrote);
+            if (counts) {
+                request.effects.addCall(effect, wrote);
+                request.run.receipts.addAll(receipts);
+                request.sender.tickets.update(tickets.values());
+                request.sender.tickets.addBegun(begun);
+                writesCount = wrote;
+                checkBody();
+            }
+            close();
+        }
+
+        if (counts) {
+            return;
+        }
+
+        boolean mayActOnResponse = isAwaited && request.run.failure() == null;
+        if (mayActOnResponse) {
+            begun.forEach(hold -> hold.dropAndLearnReads(request.sender));
+        } else {
+            RemoteHold.dropAll(request.sender, begun);
+        }
+    }
+
+    public void bodyFailed(Throwable error) {
+        synchronized (request.run) {
+            bodyError = Objects.requireNonNull(error, "error");
+            checkBody();
+        }
+    }
+
+    private void checkBody() {
+        if (bodyError != null && writesCount && !request.run.hasEnded()) {
+            request.run.failUnlessFailed(
+                    "the body of a response broke off after its successful status, so the call seems to have failed,"
+                            + " but its writes would commit. Run the whole transaction again, instead of that call",
+                    bodyError);
+        }
+    }
+
+    public void close() {
+        if (!closed.getAndSet(true)) {
+            request.endCall();
+        }
+    }
+
+    /** The request that ends a hold passes the application's client, whose adapter must not take it for another call. */
+    private record LocalTransport<R>(Transport<R> client) implements Transport<R> {
+        @Override
+        public Transport.Response<R> send(Message message) throws IOException {
+            return Context.call(Context.LOCAL, () -> client.send(message));
+        }
+
+        @Override
+        public boolean wantsRedirects() {
+            return client.wantsRedirects();
+        }
+
+        @Override
+        public boolean mayFollowRedirects() {
+            return client.mayFollowRedirects();
+        }
+    }
+}

@@ -1,0 +1,81 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.Action;
+import io.github.concordattx.Work;
+import io.github.concordattx.internal.wire.Exceptions;
+import java.util.Map;
+
+/**
+ * What a thread works for. A thread outside any run has no context.
+ *
+ * @param request null for local work
+ * @param joined false in a task that the request has handed to an executor without propagating itself
+ * @param parents the threads that have propagated the request to this one, each with the
+ *     position in its {@link Effects} at which they did
+ */
+public record Context(Request request, boolean joined, Map<Thread, Integer> parents) {
+    public static final Context LOCAL = new Context(null, false, Map.of());
+    private static final ThreadLocal<Context> CURRENT = new ThreadLocal<>();
+
+    public static Context of(Request request) {
+        return new Context(request, true, Map.of());
+    }
+
+    /** Returns the context of a task that this thread hands to another, which may be null. */
+    public static Context forTask(boolean takesPart) {
+        Context context = CURRENT.get();
+        if (context == null || context.request == null) {
+            return context;
+        }
+        return new Context(context.request, context.joined && takesPart, context.request.effects.begin().origins);
+    }
+
+    public static Context current() {
+        return CURRENT.get();
+    }
+
+    /** Returns the request that this thread's work belongs to, or null if it belongs to none. */
+    public static Request currentRequest() {
+        Context context = CURRENT.get();
+        if (context == null || context.request == null) {
+            return null;
+        }
+        if (!context.joined) {
+            throw Exceptions.factory()
+                    .noTransaction(
+                            context.request.run.id,
+                            "this task runs on another thread, where its work would commit alone. Make it a job, as"
+                                    + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
+                                    + " if it may commit alone, wrap its work in Concordat.local."
+                                    + " To take part, submit Concordat.propagate(task) and wait for it");
+        }
+        return context.request;
+    }
+
+    public static boolean isLocal() {
+        return LOCAL.equals(CURRENT.get());
+    }
+
+    /** Sets the thread's context, and returns the one to restore. */
+    private static Context enter(Context context) {
+        Context outer = CURRENT.get();
+        CURRENT.set(context);
+        return outer;
+    }
+
+    public static <T, E extends Throwable> T call(Context context, Work<T, E> work) throws E {
+        Context outer = enter(context);
+        try {
+            return work.call();
+        } finally {
+            enter(outer);
+        }
+    }
+
+    public static <E extends Throwable> void run(Context context, Action<E> action) throws E {
+        call(context, () -> {
+            action.run();
+            return null;
+        });
+    }
+}

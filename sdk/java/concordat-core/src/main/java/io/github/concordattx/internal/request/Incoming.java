@@ -1,0 +1,265 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.Action;
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.hold.HeldBranch;
+import io.github.concordattx.internal.hold.Holder;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.Response;
+import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Target;
+import io.github.concordattx.internal.wire.Ticket;
+import java.lang.System.Logger.Level;
+import java.util.ArrayList;
+import java.util.Comparator;
+import java.util.List;
+import java.util.Objects;
+import java.util.function.Supplier;
+import java.util.stream.Stream;
+
+/** A request that a service has admitted. It runs the handler, and then prepares, holds or rolls back its work. */
+public final class Incoming {
+    final Request request;
+    private final SignedHeader header;
+    private final Runnable onNoWork;
+    private final Holder holder;
+    private volatile Throwable handlerError;
+    private volatile String pattern = "";
+
+    Incoming(Request request, SignedHeader header, Runnable onNoWork, Holder holder) {
+        this.request = request;
+        this.header = header;
+        this.onNoWork = onNoWork;
+        this.holder = holder;
+    }
+
+    public <E extends Throwable> void run(Action<E> handler) throws E {
+        try {
+            request.sender.trace.span().call(() -> {
+                Context.run(Context.of(request), handler);
+                return null;
+            });
+        } catch (Throwable e) {
+            handlerFailed(e);
+            throw e;
+        }
+    }
+
+    public void matched(String routePattern) {
+        pattern = Objects.requireNonNull(routePattern, "routePattern");
+    }
+
+    String pattern() {
+        return pattern;
+    }
+
+    public void handlerFailed(Throwable error) {
+        handlerError = Objects.requireNonNull(error, "error");
+    }
+
+    public Response finish(int status) {
+        boolean succeeded = status > 0 && status < 400;
+        return conclude(status, () -> {
+            if (succeeded) {
+                request.finishWork();
+                checkSuccess(status);
+            } else {
+                request.end();
+            }
+            request.run.throwFailure();
+
+            if (request.hold() != null) {
+                return succeeded ? hold() : holdWithoutWrites();
+            }
+            return succeeded ? response(prepare(), List.of(), false) : rollBack();
+        });
+    }
+
+    /** Serves the request that exchanges a hold for receipts (H5). */
+    Response prepareHold() {
+        Response answer = conclude(200, () -> {
+            request.hold().passToPrepare(request.heldCall);
+            request.finishWork();
+            return response(prepare(), withChangedTickets(new Ticket(holder.name, Ticket.DONE)), false);
+        });
+
+        request.hold().drop(); // It has no work any more, but still its thread.
+        return new Response(answer.receipts(), answer.status(), Objects.requireNonNullElse(answer.text(), "prepared"));
+    }
+
+    /** Ends the request in the given way. If the run has a failure then, the reply reports that instead. */
+    private Response conclude(int status, Supplier<ReceiptsHeader> ending) {
+        try {
+            return Timers.uninterrupted(() -> request.sender.trace.span().call(() -> {
+                try {
+                    ReceiptsHeader response = ending.get();
+                    request.run.throwFailure();
+                    return new Response(sign(response), status, null);
+                } catch (RuntimeException e) {
+                    request.run.failUnlessFailed("the request could not be finished: " + e, e);
+                    return reportFailure(status);
+                }
+            }));
+        } finally {
+            if (!request.sender.tickets.areUsed()) {
+                holder.leaveWithoutHold();
+            }
+            request.sender.trace.end(
+                    request.run.failure() == null
+                            ? null
+                            : request.run.failure().kind().name(),
+                    request.run.failure() != null);
+        }
+    }
+
+    /** Fails the run if a successful status would mislead the caller. */
+    private void checkSuccess(int status) {
+        if (handlerError != null && request.run.failure() == null && !isReadOnly()) {
+            request.run.failUnlessFailed(
+                    "the handler threw " + handlerError.getClass().getName() + " after a write or a callback, so its"
+                            + " work is rolled back, but the response has status " + status
+                            + ". Let the exception handler answer with 400 or more",
+                    handlerError);
+        }
+        if (Target.isRedirect(status) && header.forbidsRedirect()) {
+            request.run.failUnlessFailed(
+                    "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing"
+                            + " its receipts. Call the final URL, or turn off redirects in that client and"
+                            + " add the adapter that its library's README shows",
+                    null);
+        }
+        if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
+            onNoWork.run();
+        }
+    }
+
+    /** Returns whether the request has nothing to commit (H2). In a hold, the writes of earlier calls do not count. */
+    private boolean isReadOnly() {
+        if (request.effects.commitSomething() || request.effects.awaitOutcome()) {
+            return false;
+        }
+        return request.hold() != null
+                ? request.heldCall.branches().stream().noneMatch(HeldBranch::callHasWritten)
+                : !request.branches.haveWritten();
+    }
+
+    /** Returns the receipts of the request's branches and of its calls. */
+    private List<Receipt> prepare() {
+        Branch watched = branchToWatch();
+        List<Receipt> receipts = new ArrayList<>(request.prepare(watched, handlerIsRunning()));
+        receipts.addAll(request.run.receipts.all());
+        request.close();
+        request.run.throwFailure();
+
+        if (watched != null) {
+            OutcomeWatcher.watch(request, watched);
+        }
+        return receipts;
+    }
+
+    /** Keeps the branches open for the caller's next call. */
+    private ReceiptsHeader hold() {
+        boolean readOnly = isReadOnly();
+
+        Branch watched = branchToWatch();
+        for (HeldBranch held : request.heldCall.branches()) {
+            held.keepCall(held.branch.equals(watched), handlerIsRunning());
+        }
+        request.checkReceipts(List.of());
+        request.end();
+
+        return response(request.run.receipts.all(), withChangedTickets(keepStep()), readOnly);
+    }
+
+    /** A failed call is held too. In "GET gives 404, so POST", the caller relies on what it has read (H2). */
+    private ReceiptsHeader holdWithoutWrites() {
+        request.heldCall.branches().forEach(HeldBranch::undoCall);
+
+        // Writes of its own calls are undone by withholding their tickets and receipts. The next call may begin the
+        // same holds again, so these must be gone before it can enter.
+        boolean callsHaveWritten = request.effects.commitSomething();
+        if (callsHaveWritten) {
+            request.sender.dropHoldsAndLearnReads();
+            request.run.throwFailure();
+        }
+        request.reportRollback(request.effects.takeCallbacks());
+
+        Ticket own = keepStep();
+        return response(List.of(), callsHaveWritten ? Stream.ofNullable(own).toList() : withChangedTickets(own), true);
+    }
+
+    /** Returns the service's new ticket, or null if it holds nothing. */
+    private Ticket keepStep() {
+        Ticket own = request.hold().keep(request.heldCall);
+        if (own != null) {
+            request.sender.checkTicketCount(request.sender.tickets.latest().size());
+        }
+        return own;
+    }
+
+    /**
+     * Returns the branch from which the service learns the outcome, or null if no callback needs that. A writer is
+     * prepared anyway, while a reader may be on a read replica, which cannot prepare.
+     */
+    private Branch branchToWatch() {
+        if (!request.effects.awaitOutcome()) {
+            return null;
+        }
+        return request.branches.all().stream()
+                .filter(Branch::isUsable)
+                .max(Comparator.comparing(Branch::looksLikeWriter).thenComparing(Branch::hasBegun))
+                .orElseThrow(
+                        () -> request.run.refuse(
+                                "a service learns the outcome from its database, and this request used none. Move the"
+                                        + " callback or the cache update to the caller, or run it at once with Concordat.local"));
+    }
+
+    /** The response may begin early, because the handler flushes it. */
+    private boolean handlerIsRunning() {
+        return Context.current() != null && request.equals(Context.current().request());
+    }
+
+    private ReceiptsHeader rollBack() {
+        request.close();
+        if (request.hold() != null) {
+            request.hold().drop();
+        }
+        request.sender.dropHolds();
+        request.reportRollback(request.effects.takeCallbacks());
+        return response(List.of(), List.of(), false);
+    }
+
+    private Response reportFailure(int status) {
+        rollBack();
+
+        // Only the caller gets the reason, and the remedy is often this service's. So it goes to the log too.
+        Failure failure = request.run.failure();
+        ConcordatException error = failure.toException(request.run.id, handlerError);
+        Log.LOG.log(failure.isConflict() ? Level.DEBUG : Level.WARNING, error.getMessage(), error);
+
+        String signed = sign(failure.header(request.run.receipts.protectedReads()));
+        return status >= 400
+                ? new Response(signed, status, null)
+                : new Response(signed, failure.status(), error.getMessage());
+    }
+
+    private String sign(ReceiptsHeader response) {
+        return header.signResponse(
+                response.withUnavailable(request.run.wasUnavailable()).toString());
+    }
+
+    private List<Ticket> withChangedTickets(Ticket own) {
+        return Stream.concat(Stream.ofNullable(own), request.sender.tickets.changed().stream())
+                .toList();
+    }
+
+    private ReceiptsHeader response(List<Receipt> receipts, List<Ticket> tickets, boolean readOnly) {
+        return new ReceiptsHeader(
+                ReceiptsHeader.valueOf(receipts), request.run.receipts.protectedReads(), "", tickets, readOnly);
+    }
+}

@@ -1,0 +1,91 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.Outcome;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
+import java.lang.System.Logger.Level;
+import java.util.List;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.CountDownLatch;
+import java.util.function.Consumer;
+
+/**
+ * Runs the callbacks of a service on another thread. Nobody tells a service the outcome, so it polls a prepared branch
+ * until that is settled.
+ */
+public final class OutcomeWatcher {
+    /** For how long after its timeout the database remembers the commit of a watched branch, in milliseconds. */
+    private static final long MARKER_LIFE = 60_000;
+
+    private static final Set<OutcomeWatcher> OPEN = ConcurrentHashMap.newKeySet();
+
+    private final Request request;
+    private final List<Consumer<Outcome>> callbacks;
+    private final CountDownLatch done = new CountDownLatch(1);
+
+    private OutcomeWatcher(Request request, List<Consumer<Outcome>> callbacks) {
+        this.request = request;
+        this.callbacks = callbacks;
+    }
+
+    static void watch(Request request, Branch branch) {
+        OutcomeWatcher watcher = new OutcomeWatcher(request, request.effects.takeCallbacks());
+        OPEN.add(watcher);
+
+        // A held branch has the timeout of the call that began it.
+        long timeLeft = request.hold() == null
+                ? request.run.timeLeft()
+                : Math.min(request.run.timeLeft(), request.hold().timeLeft());
+        watcher.poll(branch, Timers.now() + timeLeft + MARKER_LIFE, 10);
+    }
+
+    /** Runs the callbacks of calls that the service has rolled back itself. They may wait for locks of the run's next call. */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    static void reportRollback(Request request, List<Consumer<Outcome>> callbacks) {
+        if (callbacks.isEmpty()) {
+            return;
+        }
+
+        OutcomeWatcher watcher = new OutcomeWatcher(request, callbacks);
+        OPEN.add(watcher);
+        Timers.after(0, () -> watcher.complete(Outcome.ABORT));
+    }
+
+    public static void awaitAll() {
+        try {
+            for (OutcomeWatcher watcher : OPEN) {
+                watcher.done.await();
+            }
+        } catch (InterruptedException e) {
+            Thread.currentThread().interrupt();
+        }
+    }
+
+    @SuppressWarnings("FutureReturnValueIgnored")
+    private void poll(Branch branch, long markerEnds, long pause) {
+        Timers.after(pause, () -> {
+            String outcome = branch.outcome();
+            if (outcome.equals("committed")) {
+                complete(Outcome.COMMIT);
+            } else if (Timers.now() >= markerEnds) { // By now, "absent" could also be a commit that is forgotten.
+                Log.LOG.log(Level.WARNING, "transaction {0}: no outcome, so its callbacks are dropped", request.run.id);
+                complete(Outcome.UNDECIDED);
+            } else if (outcome.equals("absent")) {
+                complete(Outcome.ABORT);
+            } else {
+                poll(branch, markerEnds, Math.min(2 * pause, 1000));
+            }
+        });
+    }
+
+    private void complete(Outcome outcome) {
+        try {
+            request.runCallbacks(callbacks, outcome);
+        } finally {
+            OPEN.remove(this);
+            done.countDown();
+        }
+    }
+}

@@ -1,0 +1,274 @@
+package io.github.concordattx.internal.request;
+
+import io.github.concordattx.ConcordatException;
+import io.github.concordattx.Isolation;
+import io.github.concordattx.Outcome;
+import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.hold.HeldCall;
+import io.github.concordattx.internal.hold.Hold;
+import io.github.concordattx.internal.hold.Sender;
+import io.github.concordattx.internal.hold.Tickets;
+import io.github.concordattx.internal.localtx.CallBoundary;
+import io.github.concordattx.internal.localtx.Handle;
+import io.github.concordattx.internal.localtx.LocalBranch;
+import io.github.concordattx.internal.localtx.Session;
+import io.github.concordattx.internal.support.Log;
+import io.github.concordattx.internal.support.Timers;
+import io.github.concordattx.internal.wire.Failure;
+import io.github.concordattx.internal.wire.Keys;
+import io.github.concordattx.internal.wire.Receipt;
+import io.github.concordattx.internal.wire.Receipts;
+import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Terms;
+import io.github.concordattx.internal.wire.Trace;
+import java.lang.System.Logger.Level;
+import java.sql.SQLException;
+import java.util.List;
+import java.util.Optional;
+import java.util.concurrent.Future;
+import java.util.function.Consumer;
+import java.util.stream.Stream;
+
+/**
+ * The work of one handler, or of one run of a caller's function: its branches, calls and callbacks. Several threads
+ * may work for it. The monitor of its {@link RunState} guards it, so that no work begins after the run has failed or the
+ * request has ended. No method holds that monitor while it waits for a branch.
+ */
+public final class Request {
+    public final RunState run;
+    public final Sender sender;
+    public final Effects effects = new Effects();
+    public final Branches branches;
+    /** What a hold gets of the request, if it is a call of one. */
+    final HeldCall heldCall;
+
+    private final Thread creator = Thread.currentThread();
+    private final Future<?> timer;
+
+    private boolean usedDatabase;
+    private int callsInProgress;
+    private volatile boolean called;
+
+    public Request(RunState.Role role, Terms terms, Keys keys, Isolation isolation, Tickets tickets, Trace trace) {
+        run = new RunState(role, terms, tickets.holding);
+        sender = new Sender(run, keys, tickets, trace);
+        branches = new Branches(run, isolation, effects);
+        heldCall = new HeldCall(
+                sender,
+                branches::add,
+                new HeldCall.Callbacks(effects::takeCallbacks, this::inheritCallbacks, this::reportRollback));
+        timer = Timers.after(terms.timeout() + 1, this::expire);
+    }
+
+    /** Returns null unless the request is a call of a hold in this service. */
+    public Hold hold() {
+        return heldCall.hold();
+    }
+
+    /** Returns whether this thread has run the request as a transaction function, and now goes on without it. */
+    public boolean hasReturnedToCaller() {
+        return run.hasEnded()
+                && run.role != RunState.Role.SERVICE
+                && Thread.currentThread().equals(creator);
+    }
+
+    /** Frees the locks of a request that exceeds its timeout, even if its thread hangs. */
+    private void expire() {
+        run.checkTimeout();
+        branches.all().forEach(Branch::rollback);
+    }
+
+    /** Opens a session for a connection of the application, in the request's one branch in that pool. */
+    public Session open(Handle handle) throws SQLException {
+        LocalBranch local;
+        synchronized (run) {
+            run.check();
+            usedDatabase = true;
+            local = branches.find(handle.pool);
+            if (local == null) {
+                local = hold() == null
+                        ? branches.add(handle.pool, CallBoundary.NONE)
+                        : heldCall.begin(handle.pool).local;
+            }
+        }
+        return local.open(handle, poolWait());
+    }
+
+    public boolean hasCalled() {
+        return called;
+    }
+
+    boolean hasWorked() {
+        synchronized (run) {
+            return called || usedDatabase;
+        }
+    }
+
+    /** Returns how long a new branch may wait for a connection. Only a run that holds something can be in a deadlock. */
+    private long poolWait() {
+        synchronized (run) {
+            boolean holdsNothing = run.role != RunState.Role.SERVICE
+                    && !called
+                    && branches.all().size() == 1;
+            return holdsNothing ? Terms.MAX_TIMEOUT : run.connectionTimeout();
+        }
+    }
+
+    void beginCall() {
+        synchronized (run) {
+            run.check();
+            sender.checkKey();
+            callsInProgress++;
+            called = true;
+        }
+    }
+
+    void endCall() {
+        synchronized (run) {
+            callsInProgress--;
+        }
+    }
+
+    public void addPayload(String participant, String json) {
+        synchronized (run) {
+            run.checkOpen();
+            if (run.role == RunState.Role.SERVICE) {
+                throw new IllegalStateException("only the caller can add a payload, and this is a service");
+            }
+            effects.addPayload(participant, json);
+        }
+    }
+
+    public void addCallback(Consumer<Outcome> callback, Effects.Trigger trigger) {
+        synchronized (run) {
+            run.checkOpen();
+            effects.addCallback(callback, trigger);
+        }
+    }
+
+    public void declareIndependent() {
+        synchronized (run) {
+            if (!branches.options.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
+                throw new IllegalStateException("call Concordat.independentCalls() before the first statement");
+            }
+            branches.options.declareIndependent();
+        }
+    }
+
+    /** Waits for the statements that other threads have begun, and refuses further work. */
+    public void finishWork() {
+        synchronized (run) {
+            run.endAfterStatements();
+
+            if (callsInProgress > 0) {
+                run.failUnlessFailed(
+                        "the request ended while one of its calls was in progress; wait for all calls. In Spring,"
+                                + " a call also stays open if it fails before it is sent, or if its client has a request factory"
+                                + " of your own. Turn off redirects in that client's factory, and add"
+                                + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body that cannot"
+                                + " be serialized always fails the run",
+                        null);
+            }
+            if (effects.wouldCommitRolledBackWork()) {
+                run.failUnlessFailed(
+                        "a local transaction was rolled back, but a call or payload inside it would still commit."
+                                + " Let the whole request fail, or make the call outside that local transaction",
+                        null);
+            }
+            run.failIfSuccessIsForbidden();
+        }
+    }
+
+    /**
+     * Prepares the holds that the request has begun and its own branches, after {@link #finishWork}. If the request has
+     * a failure then, the result is incomplete.
+     *
+     * @param watched the branch that must be prepared even if it only read, or null
+     * @param early whether the application is still at work
+     * @return the receipts of its own branches
+     */
+    public List<Receipt> prepare(Branch watched, boolean early) {
+        sender.prepareHolds();
+
+        List<Receipt> own = branches.prepare(watched, early);
+        timer.cancel(false);
+
+        try {
+            checkReceipts(own);
+        } catch (ConcordatException recorded) {
+            Log.LOG.log(Level.DEBUG, "the run cannot commit", recorded);
+        }
+        return own;
+    }
+
+    /** Throws unless the receipts of the request's calls and its own may commit together. */
+    void checkReceipts(List<Receipt> own) {
+        run.throwFailure();
+        if (own.size() + run.receipts.all().size() > Receipts.MAX) {
+            throw run.refuse("the run has more than " + Receipts.MAX + " branches; merge some calls");
+        }
+        checkProtectedReads(own);
+    }
+
+    /**
+     * One call reads a balance of 10, and the next writes 11. Without a hold these are two database transactions, so even
+     * SERIALIZABLE would lose a concurrent update (L3).
+     */
+    void checkProtectedReads(List<Receipt> further) {
+        List<String> reads = run.receipts.protectedReads();
+        Optional<String> readAndWritten = Stream.concat(run.receipts.all().stream(), further.stream())
+                .map(Receipt::participant)
+                .filter(reads::contains)
+                .findFirst();
+        if (readAndWritten.isEmpty()) {
+            return;
+        }
+
+        String problem = "one call has read there and another has written, in separate database transactions, so the"
+                + " isolation level cannot prevent a lost update. ";
+        if (sender.tickets.areUsed()) {
+            problem += "A failed call may have ended the hold of a service behind it; then run the whole transaction"
+                    + " again, instead of going on after that call. ";
+        }
+        throw run.fail(Failure.secondCall(readAndWritten.get(), problem + run.holding.adviceForSecondCall()));
+    }
+
+    /** Refuses further work. */
+    public void end() {
+        synchronized (run) {
+            run.end();
+            timer.cancel(false);
+        }
+    }
+
+    /** Ends the request, rolls back what is not prepared, and returns all connections. It may be repeated. */
+    public void close() {
+        end();
+        branches.all().forEach(Branch::close);
+    }
+
+    private void inheritCallbacks(List<Consumer<Outcome>> callbacks) {
+        callbacks.forEach(code -> effects.addCallback(code, Effects.Trigger.COMPLETION));
+    }
+
+    /** Tells callbacks that their work is rolled back, on another thread. */
+    void reportRollback(List<Consumer<Outcome>> callbacks) {
+        OutcomeWatcher.reportRollback(this, callbacks);
+    }
+
+    /** Runs the callbacks, as local work. */
+    public void complete(Outcome outcome) {
+        runCallbacks(effects.takeCallbacks(), outcome);
+    }
+
+    void runCallbacks(List<Consumer<Outcome>> callbacks, Outcome outcome) {
+        for (Consumer<Outcome> callback : callbacks) {
+            try {
+                Context.run(Context.LOCAL, () -> callback.accept(outcome));
+            } catch (Exception e) { // Kotlin throws checked exceptions from anywhere.
+                Log.LOG.log(
+                        Level.ERROR, "transaction " + run.id + ": a callback failed after the outcome " + outcome, e);
+            }
+        }
+    }
+}

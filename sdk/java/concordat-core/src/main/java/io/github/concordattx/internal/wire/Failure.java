@@ -1,0 +1,133 @@
+package io.github.concordattx.internal.wire;
+
+import io.github.concordattx.ConcordatException;
+import java.util.Arrays;
+import java.util.List;
+import java.util.function.Supplier;
+
+/**
+ * Why a run cannot commit.
+ *
+ * @param participant where it happened, or "" if that is unknown or no database
+ * @param cause may be null
+ */
+public record Failure(Kind kind, String participant, String message, Throwable cause) {
+    /** The names are those of a report. Of several failures, a request keeps the first of the highest rank. */
+    public enum Kind {
+        OTHER_CONFLICT("conflict", 0),
+        DEADLOCK("conflict deadlock", 0),
+        SERIALIZATION_FAILURE("conflict serialization", 0),
+        LOST_HOLD("conflict lost-hold", 0),
+        LOCK_TIMEOUT("conflict lock-timeout", 1),
+        SECOND_CALL("second-call", 2),
+        MISSING_RECEIPT("missing-receipt", 3),
+        ROLLBACK_ONLY("rollback-only", 4);
+
+        private final String words;
+        public final int rank;
+
+        Kind(String words, int rank) {
+            this.words = words;
+            this.rank = rank;
+        }
+
+        /** Parses the value of a receipts header that reports a failure. */
+        public static Kind parse(String value) {
+            if (value.matches("failed second-call " + Receipt.PARTICIPANT)) {
+                return SECOND_CALL;
+            }
+            return Arrays.stream(values())
+                    .filter(kind -> kind != SECOND_CALL && value.equals("failed " + kind.words))
+                    .findAny()
+                    .orElse(value.startsWith("failed conflict ") ? OTHER_CONFLICT : ROLLBACK_ONLY);
+        }
+
+        /** Returns whether a retry may cure it. */
+        public boolean isConflict() {
+            return rank <= LOCK_TIMEOUT.rank;
+        }
+    }
+
+    public static Failure conflict(Kind kind, String message, Throwable cause) {
+        String what = switch (kind) {
+            case DEADLOCK -> "deadlock";
+            case SERIALIZATION_FAILURE -> "serialization failure";
+            case LOST_HOLD -> "a service has lost the transaction that it held open";
+            case LOCK_TIMEOUT -> "lock timeout, perhaps from a deadlock across databases";
+            default -> "conflict";
+        };
+        return new Failure(kind, "", what + ": " + message, cause);
+    }
+
+    public static Failure lockTimeout(String message, Throwable cause) {
+        return conflict(Kind.LOCK_TIMEOUT, message, cause);
+    }
+
+    public static Failure lostHold(String message, Throwable cause) {
+        return conflict(Kind.LOST_HOLD, message, cause);
+    }
+
+    public static Failure rollbackOnly(String message, Throwable cause) {
+        return new Failure(Kind.ROLLBACK_ONLY, "", message, cause);
+    }
+
+    public static Failure secondCall(String participant, String explanation) {
+        return new Failure(
+                Kind.SECOND_CALL, participant, "second call to participant " + participant + ": " + explanation, null);
+    }
+
+    /** Returns the failure or refusal that a response reports. The response is described by source. */
+    public static Failure reported(ReceiptsHeader header, String source, Supplier<String> body, Holding holding) {
+        Kind kind = Kind.parse(header.value());
+        String message = source + " with \"" + header.value() + "\"";
+        if (kind.isConflict()) { // The application gets this response, so its body must stay unread.
+            return header.reason().isEmpty()
+                    ? conflict(kind, message, null).at(header.participant())
+                    : new Failure(kind, header.participant(), message + ": " + header.reason(), null);
+        }
+
+        // If this request does not hold, that is the cause of a second call, and the service could only repeat the
+        // advice.
+        if (kind == Kind.SECOND_CALL && holding != Holding.ON) {
+            return secondCall(header.value().split(" ", -1)[2], holding.adviceForSecondCall() + ". " + message);
+        }
+
+        String reason = header.reason().isEmpty() ? ReceiptsHeader.printable(body.get()) : header.reason();
+        if (!reason.isEmpty()) {
+            message += ": " + reason;
+        }
+        return kind == Kind.SECOND_CALL
+                ? secondCall(header.value().split(" ", -1)[2], message)
+                : new Failure(kind, header.participant(), message, null);
+    }
+
+    Failure at(String where) {
+        return new Failure(kind, where, message, cause);
+    }
+
+    public ReceiptsHeader header(List<String> reads) {
+        ReceiptsHeader header = kind == Kind.SECOND_CALL
+                ? new ReceiptsHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
+                : new ReceiptsHeader("failed " + kind.words, reads, participant, List.of(), false);
+        return header.withReason(message);
+    }
+
+    public boolean isConflict() {
+        return kind.isConflict();
+    }
+
+    public int status() {
+        return isConflict() || kind == Kind.SECOND_CALL ? 409 : 500;
+    }
+
+    /** Returns a new exception. Its cause is the application's own, if that is not null. */
+    public ConcordatException toException(String id, Throwable thrown) {
+        Throwable because = thrown != null ? thrown : cause;
+        return switch (kind) {
+            case SECOND_CALL -> Exceptions.factory().secondCall(id, message, because);
+            case MISSING_RECEIPT -> Exceptions.factory().missingReceipt(id, message, because);
+            case ROLLBACK_ONLY -> Exceptions.factory().rollbackOnly(id, message, because);
+            default -> Exceptions.factory().conflict(id, message, "", because);
+        };
+    }
+}

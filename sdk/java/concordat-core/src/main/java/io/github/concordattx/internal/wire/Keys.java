@@ -1,0 +1,76 @@
+package io.github.concordattx.internal.wire;
+
+import java.nio.charset.StandardCharsets;
+import java.security.GeneralSecurityException;
+import java.security.MessageDigest;
+import java.util.Arrays;
+import java.util.HexFormat;
+import java.util.List;
+import javax.crypto.Mac;
+import javax.crypto.spec.SecretKeySpec;
+
+/** The secret keys that callers and services share. The first signs requests, and every key verifies them. */
+public final class Keys {
+    public static final String VARIABLE = "CONCORDAT_SIGNING_KEYS";
+
+    private final List<Key> keys;
+
+    private Keys(List<Key> keys) {
+        this.keys = keys;
+    }
+
+    /** Parses keys that are separated by commas. Null or a blank text means no key. */
+    public static Keys parse(String text) {
+        if (text == null || text.isBlank()) {
+            return new Keys(List.of());
+        }
+        return new Keys(Arrays.stream(text.split(",", -1))
+                .map(String::strip)
+                .map(Key::new)
+                .toList());
+    }
+
+    public boolean isEmpty() {
+        return keys.isEmpty();
+    }
+
+    /** Returns the key that signs requests. */
+    public Key first() {
+        return keys.get(0);
+    }
+
+    List<Key> all() {
+        return keys;
+    }
+
+    /** One key. It is not a record, whose toString would print the secret. */
+    static final class Key {
+        private static final String ALGORITHM = "HmacSHA256";
+
+        private final SecretKeySpec secret;
+
+        private Key(String text) {
+            if (!text.matches("\\p{Print}{32,}")) {
+                throw new IllegalArgumentException("each key in " + VARIABLE + " must be at least 32 printable ASCII"
+                        + " characters; create one with `openssl rand -hex 32`");
+            }
+            secret = new SecretKeySpec(text.getBytes(StandardCharsets.US_ASCII), ALGORITHM);
+        }
+
+        String sign(String message) {
+            try {
+                Mac mac = Mac.getInstance(ALGORITHM);
+                mac.init(secret);
+                return HexFormat.of().formatHex(mac.doFinal(message.getBytes(StandardCharsets.UTF_8)));
+            } catch (GeneralSecurityException e) {
+                throw new IllegalStateException("the JVM cannot compute " + ALGORITHM, e);
+            }
+        }
+
+        /** Compares in constant time, so that the time of a refusal tells nothing about the right signature. */
+        boolean verifies(String message, String signature) {
+            return MessageDigest.isEqual(
+                    sign(message).getBytes(StandardCharsets.UTF_8), signature.getBytes(StandardCharsets.UTF_8));
+        }
+    }
+}

@@ -1,0 +1,31 @@
+package io.github.concordattx.internal.wire;
+
+import java.security.SecureRandom;
+import java.util.regex.Pattern;
+
+/** Checks the ids of transactions, and draws the random parts of all names. */
+public final class Names {
+    private static final Pattern ID = Pattern.compile(Receipt.ID);
+    static final SecureRandom RANDOM = new SecureRandom();
+    private static final String LETTERS = "abcdefghijklmnopqrstuvwxyz0123456789";
+
+    private Names() {}
+
+    public static String checkId(String id) {
+        if (!ID.matcher(id).matches()) {
+            throw new IllegalArgumentException(
+                    "id must be 1 to 48 of [A-Za-z0-9._-], and not only dots: \"" + id + "\"");
+        }
+        return id;
+    }
+
+    public static String random(int length) {
+        byte[] bytes = new byte[length];
+        RANDOM.nextBytes(bytes);
+        StringBuilder text = new StringBuilder(length);
+        for (byte b : bytes) {
+            text.append(LETTERS.charAt((b & 0xff) % LETTERS.length()));
+        }
+        return text.toString();
+    }
+}

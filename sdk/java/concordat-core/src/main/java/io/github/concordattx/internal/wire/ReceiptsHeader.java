@@ -1,0 +1,133 @@
+package io.github.concordattx.internal.wire;
+
+import java.util.Arrays;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.stream.Collectors;
+
+/**
+ * The header of a response, without its signature.
+ *
+ * @param value the part before the parameters, such as "none" or "failed conflict"
+ * @param reads the participants where a protected read has ended
+ * @param participant where a failure happened, or ""
+ * @param readOnly whether the tickets stand for no write
+ * @param unavailable whether a database or service could not take part in the request or its calls
+ * @param reason why the request has failed or was refused, or "". It is only for people to read
+ */
+public record ReceiptsHeader(
+        String value,
+        List<String> reads,
+        String participant,
+        List<Ticket> tickets,
+        boolean readOnly,
+        boolean unavailable,
+        String reason) {
+    public static final String HEADER = "Concordat-Receipts";
+
+    public static final String NONE = "none";
+    public static final String BUSY = "busy";
+    public static final String ELSEWHERE = "elsewhere ";
+    public static final String REFUSED = "refused";
+
+    /** The most characters that a service can put into its caller's error. */
+    private static final int MAX_REASON = 1000;
+
+    /** Stands for a header that is absent, repeated or not signed for this call. */
+    public static final ReceiptsHeader MISSING = of("");
+    /** Stands for a signed header whose parameters cannot be read. */
+    public static final ReceiptsHeader MALFORMED = of("malformed");
+
+    public ReceiptsHeader(
+            String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
+        this(value, reads, participant, tickets, readOnly, false, "");
+    }
+
+    public ReceiptsHeader withUnavailable(boolean isUnavailable) {
+        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, isUnavailable, reason);
+    }
+
+    public ReceiptsHeader withReason(String text) {
+        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, unavailable, printable(text));
+    }
+
+    /** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
+    static String printable(String text) {
+        String line = text.replaceAll("[^!-~]+", " ").strip();
+        return line.substring(0, Math.min(line.length(), MAX_REASON)).strip();
+    }
+
+    /** A semicolon would end the parameter, and a comma would look like a repeated header. */
+    private static String encode(String reason) {
+        return reason.replace("%", "%25").replace(",", "%2C").replace(";", "%3B");
+    }
+
+    private static String decode(String reason) {
+        return reason.replace("%3B", ";").replace("%2C", ",").replace("%25", "%");
+    }
+
+    public static ReceiptsHeader of(String value) {
+        return new ReceiptsHeader(value, List.of(), "", List.of(), false);
+    }
+
+    public static String valueOf(List<Receipt> receipts) {
+        return receipts.isEmpty()
+                ? NONE
+                : receipts.size() + " "
+                        + receipts.stream().map(Receipt::toString).collect(Collectors.joining(" "));
+    }
+
+    public static ReceiptsHeader parse(String text) {
+        String value = text.split(";", 2)[0];
+        try {
+            Map<String, String> parameters = SignedHeader.parameters(text);
+            String participant = parameters.getOrDefault("participant", "");
+            return new ReceiptsHeader(
+                    value,
+                    parseParticipants(parameters.getOrDefault("read", "")),
+                    Receipt.isParticipant(participant) ? participant : "",
+                    Ticket.parseAll(parameters.getOrDefault("hold", "")),
+                    parameters.containsKey("read-only"),
+                    parameters.containsKey("unavailable"),
+                    printable(decode(parameters.getOrDefault("reason", ""))));
+        } catch (IllegalArgumentException e) {
+            return of(value).isFailure() ? of(value) : MALFORMED;
+        }
+    }
+
+    public static List<String> parseParticipants(String text) {
+        List<String> names = text.isEmpty() ? List.of() : List.of(text.split("\\+", -1));
+        if (names.size() > SignedHeader.MAX_LIST || !names.stream().allMatch(Receipt::isParticipant)) {
+            throw new IllegalArgumentException("malformed list of participants: " + text);
+        }
+        return names;
+    }
+
+    public boolean isFailure() {
+        return value.equals("failed") || value.startsWith("failed ");
+    }
+
+    /** Returns the receipts, or nothing unless the value is a complete list for this run. */
+    public Optional<List<Receipt>> receipts(Terms run) {
+        List<Receipt> receipts = Arrays.stream(value.split(" ", -1))
+                .map(Receipt::parse)
+                .filter(receipt -> receipt != null
+                        && receipt.id().equals(run.id())
+                        && receipt.run().equals(run.run()))
+                .toList();
+        boolean complete = receipts.size() <= Receipts.MAX && valueOf(receipts).equals(value);
+        return complete ? Optional.of(receipts) : Optional.empty();
+    }
+
+    @Override
+    public String toString() {
+        return value
+                + (reads.isEmpty() ? "" : ";read=" + String.join("+", reads))
+                + (participant.isEmpty() ? "" : ";participant=" + participant)
+                + (unavailable ? ";unavailable" : "")
+                + (tickets.isEmpty() ? "" : ";hold=" + Ticket.join(tickets))
+                + (readOnly && !tickets.isEmpty() ? ";read-only" : "")
+                + (reason.isEmpty() ? "" : ";reason=" + encode(reason));
+    }
+}

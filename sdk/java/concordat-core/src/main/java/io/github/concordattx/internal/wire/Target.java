@@ -1,0 +1,80 @@
+package io.github.concordattx.internal.wire;
+
+import io.github.concordattx.Transport;
+import java.io.IOException;
+import java.net.URI;
+import java.util.ArrayList;
+import java.util.Collection;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.TreeMap;
+import java.util.regex.Pattern;
+
+/** Where a request goes, with the application's headers. */
+public record Target(URI uri, String method, Map<String, List<String>> headers, boolean hasBody) {
+    private static final Set<Integer> REDIRECTS = Set.of(301, 302, 303, 307, 308);
+    private static final Pattern OF_BODY =
+            Pattern.compile("(?i)content-.*|transfer-encoding|expect|trailer|(repr-)?digest");
+    /** With these, a gateway could answer from its cache, or reject the request as a duplicate. */
+    private static final Pattern OF_ONE_REQUEST =
+            Pattern.compile("(?i)if-.*|range|.*idempotency.*|x-(http-)?method(-override)?");
+
+    public static boolean isRedirect(int status, Transport.Headers headers) {
+        return isRedirect(status) && !headers.values("Location").isEmpty();
+    }
+
+    public static boolean isRedirect(int status) {
+        return REDIRECTS.contains(status);
+    }
+
+    /** These redirects ask to repeat the request elsewhere, while 302 and 303 usually follow the work. */
+    public static boolean isRedirectWithoutWork(int status) {
+        return status == 301 || status == 307 || status == 308;
+    }
+
+    /** Follows a redirect. Another server must get neither the signed header nor the application's credentials. */
+    public Target redirect(Transport.Response<?> response) throws IOException {
+        URI next = uri.resolve(response.headers().values("Location").get(0));
+        if (!uri.resolve("/").equals(next.resolve("/"))) {
+            throw new IOException("a call in a transaction follows no redirect to another origin; call "
+                    + describe(next) + " directly");
+        }
+
+        int status = response.status();
+        boolean becomesGet = status == 303 ? !method.equals("HEAD") : status < 303 && method.equals("POST");
+        return becomesGet
+                ? new Target(next, "GET", without(OF_BODY), false)
+                : new Target(next, method, headers, hasBody);
+    }
+
+    /** Returns the request that ends a hold. OPTIONS runs no business logic, even if a proxy removes our header. */
+    public Target toEndOfHold() {
+        Map<String, List<String>> kept = without(OF_BODY);
+        kept.keySet().removeIf(OF_ONE_REQUEST.asMatchPredicate());
+        return new Target(uri, "OPTIONS", kept, false);
+    }
+
+    private Map<String, List<String>> without(Pattern names) {
+        Map<String, List<String>> kept = copy(headers);
+        kept.keySet().removeIf(names.asMatchPredicate());
+        return kept;
+    }
+
+    public static Map<String, List<String>> copy(Map<String, ? extends Collection<String>> headers) {
+        Map<String, List<String>> copy = new TreeMap<>(String.CASE_INSENSITIVE_ORDER);
+        headers.forEach((name, values) -> copy.put(name, new ArrayList<>(values)));
+        return copy;
+    }
+
+    /** Leaves out the query and the user, which may be secret. */
+    private static String describe(URI uri) {
+        return uri.getScheme() + "://" + uri.getHost() + (uri.getPort() < 0 ? "" : ":" + uri.getPort())
+                + uri.getRawPath();
+    }
+
+    @Override
+    public String toString() {
+        return describe(uri);
+    }
+}

@@ -1,0 +1,59 @@
+package io.github.concordattx.internal.wire;
+
+import java.util.Collection;
+import java.util.LinkedHashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.regex.Matcher;
+import java.util.regex.Pattern;
+import java.util.stream.Collectors;
+
+/**
+ * What a service returns instead of a receipt while it holds its branches open.
+ *
+ * @param state HOLDER.STEP, which names a process and one execution of a call; or "busy" or "done"
+ */
+public record Ticket(String service, String state) {
+    public static final String NAME = "[A-Za-z0-9._-]{1,64}";
+    public static final int MAX_IN_RUN = 32;
+    /** The service is waiting for the call that carries this ticket. */
+    public static final String BUSY = "busy";
+    /** The hold has been exchanged for receipts. */
+    public static final String DONE = "done";
+
+    private static final Pattern FORM = Pattern.compile("(" + NAME + ")@(busy|done|[A-Za-z0-9]{16}\\.[A-Za-z0-9]{16})");
+
+    /** Parses the value of the parameter hold. Throws IllegalArgumentException if it is malformed. */
+    static List<Ticket> parseAll(String text) {
+        if (text.isEmpty()) {
+            return List.of();
+        }
+
+        Map<String, Ticket> tickets = new LinkedHashMap<>();
+        for (String item : text.split("\\+", -1)) {
+            Matcher parts = FORM.matcher(item);
+            if (!parts.matches() || tickets.containsKey(parts.group(1)) || tickets.size() == SignedHeader.MAX_LIST) {
+                throw new IllegalArgumentException("its tickets are malformed");
+            }
+            tickets.put(parts.group(1), new Ticket(parts.group(1), parts.group(2)));
+        }
+        return List.copyOf(tickets.values());
+    }
+
+    static String join(Collection<Ticket> tickets) {
+        return tickets.stream().map(Ticket::toString).collect(Collectors.joining("+"));
+    }
+
+    public boolean namesStep() {
+        return state.contains(".");
+    }
+
+    public boolean isFrom(String holder) {
+        return state.startsWith(holder + ".");
+    }
+
+    @Override
+    public String toString() {
+        return service + "@" + state;
+    }
+}

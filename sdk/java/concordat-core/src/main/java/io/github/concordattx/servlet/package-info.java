@@ -1,0 +1,4 @@
+/**
+ * The adapter for servlet containers.
+ */
+package io.github.concordattx.servlet;

@@ -1,0 +1,106 @@
+package io.github.concordattx.internal.localtx;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import io.github.concordattx.Action;
+import io.github.concordattx.ConcordatDataSource;
+import io.github.concordattx.FakePostgres;
+import io.github.concordattx.Fixtures;
+import io.github.concordattx.IncomingRequest;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.sql.Statement;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.Test;
+
+class SharedReadsTest {
+    private final FakePostgres database = new FakePostgres();
+    private final DataSource source = new ConcordatDataSource(database.pool).withPlainPool(true);
+
+    private void execute(String... statements) throws SQLException {
+        for (String sql : statements) {
+            try (Connection connection = source.getConnection();
+                    Statement statement = connection.createStatement()) {
+                statement.execute(sql);
+            }
+        }
+    }
+
+    /** Runs a handler, and returns its receipts header. */
+    private static String serve(Action<Exception> work) throws Exception {
+        IncomingRequest handler = Fixtures.incoming();
+        handler.run(work);
+        return handler.finish(200).receipts();
+    }
+
+    @Test
+    void readsShareASavepointUntilTheFirstWrite() throws Exception {
+        serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1", "SELECT 3", "SELECT 4"));
+        assertThat(database.trips)
+                .startsWith(
+                        "begin_branch; SAVEPOINT s1",
+                        "SELECT 1",
+                        "SELECT 2",
+                        "RELEASE SAVEPOINT s1; end_shared_reads; SAVEPOINT s3",
+                        "UPDATE 1",
+                        "RELEASE SAVEPOINT s3; restore_settings; SAVEPOINT s4",
+                        "SELECT 3",
+                        "RELEASE SAVEPOINT s4; restore_settings; SAVEPOINT s5");
+    }
+
+    @Test
+    void afterAFunctionTheDatabaseIsAskedOnce() throws Exception {
+        serve(() -> execute("SELECT f()", "SELECT 1", "SELECT 2", "SELECT 3"));
+        assertThat(database.trips).containsSequence("SELECT 1", "savepoint_has_written", "SELECT 2", "SELECT 3");
+    }
+
+    @Test
+    void aFunctionThatHasWrittenEndsTheSharing() throws Exception {
+        database.hasWritten = true;
+        serve(() -> execute("SELECT f()", "SELECT 1", "SELECT 2", "SELECT 3"));
+        assertThat(database.trips)
+                .containsOnlyOnce("savepoint_has_written")
+                .containsSequence("RELEASE SAVEPOINT s2; restore_settings; SAVEPOINT s3", "SELECT 2");
+    }
+
+    @Test
+    void aFailedReadIsAnOrdinaryErrorIfNothingHasWritten() throws Exception {
+        String receipts = serve(() -> {
+            assertThatThrownBy(() -> execute("SELECT 1", "TABLE missing")).hasMessage("no such table");
+        });
+        assertThat(receipts).doesNotStartWith("failed");
+        assertThat(database.trips)
+                .containsSequence("TABLE missing", "ROLLBACK TO SAVEPOINT s1", "savepoint_has_written");
+    }
+
+    @Test
+    void aFailedReadFailsTheRunIfAnEarlierOneHasWritten() throws Exception {
+        database.hasWritten = true;
+        String receipts = serve(() -> assertThatThrownBy(() -> execute("TABLE a_view", "TABLE missing")));
+        assertThat(receipts).startsWith("failed rollback-only").contains("a read has written");
+    }
+
+    @Test
+    void aViewMayWriteInALocalTransactionOfItsOwn() throws Exception {
+        database.hasWritten = true;
+        String receipts = serve(() -> {
+            try (Connection connection = source.getConnection();
+                    Statement statement = connection.createStatement()) {
+                connection.setAutoCommit(false);
+                statement.execute("TABLE a_view");
+                connection.commit();
+            }
+            assertThatThrownBy(() -> execute("SELECT 1", "TABLE missing")).hasMessage("no such table");
+        });
+        assertThat(receipts).doesNotStartWith("failed");
+    }
+
+    @Test
+    void aFailedFirstReadUndoesNothingElse() throws Exception {
+        database.hasWritten = true;
+        String receipts = serve(() -> assertThatThrownBy(() -> execute("TABLE missing")));
+        assertThat(receipts).doesNotStartWith("failed");
+        assertThat(database.trips).doesNotContain("savepoint_has_written");
+    }
+}

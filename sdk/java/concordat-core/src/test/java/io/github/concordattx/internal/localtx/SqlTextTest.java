@@ -1,0 +1,86 @@
+package io.github.concordattx.internal.localtx;
+
+import static org.assertj.core.api.Assertions.assertThat;
+
+import io.github.concordattx.Fixtures;
+import io.github.concordattx.internal.branch.SqlText;
+import io.github.concordattx.internal.branch.Syntax;
+import io.github.concordattx.internal.support.Json;
+import java.io.IOException;
+import java.util.Collections;
+import java.util.List;
+import java.util.Locale;
+import java.util.Map;
+import java.util.function.Predicate;
+import java.util.stream.Stream;
+import org.junit.jupiter.api.DynamicTest;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.TestFactory;
+
+class SqlTextTest {
+    @TestFactory
+    Stream<DynamicTest> agreesWithTheSharedCases() throws IOException {
+        List<Json> cases =
+                Fixtures.shared("statements.json").at("/cases").elements().toList();
+        assertThat(cases).isNotEmpty();
+        return cases.stream()
+                .flatMap(c -> c.at("/on")
+                        .elements()
+                        .map(on -> DynamicTest.dynamicTest(
+                                on.text() + ": " + c.at("/sql"),
+                                () -> check(c, on.text().equals("mysql")))));
+    }
+
+    private static void check(Json c, boolean mysql) {
+        String sql = c.at("/sql").text();
+        SqlText text = SqlScanner.scan(sql, mysql ? Syntax.MYSQL : Syntax.POSTGRES, Map.of());
+        List<String> traits = text.traits().stream()
+                .map(trait -> trait.name().toLowerCase(Locale.ROOT).replace('_', '-'))
+                .toList();
+        List<String> expected = Fixtures.strings(c.at("/traits"));
+
+        boolean isRefused = !Collections.disjoint(expected, List.of("control", "notify", "session-lock"));
+        if (isRefused) {
+            assertThat(traits).as(sql).containsAll(expected);
+            return;
+        }
+        assertThat(traits).as(sql).containsExactlyInAnyOrderElementsOf(expected);
+        if (!mysql) {
+            assertThat(text.localSettings())
+                    .as(sql)
+                    .containsExactlyInAnyOrderElementsOf(Fixtures.strings(c.at("/local")));
+            assertThat(text.sessionSettings())
+                    .as(sql)
+                    .containsExactlyInAnyOrderElementsOf(Fixtures.strings(c.at("/session")));
+        }
+    }
+
+    @Test
+    void parametersNameASettingButCannotInjectSql() {
+        String sql = "SELECT '?', tags ?? 'a', set_config(?, ?, ?)";
+        assertThat(SqlScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "App.Tenant", 3, "true"))
+                        .localSettings())
+                .containsExactly("app.tenant");
+        assertThat(SqlScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "a'); --", 3, "true"))
+                        .localSettings())
+                .containsExactly(SqlText.UNKNOWN);
+    }
+
+    @Test
+    void anEscapedCallMayWrite() {
+        assertThat(SqlScanner.scan("{? = call debit(?)}", Syntax.POSTGRES, Map.of())
+                        .traits())
+                .containsExactly(SqlText.Trait.WRITE);
+    }
+
+    @Test
+    void agreesWithTheSharedPlainReads() throws IOException {
+        Json cases = Fixtures.shared("plain-reads.json");
+        Predicate<String> isPlain =
+                sql -> SqlScanner.scan(sql, Syntax.POSTGRES, Map.of()).isPlainRead();
+
+        assertThat(PlainReads.WORDS).containsExactlyInAnyOrderElementsOf(Fixtures.strings(cases.at("/words")));
+        assertThat(Fixtures.strings(cases.at("/plain"))).isNotEmpty().allMatch(isPlain);
+        assertThat(Fixtures.strings(cases.at("/other"))).isNotEmpty().noneMatch(isPlain);
+    }
+}

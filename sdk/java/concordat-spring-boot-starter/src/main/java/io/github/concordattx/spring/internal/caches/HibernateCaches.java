@@ -1,0 +1,178 @@
+package io.github.concordattx.spring.internal.caches;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.Work;
+import java.lang.reflect.Proxy;
+import java.util.Map;
+import java.util.ServiceLoader;
+import java.util.concurrent.ConcurrentHashMap;
+import org.hibernate.boot.registry.StandardServiceInitiator;
+import org.hibernate.boot.registry.StandardServiceRegistryBuilder;
+import org.hibernate.cache.internal.NoCachingRegionFactory;
+import org.hibernate.cache.spi.DomainDataRegion;
+import org.hibernate.cache.spi.QueryResultsRegion;
+import org.hibernate.cache.spi.RegionFactory;
+import org.hibernate.cache.spi.TimestampsRegion;
+import org.hibernate.cache.spi.access.CachedDomainDataAccess;
+import org.hibernate.engine.spi.SharedSessionContractImplementor;
+import org.hibernate.service.StandardServiceInitiators;
+import org.hibernate.service.spi.ServiceContributor;
+import org.hibernate.service.spi.ServiceRegistryImplementor;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.util.ClassUtils;
+
+/**
+ * Keeps the work of a run out of Hibernate's second-level cache and query cache, which Hibernate would update at the
+ * local commit. It is public only for {@link ServiceLoader}.
+ *
+ * <p>The rule is that of {@link TransactionalCache}: an update becomes an eviction, which is repeated after the outcome.
+ * But a run never reads or fills these caches. Asking the database whether the run has written, for each entity, would
+ * cost more than the cache saves.
+ *
+ * <p>The proxies sit on the interfaces between Hibernate and its cache provider. They match methods by name, so that
+ * one jar serves Hibernate 6 and 7.
+ */
+public final class HibernateCaches implements ServiceContributor {
+    @Override
+    public void contribute(StandardServiceRegistryBuilder registry) {
+        StandardServiceInitiator<?> standard = StandardServiceInitiators.LIST.stream()
+                .filter(initiator -> initiator.getServiceInitiated() == RegionFactory.class)
+                .findAny()
+                .orElseThrow();
+
+        registry.addInitiator(new StandardServiceInitiator<RegionFactory>() {
+            @Override
+            public Class<RegionFactory> getServiceInitiated() {
+                return RegionFactory.class;
+            }
+
+            @Override
+            public RegionFactory initiateService(Map<String, Object> settings, ServiceRegistryImplementor services) {
+                RegionFactory factory = (RegionFactory) standard.initiateService(settings, services);
+
+                // Hibernate recognizes this one by its class, which a proxy would not have.
+                return factory instanceof NoCachingRegionFactory ? factory : wrapFactory(factory);
+            }
+        });
+    }
+
+    private static RegionFactory wrapFactory(RegionFactory factory) {
+        return proxy(factory, (method, args, original) -> {
+            Object result = original.call();
+            return switch (method) {
+                case "buildDomainDataRegion" -> wrapRegion((DomainDataRegion) result, factory);
+                case "buildQueryResultsRegion" -> wrapQueries((QueryResultsRegion) result);
+                case "buildTimestampsRegion" -> wrapTimestamps((TimestampsRegion) result, factory);
+                default -> result;
+            };
+        });
+    }
+
+    private static DomainDataRegion wrapRegion(DomainDataRegion region, RegionFactory clock) {
+        OpenChanges changes = new OpenChanges(clock::nextTimestamp);
+        Map<CachedDomainDataAccess, CachedDomainDataAccess> wrapped = new ConcurrentHashMap<>();
+
+        return proxy(region, (method, args, original) -> {
+            if (method.equals("clear") && Concordat.isActive()) {
+                changes.add(OpenChanges.ALL, region::clear);
+            }
+
+            Object result = original.call();
+            return result instanceof CachedDomainDataAccess access
+                    ? wrapped.computeIfAbsent(access, same -> wrapAccess(access, changes))
+                    : result;
+        });
+    }
+
+    /** Wraps the access to the entities, collections or natural ids of one type. */
+    private static CachedDomainDataAccess wrapAccess(CachedDomainDataAccess access, OpenChanges changes) {
+        return proxy(access, (method, args, original) -> {
+            if (!Concordat.isActive()) {
+                return switch (method) {
+                    case "get" -> changes.contains(args[1]) ? null : original.call();
+                    case "contains" -> changes.contains(args[0]) ? false : original.call();
+                    case "putFromLoad" -> putIfCurrent(access, changes, args, original);
+                    default -> original.call();
+                };
+            }
+
+            // Hibernate locks a key or the region before it changes rows, so the later steps have nothing left to do.
+            return switch (method) {
+                case "lockItem", "remove" -> evict(changes, args[1], () -> access.evict(args[1]));
+                case "evict" -> evict(changes, args[0], () -> access.evict(args[0]));
+                case "lockRegion", "removeAll", "evictAll" -> evict(changes, OpenChanges.ALL, access::evictAll);
+                case "get", "unlockItem", "unlockRegion" -> null;
+                case "contains", "putFromLoad", "insert", "afterInsert", "update", "afterUpdate" -> false;
+                default -> original.call();
+            };
+        });
+    }
+
+    /**
+     * A transaction whose snapshot is older than a run's commit reads the old row, also after the eviction. Hibernate
+     * would refuse that row by the time of its own unlock, but a run takes no lock.
+     */
+    private static Object putIfCurrent(
+            CachedDomainDataAccess access, OpenChanges changes, Object[] args, Work<Object, Throwable> put)
+            throws Throwable {
+        var session = (SharedSessionContractImplementor) args[0];
+        Object key = args[1];
+        long begun = session.getCacheTransactionSynchronization().getCachingTimestamp();
+        if (changes.mayBeOutdated(key, begun)) {
+            return false;
+        }
+
+        Object stored = put.call();
+        if (changes.mayBeOutdated(key, begun)) { // A run's eviction may have come between the check and the put.
+            access.evict(key);
+            return false;
+        }
+        return stored;
+    }
+
+    /** Returns null, which also stands for no lock. */
+    private static Object evict(OpenChanges changes, Object key, Runnable eviction) {
+        changes.add(key, eviction);
+        eviction.run();
+        return null;
+    }
+
+    private static QueryResultsRegion wrapQueries(QueryResultsRegion region) {
+        return proxy(region, (method, args, original) -> {
+            boolean usesResults = method.equals("getFromCache") || method.equals("putIntoCache");
+            return usesResults && Concordat.isActive() ? null : original.call();
+        });
+    }
+
+    /** This region has the time of each table's last change. A cached query counts only if it is newer. */
+    private static TimestampsRegion wrapTimestamps(TimestampsRegion region, RegionFactory clock) {
+        OpenChanges tables = new OpenChanges(clock::nextTimestamp);
+
+        return proxy(region, (method, args, original) -> {
+            if (method.equals("getFromCache") && tables.contains(args[0])) {
+                return Long.MAX_VALUE;
+            }
+            if (method.equals("putIntoCache") && Concordat.isActive()) {
+                var session = (SharedSessionContractImplementor) args[2];
+                tables.add(args[0], () -> region.putIntoCache(args[0], clock.nextTimestamp(), session));
+            }
+            return original.call();
+        });
+    }
+
+    private interface Advice {
+        Object invoke(String method, Object[] args, Work<Object, Throwable> original) throws Throwable;
+    }
+
+    @SuppressWarnings("unchecked")
+    private static <T> T proxy(T target, Advice advice) {
+        ClassLoader loader = target.getClass().getClassLoader();
+        return (T) Proxy.newProxyInstance(loader, ClassUtils.getAllInterfaces(target), (self, method, args) -> {
+            if (AopUtils.isEqualsMethod(method)) {
+                return CacheManagerPostProcessor.isSame(self, args[0]);
+            }
+            return advice.invoke(
+                    method.getName(), args, () -> AopUtils.invokeJoinpointUsingReflection(target, method, args));
+        });
+    }
+}

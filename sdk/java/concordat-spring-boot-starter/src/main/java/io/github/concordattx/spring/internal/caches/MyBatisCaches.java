@@ -1,0 +1,64 @@
+package io.github.concordattx.spring.internal.caches;
+
+import io.github.concordattx.Concordat;
+import java.util.function.Predicate;
+import javax.sql.DataSource;
+import org.apache.ibatis.executor.Executor;
+import org.apache.ibatis.plugin.Interceptor;
+import org.apache.ibatis.plugin.Invocation;
+import org.apache.ibatis.session.Configuration;
+import org.apache.ibatis.session.SqlSessionFactory;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.util.Assert;
+
+/**
+ * Refuses the second-level cache of MyBatis, which is filled and cleared at the local commit. The library cannot delay
+ * that: a statement keeps its cache in a private field, and nested selects bypass all plugins.
+ */
+public final class MyBatisCaches implements Interceptor {
+    private final Configuration configuration;
+
+    private MyBatisCaches(Configuration configuration) {
+        this.configuration = configuration;
+    }
+
+    /** Throws IllegalStateException if a factory has a cache for a data source that takes part. */
+    public static void refuse(ListableBeanFactory beans, Predicate<DataSource> takesPart) {
+        for (SqlSessionFactory factory :
+                beans.getBeansOfType(SqlSessionFactory.class).values()) {
+            Configuration configuration = factory.getConfiguration();
+            if (configuration.getEnvironment() == null
+                    || takesPart.test(configuration.getEnvironment().getDataSource())) {
+                MyBatisCaches guard = new MyBatisCaches(configuration);
+                Assert.state(!guard.hasCache(), guard::advice);
+                configuration.addInterceptor(guard);
+            }
+        }
+    }
+
+    private boolean hasCache() {
+        return configuration.isCacheEnabled() && !configuration.getCacheNames().isEmpty();
+    }
+
+    private String advice() {
+        return "the MyBatis cache " + configuration.getCacheNames().iterator().next()
+                + " would keep rows of a distributed transaction that rolls back, and miss its commit. Set"
+                + " mybatis.configuration.cache-enabled=false (or cacheEnabled in your own configuration of MyBatis),"
+                + " and use Spring's cache";
+    }
+
+    /** A lazy mapper brings its cache after the start. So each session of a run checks again. */
+    @Override
+    public Object plugin(Object target) {
+        if (target instanceof Executor && Concordat.isActive() && hasCache()) {
+            Concordat.setRollbackOnly(advice());
+            throw new IllegalStateException(advice());
+        }
+        return target;
+    }
+
+    @Override
+    public Object intercept(Invocation invocation) throws Throwable {
+        return invocation.proceed();
+    }
+}

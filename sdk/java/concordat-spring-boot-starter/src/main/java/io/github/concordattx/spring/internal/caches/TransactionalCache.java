@@ -1,0 +1,142 @@
+package io.github.concordattx.spring.internal.caches;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.spring.internal.transactions.SpringHook;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CompletableFuture;
+import java.util.function.Supplier;
+import org.springframework.cache.Cache;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/**
+ * A cache as a run sees it. Once the request has written, it neither reads the cache, which lacks its changes, nor
+ * fills it, which would publish them before the commit. An update then becomes an eviction. The same holds after an
+ * earlier call that a service holds open, whose writes the request may read.
+ */
+final class TransactionalCache implements Cache {
+    private final Cache target;
+    private final PendingEvictions pending;
+    /** The key of this thread's last miss. A put for it stores what was read, and does not announce a change. */
+    private static final ThreadLocal<Object> MISSED = new ThreadLocal<>();
+
+    TransactionalCache(Cache target, PendingEvictions pending) {
+        this.target = target;
+        this.pending = pending;
+    }
+
+    private static boolean mayRead() {
+        return !Concordat.seesUncommittedData();
+    }
+
+    /** In a local transaction, a value may have changes that the ORM has not written yet. */
+    private static boolean mayFill() {
+        boolean mayHaveUnflushedChanges = SpringHook.TRANSACTIONS
+                && TransactionSynchronizationManager.isActualTransactionActive()
+                && !TransactionSynchronizationManager.isCurrentTransactionReadOnly();
+        return !mayHaveUnflushedChanges && mayRead();
+    }
+
+    @Override
+    public String getName() {
+        return target.getName();
+    }
+
+    @Override
+    public Object getNativeCache() {
+        return target.getNativeCache();
+    }
+
+    private <T> T lookUp(Object key, Supplier<T> lookup) {
+        T found = mayRead() ? lookup.get() : null;
+        MISSED.set(found == null ? key : null);
+        return found;
+    }
+
+    @Override
+    public ValueWrapper get(Object key) {
+        return lookUp(key, () -> target.get(key));
+    }
+
+    @Override
+    public <T> T get(Object key, Class<T> type) {
+        return lookUp(key, () -> target.get(key, type));
+    }
+
+    /** The target must not call the loader, because only afterwards is it known whether the loader has written. */
+    @Override
+    @SuppressWarnings("unchecked")
+    public <T> T get(Object key, Callable<T> loader) {
+        ValueWrapper found = get(key);
+        if (found != null) {
+            return (T) found.get();
+        }
+
+        T value;
+        try {
+            value = loader.call();
+        } catch (Exception e) {
+            throw new ValueRetrievalException(key, loader, e);
+        }
+        if (mayFill()) {
+            target.putIfAbsent(key, value);
+        }
+        return value;
+    }
+
+    @Override
+    public CompletableFuture<?> retrieve(Object key) {
+        return lookUp(key, () -> target.retrieve(key));
+    }
+
+    @Override
+    public <T> CompletableFuture<T> retrieve(Object key, Supplier<CompletableFuture<T>> loader) {
+        return loader.get();
+    }
+
+    @Override
+    public void put(Object key, Object value) {
+        boolean followsMiss = key.equals(MISSED.get());
+        MISSED.remove();
+
+        if (mayFill()) {
+            target.put(key, value);
+        } else if (!followsMiss || Concordat.hasWritten()) {
+            evict(key);
+        }
+    }
+
+    @Override
+    public ValueWrapper putIfAbsent(Object key, Object value) {
+        if (!mayFill()) {
+            String message =
+                    "putIfAbsent would publish a value before the commit; if it is a lock, wrap it in Concordat.local";
+            Concordat.setRollbackOnly(message);
+            throw new IllegalStateException(message);
+        }
+        return target.putIfAbsent(key, value);
+    }
+
+    @Override
+    public void evict(Object key) {
+        evictIfPresent(key);
+    }
+
+    @Override
+    public boolean evictIfPresent(Object key) {
+        boolean wasPresent = target.evictIfPresent(key);
+        pending.add(target, () -> target.evictIfPresent(key));
+        return wasPresent;
+    }
+
+    @Override
+    public void clear() {
+        invalidate();
+    }
+
+    @Override
+    public boolean invalidate() {
+        boolean hadEntries = target.invalidate();
+        pending.add(target, target::invalidate);
+        return hadEntries;
+    }
+}

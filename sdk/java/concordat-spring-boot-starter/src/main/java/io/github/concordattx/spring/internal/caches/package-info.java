@@ -1,0 +1,4 @@
+/**
+ * The caches of Spring, Hibernate and MyBatis keep nothing that has not committed.
+ */
+package io.github.concordattx.spring.internal.caches;

@@ -1,0 +1,161 @@
+package io.github.concordattx.spring.internal.datasources;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatDataSource;
+import io.github.concordattx.spring.internal.caches.MyBatisCaches;
+import io.github.concordattx.spring.internal.support.BeanProxies;
+import io.github.concordattx.spring.internal.support.ClassPath;
+import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.FinalBeans;
+import io.github.concordattx.spring.internal.support.Routers;
+import io.github.concordattx.spring.internal.support.TestModeConfiguration;
+import io.github.concordattx.spring.internal.transactions.LocalTransactions;
+import io.github.concordattx.spring.internal.transactions.Suspension;
+import java.lang.reflect.Method;
+import java.util.List;
+import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.function.Supplier;
+import java.util.function.UnaryOperator;
+import javax.sql.DataSource;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.beans.factory.SmartInitializingSingleton;
+import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.beans.factory.config.ConfigurableListableBeanFactory;
+import org.springframework.core.PriorityOrdered;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.util.Assert;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ConcurrentReferenceHashMap;
+
+/** Wraps the pools among and behind the data source beans. Routers and decorators stay in front of the wrappers. */
+public final class DataSourcePostProcessor implements BeanPostProcessor, PriorityOrdered, SmartInitializingSingleton {
+    private static final boolean DYNAMIC_DATASOURCE =
+            ClassPath.has("com.baomidou.dynamic.datasource.DynamicRoutingDataSource");
+    private static final boolean MYBATIS = ClassPath.has("org.apache.ibatis.session.SqlSessionFactory");
+
+    private final ConcordatProperties properties;
+    private final ConfigurableListableBeanFactory beans;
+    private final Set<DataSource> disabled = ConcurrentHashMap.newKeySet();
+    /** Migrations and schema checks run before this is set, also on a strict data source. */
+    private volatile boolean started;
+
+    public DataSourcePostProcessor(ConcordatProperties properties, ConfigurableListableBeanFactory beans) {
+        this.properties = properties;
+        this.beans = beans;
+
+        // The library recognizes Hibernate's id generators by this interface. Without it, ids could be used twice.
+        Assert.state(
+                !ClassPath.has("org.hibernate.Session")
+                        || ClassPath.has("org.hibernate.resource.transaction.spi.IsolationDelegate"),
+                "Concordat does not know this version of Hibernate; use 6.6 or 7");
+    }
+
+    /** Precedes the post-processors that decorate data sources for logging or tracing, and so sees the pool itself. */
+    @Override
+    public int getOrder() {
+        return LOWEST_PRECEDENCE;
+    }
+
+    @Override
+    public Object postProcessAfterInitialization(Object bean, String name) {
+        if (!(bean instanceof DataSource source)) {
+            return bean;
+        }
+        ConcordatProperties.Pool options =
+                properties.dataSources().getOrDefault(name, ConcordatProperties.Pool.DEFAULT);
+        if (!options.enabled()) {
+            disabled.add(source);
+        }
+        boolean checksDriver = !TestModeConfiguration.isOn(beans);
+        return FinalBeans.wrap(beans, bean, name, DataSource.class, () -> wrap(source, options, checksDriver));
+    }
+
+    @Override
+    public void afterSingletonsInstantiated() {
+        started = true;
+        List<String> names = List.of(beans.getBeanNamesForType(DataSource.class));
+        for (String name : properties.dataSources().keySet()) {
+            Assert.state(
+                    names.contains(name),
+                    () -> "concordat.data-sources." + name + " names no DataSource bean; there are " + names);
+        }
+
+        if (MYBATIS) {
+            MyBatisCaches.refuse(beans, source -> !disabled.contains(source));
+        }
+    }
+
+    private DataSource wrap(DataSource source, ConcordatProperties.Pool options, boolean checksDriver) {
+        if (disabled.contains(source)
+                || source instanceof BeanProxies.Intercepted
+                || source instanceof ConcordatDataSource) {
+            return source;
+        }
+
+        // A router gets targets while it serves requests. To refuse one then would also stop those without a
+        // transaction.
+        UnaryOperator<DataSource> wrapTarget = target -> wrap(target, options, checksDriver && !started);
+        DataSource delegate = ClassPath.SPRING_JDBC ? Delegates.wrapTargets(source, wrapTarget) : null;
+        if (delegate == null && DYNAMIC_DATASOURCE) {
+            delegate = DynamicDataSources.wrapTargets(source, wrapTarget);
+        }
+        if (delegate != null) {
+            return delegate;
+        }
+
+        ConcordatDataSource lenient = (checksDriver
+                        ? new ConcordatDataSource(source)
+                        : ConcordatDataSource.ofAnyDatabase(source))
+                .withParticipant(options.participant())
+                .withPlainPool(options.plainPool());
+        DataSource wrapper = lenient.withStrict(options.strict());
+        return redirect(source, () -> {
+            if (ClassPath.SPRING_JDBC && LocalTransactions.isSuspendedInRun()) {
+                throw Suspension.refuseTemplate("NOT_SUPPORTED");
+            }
+            return started ? wrapper : lenient;
+        });
+    }
+
+    /** Returns a proxy that takes each connection from the data source that is chosen at that moment. */
+    private static DataSource redirect(DataSource source, Supplier<DataSource> choice) {
+        return BeanProxies.intercept(source, "getConnection", call -> {
+            Method method = ClassUtils.getMethodIfAvailable(
+                    DataSource.class, "getConnection", call.getMethod().getParameterTypes());
+            if (method != null) {
+                return AopUtils.invokeJoinpointUsingReflection(choice.get(), method, call.getArguments());
+            }
+            Assert.state(
+                    !Concordat.isActive(),
+                    "This connection would commit alone; call getConnection() without arguments");
+            return call.proceed();
+        });
+    }
+
+    /** Spring's data sources that have no connections of their own. */
+    private static final class Delegates {
+        /** Returns null for any other data source. */
+        static DataSource wrapTargets(DataSource source, UnaryOperator<DataSource> wrap) {
+            if (source instanceof DelegatingDataSource decorator && decorator.getTargetDataSource() != null) {
+                decorator.setTargetDataSource(wrap.apply(decorator.getTargetDataSource()));
+                return source;
+            }
+
+            boolean onlyRoutes =
+                    ClassUtils.getMethod(source.getClass(), "getConnection").getDeclaringClass()
+                            == AbstractRoutingDataSource.class;
+            if (!onlyRoutes) {
+                return null;
+            }
+
+            Routers.register(source);
+
+            // Tenants come and go, so a target is wrapped when it is chosen. The router's own map stays as it is.
+            Map<DataSource, DataSource> wrapped = new ConcurrentReferenceHashMap<>();
+            return redirect(source, () -> wrapped.computeIfAbsent(Routers.target(source), wrap));
+        }
+    }
+}

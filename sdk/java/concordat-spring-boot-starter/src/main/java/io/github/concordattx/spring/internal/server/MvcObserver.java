@@ -1,0 +1,53 @@
+package io.github.concordattx.spring.internal.server;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.servlet.ConcordatFilter;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import org.springframework.core.MethodParameter;
+import org.springframework.core.PriorityOrdered;
+import org.springframework.http.MediaType;
+import org.springframework.http.converter.HttpMessageConverter;
+import org.springframework.http.server.ServerHttpRequest;
+import org.springframework.http.server.ServerHttpResponse;
+import org.springframework.http.server.ServletServerHttpRequest;
+import org.springframework.web.bind.annotation.ControllerAdvice;
+import org.springframework.web.servlet.HandlerExceptionResolver;
+import org.springframework.web.servlet.ModelAndView;
+import org.springframework.web.servlet.mvc.method.annotation.ResponseBodyAdvice;
+
+/** Tells the filter how a controller has ended, which its response alone does not show. It changes no response. */
+@ControllerAdvice
+final class MvcObserver implements HandlerExceptionResolver, ResponseBodyAdvice<Object>, PriorityOrdered {
+    /** It must see an exception before an {@code @ExceptionHandler} turns it into a success. */
+    @Override
+    public int getOrder() {
+        return HIGHEST_PRECEDENCE;
+    }
+
+    @Override
+    public ModelAndView resolveException(
+            HttpServletRequest request, HttpServletResponse response, Object handler, Exception error) {
+        ConcordatFilter.handlerFailed(request, error);
+        return null;
+    }
+
+    @Override
+    public boolean supports(MethodParameter returnType, Class<? extends HttpMessageConverter<?>> converter) {
+        return Concordat.isActive();
+    }
+
+    @Override
+    public Object beforeBodyWrite(
+            Object body,
+            MethodParameter returnType,
+            MediaType contentType,
+            Class<? extends HttpMessageConverter<?>> converter,
+            ServerHttpRequest request,
+            ServerHttpResponse response) {
+        if (request instanceof ServletServerHttpRequest servlet) {
+            ConcordatFilter.handlerReturned(servlet.getServletRequest());
+        }
+        return body;
+    }
+}

@@ -1,0 +1,28 @@
+package io.github.concordattx.spring.internal.server;
+
+import java.util.stream.Stream;
+import org.springframework.boot.context.properties.bind.Binder;
+import org.springframework.core.env.Environment;
+
+/** Finds how many requests the embedded server can run at once. Each held transaction reserves one of these threads. */
+public final class ServerThreads {
+    private static final int DEFAULT = 200;
+    private static final int FIRST_JAVA_WITH_VIRTUAL_THREADS = 21;
+
+    private ServerThreads() {}
+
+    public static int count(Environment environment, int javaVersion) {
+        Binder binder = Binder.get(environment);
+        boolean virtual =
+                binder.bind("spring.threads.virtual.enabled", Boolean.class).orElse(false);
+        if (virtual && javaVersion >= FIRST_JAVA_WITH_VIRTUAL_THREADS) {
+            return Integer.MAX_VALUE;
+        }
+
+        return Stream.of("server.tomcat.threads.max", "server.jetty.threads.max", "server.undertow.threads.worker")
+                .map(property -> binder.bind(property, Integer.class).orElse(0))
+                .filter(count -> count > 0)
+                .findFirst()
+                .orElse(DEFAULT);
+    }
+}

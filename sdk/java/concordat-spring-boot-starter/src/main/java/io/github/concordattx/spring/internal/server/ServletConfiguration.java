@@ -1,0 +1,228 @@
+package io.github.concordattx.spring.internal.server;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.Route;
+import io.github.concordattx.Service;
+import io.github.concordattx.Tracing;
+import io.github.concordattx.servlet.ConcordatFilter;
+import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import io.github.concordattx.spring.internal.support.TestModeConfiguration;
+import jakarta.servlet.DispatcherType;
+import jakarta.servlet.Filter;
+import jakarta.servlet.ServletException;
+import jakarta.servlet.http.HttpServletRequest;
+import jakarta.servlet.http.HttpServletResponse;
+import java.io.IOException;
+import java.util.List;
+import java.util.function.Function;
+import java.util.stream.Stream;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnMissingFilterBean;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnWebApplication;
+import org.springframework.boot.web.servlet.FilterRegistrationBean;
+import org.springframework.context.SmartLifecycle;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.support.DefaultLifecycleProcessor;
+import org.springframework.core.Ordered;
+import org.springframework.core.PriorityOrdered;
+import org.springframework.core.SpringProperties;
+import org.springframework.core.env.Environment;
+import org.springframework.http.server.PathContainer;
+import org.springframework.util.StringUtils;
+import org.springframework.web.servlet.HandlerExceptionResolver;
+import org.springframework.web.servlet.HandlerInterceptor;
+import org.springframework.web.servlet.HandlerMapping;
+import org.springframework.web.servlet.handler.MappedInterceptor;
+import org.springframework.web.util.pattern.PathPattern;
+import org.springframework.web.util.pattern.PathPatternParser;
+
+/** Makes a servlet application a service. */
+@Configuration(proxyBeanMethods = false)
+@ConditionalOnWebApplication(type = ConditionalOnWebApplication.Type.SERVLET)
+public final class ServletConfiguration {
+    private static final int MAX_NAME = 64;
+
+    @Bean
+    @ConditionalOnMissingBean
+    Service concordatService(
+            ConcordatProperties properties, Environment environment, Tracing tracing, ListableBeanFactory beans) {
+        ConcordatProperties.Service options = properties.service();
+        Service.Builder service = Service.builder()
+                .signingKeys(properties.keys())
+                .requireKey(properties.acceptsTransactions() && !TestModeConfiguration.isOn(beans) && !isTrainingRun())
+                .tracing(tracing)
+                .name(StringUtils.hasText(options.name()) ? options.name() : applicationName(environment))
+                .threads(
+                        options.threads() != null
+                                ? options.threads()
+                                : ServerThreads.count(
+                                        environment, Runtime.version().feature()));
+        if (options.maxHolds() != null) {
+            service.maxHolds(options.maxHolds());
+        }
+        return service.build();
+    }
+
+    /** A build step creates the beans and exits, to fill an archive of classes. It serves no request. */
+    private static boolean isTrainingRun() {
+        return "onRefresh".equalsIgnoreCase(SpringProperties.getProperty(DefaultLifecycleProcessor.EXIT_PROPERTY_NAME));
+    }
+
+    /** Spring allows any name, and installing the starter must not keep an application from starting. */
+    public static String applicationName(Environment environment) {
+        String name = environment.getProperty("spring.application.name", "").replaceAll("[^A-Za-z0-9._-]", "-");
+        return name.isEmpty() ? null : name.substring(0, Math.min(name.length(), MAX_NAME));
+    }
+
+    /** Applications often give their CORS filter the highest precedence, and only PriorityOrdered comes before that. */
+    private static final class First extends FilterRegistrationBean<Filter> implements PriorityOrdered {
+        First(Filter filter) {
+            super(filter);
+            setOrder(HIGHEST_PRECEDENCE);
+        }
+    }
+
+    @Bean
+    FilterRegistrationBean<Filter> concordatEndOfHoldFilter(Service service, ConcordatProperties properties) {
+        return new First(ConcordatFilter.beforeSecurity(service, routes(properties)));
+    }
+
+    @Bean
+    @ConditionalOnMissingFilterBean
+    public FilterRegistrationBean<ConcordatFilter> concordatFilter(Service service, ConcordatProperties properties) {
+        ConcordatFilter filter = new ConcordatFilter(service, routes(properties));
+
+        FilterRegistrationBean<ConcordatFilter> registration = new FilterRegistrationBean<>(filter);
+        registration.setOrder(0); // after Spring Session and Spring Security
+        return registration;
+    }
+
+    private static Function<HttpServletRequest, Route> routes(ConcordatProperties properties) {
+        Route others = properties.service().toRoute();
+        List<Rule> rules = properties.routes().stream()
+                .flatMap(entry -> entry.paths().stream().map(path -> Rule.of(path, entry, properties.service())))
+                .toList();
+
+        return request -> rules.stream()
+                .filter(rule -> rule.matches(request))
+                .findFirst()
+                .map(Rule::route)
+                .orElse(others);
+    }
+
+    private record Rule(PathPattern pattern, List<String> methods, Route route) {
+        static Rule of(String path, ConcordatProperties.RouteOverride entry, ConcordatProperties.Service defaults) {
+            PathPatternParser parser = PathPatternParser.defaultInstance;
+            PathPattern pattern = parser.parse(parser.initFullPathPattern(path));
+            return new Rule(pattern, entry.methods(), entry.toRoute(path, defaults));
+        }
+
+        /** Covers the variations that may reach the same handler: HEAD for GET, and additional slashes. */
+        boolean matches(HttpServletRequest request) {
+            String method = request.getMethod();
+            boolean methodMatches = methods.isEmpty()
+                    || methods.stream()
+                            .anyMatch(listed -> listed.equalsIgnoreCase(method)
+                                    || (listed.equalsIgnoreCase("GET") && method.equals("HEAD")));
+
+            String path = request.getRequestURI()
+                    .substring(request.getContextPath().length())
+                    .replaceAll("/+", "/");
+            return methodMatches
+                    && Stream.of(path, StringUtils.trimTrailingCharacter(path, '/'))
+                            .map(PathContainer::parsePath)
+                            .anyMatch(pattern::matches);
+        }
+    }
+
+    /** Sessions, authentication and error pages take no part, and a strict data source must not refuse them. */
+    @Bean
+    FilterRegistrationBean<Filter> concordatLocalWorkFilter() {
+        FilterRegistrationBean<Filter> registration = new FilterRegistrationBean<>((request, response, chain) -> {
+            try {
+                Concordat.local(() -> chain.doFilter(request, response));
+            } catch (IOException | ServletException | RuntimeException e) {
+                throw e;
+            } catch (Exception e) {
+                throw new ServletException(e);
+            }
+        });
+        registration.setDispatcherTypes(DispatcherType.REQUEST, DispatcherType.ASYNC, DispatcherType.ERROR);
+        registration.setOrder(Ordered.HIGHEST_PRECEDENCE);
+        return registration;
+    }
+
+    /** Held transactions can finish only while the web server still accepts requests. */
+    @Bean
+    SmartLifecycle concordatDrain(Service service, ConcordatProperties properties) {
+        return new AtStop(
+                SmartLifecycle.DEFAULT_PHASE,
+                () -> service.drain(properties.service().drainTimeout()));
+    }
+
+    /** After-commit callbacks are awaited after the web server has stopped, and before executors and pools do. */
+    @Bean
+    SmartLifecycle concordatStop(Service service) {
+        return new AtStop(SmartLifecycle.DEFAULT_PHASE - 4096, service::stop);
+    }
+
+    private static final class AtStop implements SmartLifecycle {
+        private final int phase;
+        private final Runnable action;
+        private volatile boolean running;
+
+        AtStop(int phase, Runnable action) {
+            this.phase = phase;
+            this.action = action;
+        }
+
+        @Override
+        public int getPhase() {
+            return phase;
+        }
+
+        @Override
+        public void start() {
+            running = true;
+        }
+
+        @Override
+        public void stop() {
+            action.run();
+            running = false;
+        }
+
+        @Override
+        public boolean isRunning() {
+            return running;
+        }
+    }
+
+    @Configuration(proxyBeanMethods = false)
+    @ConditionalOnClass(HandlerExceptionResolver.class)
+    static final class Mvc {
+        /** It is no candidate, so that an application can still inject Spring's own resolver by its type. */
+        @Bean(defaultCandidate = false)
+        MvcObserver concordatMvcObserver() {
+            return new MvcObserver();
+        }
+
+        /** Spring adds a bean of this type to every handler mapping. */
+        @Bean(defaultCandidate = false)
+        MappedInterceptor concordatPatternInterceptor() {
+            return new MappedInterceptor(null, new HandlerInterceptor() {
+                @Override
+                public boolean preHandle(HttpServletRequest request, HttpServletResponse response, Object handler) {
+                    if (request.getAttribute(HandlerMapping.BEST_MATCHING_PATTERN_ATTRIBUTE)
+                            instanceof String pattern) {
+                        ConcordatFilter.matched(request, pattern);
+                    }
+                    return true;
+                }
+            });
+        }
+    }
+}

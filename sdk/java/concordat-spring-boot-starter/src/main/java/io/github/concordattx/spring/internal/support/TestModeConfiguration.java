@@ -1,0 +1,26 @@
+package io.github.concordattx.spring.internal.support;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.TestMode;
+import org.springframework.beans.factory.ListableBeanFactory;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Primary;
+
+/** The beans of {@code ConcordatTestMode}. It is no {@code @Configuration}, so that no component scan finds it. */
+public final class TestModeConfiguration {
+    /** It creates no bean, so a post-processor may ask. */
+    public static boolean isOn(ListableBeanFactory beans) {
+        return beans.getBeanNamesForType(TestMode.class, true, false).length > 0;
+    }
+
+    @Bean
+    TestMode concordatTestMode() {
+        return new TestMode();
+    }
+
+    @Bean
+    @Primary
+    Concordat concordatTestClient(TestMode mode) {
+        return mode.client();
+    }
+}

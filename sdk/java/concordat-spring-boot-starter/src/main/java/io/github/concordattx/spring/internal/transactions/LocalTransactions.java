@@ -1,0 +1,102 @@
+package io.github.concordattx.spring.internal.transactions;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.LocalScope;
+import java.util.Collection;
+import java.util.IdentityHashMap;
+import java.util.List;
+import java.util.Map;
+import org.springframework.core.task.TaskDecorator;
+import org.springframework.transaction.TransactionExecution;
+import org.springframework.transaction.TransactionExecutionListener;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** Fits the transactions of one Spring transaction manager into the run of their thread. */
+public final class LocalTransactions implements TransactionExecutionListener {
+    private record Open(LocalTransactions manager, LocalScope scope, BrokerTransactions brokers) {}
+
+    /** The transactions that have begun in a run on this thread, including nested and suspended ones. */
+    private static final ThreadLocal<Map<TransactionExecution, Open>> OPEN =
+            ThreadLocal.withInitial(IdentityHashMap::new);
+
+    /** Lasts from beforeBegin to afterBegin, between which a broker's own transaction manager binds its session. */
+    private static final ThreadLocal<List<Object>> EARLIER_BROKER_SESSIONS = ThreadLocal.withInitial(List::of);
+
+    private final List<String> cleanupClasses;
+    private final TaskDecorator decorator;
+
+    public LocalTransactions(List<String> cleanupClasses, TaskDecorator decorator) {
+        this.cleanupClasses = cleanupClasses;
+        this.decorator = decorator;
+    }
+
+    /** Spring tells no listener of the end if a synchronization throws a TransactionException before the commit. */
+    private static Collection<Open> unfinished() {
+        OPEN.get().keySet().removeIf(TransactionExecution::isCompleted);
+        return OPEN.get().values();
+    }
+
+    /** Returns whether code with NOT_SUPPORTED, which may write, has suspended a local transaction of a run. */
+    public static boolean isSuspendedInRun() {
+        return Concordat.isActive()
+                && !unfinished().isEmpty()
+                && TransactionSynchronizationManager
+                        .isSynchronizationActive() // false while the next transaction begins
+                && !TransactionSynchronizationManager.isActualTransactionActive()
+                && !TransactionSynchronizationManager.isCurrentTransactionReadOnly();
+    }
+
+    /** A second transaction of this manager means that the first is suspended. */
+    @Override
+    public void beforeBegin(TransactionExecution transaction) {
+        boolean mayWriteAlone = Concordat.isActive() && !transaction.isNested() && !transaction.isReadOnly();
+        if (mayWriteAlone && unfinished().stream().anyMatch(open -> equals(open.manager))) {
+            throw Suspension.refuseTemplate("REQUIRES_NEW");
+        }
+
+        if (Concordat.isActive()) {
+            EARLIER_BROKER_SESSIONS.set(BrokerTransactions.sessions());
+        }
+    }
+
+    @Override
+    public void afterBegin(TransactionExecution transaction, Throwable failure) {
+        if (failure != null || !Concordat.isActive()) {
+            return;
+        }
+
+        BrokerTransactions brokers = new BrokerTransactions(EARLIER_BROKER_SESSIONS.get());
+        EARLIER_BROKER_SESSIONS.remove();
+
+        OPEN.get().put(transaction, new Open(this, LocalScope.begin(), brokers));
+        if (!transaction.isNested() && TransactionSynchronizationManager.isSynchronizationActive()) {
+            TransactionSynchronizationManager.registerSynchronization(new CommitHooks(cleanupClasses, decorator));
+            TransactionSynchronizationManager.registerSynchronization(brokers);
+        }
+    }
+
+    @Override
+    public void beforeCommit(TransactionExecution transaction) {
+        Open open = OPEN.get().get(transaction);
+        if (open != null && !transaction.isNested()) {
+            open.brokers.refuseIfAny();
+        }
+    }
+
+    @Override
+    public void afterCommit(TransactionExecution transaction, Throwable failure) {
+        end(transaction, failure != null);
+    }
+
+    @Override
+    public void afterRollback(TransactionExecution transaction, Throwable failure) {
+        end(transaction, true);
+    }
+
+    private static void end(TransactionExecution transaction, boolean rolledBack) {
+        Open open = OPEN.get().remove(transaction);
+        if (open != null && rolledBack && !transaction.isReadOnly()) {
+            open.scope.rolledBack();
+        }
+    }
+}

@@ -1,0 +1,66 @@
+package io.github.concordattx.spring.internal.transactions;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.FrameworkHook;
+import io.github.concordattx.Outcome;
+import io.github.concordattx.Work;
+import io.github.concordattx.spring.internal.support.ClassPath;
+import java.util.Optional;
+import java.util.ServiceLoader;
+import java.util.function.Consumer;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+
+/** Fits what Spring has bound to a caller's thread into its runs. It is public only for {@link ServiceLoader}. */
+public final class SpringHook implements FrameworkHook {
+    public static final boolean TRANSACTIONS =
+            ClassPath.has("org.springframework.transaction.TransactionExecutionListener");
+    static final boolean JPA = ClassPath.has("org.springframework.orm.jpa.EntityManagerHolder")
+            && ClassPath.has("jakarta.persistence.EntityManager");
+
+    /** A failed run detaches all entities. A retry would change a detached one, and commit without that change. */
+    @Override
+    public Optional<String> obstacleToRetry() {
+        if (JPA && !inLocalTransaction() && PersistenceContexts.mayHaveEntities()) {
+            return Optional.of(
+                    "the persistence context had entities from before the transaction, and changes to them would be lost."
+                            + " Load them inside the transaction, or set spring.jpa.open-in-view=false");
+        }
+        return Optional.empty();
+    }
+
+    @Override
+    public <T, E extends Throwable> T aroundRun(Work<T, E> function, boolean testMode) throws E {
+        if (JPA) {
+            PersistenceContexts.clearUnlessCommitted();
+        }
+        if (!inLocalTransaction()) {
+            return function.call();
+        }
+        if (!testMode) {
+            throw new IllegalStateException(
+                    "A Concordat transaction cannot start inside a local one, which would commit alone."
+                            + " Put @ConcordatTransaction on the outermost @Transactional method. In a test, use @ConcordatTestMode");
+        }
+
+        // The run is a savepoint in the test's transaction. The fixtures belong before it, and its own changes inside.
+        Concordat.local(SpringHook::flush);
+        T result = function.call();
+        flush();
+        return result;
+    }
+
+    @Override
+    public boolean followLocalTransaction(Consumer<Outcome> callback) {
+        return inLocalTransaction() && OrdinaryCallback.register(callback);
+    }
+
+    private static void flush() {
+        if (JPA) {
+            PersistenceContexts.flush();
+        }
+    }
+
+    private static boolean inLocalTransaction() {
+        return TRANSACTIONS && TransactionSynchronizationManager.isActualTransactionActive();
+    }
+}

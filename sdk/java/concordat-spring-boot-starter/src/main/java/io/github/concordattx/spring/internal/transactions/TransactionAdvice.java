@@ -1,0 +1,130 @@
+package io.github.concordattx.spring.internal.transactions;
+
+import io.github.concordattx.Concordat;
+import io.github.concordattx.Transaction;
+import io.github.concordattx.spring.ConcordatTransaction;
+import java.lang.reflect.Method;
+import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Future;
+import org.aopalliance.intercept.MethodInterceptor;
+import org.aopalliance.intercept.MethodInvocation;
+import org.springframework.aop.Advisor;
+import org.springframework.aop.Pointcut;
+import org.springframework.aop.ProxyMethodInvocation;
+import org.springframework.aop.support.AopUtils;
+import org.springframework.aop.support.ComposablePointcut;
+import org.springframework.aop.support.DefaultPointcutAdvisor;
+import org.springframework.aop.support.annotation.AnnotationMatchingPointcut;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.boot.convert.DurationStyle;
+import org.springframework.core.MethodClassKey;
+import org.springframework.core.Ordered;
+import org.springframework.core.ReactiveAdapterRegistry;
+import org.springframework.core.annotation.AnnotatedElementUtils;
+import org.springframework.core.env.Environment;
+import org.springframework.util.ClassUtils;
+import org.springframework.util.ReflectionUtils;
+
+/** Runs the methods that have {@link ConcordatTransaction}. */
+public final class TransactionAdvice implements MethodInterceptor {
+    /** Outside the advice of {@code @Transactional}, so that each run has its own local transaction. */
+    static final int ORDER = Ordered.LOWEST_PRECEDENCE - 1;
+
+    private record Definition(Transaction transaction, List<Class<? extends Throwable>> noRollbackFor) {}
+
+    /** The end of a method that lets its transaction commit. */
+    private record Ending(Object value, Throwable thrown) {}
+
+    private final ObjectProvider<Concordat> client;
+    private final Environment environment;
+    private final Map<MethodClassKey, Definition> definitions = new ConcurrentHashMap<>();
+
+    public TransactionAdvice(ObjectProvider<Concordat> client, Environment environment) {
+        this.client = client;
+        this.environment = environment;
+    }
+
+    public Advisor advisor() {
+        Pointcut onMethod = new AnnotationMatchingPointcut(null, ConcordatTransaction.class, true);
+        Pointcut onClass = new AnnotationMatchingPointcut(ConcordatTransaction.class, true);
+        DefaultPointcutAdvisor advisor =
+                new DefaultPointcutAdvisor(new ComposablePointcut(onMethod).union(onClass), this);
+        advisor.setOrder(ORDER);
+        return advisor;
+    }
+
+    /** Returns the annotation that applies to a method, or null. */
+    static ConcordatTransaction find(Method method, Class<?> type) {
+        ConcordatTransaction own = AnnotatedElementUtils.findMergedAnnotation(
+                AopUtils.getMostSpecificMethod(method, type), ConcordatTransaction.class);
+        return own != null ? own : AnnotatedElementUtils.findMergedAnnotation(type, ConcordatTransaction.class);
+    }
+
+    @Override
+    public Object invoke(MethodInvocation call) throws Throwable {
+        if (ReflectionUtils.isObjectMethod(call.getMethod())) {
+            return call.proceed();
+        }
+
+        Definition definition = definition(call.getMethod(), AopUtils.getTargetClass(call.getThis()));
+        Ending ending = definition.transaction.call(() -> run(call, definition)).value();
+        if (ending.thrown != null) {
+            throw ending.thrown;
+        }
+        return ending.value;
+    }
+
+    private static Ending run(MethodInvocation call, Definition definition) throws Throwable {
+        Object value;
+        try {
+            // An invocation passes through the remaining advice only once, and a retry needs it again.
+            value = ((ProxyMethodInvocation) call).invocableClone().proceed();
+        } catch (Throwable e) {
+            if (definition.noRollbackFor.stream().anyMatch(type -> type.isInstance(e))) {
+                return new Ending(null, e);
+            }
+            throw e;
+        }
+
+        boolean unfinished = value instanceof Future<?> future
+                ? !future.isDone()
+                : value != null && ReactiveAdapterRegistry.getSharedInstance().getAdapter(value.getClass()) != null;
+        if (unfinished) {
+            throw new IllegalStateException(
+                    "A @ConcordatTransaction method must finish its work before it returns; wait for the "
+                            + value.getClass().getSimpleName());
+        }
+        if (value instanceof Future<?> future) {
+            future.get(); // A failed future is the method's way to throw.
+        }
+        return new Ending(value, null);
+    }
+
+    private Definition definition(Method method, Class<?> type) {
+        MethodClassKey key = new MethodClassKey(method, type);
+        Definition definition = definitions.get(key);
+        if (definition == null) { // computeIfAbsent would hold a lock while Spring creates the client
+            ConcordatTransaction options = find(method, type);
+            Transaction transaction = client.getObject()
+                    .transaction()
+                    .name(
+                            options.name().isEmpty()
+                                    ? ClassUtils.getQualifiedMethodName(method, type)
+                                    : resolve(options.name()))
+                    .timeout(DurationStyle.detectAndParse(resolve(options.timeout())))
+                    .deadline(DurationStyle.detectAndParse(resolve(options.deadline())))
+                    .maxRetries(options.maxRetries())
+                    .hold(options.hold())
+                    .isolation(options.isolation());
+            definition = new Definition(transaction, List.of(options.noRollbackFor()));
+            definitions.put(key, definition);
+        }
+        return definition;
+    }
+
+    private String resolve(String text) {
+        return environment.resolveRequiredPlaceholders(text);
+    }
+}

@@ -1,0 +1,55 @@
+package io.github.concordattx.spring.internal.transactions;
+
+import io.github.concordattx.spring.internal.support.ConcordatProperties;
+import java.util.ArrayList;
+import java.util.List;
+import org.springframework.aop.Advisor;
+import org.springframework.beans.factory.ObjectProvider;
+import org.springframework.beans.factory.config.BeanDefinition;
+import org.springframework.beans.factory.config.BeanPostProcessor;
+import org.springframework.boot.autoconfigure.condition.ConditionalOnClass;
+import org.springframework.context.annotation.Bean;
+import org.springframework.context.annotation.Configuration;
+import org.springframework.context.annotation.Role;
+import org.springframework.core.env.Environment;
+import org.springframework.core.task.TaskDecorator;
+import org.springframework.core.task.support.CompositeTaskDecorator;
+import org.springframework.transaction.ConfigurableTransactionManager;
+import org.springframework.transaction.PlatformTransactionManager;
+import org.springframework.transaction.TransactionExecutionListener;
+
+/**
+ * Observes the application's transaction managers. They stay in charge: one manager for the whole run would make all
+ * {@code @Transactional} methods share a persistence context and a route, and one caught exception would doom them all.
+ */
+@Configuration(proxyBeanMethods = false)
+@ConditionalOnClass(TransactionExecutionListener.class)
+public final class TransactionConfiguration {
+    /** Spring Boot would add a listener only to the manager that it creates itself. */
+    @Bean
+    static BeanPostProcessor concordatTransactionManagerPostProcessor(
+            Environment environment, ObjectProvider<TaskDecorator> decorators) {
+        TaskDecorator all =
+                task -> new CompositeTaskDecorator(decorators.orderedStream().toList()).decorate(task);
+        List<String> cleanupClasses = ConcordatProperties.bind(environment).cleanupSynchronizations();
+        return new BeanPostProcessor() {
+            @Override
+            public Object postProcessBeforeInitialization(Object bean, String name) {
+                if (bean instanceof PlatformTransactionManager
+                        && bean instanceof ConfigurableTransactionManager manager) {
+                    List<TransactionExecutionListener> listeners =
+                            new ArrayList<>(manager.getTransactionExecutionListeners());
+                    listeners.add(new LocalTransactions(cleanupClasses, all));
+                    manager.setTransactionExecutionListeners(listeners);
+                }
+                return bean;
+            }
+        };
+    }
+
+    @Bean
+    @Role(BeanDefinition.ROLE_INFRASTRUCTURE)
+    static Advisor concordatSuspensionAdvisor(Environment environment) {
+        return Suspension.advisor(ConcordatProperties.bind(environment).allowSuspension());
+    }
+}

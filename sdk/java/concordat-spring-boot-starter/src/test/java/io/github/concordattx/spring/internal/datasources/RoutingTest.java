@@ -1,0 +1,194 @@
+package io.github.concordattx.spring.internal.datasources;
+
+import static org.assertj.core.api.Assertions.assertThat;
+import static org.assertj.core.api.Assertions.assertThatThrownBy;
+
+import com.baomidou.dynamic.datasource.DynamicRoutingDataSource;
+import com.baomidou.dynamic.datasource.ds.ItemDataSource;
+import com.baomidou.dynamic.datasource.toolkit.DynamicDataSourceContextHolder;
+import io.github.concordattx.Concordat;
+import io.github.concordattx.ConcordatDataSource;
+import io.github.concordattx.TestMode;
+import io.github.concordattx.Transaction;
+import io.github.concordattx.spring.ConcordatAutoConfiguration;
+import io.github.concordattx.spring.H2;
+import io.github.concordattx.spring.internal.transactions.LocalTransactions;
+import java.sql.Connection;
+import java.sql.SQLException;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import javax.sql.DataSource;
+import org.junit.jupiter.api.Test;
+import org.springframework.boot.autoconfigure.AutoConfigurations;
+import org.springframework.boot.test.context.runner.ApplicationContextRunner;
+import org.springframework.jdbc.datasource.AbstractDataSource;
+import org.springframework.jdbc.datasource.DelegatingDataSource;
+import org.springframework.jdbc.datasource.LazyConnectionDataSourceProxy;
+import org.springframework.jdbc.datasource.lookup.AbstractRoutingDataSource;
+import org.springframework.jdbc.support.JdbcTransactionManager;
+import org.springframework.transaction.support.TransactionSynchronization;
+import org.springframework.transaction.support.TransactionSynchronizationManager;
+import org.springframework.transaction.support.TransactionTemplate;
+
+class RoutingTest {
+    private final ApplicationContextRunner runner = new ApplicationContextRunner()
+            .withConfiguration(AutoConfigurations.of(ConcordatAutoConfiguration.class))
+            .withBean(TestMode.class);
+    private final Transaction transaction = new TestMode().client().transaction();
+    private final DataSource a = new H2();
+    private final DataSource b = new H2();
+    private String tenant = "a";
+
+    class Router extends AbstractRoutingDataSource {
+        final Map<Object, Object> targets = new HashMap<>(Map.of("a", a));
+
+        Router() {
+            setTargetDataSources(targets);
+            setDefaultTargetDataSource(a);
+        }
+
+        @Override
+        protected Object determineCurrentLookupKey() {
+            return tenant;
+        }
+    }
+
+    class UnknownRouter extends AbstractDataSource {
+        private final Map<String, DataSource> targets;
+
+        UnknownRouter(DataSource first, DataSource second) {
+            targets = Map.of("a", first, "b", second);
+        }
+
+        @Override
+        public Connection getConnection() throws SQLException {
+            return targets.get(tenant).getConnection();
+        }
+
+        @Override
+        public Connection getConnection(String user, String password) throws SQLException {
+            return getConnection();
+        }
+    }
+
+    private void insertForEachTenant(DataSource router, String value) {
+        for (String name : List.of("a", "b")) {
+            tenant = name;
+            H2.insert(router, value + " " + name);
+        }
+    }
+
+    private void assertRoutesAndTakesPart(DataSource router) {
+        insertForEachTenant(router, "outside");
+        transaction.run(() -> insertForEachTenant(router, "committed"));
+        assertThatThrownBy(() -> transaction.run(() -> {
+                    insertForEachTenant(router, "rolled back");
+                    Concordat.setRollbackOnly("declined");
+                }))
+                .hasMessageContaining("declined");
+
+        assertThat(H2.rows(a)).containsExactly("committed a", "outside a");
+        assertThat(H2.rows(b)).containsExactly("committed b", "outside b");
+    }
+
+    @Test
+    void aTenantCanBeAddedToTheRoutersMap() {
+        runner.withBean(Router.class, Router::new).run(context -> {
+            Router router = context.getBean(Router.class);
+            router.targets.put("b", b);
+            router.afterPropertiesSet();
+            assertRoutesAndTakesPart(router);
+        });
+    }
+
+    @Test
+    void thePoolsOfDynamicDatasourceTakePartAlsoIfTheyAreAddedLater() {
+        DataSource fromProperties = new ItemDataSource("a", a, a, false, false, null);
+        runner.withBean(
+                        DynamicRoutingDataSource.class,
+                        () -> new DynamicRoutingDataSource(List.of(() -> Map.of("a", fromProperties))))
+                .run(context -> {
+                    DynamicRoutingDataSource router = context.getBean(DynamicRoutingDataSource.class);
+                    router.addDataSource("b_1", b); // the group b
+
+                    assertRoutesAndTakesPart(new DelegatingDataSource(router) {
+                        @Override
+                        public Connection getConnection() throws SQLException {
+                            DynamicDataSourceContextHolder.push(tenant);
+                            try {
+                                return super.getConnection();
+                            } finally {
+                                DynamicDataSourceContextHolder.poll();
+                            }
+                        }
+                    });
+                });
+    }
+
+    @Test
+    void theTargetsOfARouterBehindALazyProxyCanBeReplaced() {
+        Router router = new Router();
+        router.afterPropertiesSet();
+        runner.withBean(DataSource.class, () -> new LazyConnectionDataSourceProxy(router))
+                .run(context -> {
+                    router.setTargetDataSources(Map.of("a", a, "b", new DelegatingDataSource(b)));
+                    router.afterPropertiesSet();
+                    assertRoutesAndTakesPart(context.getBean(DataSource.class));
+                });
+    }
+
+    @Test
+    void anUnknownRouterIsRefusedOnlyInATransaction() {
+        runner.withBean(DataSource.class, () -> new UnknownRouter(a, b)).run(context -> {
+            DataSource router = context.getBean(DataSource.class);
+            insertForEachTenant(router, "outside");
+            assertThatThrownBy(() -> transaction.run(() -> insertForEachTenant(router, "inside")))
+                    .hasMessageContaining("wrap the pools behind it");
+            assertThat(H2.rows(a)).containsExactly("outside a");
+        });
+    }
+
+    @Test
+    void anUnknownRouterWorksOverWrappedPools() {
+        runner.withBean(
+                        DataSource.class,
+                        () -> new UnknownRouter(
+                                ConcordatDataSource.ofAnyDatabase(a), ConcordatDataSource.ofAnyDatabase(b)))
+                .run(context -> assertRoutesAndTakesPart(context.getBean(DataSource.class)));
+    }
+
+    @Test
+    void aCommitHookKeepsItsTenant() {
+        runner.withBean(Router.class, Router::new).run(context -> {
+            Router router = context.getBean(Router.class);
+            router.targets.put("b", b);
+            router.afterPropertiesSet();
+            JdbcTransactionManager manager = new JdbcTransactionManager(router);
+            manager.addListener(new LocalTransactions(List.of(), task -> task));
+            TransactionSynchronization hook = new TransactionSynchronization() {
+                @Override
+                public void afterCommit() {
+                    H2.insert(router, "hook");
+                }
+            };
+
+            transaction.run(() -> {
+                tenant = "b";
+                new TransactionTemplate(manager)
+                        .executeWithoutResult(
+                                status -> TransactionSynchronizationManager.registerSynchronization(hook));
+                tenant = null;
+            });
+        });
+        assertThat(H2.rows(b)).containsExactly("hook");
+    }
+
+    @Test
+    void aPropertyVouchesForAnUnknownPool() {
+        runner.withBean("pool", DataSource.class, () -> new UnknownRouter(a, a))
+                .withPropertyValues("concordat.data-sources.pool.plain-pool=true")
+                .run(context -> transaction.run(() -> H2.insert(context.getBean(DataSource.class), "x")));
+        assertThat(H2.rows(a)).containsExactly("x");
+    }
+}
