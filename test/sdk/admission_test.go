@@ -3,8 +3,8 @@ package sdk
 import (
 	"encoding/json"
 	"slices"
+	"strings"
 	"sync"
-	"sync/atomic"
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
@@ -59,20 +59,23 @@ var admissionCases = []Case{
 	// This is here because it stops every commit of its server for a moment. It comes first because it allows no retry,
 	// and after a new epoch the receipts that the pool remembers cause one.
 	{Name: "cluster/a caller accepts that its branch is busy, because the agent is committing it", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
-		x := c.Row("a")
-		var finish atomic.Pointer[func()]
+		x, busy, waits := c.Row("a"), c.Event("the branch is busy"), c.Event("the caller waits for the agent")
 		p := proxy(c, on{submit: func(n int, request *Message) *Message {
 			if n == 1 {
-				f := beginCommit(c, request.Field("id"))
-				finish.Store(&f)
-			} else { // the caller has met the busy branch, and waits for the agent
-				(*finish.Load())()
+				c.Go(func() { commitSlowly(c, request.Field("id"), func() { busy.Set(); waits.Wait() }) })
+			}
+			if !busy.IsSet() { // a Submit that merely waited in the proxy could count as unanswered
+				return rejection(503, "NOT_READY", "RESEND")
+			}
+
+			if handedOver := strings.Contains(request.Field("receipts"), "="); handedOver {
+				waits.Set()
 			}
 			return c.ToNode(request)
 		}})
 
 		commitsPlainly(c, p, x, "is busy")
-		c.Check(len(p.sent(submit)) > 1, "the caller has not waited for the commit of its branch")
+		c.Check(waits.IsSet(), "the caller has not waited for the commit of its branch")
 	}},
 
 	{Name: "L5/a server that is not admitted yet is a conflict", Layer: DatabaseRule, Run: func(c *C) {
@@ -153,9 +156,9 @@ var admissionCases = []Case{
 	}},
 }
 
-// beginCommit does what an agent does with the prepared branch of an id, but waits for a standby until finish.
-// Meanwhile, PostgreSQL tells other sessions that the branch "is busy".
-func beginCommit(c *C, id string) (finish func()) {
+// commitSlowly commits the prepared branch of an id, as an agent would, but waits for a standby while meanwhile runs.
+// PostgreSQL then tells other sessions that the branch "is busy".
+func commitSlowly(c *C, id string, meanwhile func()) {
 	requireStandbys := func(names string) {
 		c.A.Do(c, "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'")
 		c.A.Do(c, "SELECT pg_reload_conf()")
@@ -165,17 +168,16 @@ func beginCommit(c *C, id string) (finish func()) {
 
 	commit := "COMMIT PREPARED '" + c.A.Column(c, "SELECT gid FROM pg_prepared_xacts WHERE starts_with(gid, '"+id+":')")[0] + "'"
 	requireStandbys("nobody")
-	committed := c.Go(func() {
+	defer requireStandbys("")
+	c.Go(func() {
 		_, err := c.A.Exec(commit)
 		c.Check(err == nil, "%s: %v", commit, err)
 	})
-	finish = sync.OnceFunc(func() { requireStandbys(""); committed() })
-	c.Cleanup(finish)
 
 	c.Eventually("the commit waits for a standby", func() bool {
 		return slices.Contains(c.A.Column(c, "SELECT query FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), commit)
 	})
-	return finish
+	meanwhile()
 }
 
 // A form returns a transaction that runs first in its caller, and then does the work.

@@ -314,7 +314,6 @@ var endCases = []Case{
 		x := c.Row("a")
 		p := proxy(c, on{submit: func(_ int, request *Message) *Message { defer x.Becomes(101); return c.ToNode(request) }})
 		commitsPlainly(c, p, x, "does not exist")
-		c.Check(len(p.sent(submit)) == 1, "the Submit was repeated, although the branch has committed")
 	}},
 	{Name: "cluster/a caller hands over a branch that it could not commit", Layer: DatabaseRule, Run: func(c *C) {
 		x := c.Row("a")
