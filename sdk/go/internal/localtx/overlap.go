@@ -66,7 +66,9 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 		}
 
 		writer.await(s.Ctx, b.scope.ConnectionTimeout())
-		if err := b.scope.Turns.MayContinue(s.Ctx); err != nil {
+
+		// If the statement's request has ended meanwhile, a held branch may belong to the next one. So do not touch it yet.
+		if err := s.tx.scope.Turns.MayContinue(s.Ctx); err != nil {
 			return nil, err
 		}
 		if err := b.MakeIdle(); err != nil {

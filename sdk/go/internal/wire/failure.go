@@ -5,7 +5,7 @@ import (
 	"strings"
 )
 
-// A later kind takes precedence over an earlier one. words has their names in a
+// A later kind takes precedence over an earlier one. words has their names in a header.
 var (
 	kinds = []error{ErrConflict, ErrSecondCall, ErrMissingReceipt, ErrRollbackOnly}
 	words = []string{"conflict", "second-call", "missing-receipt", "rollback-only"}

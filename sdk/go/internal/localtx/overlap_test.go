@@ -1,0 +1,41 @@
+package localtx
+
+import (
+	"context"
+	"errors"
+	"testing"
+	"time"
+
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
+	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
+)
+
+func newScope() *Scope {
+	ctx, failures := context.Background(), wire.NewFailures()
+	return &Scope{Scope: &branch.Scope{Ctx: ctx, LockTimeout: time.Hour, Failures: failures}, Turns: NewTurns(ctx, "id", failures)}
+}
+
+// A statement gives up its turn while it waits for a writer. Its call can fail meanwhile, and the held branch pass to the next.
+func TestWaitingStatementEndsWithItsOwnCall(t *testing.T) {
+	failed, next := newScope(), newScope()
+	b := &Branch{Branch: &branch.Branch{}}
+	b.PassTo(failed)
+	writer := &Tx{scope: failed, branch: b, Writes: branch.Writes{Wrote: true}, goroutine: "another", ended: make(chan struct{})}
+	b.current = writer
+
+	err := failed.Turns.InTurn(context.Background(), func() error {
+		go func() {
+			failed.Turns.End()
+			defer failed.Turns.EndTurn()
+			b.PassTo(next)
+			close(writer.ended)
+		}()
+
+		s := &Statement{Ctx: context.Background(), branch: b, tx: &Tx{scope: failed, branch: b, implicit: true}}
+		_, err := s.awaitWriter()
+		return err
+	})
+	if !errors.Is(err, wire.ErrNoTransaction) {
+		t.Errorf("got the error %v, so the statement would run in the next call", err)
+	}
+}
