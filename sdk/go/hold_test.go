@@ -207,3 +207,28 @@ func TestBranchOfAForgottenStepStaysOpen(t *testing.T) {
 	equal(t, "statements", w.matching(`BEGIN|UPDATE|ROLLBACK[\w ]*`),
 		"BEGIN | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_1 | UPDATE | ROLLBACK TO SAVEPOINT concordat_call_2 | UPDATE")
 }
+
+// The database only tells whether the branch has ever written, so a write of an earlier call must not pass for a shared read's.
+func TestFailingReadIsOrdinaryAfterAnEarlierCallHasWrittenThroughAView(t *testing.T) {
+	for _, status := range []int{http.StatusOK, http.StatusNotFound} {
+		w := newWorld(t)
+		mux := http.NewServeMux()
+		mux.HandleFunc("/view", func(rw http.ResponseWriter, req *http.Request) {
+			_, err := w.db.ExecContext(req.Context(), "TABLE writes")
+			is(t, err, nil)
+			rw.WriteHeader(status)
+		})
+		mux.HandleFunc("/reads", func(_ http.ResponseWriter, req *http.Request) {
+			_, err := w.db.ExecContext(req.Context(), "TABLE a")
+			is(t, err, nil)
+			_, err = w.db.ExecContext(req.Context(), "TABLE missing")
+			mentions(t, err, "42P01")
+		})
+		w.database.fail("TABLE missing", postgresError("42P01"))
+
+		url := serve(t, newService(t, ServiceConfig{}).Middleware(mux))
+		if _, err := w.Transaction(background, fetchAll(url+"/view", url+"/reads"), WithHold()); err != nil {
+			t.Errorf("after status %d: %v", status, err)
+		}
+	}
+}

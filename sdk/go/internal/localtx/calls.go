@@ -43,6 +43,9 @@ func (b *Branch) BeginCall() error {
 // EndCall restores the settings with which the branch began, such as a tenant or a role. It reports whether the call has
 // returned rows that its caller believes to be locked, although nothing protects them.
 func (b *Branch) EndCall() (lostLocks bool, _ error) {
+	if b.Writes.Wrote { // perhaps through a view, which must not be blamed on the shared reads of a later call
+		b.history = max(b.history, mayHaveWritten)
+	}
 	if b.Dialect.Settings != nil {
 		b.deferred = append(b.deferred, b.Dialect.Settings.EndCall())
 	}
@@ -78,6 +81,7 @@ func (b *Branch) rollbackToCall(ctx context.Context, depth int, then ...string) 
 	b.CloseRows()
 	b.PassTo(b.scope)
 	b.savepoint, b.deferred, b.shared = absent, nil, sharedReads{}
+	b.history = max(b.history, mayHaveWritten) // the database also remembers a view's write that is rolled back
 	if b.Dialect.RollbackUndoesSettings {
 		b.session.unrestorable = false
 	}

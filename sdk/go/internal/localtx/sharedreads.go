@@ -17,7 +17,7 @@ type writeHistory int
 
 const (
 	hasNotWritten  writeHistory = iota
-	mayHaveWritten              // a statement has failed, or was no plain read outside a local transaction
+	mayHaveWritten              // a statement has failed or was no plain read outside a local transaction, or a call has written or was undone
 	hasWritten
 )
 
