@@ -52,6 +52,8 @@ type server struct {
 	processes     func() []int
 	create        func(context.Context) (dsn string, err error)
 	connect       func(ctx context.Context, dsn string) session
+	// asAdministrator returns the administrator's DSN of a database. Only PostgreSQL has it.
+	asAdministrator func(dsn string) string
 }
 
 func (b *bench) postgres() *server {
@@ -66,6 +68,7 @@ func (b *bench) postgres() *server {
 			db, err := p.NewDatabase(ctx)
 			return p.DSN(db, db), err
 		},
+		asAdministrator: func(dsn string) string { return p.AdminDSN(must(pgx.ParseConfig(dsn)).Database) },
 		connect: func(ctx context.Context, dsn string) session {
 			conn := must(pgx.Connect(ctx, dsn))
 			b.atEnd(func() error { return conn.Close(context.Background()) })

@@ -40,6 +40,8 @@ var experiments = []experiment{
 	{"postgres", postgresCost, true}, {"mariadb", mariaDBCost, true},
 	{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres(), 1, 16, 64) }, true},
 	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
+	{"requests-postgres", func(ctx context.Context, b *bench) { requestCost(ctx, b, b.postgres) }, true},
+	{"requests-mariadb", func(ctx context.Context, b *bench) { requestCost(ctx, b, func() *server { return b.mariaDB(ctx) }) }, true},
 	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
 	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
 	{"holds", holds, false}, {idleDatabasesName, idleDatabases, false}, {pausesName, pauses, false},

@@ -49,6 +49,9 @@ func narayana(ctx context.Context, b *bench) {
 	for _, n := range []int{1, 16, 64} {
 		rows = append(rows, row{apps[0].system, n, false}, row{apps[1].system, n, false})
 	}
+	for _, a := range apps {
+		rows = append(rows, row{a.reading, requestCallers, false})
+	}
 	b.measureRows(ctx, rows...)
 	for i, a := range apps {
 		logf("%s: the JIT compiler took %s before the rounds, and %s in their %s",
@@ -71,6 +74,7 @@ func (b *bench) warmUpCompiler(ctx context.Context, a *springApp) {
 	for range 10 {
 		b.warmUp(ctx, a.system, 16, b.Duration/2)       // so that not all TLS handshakes come at once
 		b.warmUp(ctx, a.system, sessions, b.Duration/2) // the compiler sees the code that only contention reaches
+		b.warmUp(ctx, a.reading, 2, 2*b.Duration)
 		before := a.compileTime(ctx)
 		b.warmUp(ctx, a.system, 2, 6*b.Duration) // more clients would starve the compiler
 		busy := float64(a.compileTime(ctx)-before) / float64(6*b.Duration)
@@ -107,6 +111,7 @@ func (b *bench) buildSpring(ctx context.Context) string {
 // springApp is the running application. Each client has a connection to a thread of its own, which costs less than HTTP.
 type springApp struct {
 	*system
+	reading          *system // the same with the reads of a request
 	process          *local.Process
 	threads          []net.Conn
 	ledgers          [2]*sql.DB
@@ -144,13 +149,20 @@ func (bed *testbed) startSpring(ctx context.Context, s *system, classPath string
 	}
 	agents := s.others
 	s.others = func() []int { return slices.Concat(agents(), db.processes(), pids(a.process)()) }
-	s.do = a.transfer
+	s.do = func(ctx context.Context, caller int, number uint64) error { return a.transfer(ctx, caller, number, 0) }
+
+	reading := *s
+	reading.name += withReads
+	reading.do = func(ctx context.Context, caller int, number uint64) error {
+		return a.transfer(ctx, caller, number, readsOfRequest)
+	}
+	a.reading = &reading
 	return a
 }
 
-func (a *springApp) transfer(ctx context.Context, caller int, number uint64) error {
+func (a *springApp) transfer(ctx context.Context, caller int, number uint64, reads int) error {
 	a.tried.Add(1)
-	answer, err := a.ask(ctx, caller, number%accounts)
+	answer, err := a.ask(ctx, caller, fmt.Sprint(number%accounts, reads))
 	if err != nil {
 		return err
 	} else if answer != "committed" {

@@ -40,6 +40,8 @@ func (r *results) quotients() []quotient {
 		{"with TLS / without TLS, 64 clients", r.rates(withTLS, withoutTLS, 64)},
 		{"Spring with Concordat / with Narayana, 1 client", r.rates(withConcordat, withNarayana, 1)},
 		{"Spring with Concordat / with Narayana, 64 clients", r.rates(withConcordat, withNarayana, 64)},
+		{"Spring with Concordat / with Narayana, ten reads", r.rates(withConcordat+withReads, withNarayana+withReads, requestCallers)},
+		{"interactive on postgres, declared / by hand, 64 clients", r.rates("postgres"+ownDatabases+declaredLocks, "postgres"+inSteps, 64)},
 	}
 
 	for _, db := range []string{"postgres", "mariadb"} {
@@ -102,8 +104,11 @@ func (r *results) render(part string) string {
 		"at": func(system string, callers int, name string) string {
 			return number(median(r.at(system, callers, name)))
 		},
-		"of":        func(system, condition, name string) string { return number(median(r.values(system, condition, name))) },
-		"share":     func(a, b string) string { return number(median(r.rates(a, b, 64))) },
+		"of":    func(system, condition, name string) string { return number(median(r.values(system, condition, name))) },
+		"share": func(a, b string) string { return number(median(r.rates(a, b, 64))) },
+		"cost": func(a, b string) string { // the database's CPU for a request
+			return number(median(ratio(r.at(a, requestCallers, otherCPU), r.at(b, requestCallers, otherCPU))))
+		},
 		"condition": func(name string) string { return append(r.conditions(name), figure{})[0].Condition },
 		"quotients": r.quotientTable, "table": r.table, "loops": r.loops, "join": strings.Join,
 	}).Parse(pageText)).ExecuteTemplate(&text, part, r))

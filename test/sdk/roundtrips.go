@@ -71,7 +71,7 @@ func (want trips) check(c *C) {
 			return int(counter.trips.Load() - before)
 		})
 		c.Logf("%s on %s, %s: %d round trips", c.Variant, c.Engine, role, got)
-		c.Check(got == want, "%s: got %d round trips, want %d. If that is intended, change roundtrips.go and performance.md", role, got, want)
+		c.Check(got == want, "%s: got %d round trips, want %d. If that is intended, change roundtrips.go and test/bench/page.tmpl", role, got, want)
 	}
 
 	measure("without a transaction", want.without, func() { c.PostTo(app, "/run", nil, steps...).OK() })

@@ -49,9 +49,17 @@ public class Application {
         /** In each profile, only one of the annotations has an effect. */
         @ConcordatTransaction
         @Transactional
-        public void transfer(int account) {
+        public void transfer(int account, int reads) {
+            read(from, account, reads);
             from.update("UPDATE acct SET balance = balance - 1 WHERE id = ?", account);
+            read(to, account, reads);
             to.update("UPDATE acct SET balance = balance + 1 WHERE id = ?", account);
+        }
+
+        private static void read(JdbcTemplate ledger, int firstAccount, int count) {
+            for (int i = 0; i < count; i++) {
+                ledger.queryForList("SELECT balance FROM acct WHERE id = ?", Long.class, firstAccount + i);
+            }
         }
     }
 
@@ -126,7 +134,8 @@ public class Application {
             return ManagementFactory.getCompilationMXBean().getTotalCompilationTime() + "ms";
         }
         try {
-            bank.transfer(Integer.parseInt(request));
+            String[] accountAndReads = request.split(" ");
+            bank.transfer(Integer.parseInt(accountAndReads[0]), Integer.parseInt(accountAndReads[1]));
             return "committed";
         } catch (RuntimeException e) {
             e.printStackTrace();

@@ -1,0 +1,26 @@
+package sdk
+
+import (
+	"fmt"
+	"os"
+	"strings"
+	"testing"
+)
+
+// The page on performance is generated from a template, which must quote the numbers that the suite checks.
+func TestPerformancePageHasTheRoundTrips(t *testing.T) {
+	page, err := os.ReadFile("../bench/page.tmpl")
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	databases := map[Engine]string{Postgres: "postgresql", MariaDB: "mariadb"}
+	for language, entries := range roundTrips {
+		for _, n := range entries {
+			row := fmt.Sprintf("| %s | %s | %d | %d | %d |", language, databases[n.engine], n.without, n.caller, n.service)
+			if !strings.Contains(strings.ToLower(string(page)), row) {
+				t.Errorf("test/bench/page.tmpl lacks the row %s", row)
+			}
+		}
+	}
+}
