@@ -23,7 +23,8 @@
 -- caller's path are in LANGUAGE sql and qualify every name. TestRoutinesIgnoreTheSearchPath checks both rules.
 --
 -- All their settings and locks end with the branch, so the routines work through a pooler in transaction mode.
--- 'concordat database setup' installs the routines. Later versions keep their signatures.
+-- 'concordat database setup' installs the routines. Later versions keep the signatures of those that begin, end and
+-- look up a branch. Those for settings and advisory locks are unstable.
 
 -- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
 -- Returns the new value, or NULL if nothing has changed.
