@@ -58,6 +58,9 @@ export class HeldBranch {
     if (this.#lostLocksAt !== undefined && (await branch.protocol.callHasWritten?.())) throw this.#failLostLocks();
     await branch.noteHiddenWrites();
 
+    // A view may have written. A failed read of a later call cannot undo that, and so must not fail the run for it.
+    if (branch.seemsWritten) this.#statements.noteMayHaveWritten();
+
     // The stricter levels prevent a lost update without the lock.
     const lostLocks = this.local.savepoints.releasedLocks && !isStricter(await branch.isolation(), "read committed");
     if (lostLocks) this.#lostLocksAt ??= branch.depth;

@@ -40,7 +40,7 @@ export class SharedReads {
     this.#hasFailed = false;
 
     // A local transaction is the remedy for a read that writes, so later reads must not assume that it has not.
-    if (!isAlone && statements.writes === "none") statements.writes = "unknown";
+    if (!isAlone) statements.noteMayHaveWritten();
 
     if (mayShare && statements.writes !== "some" && reopen?.()) {
       if (statements.writes === "none" || !(await this.hasWritten())) {

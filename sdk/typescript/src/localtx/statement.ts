@@ -21,6 +21,10 @@ export class Statements {
     this.snapshot = new Snapshot(branch);
   }
 
+  noteMayHaveWritten(): void {
+    if (this.writes === "none") this.writes = "unknown";
+  }
+
   /** Sends a statement of the application. It records a conflict here, where no ORM can hide it. */
   async execute<T>(statement: Statement, query: () => Promise<T>): Promise<T> {
     const { traits, localSettings, sessionSettings } = statement;
@@ -38,7 +42,7 @@ export class Statements {
     branch.mayHaveRead ||= !statement.onlyModifiesRows;
     branch.sawWriteStatement ||= traits.has("write");
     if (traits.has("write")) this.writes = "some";
-    else if (this.writes === "none" && !statement.isPlainRead) this.writes = "unknown";
+    else if (!statement.isPlainRead) this.noteMayHaveWritten();
     branch.seemsWritten ||= traits.has("write");
     branch.dirtySession ||= traits.has("session");
     branch.ownLockTimeout ||= traits.has("own-wait") && (traits.has("session") || localSettings.length > 0);
@@ -49,7 +53,7 @@ export class Statements {
       return result;
     } catch (cause) {
       branch.seemsWritten = true;
-      if (this.writes === "none") this.writes = "unknown";
+      this.noteMayHaveWritten();
 
       const conflict = conflictOf(cause);
       const expected = conflict === "lock-timeout" && (traits.has("own-wait") || branch.ownLockTimeout);
