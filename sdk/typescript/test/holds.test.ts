@@ -311,3 +311,27 @@ test("workers on one port pass a call to its holder, but not one to another addr
   chmodSync(join(TMPDIR, `concordat-node-${process.getuid?.()}`), 0o777);
   assert.equal((await send(other, port, { tickets })).words?.[0], "elsewhere");
 });
+
+// The database only tells whether the branch has ever written, so a write of an earlier call must not pass for a shared read's.
+for (const status of [200, 404]) {
+  test(`a failed read is an ordinary error after a call with status ${status} has written through a view`, async (t) => {
+    const { pool } = database((text) => {
+      if (text === "TABLE missing") throw Object.assign(new Error("missing"), { severity: "ERROR", code: "42P01" });
+      return text.includes("savepoint_has_written") && ["true"];
+    });
+    const handler: express.RequestHandler = async (req, res) => {
+      const client = await pool.connect();
+      await client.query(req.path === "/view" ? "TABLE view_that_writes" : "TABLE t");
+
+      if (req.path === "/view") res.sendStatus(status);
+      else res.send(await client.query("TABLE missing").catch((error) => error.code));
+    };
+    const url = await listen(t, serviceOf(handler));
+    const { client } = await coordinator(t);
+
+    await client.transaction(async () => {
+      assert.equal((await post(`${url}/view`)).status, status);
+      assert.equal(await (await post(`${url}/reads`)).text(), "42P01");
+    }, HOLD);
+  });
+}

@@ -78,6 +78,7 @@ export class HeldBranch {
   async rollBackCall(): Promise<void> {
     const { branch } = this;
     if (this.#lostLocksAt === branch.depth) this.#lostLocksAt = undefined;
+    this.#statements.noteMayHaveWritten(); // the database also remembers a view's write that is rolled back
 
     try {
       if (branch.state === "new") await branch.ensureRunning();

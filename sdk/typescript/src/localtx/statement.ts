@@ -6,7 +6,10 @@ import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 /** Sends the application's statements in one branch, and remembers what they have done, over all its calls. */
 export class Statements {
   readonly snapshot: Snapshot;
-  /** What they have written. It is unknown after any but a successful plain read outside a local transaction. */
+  /**
+   * What they have written. It is unknown after any but a successful plain read outside a local transaction, and after a
+   * call of a hold that has written or was rolled back.
+   */
   writes: "none" | "unknown" | "some" = "none";
   /** The local transactions and single statements that have looked like a write. */
   subtransactions = 0;
