@@ -7,8 +7,8 @@ import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Exceptions;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Trace;
+import java.math.BigDecimal;
 import java.util.HashMap;
-import java.util.Locale;
 import java.util.Map;
 
 /**
@@ -77,7 +77,7 @@ final class Report {
     }
 
     Map<String, Object> toJson() {
-        String duration = String.format(Locale.ROOT, "%.3fs", (Timers.now() - start) / 1000.0);
+        String duration = BigDecimal.valueOf(Timers.now() - start, 3).toPlainString() + "s";
         Map<String, Object> fields = new HashMap<>(Map.of("name", name, "duration", duration, "retries", runs - 1));
         if (failure != null) {
             fields.put("failure", failure);
