@@ -30,6 +30,7 @@ func init() {
 			{Name: "jdbctemplate+webclient", On: []Engine{Postgres}, Skip: withTemplates},
 			{Name: "boot3+jpa+feign", On: []Engine{MariaDB}, Skip: Skip{
 				"JDBC/*": withSpring, "L5/cancellation of a parallel call*": "Feign's default client cannot be interrupted",
+				"headers/an error about a call leaves out the query string*": "Feign adds the whole URL to every IOException of its client",
 			}},
 		},
 		Skip:  Skip{"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back"},
