@@ -18,7 +18,7 @@ import javax.sql.DataSource;
 public final class FakePostgres {
     public final List<String> trips = new CopyOnWriteArrayList<>();
     /** The same lines, with the arguments of the routines. */
-    final List<String> texts = new CopyOnWriteArrayList<>();
+    public final List<String> texts = new CopyOnWriteArrayList<>();
 
     final AtomicInteger inUse = new AtomicInteger();
     /** What the database says when it is asked whether anything has written. */
@@ -40,6 +40,7 @@ public final class FakePostgres {
             case "setAutoCommit" -> autoCommit.getAndSet((Boolean) args[0]);
             case "rollback" -> trips.add("ROLLBACK");
             case "close" -> inUse.decrementAndGet();
+            case "setClientInfo" -> trips.add("SET application_name");
             case "createStatement" -> statement();
             default -> throw new UnsupportedOperationException(method);
         }));

@@ -386,7 +386,8 @@ public final class Branch {
 
     /** Moves the connection to the branch of the hold's next call. What the last handler has kept can no longer reach it. */
     public void handOver(Branch successor) {
-        lockedRun(() -> {
+        // The successor's timeout may roll it back at any moment, and must find all of this state or none.
+        lockedRun(() -> successor.lockedRun(() -> {
             successor.dialect = dialect;
             successor.places = places;
             successor.initialAutoCommit = initialAutoCommit;
@@ -401,7 +402,7 @@ public final class Branch {
             dialect.state = successor.run;
             dialect = null;
             places = null;
-        });
+        }));
     }
 
     public boolean isAlive() {

@@ -23,6 +23,10 @@ final class Postgres extends Dialect {
     private static final String RELEASE = "RELEASE SAVEPOINT ";
 
     private final List<String> pending = new ArrayList<>();
+
+    /** The round trip that begins the branch has succeeded. No statement of the application runs before that. */
+    private boolean begun;
+
     private boolean changedRows;
     /** The statement that ends the settings of a local transaction that has committed, or null if none is due. */
     private String dueRestore;
@@ -97,7 +101,7 @@ final class Postgres extends Dialect {
     @Override
     void rollback() throws SQLException {
         // Session locks must not stay in the pool. A pooler may give another round trip to another session.
-        if (exemptLocks == null) { // The begin has failed, so all locks are from before.
+        if (!begun) { // All locks are from before, and the routines may be missing.
             connection.rollback();
         } else if (exemptLocks.isEmpty()) {
             // If neither a statement nor the database's code takes locks, any lock is the pool's, as from a connect
@@ -310,6 +314,12 @@ final class Postgres extends Dialect {
     private List<String> flush() throws SQLException {
         String[] statements = pending.toArray(String[]::new);
         pending.clear();
-        return statements.length == 0 ? List.of() : run(connection, statements);
+        if (statements.length == 0) {
+            return List.of();
+        }
+
+        List<String> cells = run(connection, statements);
+        begun = true;
+        return cells;
     }
 }
