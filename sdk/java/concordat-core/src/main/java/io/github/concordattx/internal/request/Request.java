@@ -39,6 +39,9 @@ public final class Request {
     public final Sender sender;
     public final Effects effects = new Effects();
     public final Branches branches;
+
+    /** The context class loader of the thread that has begun the request. It may be null. */
+    public final ClassLoader classLoader = Thread.currentThread().getContextClassLoader();
     /** What a hold gets of the request, if it is a call of one. */
     final HeldCall heldCall;
 

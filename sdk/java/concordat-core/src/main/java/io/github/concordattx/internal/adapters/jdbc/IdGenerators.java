@@ -35,18 +35,21 @@ final class IdGenerators {
 
     private IdGenerators() {}
 
-    static boolean isCalling() {
-        return mayBeCalling()
+    /** The argument is the context class loader of the thread that has begun the request. */
+    static boolean isCalling(ClassLoader ofRequest) {
+        return mayBeCalling(ofRequest)
                 && STACK.walk(
                         frames -> frames.limit(DEPTH).anyMatch(frame -> IS_GENERATOR.get(frame.getDeclaringClass())));
     }
 
     /**
      * Walking the stack is slow, so an application without these types skips it. A container may share the library among
-     * applications that bring their own frameworks. It then names the running one's class loader in the thread.
+     * applications that bring their own frameworks. It then names the running one's class loader in the thread, but
+     * not in a thread of the JDK's common pool, to which the request may have propagated itself.
      */
-    static boolean mayBeCalling() {
+    static boolean mayBeCalling(ClassLoader ofRequest) {
         return FINDS_ONE.computeIfAbsent(IdGenerators.class.getClassLoader(), IdGenerators::findsOne)
+                || FINDS_ONE.computeIfAbsent(ofRequest, IdGenerators::findsOne)
                 || FINDS_ONE.computeIfAbsent(Thread.currentThread().getContextClassLoader(), IdGenerators::findsOne);
     }
 

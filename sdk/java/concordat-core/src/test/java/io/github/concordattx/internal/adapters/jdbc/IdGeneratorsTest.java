@@ -2,34 +2,86 @@ package io.github.concordattx.internal.adapters.jdbc;
 
 import static org.assertj.core.api.Assertions.assertThat;
 
-import java.io.IOException;
+import io.github.concordattx.ConcordatDataSource;
+import io.github.concordattx.FakePostgres;
+import io.github.concordattx.Fixtures;
+import io.github.concordattx.IncomingRequest;
+import io.github.concordattx.internal.branch.Pool;
 import java.net.URL;
 import java.net.URLClassLoader;
 import java.nio.file.Files;
 import java.nio.file.Path;
+import java.sql.Connection;
+import java.util.concurrent.Callable;
+import javax.sql.DataSource;
 import javax.tools.ToolProvider;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
 import org.junit.jupiter.api.io.TempDir;
 
-/** This module's tests have neither Hibernate nor Spring. The suite in test/sdk runs their real generators. */
+/**
+ * This module's tests have neither Hibernate nor Spring, like a container whose applications share the library. The suite
+ * in test/sdk runs their real generators.
+ */
 class IdGeneratorsTest {
+    private static final String GENERATOR = """
+            package org.hibernate.resource.transaction.spi;
+            interface IsolationDelegate {}
+            public record Generator(javax.sql.DataSource source)
+                    implements IsolationDelegate, java.util.concurrent.Callable<Object> {
+                public Object call() throws Exception { return source.getConnection(); }
+            }
+            """;
+
+    private final DataSource source = new ConcordatDataSource(new FakePostgres().pool).withPlainPool(true);
+    private final ClassLoader container = Thread.currentThread().getContextClassLoader();
+    private URLClassLoader application;
+
+    @BeforeEach
+    void deploy(@TempDir Path classes) throws Exception {
+        Path file = Files.writeString(classes.resolve("Generator.java"), GENERATOR);
+        ToolProvider.getSystemJavaCompiler().run(null, null, null, "-d", classes.toString(), file.toString());
+        application = new URLClassLoader(new URL[] {classes.toUri().toURL()}, container);
+    }
+
+    @AfterEach
+    void undeploy() throws Exception {
+        Thread.currentThread().setContextClassLoader(container);
+        application.close();
+    }
+
+    /** The arguments are the context class loaders of the threads that begin the request and that run the generator. */
+    private void checkGeneratorCommitsAlone(ClassLoader ofRequest, ClassLoader ofTask) throws Exception {
+        Callable<?> generator = (Callable<?>) application
+                .loadClass("org.hibernate.resource.transaction.spi.Generator")
+                .getConstructor(DataSource.class)
+                .newInstance(source);
+        Thread.currentThread().setContextClassLoader(ofRequest);
+        IncomingRequest request = Fixtures.incoming();
+
+        Thread.currentThread().setContextClassLoader(ofTask);
+        request.run(() -> {
+            try (Connection connection = (Connection) generator.call()) {
+                assertThat(connection instanceof Pool.Wrapped).isFalse();
+            }
+        });
+        request.finish(200);
+    }
+
     @Test
-    void theStackIsWalkedOnlyIfTheApplicationHasAGenerator(@TempDir Path application) throws IOException {
-        assertThat(IdGenerators.mayBeCalling()).isFalse();
+    void theStackIsNotWalkedWithoutAGenerator() {
+        assertThat(IdGenerators.mayBeCalling(container)).isFalse();
+    }
 
-        Path source = Files.writeString(
-                application.resolve("IsolationDelegate.java"),
-                "package org.hibernate.resource.transaction.spi; interface IsolationDelegate {}");
-        ToolProvider.getSystemJavaCompiler().run(null, null, null, "-d", application.toString(), source.toString());
+    @Test
+    void aGeneratorOfTheThreadsApplicationIsFound() throws Exception {
+        checkGeneratorCommitsAlone(container, application);
+    }
 
-        Thread thread = Thread.currentThread();
-        ClassLoader container = thread.getContextClassLoader();
-        try (URLClassLoader loader =
-                new URLClassLoader(new URL[] {application.toUri().toURL()}, container)) {
-            thread.setContextClassLoader(loader);
-            assertThat(IdGenerators.mayBeCalling()).isTrue();
-        } finally {
-            thread.setContextClassLoader(container);
-        }
+    /** The threads of the JDK's common pool have the system class loader. */
+    @Test
+    void aGeneratorIsFoundOnAThreadThatBelongsToNoApplication() throws Exception {
+        checkGeneratorCommitsAlone(application, container);
     }
 }
