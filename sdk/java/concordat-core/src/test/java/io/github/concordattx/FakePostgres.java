@@ -63,7 +63,7 @@ public final class FakePostgres {
             }
             case "getResultSet" ->
                 result(
-                        switch (trips.get(trips.size() - 1)) {
+                        switch (lastStatement()) {
                             case "protected_reads" -> "";
                             case "savepoint_has_written" -> String.valueOf(hasWritten);
                             case "branch_outcome" -> "committed";
@@ -72,6 +72,10 @@ public final class FakePostgres {
             case "getUpdateCount" -> -1;
             default -> false;
         });
+    }
+
+    private String lastStatement() {
+        return trips.get(trips.size() - 1).replaceFirst(".*; ", "");
     }
 
     private static ResultSet result(String value) {

@@ -43,9 +43,13 @@ class HoldTest {
     }
 
     private static void update(DataSource pool) throws SQLException {
+        execute(pool, "UPDATE 1");
+    }
+
+    private static void execute(DataSource pool, String sql) throws SQLException {
         try (Connection connection = pool.getConnection();
                 Statement statement = connection.createStatement()) {
-            statement.execute("UPDATE 1");
+            statement.execute(sql);
         }
     }
 
@@ -197,5 +201,39 @@ class HoldTest {
                             .text())
                     .contains("cannot hold", "session");
         }
+    }
+
+    /** The database only tells whether the branch has ever written, even if that was rolled back. */
+    private void checkFailedReadAfterAViewHasWritten(int status) throws Exception {
+        database.hasWritten = true;
+        IncomingRequest first = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
+        first.run(() -> execute(source, "TABLE a_view"));
+        tickets = ReceiptsHeader.parse(first.finish(status).receipts()).tickets();
+
+        IncomingRequest.Reply reply = call(service, () -> {
+            execute(source, "SELECT 1");
+            assertThatThrownBy(() -> execute(source, "TABLE missing")).hasMessage("no such table");
+        });
+        assertThat(reply.status()).isEqualTo(200);
+    }
+
+    @Test
+    void aFailedReadIsOrdinaryAfterAnEarlierCallHasWrittenThroughAView() throws Exception {
+        checkFailedReadAfterAViewHasWritten(200);
+    }
+
+    @Test
+    void aFailedReadIsOrdinaryAfterTheWriteOfAViewWasRolledBackWithItsCall() throws Exception {
+        checkFailedReadAfterAViewHasWritten(404);
+    }
+
+    @Test
+    void readsShareWithoutAQuestionAfterACallThatHasOnlyRead() throws Exception {
+        call(service, () -> execute(source, "SELECT 1"));
+        call(service, () -> {
+            execute(source, "SELECT 2");
+            execute(source, "SELECT 3");
+        });
+        assertThat(database.trips).containsSequence("SELECT 2", "SELECT 3");
     }
 }

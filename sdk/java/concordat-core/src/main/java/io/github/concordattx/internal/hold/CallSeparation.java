@@ -37,6 +37,9 @@ final class CallSeparation implements CallBoundary {
     private boolean inheritsConnection;
     private boolean hasStatement;
     private boolean wrote;
+    /** It has sent a statement, and the database has not confirmed since that it has only read. */
+    private boolean mayHaveWritten;
+
     private boolean leavesSession;
     private Work<Boolean, SQLException> writeProbe;
 
@@ -51,6 +54,7 @@ final class CallSeparation implements CallBoundary {
         inheritsSession = leavesSession;
         hasStatement = false;
         wrote = false;
+        mayHaveWritten = false;
         writeProbe = null;
     }
 
@@ -95,6 +99,7 @@ final class CallSeparation implements CallBoundary {
     }
 
     private void noteStatement(Dialect dialect, SqlText text) throws SQLException {
+        mayHaveWritten = true;
         wrote |= text.has(SqlText.Trait.WRITE);
         if (!dialect.canRestore(text)) {
             cannotRestoreSession();
@@ -154,7 +159,13 @@ final class CallSeparation implements CallBoundary {
     }
 
     boolean callHasWritten() throws SQLException {
-        return wrote || (writeProbe != null && writeProbe.call());
+        mayHaveWritten = wrote || (writeProbe != null && writeProbe.call());
+        return mayHaveWritten;
+    }
+
+    /** Like {@link #callHasWritten}, but sends no query, and also counts writes that were rolled back. */
+    boolean callMayHaveWritten() {
+        return mayHaveWritten;
     }
 
     /**

@@ -97,7 +97,7 @@ public final class HeldBranch {
             }
 
             HeldBranch successor = new HeldBranch(calls, branch.pool, opener);
-            local.handOver(successor.local);
+            local.handOver(successor.local, calls.callMayHaveWritten());
             calls.nextCall();
             return successor;
         });

@@ -114,9 +114,9 @@ public final class LocalBranch {
     }
 
     /** Passes the branch to a hold's next call. */
-    public void handOver(LocalBranch successor) {
+    public void handOver(LocalBranch successor, boolean callMayHaveWritten) {
         branch.handOver(successor.branch);
-        successor.turns.continueAfter(turns);
+        successor.turns.continueAfter(turns, callMayHaveWritten);
     }
 
     /** A pool closes these when it gets its connection back. A result that is still streaming would block the next call. */

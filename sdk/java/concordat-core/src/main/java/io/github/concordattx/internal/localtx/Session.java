@@ -89,6 +89,7 @@ public final class Session {
     public <T> T configure(Work<T, SQLException> setter) throws SQLException {
         return use(() -> {
             local.calls.cannotRestoreSession();
+            turns.beforeSetter();
             return setter.call();
         });
     }

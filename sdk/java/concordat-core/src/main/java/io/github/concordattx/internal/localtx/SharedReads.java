@@ -27,8 +27,12 @@ final class SharedReads {
         this.branch = branch;
     }
 
-    void continueAfter(SharedReads earlierCall) {
+    /** The write of an earlier call's view, even if it was rolled back, must not be blamed on the reads of this call. */
+    void continueAfter(SharedReads earlierCall, boolean itMayHaveWritten) {
         state = earlierCall.state;
+        if (itMayHaveWritten) {
+            mayHaveWritten();
+        }
     }
 
     /**
@@ -53,6 +57,11 @@ final class SharedReads {
     /** Follows a successful plain read, whose savepoint is about to be released. */
     void offer(String itsSavepoint) {
         savepoint = itsSavepoint;
+    }
+
+    /** Makes the next read take a savepoint of its own, because the open one has something that must not be undone. */
+    void withdraw() {
+        savepoint = null;
     }
 
     /** Returns the open savepoint that a plain read can use, or null if it needs its own. */

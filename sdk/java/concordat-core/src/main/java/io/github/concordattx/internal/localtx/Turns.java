@@ -55,10 +55,15 @@ final class Turns {
     }
 
     /** The calls of a hold share a snapshot, as the local transactions of one request do. */
-    void continueAfter(Turns earlierCall) {
+    void continueAfter(Turns earlierCall, boolean itMayHaveWritten) {
         firstReader = earlierCall.firstReader;
         writers = earlierCall.writers;
-        sharedReads.continueAfter(earlierCall.sharedReads);
+        sharedReads.continueAfter(earlierCall.sharedReads, itMayHaveWritten);
+    }
+
+    /** Precedes a setter of the driver. It may send a SET, which lands in the savepoint of the last read. */
+    void beforeSetter() {
+        sharedReads.withdraw();
     }
 
     /** Forgets the open transactions of a call that is rolled back as a whole. */

@@ -103,4 +103,21 @@ class SharedReadsTest {
         assertThat(receipts).doesNotStartWith("failed");
         assertThat(database.trips).doesNotContain("savepoint_has_written");
     }
+
+    @Test
+    void aFailedReadDoesNotUndoASetterOfTheDriver() throws Exception {
+        serve(() -> {
+            execute("SELECT 1");
+            try (Connection connection = source.getConnection()) {
+                connection.setClientInfo("ApplicationName", "report");
+            }
+            assertThatThrownBy(() -> execute("TABLE missing")).hasMessage("no such table");
+        });
+        assertThat(database.trips)
+                .containsSequence(
+                        "SET application_name",
+                        "RELEASE SAVEPOINT s1; restore_settings; SAVEPOINT s2",
+                        "TABLE missing",
+                        "ROLLBACK TO SAVEPOINT s2");
+    }
 }
