@@ -171,8 +171,9 @@ const callbacks: Open = async (config, options) => {
         const query = (sql: string, values: unknown, done: Done) => Object(target).query(sql, values, done);
         const run = () => query(sql, values, (error, result) => (error ? reject(error) : resolve(result)));
 
-        // A statement from a callback must keep its context. The cases expect no query beside their own UPDATE.
-        const nests = target === pool && (values !== undefined || !sql.startsWith("UPDATE"));
+        // A statement from a callback must keep its context. The cases expect no query beside their own UPDATE,
+        // and no read that shares the savepoint of their own SELECT.
+        const nests = target === pool && (values !== undefined || !/^(UPDATE|SELECT)/.test(sql));
         if (nests) query("SELECT 1", undefined, (error) => (error ? reject(error) : run()));
         else run();
       });
