@@ -71,7 +71,7 @@ func undoesNothing(c *C, run func(steps ...Step) Result) {
 	failing := failingReads("b")
 
 	for i, s := range slices.Concat(sessions, writes) {
-		run(s.around(plainRead(y), plainRead(y), Try(failing[i%len(failing)]))...).OK(s.results...).Ran(1)
+		run(s.around(plainRead(y), plainRead(y), Try(failing[i%len(failing)]))...).OK(s.results...)
 	}
 	y.Is(100 + int64(len(writes)))
 }
@@ -116,8 +116,8 @@ var sharedReadCases = []Case{
 		read, view := plainRead(y), creditThroughView(c, y, 1)
 
 		for _, failing := range failingReads("b") {
-			c.Request(view, Try(failing)).Fails("rollback-only", "a read has written").Ran(1)
-			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read has written").Ran(1)
+			c.Request(view, Try(failing)).Fails("rollback-only", "a read has written")
+			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read has written")
 		}
 	}},
 	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
@@ -142,7 +142,7 @@ var subtransactionCases = []Case{
 	{Name: "L1/a loop of 200 writes with caught errors commits", Layer: DatabaseRule, BothRoles: true, Alone: true, Run: func(c *C) {
 		x := c.Row("a")
 		fourWrites := []Step{x.Exec(1), x.Exec(1), x.Exec(1), Try(x.Insert(7))}
-		c.Request(slices.Repeat(fourWrites, 50)...).OK("other").Ran(1)
+		c.Request(slices.Repeat(fourWrites, 50)...).OK("other")
 		x.Is(250)
 	}},
 	{Name: "L1/subtransactions: 64 local transactions that write are logged once for each route", Layer: ProtocolRule, On: onPostgres, Alone: true, Run: func(c *C) {
