@@ -2,8 +2,8 @@
 
 It is unstable: any release may change it. Only ``ServiceOptions`` and ``Route``, the options of every middleware, stay.
 
-A framework's middleware calls ``Service.check_key`` and ``Service.check_name`` when the application starts. For every
-request, it calls ``Service.begin``, and then ``hide_header``.
+A framework's middleware calls ``Service.check_key`` and ``Service.check_holding`` when the application starts. For
+every request, it calls ``Service.begin``, and then ``hide_header``.
 
 A client's adapter makes an ``OutgoingCall`` for every call while ``concordat.in_transaction()`` is true. Otherwise it
 removes a TRANSACTION_HEADER that the application has copied, because that call's work would never commit.

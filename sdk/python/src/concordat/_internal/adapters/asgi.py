@@ -33,7 +33,8 @@ class Middleware:
     of more than 1 MiB or of the type text/event-stream is sent earlier, and its statements fail from then on.
     Starlette's background tasks become after_commit callbacks, and the shutdown of the lifespan waits for those.
 
-    A missing key or name fails the startup of the lifespan. Without a lifespan, each request raises ValueError.
+    A mistake in the configuration fails the startup of the lifespan, or without a lifespan each request. A wrong option
+    raises ValueError or TypeError at once if no event loop is running.
 
     Args:
         app: The application.
@@ -42,13 +43,24 @@ class Middleware:
 
     def __init__(self, app: Application, **options: Unpack[ServiceOptions]) -> None:
         self.app = app
-        self._service = Service(**options)
-        self._has_started = False
+        self._options = options
+        self._is_configured = self._has_started = False
+
+        # Starlette makes its middleware inside the lifespan, where a server would ignore the error. _start repeats it.
+        try:
+            self._configure()
+        except Exception:
+            if not _is_on_event_loop():
+                raise
+
+    def _configure(self) -> None:
+        self._service = Service(**self._options)
         if "starlette" in sys.modules:
             versions.check("starlette")
             from . import starlette
 
             starlette.install()
+        self._is_configured = True
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -72,19 +84,32 @@ class Middleware:
     async def _lifespan(self, scope: Message, receive: Receive, send: Send) -> None:
         try:
             self._start(scope)
-        except ValueError as error:  # a server would take an exception to mean that there is no lifespan, and go on
+        except Exception as error:  # a server would take an exception to mean that there is no lifespan, and go on
             await receive()
             await send({"type": "lifespan.startup.failed", "message": f"concordat: {error}"})
             raise
         await self.app(scope, lambda: self._delay_shutdown(receive), send)
 
     def _start(self, scope: Message) -> None:
+        if not self._is_configured:
+            self._configure()
+
         title = getattr(scope.get("app", self.app), "title", "")
         self._default_name = "" if title == "FastAPI" else title  # all services would share FastAPI's default
 
         self._service.check_key()
-        self._service.check_name(self._default_name)
+        self._service.check_holding(self._default_name, self._obstacle(scope))
         self._has_started = True
+
+    def _obstacle(self, scope: Message) -> str:
+        """Return why the order of Starlette's middleware keeps the service from holding, if it does."""
+        inner = [entry.cls for entry in getattr(scope.get("app", self.app), "user_middleware", ())][1:]
+        if type(self) not in inner:
+            return ""
+        return (
+            "another middleware could reject the OPTIONS request that ends the hold: call "
+            "add_middleware(concordat.asgi.Middleware) after adding the others, so that it runs first"
+        )
 
     def _begin(self, scope: Message, receive: Receive) -> Awaitable[IncomingRequest | Reply | None]:
         has_header = Arrival.has_header(scope)
@@ -94,11 +119,11 @@ class Middleware:
     def _arrival(self, scope: Message, receive: Receive) -> Arrival:
         loop = asyncio.get_running_loop()
         arrival = Arrival.from_asgi(scope, lambda: _read_body(receive), scope.get("app", self), loop)
-        arrival.service_name = self._default_name
+        arrival.service_name, arrival.obstacle = self._default_name, self._obstacle(scope)
         if "starlette" in sys.modules:
             from . import starlette
 
-            starlette.describe(arrival, scope.get("app", self.app), type(self))
+            arrival.threads = starlette.threads()
         return arrival
 
     async def _delay_shutdown(self, receive: Receive) -> Message:
@@ -107,6 +132,14 @@ class Middleware:
         if message["type"] == "lifespan.shutdown":
             await self._service.astop()
         return message
+
+
+def _is_on_event_loop() -> bool:
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        return False
+    return True
 
 
 async def _read_body(receive: Receive) -> bytes:

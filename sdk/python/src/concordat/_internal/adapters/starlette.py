@@ -16,7 +16,6 @@ from starlette.middleware.exceptions import ExceptionMiddleware
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from ..request.arrival import Arrival
 from ..request.context import in_transaction
 from ..request.incoming import add_background_task, report_exception
 from . import versions
@@ -35,15 +34,9 @@ def install() -> None:
             _watch_responses(response_class)
 
 
-def describe(arrival: Arrival, app: object, middleware: type) -> None:
-    """Add what the framework knows about holding."""
-    arrival.threads = anyio.to_thread.current_default_thread_limiter().total_tokens  # for handlers that are not async
-
-    if middleware in [entry.cls for entry in getattr(app, "user_middleware", ())][1:]:
-        arrival.obstacle = (
-            "another middleware could reject the OPTIONS request that ends the hold: call "
-            "add_middleware(concordat.asgi.Middleware) after adding the others, so that it runs first"
-        )
+def threads() -> float:
+    """Return how many threads run the handlers that are not async."""
+    return anyio.to_thread.current_default_thread_limiter().total_tokens
 
 
 @functools.cache

@@ -51,7 +51,7 @@ class Middleware:
                 "option threads, with the value of the server's --threads, or remove max_holds"
             )
 
-        self._service.check_name(self._default_name())
+        self._service.check_holding(self._default_name())
         self._has_served = False
 
         if "flask" in sys.modules:

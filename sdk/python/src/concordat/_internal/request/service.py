@@ -109,13 +109,16 @@ class Service:
                 "application starts"
             )
 
-    def check_name(self, default: str) -> None:
-        """Raise ValueError if the option max_holds asks for holds, but the service has no name.
+    def check_holding(self, default_name: str, obstacle: str = "") -> None:
+        """Raise ValueError if the option max_holds asks for holds, but the service cannot hold.
 
         Args:
-            default: The framework's name for the application, as in ``Arrival.service_name``.
+            default_name: The framework's name for the application, as in ``Arrival.service_name``.
+            obstacle: What the framework's configuration has against holds, as in ``Arrival.obstacle``.
         """
-        if self._max_holds and not (self._name or default):
+        if self._max_holds and obstacle:
+            raise ValueError(f"this service cannot hold, because {obstacle}; or remove max_holds")
+        if self._max_holds and not (self._name or default_name):
             raise ValueError(
                 "this service cannot hold without a name: set the option service_name, or remove max_holds"
             )

@@ -27,7 +27,6 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.db import close_old_connections, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.utils import load_backend
 
 from ...branch.dialect import UNSUPPORTED, Dialect
 from ...branch.driver import Lease, PoolTimeoutError
@@ -61,10 +60,19 @@ def install() -> None:
 
 
 def check_databases() -> None:
-    """Raise ImproperlyConfigured for a database that cannot take part, except in test mode."""
-    for alias, entry in () if testmode.active else connections.settings.items():
-        is_exempt = entry.get("CONCORDAT", {}).get("LOCAL") or entry["ENGINE"] == "django.db.backends.dummy"
-        if not is_exempt and load_backend(entry["ENGINE"]).DatabaseWrapper.vendor not in _DIALECTS:
+    """Raise ImproperlyConfigured for a wrong option of a database, and outside test mode for an unsupported one."""
+    for alias, entry in connections.settings.items():
+        if entry.get("CONCORDAT", {}).get("LOCAL") or entry["ENGINE"] == "django.db.backends.dummy":
+            continue
+
+        # This wrapper does not connect, and is not kept: a server may still fork, or replace threads by greenlets.
+        wrapper: Any = connections.create_connection(alias)
+        try:
+            database = _Alias(wrapper)
+        except ValueError as error:
+            raise ImproperlyConfigured(f"database {alias!r}: {error}") from None
+
+        if database.dialect is UNSUPPORTED and not testmode.active:
             raise ImproperlyConfigured(f"{_refusal(alias)}. In a test, call concordat.testing.start() in the settings")
 
 

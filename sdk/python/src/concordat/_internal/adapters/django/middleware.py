@@ -49,6 +49,7 @@ class Middleware:
         self._get_response = get_response
         self._service = Service(**getattr(settings, "CONCORDAT_SERVICE", {}))
         self._service.check_key()
+        self._service.check_holding(_default_name(), self._obstacle())
         check_databases()
 
         self._async = iscoroutinefunction(get_response)
@@ -111,14 +112,22 @@ class Middleware:
         else:
             arrival = Arrival.from_wsgi(request.META, _PassedWSGIRequests(self))
             arrival.read_body = request.read
-        arrival.service_name = str(settings.ROOT_URLCONF).partition(".")[0]
-
-        if [import_string(path) for path in settings.MIDDLEWARE[:1]] != [type(self)]:
-            arrival.obstacle = (
-                "another middleware could reject the OPTIONS request that ends the hold, or set a tenant on another "
-                'connection: move "concordat.django.Middleware" to the top of MIDDLEWARE'
-            )
+        arrival.service_name, arrival.obstacle = _default_name(), self._obstacle()
         return arrival
+
+    def _obstacle(self) -> str:
+        """Return why the order of MIDDLEWARE keeps the service from holding, if it does."""
+        if [import_string(path) for path in settings.MIDDLEWARE[:1]] == [type(self)]:
+            return ""
+        return (
+            "another middleware could reject the OPTIONS request that ends the hold, or set a tenant on another "
+            'connection: move "concordat.django.Middleware" to the top of MIDDLEWARE'
+        )
+
+
+def _default_name() -> str:
+    # Another middleware may give each request its URLconf, and then the setting is not needed.
+    return str(getattr(settings, "ROOT_URLCONF", "")).partition(".")[0]
 
 
 def _hide_header(request: HttpRequest) -> None:
