@@ -5,9 +5,10 @@ names, and ``adapters`` has an unstable interface for others. ``testing`` needs 
 Rules such as L5 are those of the specification for libraries, ``docs/design/libraries``.
 """
 
-from ._internal.adapters.guards import install_guards as _install_guards
+from ._internal.adapters import guards as _guards
 from ._internal.caller.client import Client, default_client, transaction
 from ._internal.caller.options import Outcome, Result
+from ._internal.caller.retry import preconditions as _preconditions
 from ._internal.request.callbacks import after_commit, after_rollback
 from ._internal.request.context import (
     add_payload,
@@ -59,4 +60,5 @@ __all__ = [
     "transaction",
 ]
 
-_guard_installers.append(_install_guards)
+_guard_installers.append(_guards.install_guards)
+_preconditions.append(_guards.check_django)

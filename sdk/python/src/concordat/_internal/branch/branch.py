@@ -392,6 +392,37 @@ class Branch(ABC):
         """Follow that statement. The next flush fails the run if it has taken a lock."""
         return None
 
+    def save_settings(self, statement: Statement) -> None:
+        """Precede a statement that changes settings, so that they can be restored."""
+        return None
+
+    def keep_settings(self, statement: Statement) -> None:
+        """Follow a change of the session's settings. The comparison would otherwise take it for a function's."""
+        return None
+
+    def restore_settings(self) -> None:
+        """Follow the release of a committed transaction's savepoint, which does not end its SET LOCAL."""
+        return None
+
+    def hide_settings(self) -> None:
+        """Keep the current transaction's tenant or role from the next statements, until a rollback brings it back."""
+        return None
+
+    def suspend_settings(self) -> str:
+        """Like ``hide_settings``, but return what ``resume_settings`` needs to bring them back."""
+        return ""
+
+    def resume_settings(self, suspended: str) -> None:
+        return None
+
+    def end_shared_reads(self) -> None:
+        """Follow the release of a savepoint that reads have shared. The next flush fails if a setting has changed."""
+        return None
+
+    def has_ever_written(self) -> bool:
+        """Ask the database, which also counts the writes that were rolled back. It is needed for shared reads."""
+        return True
+
     def is_read_only_by_default(self) -> bool:
         """Ask for the session's default, if the dialect cannot apply it to a savepoint."""
         return False

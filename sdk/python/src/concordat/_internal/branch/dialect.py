@@ -53,6 +53,10 @@ class Dialect:
         """Return whether a statement that changes the session may change its read-only default."""
         return not {"default_transaction_read_only", UNKNOWN}.isdisjoint([*statement.session, *statement.local])
 
+    def setting_values(self, names: list[str], query: Query) -> object:
+        """Return something that is equal as long as these settings are, or None if that cannot be asked."""
+        return None
+
     def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
         """Return the statements that begin a transaction in test mode."""
         return [] if lease.setting("in_transaction") else ["BEGIN"]  # sqlite3 with autocommit=False always has one

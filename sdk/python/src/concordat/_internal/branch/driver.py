@@ -66,12 +66,6 @@ class Lease:
     def _is_asyncpg(self) -> bool:
         return type(self.driver).__module__.startswith("asyncpg")
 
-    @property
-    def left_postgres_transaction(self) -> bool:
-        """Whether the server has told the driver that no transaction is open. This needs no round trip."""
-        # Only psycopg has the methods commit and rollback, with which an application may do that by accident.
-        return "psycopg" in type(self.driver).__module__ and self.driver.info.transaction_status == 0
-
     @functools.cached_property
     def driver(self) -> Any:
         """The driver's own connection, without SQLAlchemy's adapter for asyncio."""

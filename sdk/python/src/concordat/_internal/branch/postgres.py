@@ -15,9 +15,10 @@ from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
 from .sqlerror import error_code
-from .statement import Statement
+from .statement import UNKNOWN, Statement
 
 _UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()"
+_SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
     "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it "
     "by a rollback or by closing its session. Commit in that handler, or give the service the option "
@@ -42,6 +43,10 @@ class _Postgres(Dialect):
         of_driver = parse_level(lease.setting("isolation_level"))
         return of_driver or parse_level(query("SHOW default_transaction_isolation")[0][0])
 
+    def setting_values(self, names: list[str], query: Query) -> object:
+        values = ", ".join(f"pg_catalog.current_setting('{name}', true)" for name in names)
+        return query(f"SELECT ARRAY[{values}]::pg_catalog.text")
+
     def begin_ordinary(self, lease: Lease, isolation: Isolation | None) -> list[str]:
         return ["BEGIN", f"SET TRANSACTION ISOLATION LEVEL {isolation}"] if isolation else ["BEGIN"]
 
@@ -54,6 +59,17 @@ class _Postgres(Dialect):
 
 
 POSTGRES: Final[Dialect] = _Postgres()
+
+
+def _names(settings: list[str]) -> str:
+    """Return the argument of a routine for settings."""
+    return "'" + " ".join(name for name in settings if name != UNKNOWN) + "'"
+
+
+def _has_left_transaction(driver: Any) -> bool:
+    """Return whether the server has told the driver that no transaction is open. This needs no round trip."""
+    # Only psycopg has the methods commit and rollback, with which an application may do that by accident.
+    return "psycopg" in type(driver).__module__ and driver.info.transaction_status == 0
 
 
 class PostgresBranch(Branch):
@@ -73,7 +89,7 @@ class PostgresBranch(Branch):
 
     def admit(self, changes_rows: bool) -> None:
         # The statement would commit by itself.
-        if self.lease.left_postgres_transaction:
+        if _has_left_transaction(self.lease.driver):
             raise self.state.forbid(
                 "the application has ended the transaction on the driver's own connection, as with "
                 "cursor.connection.rollback(): end local transactions through the ORM"
@@ -105,6 +121,34 @@ class PostgresBranch(Branch):
 
     def refuse_new_locks(self) -> None:
         self.defer("CALL concordat.refuse_new_locks()")
+
+    def save_settings(self, statement: Statement) -> None:
+        self.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
+
+    def keep_settings(self, statement: Statement) -> None:
+        if statement.session:
+            self.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
+
+    def restore_settings(self) -> None:
+        self.defer("SELECT concordat.restore_settings()")
+
+    def hide_settings(self) -> None:
+        self.defer(_SUSPEND_SETTINGS)
+
+    def suspend_settings(self) -> str:
+        with self.fragile():
+            suspended: str = self.query(_SUSPEND_SETTINGS)[0][0]
+        return suspended
+
+    def resume_settings(self, suspended: str) -> None:
+        if suspended:
+            self.defer(f"CALL concordat.resume_settings('{suspended}')")
+
+    def end_shared_reads(self) -> None:
+        self.defer("CALL concordat.end_shared_reads()")
+
+    def has_ever_written(self) -> bool:
+        return self._savepoint_has_written(0)
 
     def has_written(self, counters: object) -> bool:
         return self._savepoint_has_written(len(self._steps) + 1)

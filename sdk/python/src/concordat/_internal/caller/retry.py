@@ -30,6 +30,9 @@ _MAX_REPEATED_CALLS = 3
 
 _warnings = Warnings()
 
+# Called before a transaction's first run. Each raises an error if a framework's work would escape from it.
+preconditions: list[Callable[[], object]] = []
+
 
 def _add_note(error: Exception, note: str) -> None:
     """Add a line to the traceback of the application's exception, without changing its type or message."""
@@ -62,9 +65,8 @@ class Transaction:
         return await self._retry(functools.partial(self._committer.submit_payloads, branches))
 
     async def run(self, function: Callable[[], Any]) -> Result[Any]:
-        settings = getattr(sys.modules.get("django.conf"), "settings", None)
-        if settings is not None and settings.configured and "concordat.django" not in sys.modules:
-            raise Error('Django\'s ORM would commit at once: add "concordat.django" to INSTALLED_APPS')
+        for check in preconditions:
+            check()
 
         span, failed = Span("concordat.transaction"), True
         with span.current():

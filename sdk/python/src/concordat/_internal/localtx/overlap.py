@@ -218,7 +218,7 @@ class Scheduler:
         counters = branch.write_counters()
         if self._dialect.read_only:
             branch.defer("SAVEPOINT concordat_read", self._dialect.read_only)
-            self._settings.hide()
+            branch.hide_settings()
             self._settings.resume(reader)
             branch.keep_locks(statement)
             self._settings.before_change(reader, statement)

@@ -112,7 +112,7 @@ class Savepoints:
             raise
 
         if "session" in statement.traits:
-            self._settings.keep(statement)
+            self._branch.keep_settings(statement)
             if session is None or session != self._settings.session_values(statement):
                 self._settings.note_session_change(transaction.checkout)
 

@@ -10,9 +10,6 @@ from ..branch.branch import Branch
 from ..branch.statement import UNKNOWN, Statement
 from .transaction import Checkout, LocalTransaction, forbid_overlap
 
-RESTORE_SETTINGS = "SELECT concordat.restore_settings()"
-_SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
-
 
 class Settings:
     """Those of a branch's session, during one request."""
@@ -55,52 +52,33 @@ class Settings:
 
         transaction.saved_settings |= bool(local)
         if local or self._branch.step is not None:  # a change for the session is undone only if another call follows
-            self._branch.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
-
-    def keep(self, statement: Statement) -> None:
-        """Without this, the comparison would take the statement's change of the session for a function's."""
-        if self._branch.saves_settings and statement.session:
-            self._branch.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
+            self._branch.save_settings(statement)
 
     def restore(self, transaction: LocalTransaction) -> None:
         """Follow the release of a committed transaction's savepoint."""
-        if self._branch.saves_settings:
-            self._branch.defer(RESTORE_SETTINGS)
+        self._branch.restore_settings()
         self._unknown_settings |= transaction.unknown_settings
 
     def suspend(self, transaction: LocalTransaction) -> None:
-        if self._branch.saves_settings and not transaction.scope:  # it will not continue, but it is compared too
-            self._branch.defer(_SUSPEND_SETTINGS)
-        elif self._branch.saves_settings:
-            with self._branch.fragile():
-                transaction.suspended_settings = self._branch.query(_SUSPEND_SETTINGS)[0][0]
+        if transaction.scope:
+            transaction.suspended_settings = self._branch.suspend_settings()
+        else:  # it will not continue, but it is compared too
+            self._branch.hide_settings()
 
         for savepoint in transaction.savepoints:
             savepoint.lost_settings = savepoint.changed_settings
 
-    def hide(self) -> None:
-        """Keep the writer's tenant or role from a read beside it. The rollback after that read brings them back."""
-        if self._branch.saves_settings:
-            self._branch.defer(_SUSPEND_SETTINGS)
-
     def resume(self, transaction: LocalTransaction) -> None:
-        if transaction.suspended_settings:
-            self._branch.defer(f"CALL concordat.resume_settings('{transaction.suspended_settings}')")
+        self._branch.resume_settings(transaction.suspended_settings)
 
     def session_values(self, statement: Statement) -> object:
         """Return the settings that a statement sets, if another checkout cares: the same value disturbs nobody."""
         if len(self._checkouts) < 2 or not statement.session or UNKNOWN in statement.session + statement.local:
             return None
         with self._branch.fragile():
-            values = ", ".join(f"pg_catalog.current_setting('{name}', true)" for name in statement.session)
-            return self._branch.query(f"SELECT ARRAY[{values}]::pg_catalog.text")
+            return self._branch.dialect.setting_values(statement.session, self._branch.query)
 
     def note_session_change(self, checkout: Checkout) -> None:
         checkout.changed_session = True
         for other in self._checkouts - {checkout}:
             other.disturbed = True
-
-
-def _names(settings: list[str]) -> str:
-    """Return the argument of a routine for settings."""
-    return "'" + " ".join(name for name in settings if name != UNKNOWN) + "'"

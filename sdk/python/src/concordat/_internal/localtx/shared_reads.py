@@ -12,7 +12,6 @@ from contextlib import suppress
 
 from ..branch.branch import Branch
 from ..branch.statement import Statement
-from .settings import RESTORE_SETTINGS
 
 
 class Written(enum.Enum):
@@ -53,11 +52,15 @@ class SharedReads:
 
     def release(self, branch: Branch) -> None:
         """Precede anything but a plain read."""
-        if self._reads:
-            # The later reads would have inherited a changed setting, so it is too late to restore one.
-            compare = "CALL concordat.end_shared_reads()" if self._reads > 1 else RESTORE_SETTINGS
-            branch.defer("RELEASE SAVEPOINT concordat_0", compare)
-        self._reads = 0
+        reads, self._reads = self._reads, 0
+        if not reads:
+            return
+
+        branch.defer("RELEASE SAVEPOINT concordat_0")
+        if reads == 1:
+            branch.restore_settings()
+        else:  # the later reads would have inherited a changed setting, so it is too late to restore one
+            branch.end_shared_reads()
 
     def check_rollback(self, branch: Branch) -> None:
         """Follow the rollback of a plain read that has failed. Fail the run if that has undone a write."""
@@ -75,5 +78,5 @@ class SharedReads:
 
     def _ask(self, branch: Branch) -> None:
         with branch.fragile():
-            has_written = branch.query("SELECT concordat.savepoint_has_written(0)")[0][0]
+            has_written = branch.has_ever_written()
         self._written = Written.YES if has_written else Written.NO
