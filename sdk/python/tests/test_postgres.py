@@ -29,6 +29,7 @@ class Server(Database):
     def __init__(self) -> None:
         super().__init__(POSTGRES, participant="shop", refusal="")
         self.sent: list[str] = []
+        self.connection = self
 
     def lease(self, wait: float) -> Lease:
         return Lease(self, int, int)
@@ -122,6 +123,16 @@ def test_a_failed_read_is_an_ordinary_error_unless_an_earlier_one_has_written(se
     with pytest.raises(concordat.RollbackOnlyError, match="a read has written"):
         call.send(WRITING_READ, FAILING_READ)
     assert call.incoming.end(200)
+
+
+def test_a_failed_read_does_not_undo_what_was_sent_on_the_drivers_connection(service: Service, server: Server) -> None:
+    """The database would not report a lock as a write."""
+    call, lock = Call(service, server), "SELECT pg_advisory_xact_lock(1)"
+    driver = call.connection.execute(READ).connection
+    call.send(READ)
+    driver.execute(lock)
+    call.send(FAILING_READ).end()
+    assert server.since(lock)[:5] == [lock, RELEASE, RESTORE, SAVEPOINT, FAILING_READ]
 
 
 def test_a_read_that_writes_is_safe_in_a_local_transaction(service: Service, server: Server) -> None:

@@ -93,6 +93,16 @@ class Connection:
             "through the ORM's connection, or make it the last call to this service"
         )
 
+    def for_cursor(self, driver: Any, is_used: bool) -> Any:
+        """Return a cursor's attribute ``connection``, which would be ``driver`` without the library."""
+        if not is_used:  # after a statement, the ORM itself looks there for notices
+            self.lend()
+        if self.request.hold:
+            return self  # a SET on the driver's own connection would reach the next call unseen
+
+        self._scheduler.note_exposed_driver()
+        return driver
+
     def cursor(self, *args: Any, **options: Any) -> Cursor:
         if not self.branch.connected:  # the driver's connection may have another user by now
             self.request.state.check()
@@ -206,10 +216,8 @@ class Cursor:
 
     def __getattr__(self, name: str) -> Any:
         attribute = getattr(self._cursor, name)
-        if name == "connection" and not self._last:  # after a statement, the ORM itself looks there for notices
-            self._connection.lend()
-        if name == "connection" and self._connection.request.hold:
-            return self._connection  # a SET on the driver's own connection would reach the next call unseen
+        if name == "connection":
+            return self._connection.for_cursor(attribute, is_used=self._last is not None)
         if name in ("copy_expert", "copy_from", "copy_to"):
             return lambda *args, **options: self._run(_UNSEEN, attribute, *args, **options)
         if name == "callproc":

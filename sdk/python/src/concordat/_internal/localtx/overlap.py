@@ -64,6 +64,10 @@ class Scheduler:
         """Return the scheduler that continues a held branch, as in Branch.hand_over."""
         return Scheduler(self.branch.hand_over(state, step), self._history)
 
+    def note_exposed_driver(self) -> None:
+        """Stop sharing savepoints: a failed read would undo a lock or a setting that the library has not seen."""
+        self._history.shared_reads.is_driver_exposed = True
+
     @contextmanager
     def statement(self, transaction: LocalTransaction, statement: Statement) -> Iterator[None]:
         """Surround a statement of the application."""

@@ -28,6 +28,7 @@ class SharedReads:
     def __init__(self) -> None:
         self._written = Written.NO
         self._reads = 0  # that have succeeded in the open savepoint; 0 if none is open
+        self.is_driver_exposed = False  # the application may send statements that the library does not see
 
     def note_statement(self, statement: Statement, in_local_transaction: bool) -> None:
         if "write" in statement.traits:
@@ -42,9 +43,12 @@ class SharedReads:
 
     def can_reuse(self, branch: Branch) -> bool:
         """Return whether the next plain read may run in the open savepoint."""
-        if self._reads and self._written is Written.UNKNOWN:
+        if not self._reads or self.is_driver_exposed:
+            return False
+
+        if self._written is Written.UNKNOWN:
             self._ask(branch)
-        return bool(self._reads) and self._written is Written.NO
+        return self._written is Written.NO
 
     def keep_open(self) -> None:
         """Follow a plain read that has succeeded."""
