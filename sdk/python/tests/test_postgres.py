@@ -77,9 +77,9 @@ class Call:
                 self.connection.execute(sql)
         return self
 
-    def end(self) -> dict[str, str]:
+    def end(self, status: int = 200) -> dict[str, str]:
         """Return the tickets for the next call of a hold."""
-        assert self.incoming.end(200) is None
+        assert self.incoming.end(status) is None
         return {"orders": self.incoming.receipts.split(";")[1].removeprefix("hold=orders@")}
 
 
@@ -169,6 +169,14 @@ def test_calls_share_no_savepoint_but_remember_a_write(service: Service, server:
     tickets = Call(service, server, tickets).send(READ, WRITE).end()
     Call(service, server, tickets).send(READ, READ).end()
     assert server.sent.count(SAVEPOINT) == 5
+
+
+@pytest.mark.parametrize("status", [200, 404])
+def test_the_view_of_an_earlier_call_is_not_blamed_on_shared_reads(
+    service: Service, server: Server, status: int
+) -> None:
+    tickets = Call(service, server, {}).send(WRITING_READ).end(status)
+    Call(service, server, tickets).send(READ, FAILING_READ).end()
 
 
 def test_many_subtransactions_are_counted_over_calls_and_logged_once(

@@ -125,6 +125,15 @@ class Scheduler:
             self._history.shared_reads.release(self.branch)
             yield
 
+    def end_call(self, succeeded: bool) -> bool:
+        """End a call of a hold, as in Branch.end_call."""
+        wrote = self.branch.end_call(self.last_turn(succeeded), succeeded)
+
+        # A view's write must not be blamed on the reads of a later call. The database also remembers an undone one.
+        if wrote or not succeeded:
+            self._history.shared_reads.note_doubt()
+        return wrote
+
     # Taking turns.
 
     @contextmanager

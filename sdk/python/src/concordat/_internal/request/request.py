@@ -218,10 +218,7 @@ class Request:
         if succeeded:
             self._check_obstacles()
 
-        wrote = [
-            await each.branch.run(each.branch.end_call, each.last_turn(succeeded), succeeded)
-            for each in self.schedulers.values()
-        ]
+        wrote = [await each.branch.run(each.end_call, succeeded) for each in self.schedulers.values()]
         if succeeded:
             self._check_obstacles()  # again, for the same reason as in _prepare
 
