@@ -92,7 +92,8 @@ var sharedReadCases = []Case{
 			c.Holding(c.Call(read, write, read), c.Call(read, read, failing)).OK("other")
 		}
 		c.Holding(c.Call(read, creditThroughView(c, y, 1)), c.Call(failing, read)).OK("other", "103")
-		y.Is(103)
+		c.Holding(c.Call(read, creditThroughView(c, y, 1)), c.Call(read, read, failing)).OK("other")
+		y.Is(104)
 	}},
 	{Name: "L1/shared reads: a caught failing read leaves a transaction lock taken", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
 		key, read := Unique(""), plainRead(c.Row("b"))
