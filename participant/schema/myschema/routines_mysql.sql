@@ -33,6 +33,7 @@ BEGIN
 END//
 
 -- Saves the session's settings, and lowers its timeouts to timeout_ms and lock_timeout_ms. Shorter ones stay.
+-- The server counts in seconds, so a lock timeout below 1000 ms becomes one second.
 adjust_session: BEGIN
   DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
   DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, 1); -- the least that MySQL accepts

@@ -9,13 +9,21 @@
 --   CALL concordat_bank.concordat_end_branch();
 --   CALL concordat_bank.concordat_refuse_session_locks();
 --
--- The agent, a process of Concordat beside this database, then runs XA COMMIT or XA ROLLBACK, unless the application
+-- The agent, which is Concordat's client of this database, then runs XA COMMIT or XA ROLLBACK, unless the application
 -- that began the distributed transaction has done so. A participant is a name under which Concordat knows this
 -- database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
 --
+-- Libraries also call:
+--
+--   concordat_hold_branch, concordat_end_call   for a branch that stays open over several calls to a service
+--   concordat_branch_outcome                    to learn whether a prepared branch has committed
+--   concordat_protected_reads                   to learn whether the isolation level forbids lost updates
+--
+-- docs/design/libraries/branch.md explains the SQLSTATEs that begin with YC.
+--
 -- For the database bank, 'concordat database setup' installs the procedures in the database concordat_bank.
--- The procedures run with their caller's privileges, and use only the tables concordat_owner and concordat_marker.
--- The one exception is concordat_next_variable in MySQL.
+-- The procedures run with their caller's privileges, except concordat_next_variable in MySQL. They use the tables
+-- concordat_owner and concordat_marker, and read the server's uptime and the names of the session's user variables.
 -- They keep the state of a branch in the user variables @concordat_*.
 --
 -- This file has the code that MariaDB and MySQL share. What differs is in routines_mariadb.sql and routines_mysql.sql:
@@ -233,7 +241,7 @@ BEGIN
       @concordat_branch = CONCAT(run, ':', branch_owner, ':', timeout_ms, ':', LEFT(SHA2(CONCAT(UUID(), RAND()), 256), 12));
 
     -- Another session cannot read these variables, but it can ask who holds a lock. So the names of locks carry what
-    -- the agent must know about a running branch. Times are in fifths of a second.
+    -- the agent must know about a running branch. Times are in fifths of a second, and DATABASE is the CRC32 of its name.
     --
     --   concordat:DATABASE:SESSION:DEADLINE      The agent ends the session after the deadline.
     --   concordat:DATABASE:SESSION:sSTART        When the branch began.

@@ -26,6 +26,7 @@ BEGIN
 END//
 
 -- Saves the session's settings, and lowers its timeouts to timeout_ms and lock_timeout_ms. Shorter ones stay.
+-- The server counts in seconds, so a lock timeout below 1000 ms means no wait at all.
 adjust_session: BEGIN
   DECLARE seconds INT UNSIGNED DEFAULT (GREATEST(timeout_ms, 1) + 999) DIV 1000;
   DECLARE lock_seconds INT DEFAULT GREATEST(lock_timeout_ms DIV 1000, 0); -- with 0, a statement does not wait

@@ -8,7 +8,7 @@
 --   CALL concordat.mark_branch(...);
 --   PREPARE TRANSACTION '...';
 --
--- The agent, a process of Concordat beside this database, then runs COMMIT PREPARED or ROLLBACK PREPARED, unless the
+-- The agent, which is Concordat's client of this database, then runs COMMIT PREPARED or ROLLBACK PREPARED, unless the
 -- application that began the distributed transaction has done so. A participant is a name under which Concordat knows
 -- this database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
 --
