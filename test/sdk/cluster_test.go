@@ -563,6 +563,14 @@ var nodeCases = []Case{
 			server := c.listen(func(*Message) *Message { c.Errorf("the client has trusted %s", what); return nil }, serving(credentials))
 			client.Nodes = append(client.Nodes, server.URL)
 		}
-		failsWith(c, client)
+
+		// On a busy machine, a transaction's deadline can pass before any handshake ends. A real node shows that they do end.
+		var reached atomic.Int32
+		node := c.listen(func(*Message) *Message { reached.Add(1); return nil }, serving(certs.For(someNode, "127.0.0.1")))
+		client.Nodes = append(client.Nodes, node.URL)
+		c.Eventually("the client has reached the real node twice", func() bool {
+			failsWith(c, client)
+			return reached.Load() >= 2
+		})
 	}},
 }
