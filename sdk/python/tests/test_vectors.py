@@ -8,7 +8,7 @@ import pytest
 
 from concordat._internal.branch.mysql import MYSQL
 from concordat._internal.branch.postgres import POSTGRES
-from concordat._internal.localtx.sqltext.analysis import PLAIN_WORDS, analyze
+from concordat._internal.localtx.sqltext.sqltext import PLAIN_WORDS, analyze
 from concordat._internal.wire.signing import load_keys, verify_request
 
 TESTDATA = Path(__file__).parents[2] / "testdata"

@@ -9,7 +9,7 @@ from ._internal.adapters import guards as _guards
 from ._internal.caller.client import Client, default_client, transaction
 from ._internal.caller.options import Outcome, Result
 from ._internal.caller.retry import preconditions as _preconditions
-from ._internal.request.callbacks import after_commit, after_rollback
+from ._internal.request.callback import after_commit, after_rollback
 from ._internal.request.context import (
     add_payload,
     current_id,

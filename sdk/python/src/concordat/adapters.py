@@ -10,11 +10,11 @@ removes a TRANSACTION_HEADER that the application has copied, because that call'
 See examples/aiohttp_client.py.
 """
 
-from ._internal.hold.delivery import Answer, Transmission
+from ._internal.hold.exchange import Answer, Transmission
 from ._internal.request.arrival import Arrival, hide_header
-from ._internal.request.calls import OutgoingCall, register_client
+from ._internal.request.call import OutgoingCall, register_client
 from ._internal.request.incoming import IncomingRequest, add_background_task, must_send, report_exception
-from ._internal.request.routes import Route, ServiceOptions
+from ._internal.request.route import Route, ServiceOptions
 from ._internal.request.service import Service
 from ._internal.wire.reply import Reply
 from ._internal.wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER

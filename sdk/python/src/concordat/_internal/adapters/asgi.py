@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from ..request.arrival import Arrival, hide_header
 from ..request.context import local
 from ..request.incoming import IncomingRequest, must_send
-from ..request.routes import ServiceOptions
+from ..request.route import ServiceOptions
 from ..request.service import Service
 from ..wire.reply import Reply
 from . import versions

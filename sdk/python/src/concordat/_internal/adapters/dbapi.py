@@ -14,7 +14,7 @@ from ..branch.statement import Statement, Trait
 from ..context import context
 from ..localtx.overlap import Scheduler
 from ..localtx.scope import Scope
-from ..localtx.sqltext.analysis import analyze
+from ..localtx.sqltext.sqltext import analyze
 from ..localtx.transaction import Checkout, LocalTransaction
 from ..request.request import Request
 from ..wire.errors import Error

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any, TypeVar
 
-from ..hold.delivery import Answer, Transmission
-from ..request.calls import OutgoingCall, register_client
+from ..hold.exchange import Answer, Transmission
+from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..wire.errors import Error
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER

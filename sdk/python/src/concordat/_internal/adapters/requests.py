@@ -9,8 +9,8 @@ from typing import Any, TypeVar
 import requests
 from requests.adapters import BaseAdapter
 
-from ..hold.delivery import Answer, Transmission
-from ..request.calls import OutgoingCall, register_client
+from ..hold.exchange import Answer, Transmission
+from ..request.call import OutgoingCall, register_client
 from ..request.context import in_transaction
 from ..wire.signing import RECEIPTS_HEADER, TRANSACTION_HEADER
 

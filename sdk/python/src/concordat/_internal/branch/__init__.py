@@ -1,4 +1,4 @@
 """One real transaction in one database, from its begin to its prepare, in each dialect. It knows no request.
 
-``branch`` has the steps, and ``postgres`` and ``mysql`` their SQL, such as that of the prepare.
+``branch`` and ``prepare`` have the steps, and ``postgres`` and ``mysql`` their SQL.
 """

@@ -12,7 +12,7 @@ from typing import Any, TypeVar
 
 from ..context import LOCAL, Bound
 from ..log import logger
-from ..wire.errors import ConflictError, Error, RollbackOnlyError, SecondCallError
+from ..wire.errors import ConflictError, Error, SecondCallError
 from ..wire.failure import LOCK_TIMEOUT, TWO_ENGINES, Failure, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
 from .driver import Lease, PoolTimeoutError, query
@@ -23,11 +23,9 @@ from .sqlerror import (
     CONFLICTS,
     IMPLICIT_COMMIT,
     NO_ROUTINE,
-    NOT_READY,
     REFUSED,
     SETTLED_BY_AGENT,
     error_code,
-    is_disconnection,
 )
 from .state import RunState
 from .statement import Statement
@@ -61,7 +59,7 @@ class Branch(ABC):
         self.name = ""
         self.receipt = ""  # set while the branch is, or may be, prepared
 
-        self._open = False  # there is something to roll back
+        self.is_open = False  # there is something to roll back
         self._broken: BaseException | None = None  # why the state of the connection is unknown
         self._interrupt: Callable[[], object] | None = None
         self._deferred: list[str] = []
@@ -118,28 +116,11 @@ class Branch(ABC):
             with self.fragile():
                 self._take_connection()
 
-    def prepare(self, last_turn: AbstractContextManager[None]) -> None:
-        """Prepare, or record a failure. ``last_turn`` ends the local transactions, and takes the lock."""
-        try:
-            with last_turn:
-                if self.connected and self.watched and not self._open:
-                    self.begin(None)
-                if self._open:
-                    self._prepare()
-                    self._note_protected_reads()
-        except Exception as error:
-            self.notice(error)
-            self.state.unavailable |= error_code(error) in NOT_READY
-            if self.held and not self.state.failure and is_disconnection(error):
-                self._fail(lost_hold(f"its connection to the database has ended: {error}", error))
-            if not self.state.failure:
-                self._fail(Failure(RollbackOnlyError, f"the branch could not be prepared: {error}", error))
-
     def request_has_written(self, last_turn: AbstractContextManager[None]) -> bool:
         """End the request's local transactions, and return whether it may have written here."""
         try:
             with last_turn, self.fragile():
-                is_in_use = self._open and (self._in_call or not self.held)
+                is_in_use = self.is_open and (self._in_call or not self.held)
                 return self._looked_like_write or (is_in_use and self._call_has_written())
         except Exception:
             return True
@@ -163,12 +144,12 @@ class Branch(ABC):
             if not self.connected:
                 return settled
             self.connected = False
-            interrupted = self._open and self._broken
+            interrupted = self.is_open and self._broken
 
             reusable = False
             try:
                 with suppress(Exception):
-                    if self._open:
+                    if self.is_open:
                         self._abort_and_note_reads()
                     elif self.receipt and commit is not None:
                         settled = self._settle(commit)
@@ -179,7 +160,7 @@ class Branch(ABC):
                     may_leak = self.held and (self.changed_session or bool(self.unrestorable_session))
                     reusable = not self._broken and not may_leak and self._restore_connection()
             finally:
-                self._open = False
+                self.is_open = False
                 try:
                     (self.lease.release if reusable else self.lease.discard)()
                 except Exception:
@@ -201,7 +182,7 @@ class Branch(ABC):
     def hand_over(self, state: RunState, step: int | None) -> Branch:
         """Return the object that continues this branch. This one, which a handler may have kept, is closed."""
         successor = copy.copy(self)
-        self.connected = self._open = False
+        self.connected = self.is_open = False
 
         successor.state, successor.step, successor.held, successor._deferred = state, step, True, []
         successor._in_call = successor._looked_like_write = successor._limits_own_waits = False
@@ -232,9 +213,9 @@ class Branch(ABC):
         """Make the branch fit for the next call, or record a failure. Return whether this call leaves writes."""
         try:
             with last_turn:
-                if succeeded and self.connected and self.watched and not self._open:
+                if succeeded and self.connected and self.watched and not self.is_open:
                     self.begin(None)
-                if not (self._open and self._in_call):
+                if not (self.is_open and self._in_call):
                     return False
 
                 with self.fragile():
@@ -275,7 +256,7 @@ class Branch(ABC):
     @property
     def running(self) -> bool:
         """Whether the transaction is open and may still commit."""
-        return self._open and not self._broken and not self.state.failure
+        return self.is_open and not self._broken and not self.state.failure
 
     def check(self) -> None:
         self.state.check_failure()
@@ -285,7 +266,7 @@ class Branch(ABC):
     def begin(self, isolation: Isolation | None, single_statement: bool = False) -> None:
         """Begin the transaction, or check that the one that has begun is strict enough."""
         isolation = strictest(isolation, self.state.isolation)
-        if self._open:
+        if self.is_open:
             if isolation or not single_statement:  # a transaction that names no level expects the session's
                 self._require(isolation)
             return
@@ -293,7 +274,7 @@ class Branch(ABC):
         try:
             self._begin(isolation)
         except Exception as error:
-            if self._open:
+            if self.is_open:
                 with suppress(Exception):
                     self._abort()
             if named := re.search(f"concordat: second call to participant ({PARTICIPANT}):", str(error)):
@@ -344,7 +325,7 @@ class Branch(ABC):
         """Record what an error of the database means for the run, because the application may hide it."""
         code = error_code(error)
         if code in CONFLICTS:
-            self._fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, CONFLICTS[code]))
+            self.fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, CONFLICTS[code]))
         elif code == COMMITTED_BY_APPLICATION:  # the transaction is gone, so a further statement would commit by itself
             self.state.forbid(str(error), error)
         elif (
@@ -446,6 +427,9 @@ class Branch(ABC):
 
     # What differs between the databases.
 
+    @abstractmethod
+    def send_prepare(self) -> None: ...
+
     def _take_connection(self) -> None:
         return None
 
@@ -470,9 +454,6 @@ class Branch(ABC):
 
     @abstractmethod
     def _begin(self, isolation: Isolation | None) -> None: ...
-
-    @abstractmethod
-    def _prepare(self) -> None: ...
 
     @abstractmethod
     def _roll_back(self) -> None: ...
@@ -511,7 +492,7 @@ class Branch(ABC):
             rows = self._send(sql)
         return rows
 
-    def _fail(self, failure: Failure) -> None:
+    def fail(self, failure: Failure) -> None:
         self.state.fail(failure)
         if self.state.failure is failure:
             self._failure = failure
@@ -522,7 +503,7 @@ class Branch(ABC):
             return self.state.fail(self.state.failure or lost_hold(message, self._broken))
         return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
 
-    def _note_protected_reads(self) -> None:
+    def note_protected_reads(self) -> None:
         """Ask whether the isolation level promised to protect the reads of this branch, which has just ended (L3)."""
         state = self.state
         is_exempt = not state.reports_reads or state.failure or self._independent or self.receipt
@@ -574,7 +555,7 @@ class Branch(ABC):
             )
 
     def _abort(self) -> None:
-        self._open = False
+        self.is_open = False
         self._deferred.clear()
         with self.fragile():
             self._roll_back()
@@ -585,7 +566,7 @@ class Branch(ABC):
             self._abort()
         finally:
             if self._made_query:  # a 404 is the result of a read too, but a failed write may be repeated
-                self._note_protected_reads()
+                self.note_protected_reads()
 
     def _settle(self, commit: bool) -> bool:
         try:

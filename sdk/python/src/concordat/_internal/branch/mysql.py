@@ -121,21 +121,21 @@ class MySQLBranch(Branch):
             if isolation:
                 self.query(f"SET TRANSACTION ISOLATION LEVEL {isolation}")
             self.query(f"XA START {self._xid}")
-        self._open = True
+        self.is_open = True
 
         if self.step is not None:
             # Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
             with self.fragile():
                 self.query(self._call("hold_branch()"))
 
-    def _prepare(self) -> None:
+    def send_prepare(self) -> None:
         self._deferred.clear()  # they only release savepoints
         if self.watched or not self._only_read():
             self.query(self._call(f"mark_branch({str(self.watched).lower()})"))
             self.query(f"XA END {self._xid}")
             self.receipt = f"{self._participant}={self.name}"
             self.query(f"XA PREPARE {self._xid}")
-            self._open = False
+            self.is_open = False
             with self.fragile():
                 self.query(self._call("end_branch()"))
         else:

@@ -198,14 +198,14 @@ class PostgresBranch(Branch):
         if self.lease.setting("read_only") or self.lease.setting("readonly"):
             begin += " READ ONLY"
 
-        self._open = True
+        self.is_open = True
         statements = begin, f"CALL concordat.begin_branch({self._begin_arguments()})"
         if self.lease.borrowed:
             self._exempt_locks = self._batch(*statements, "SELECT concordat.exempt_locks()")[0][0]
         else:
             self._batch(*statements)
 
-    def _prepare(self) -> None:
+    def send_prepare(self) -> None:
         watched = str(self.watched).lower()
         try:
             if receipt := self._receipt(watched):
@@ -224,11 +224,11 @@ class PostgresBranch(Branch):
             self.database.last_receipts.clear()  # of all connections, because a retry may get another one
             self._explain(error)
             raise
-        self._open = False
+        self.is_open = False
 
     def _explain(self, error: Exception) -> None:
         if error_code(error) == "53200":
-            self._fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
+            self.fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
         elif error_code(error) == "0A000" and "NOTIFY" in str(error):
             self.state.forbid(
                 "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare: let the receiver poll a "

@@ -11,22 +11,22 @@ class OrdinaryBranch(Branch):
 
     def commit(self) -> None:
         with self.lock:
-            if self._open:
+            if self.is_open:
                 self.flush()
                 self._end_prepared("COMMIT")
-                self._open = False
+                self.is_open = False
 
     def has_written(self, counters: object) -> bool:
         return False  # only the text tells
 
     def _begin(self, isolation: Isolation | None) -> None:
-        self._open = True
+        self.is_open = True
         if self.lease.in_transaction:
             self.query("SAVEPOINT concordat_run")
         else:
             self._batch(*self.dialect.begin_ordinary(self.lease, isolation))
 
-    def _prepare(self) -> None:
+    def send_prepare(self) -> None:
         self.flush()
 
     def _roll_back(self) -> None:

@@ -10,7 +10,7 @@ from typing import Any, ParamSpec, TypeVar, overload
 
 from ..branch.isolation import Isolation, strictest
 from ..cluster.client import Cluster
-from ..cluster.node import Node, StrPath
+from ..cluster.nodes import Node, StrPath
 from ..request import testmode
 from ..request.context import current
 from ..request.request import Request
@@ -18,9 +18,10 @@ from ..runtime import Asyncio, Runtime, Threads, drive
 from ..wire.errors import Error
 from ..wire.signing import load_keys
 from .commit import Committer
+from .lock_timeout import Deadlocks
 from .options import Options, Outcome, Result
 from .retry import Transaction
-from .run import Attempts, Deadlocks
+from .run import Attempts
 from .testmode import CommitterInTestMode
 
 P = ParamSpec("P")

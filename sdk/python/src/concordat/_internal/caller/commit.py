@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
-from ..cluster.node import Json
+from ..cluster.nodes import Json
 from ..runtime import Backoff
 from ..wire.errors import AbortedError, AlreadyCommittedError, ClusterError, ConflictError, Error, UnknownOutcomeError
 from ..wire.names import participant_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from ..cluster.client import Cluster
-from ..cluster.node import Json
+from ..cluster.nodes import Json
 from ..wire.errors import AbortedError, AlreadyCommittedError, UnknownOutcomeError
 from .run import Attempts
 

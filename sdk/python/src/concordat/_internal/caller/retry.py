@@ -19,10 +19,11 @@ from ..runtime import MAX_PAUSE
 from ..wire.errors import ClusterError, ConflictError, Error, RollbackOnlyError, RunTimeoutError, SecondCallError
 from ..wire.failure import Failure
 from ..wire.names import participant_of, random_name
-from ..wire.tracing import Span
+from ..wire.trace import Span
 from .commit import Committer
+from .lock_timeout import Deadlocks
 from .options import Outcome, Result
-from .run import Attempts, Deadlocks, RetryError, Run, payload_branch
+from .run import Attempts, RetryError, Run, payload_branch
 
 T = TypeVar("T")
 

@@ -1,19 +1,19 @@
-"""One run of the caller's function, and how long it waits for locks (L5 and L9)."""
+"""One run of the caller's function (L5)."""
 
 from __future__ import annotations
 
 import json
-import random
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
-from ..cluster.node import Json
+from ..cluster.nodes import Json
 from ..request.request import Request
 from ..runtime import Runtime
 from ..wire.errors import Error
-from ..wire.names import MAX_TIMEOUT, milliseconds, random_name
+from ..wire.names import milliseconds, random_name
 from ..wire.signing import TransactionHeader
+from .lock_timeout import Deadlocks, choose_lock_timeout
 from .options import Options
 
 
@@ -36,21 +36,6 @@ class Attempts:
         return self.options.max_retries is None or self.retries < self.options.max_retries
 
 
-class Deadlocks:
-    """The names of a client's transactions that probably deadlock: a long lock wait has timed out in the last 10 s."""
-
-    def __init__(self) -> None:
-        self._until: dict[str, float] = {}
-
-    def __contains__(self, name: str) -> bool:
-        return self._until.get(name, 0) > time.monotonic()
-
-    def add(self, name: str) -> None:
-        # Threads need no lock for a copy. A name that a race loses comes back with its next timeout.
-        now = time.monotonic()
-        self._until = {other: until for other, until in self._until.items() if until > now} | {name: now + 10}
-
-
 def payload_branch(participant: str, payload: object) -> Json:
     # The copy fails now if the payload is not JSON, and stays the same for all tries.
     return {"participant": participant, "payload": json.loads(json.dumps(payload, allow_nan=False))}
@@ -68,17 +53,10 @@ class Run(Request):
         else:
             limit = f"its timeout of {timeout:g} s: raise the option timeout, or do less"
 
-        # A run must wait in the database's queue, or it never gets a popular row. But no database sees a deadlock
-        # across two databases, and only a lock timeout ends one. The jitter lets one side survive.
-        self.detects_deadlocks = False
-        if not attempts.may_retry:
-            lock_timeout = timeout * random.uniform(0.25, 0.5)
-        elif options.name in deadlocks:
-            age = time.monotonic() - attempts.started
-            lock_timeout = min((0.010 + 0.003 * age) * random.uniform(0.5, 1.5), MAX_TIMEOUT)
-        else:
-            lock_timeout = min(random.uniform(1, 1.5), timeout / 2)
-            self.detects_deadlocks = True
+        age = time.monotonic() - attempts.started
+        lock_timeout, self.detects_deadlocks = choose_lock_timeout(
+            timeout, age, attempts.may_retry, options.name in deadlocks
+        )
 
         times = milliseconds(timeout), milliseconds(lock_timeout), milliseconds(time.time() + timeout)
         self.in_test_mode = attempts.in_test_mode

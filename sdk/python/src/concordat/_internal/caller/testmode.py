@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ..branch.testmode import OrdinaryBranch
 from ..cluster.client import Cluster, Tries
-from ..cluster.node import Json
+from ..cluster.nodes import Json
 from ..request.testmode import Mode
 from ..wire.errors import ClusterError, ConflictError
 from .commit import Committer

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from ..runtime import Backoff, Runtime
 from ..wire.errors import ClusterError
 from .detector import FailureDetector
-from .node import STATUS_TIMEOUT, Json, Node, Status, TryError, in_background
+from .nodes import STATUS_TIMEOUT, Json, Node, Status, TryError, in_background
 
 TRY_TIMEOUT = 5.0
 

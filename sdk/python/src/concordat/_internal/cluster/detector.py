@@ -15,7 +15,7 @@ from concurrent import futures
 from concurrent.futures import Future
 from typing import Any
 
-from .node import Json, Node, Status, TryError, in_background
+from .nodes import Json, Node, Status, TryError, in_background
 
 _SLOW_AFTER = 0.5  # seconds, after which the detector watches a try
 _INTERVAL = 0.1  # seconds between two probes to a URL

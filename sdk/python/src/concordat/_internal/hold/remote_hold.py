@@ -13,7 +13,7 @@ from ..runtime import Runtime
 from ..wire.errors import RollbackOnlyError
 from ..wire.failure import Failure, lost_hold
 from ..wire.names import Tickets
-from .delivery import Delivery, UndeliverableError, discard
+from .exchange import Exchange, UndeliverableError, discard
 
 Keep = Callable[[list[str], Tickets], None]
 
@@ -26,21 +26,21 @@ _OF_ONE_CALL = re.compile(
 
 
 class RemoteHold:
-    def __init__(self, name: str, first_ticket: str, delivery: Delivery) -> None:
+    def __init__(self, name: str, first_ticket: str, exchange: Exchange) -> None:
         self._name = name
         self._first_ticket = first_ticket
-        headers = {name: value for name, value in delivery.headers.items() if not _OF_ONE_CALL.fullmatch(name)}
-        self._delivery = replace(delivery, method="OPTIONS", headers=headers)
+        headers = {name: value for name, value in exchange.headers.items() if not _OF_ONE_CALL.fullmatch(name)}
+        self._exchange = replace(exchange, method="OPTIONS", headers=headers)
 
     async def prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> None:
         """Exchange the ticket for receipts, which go to ``keep``, or record a failure."""
         try:
-            failure = await state.runtime.delegate(self._delivery.runtime, self._prepare(state, tickets, keep))
+            failure = await state.runtime.delegate(self._exchange.runtime, self._prepare(state, tickets, keep))
         except UndeliverableError as error:
             failure = error.failure
         except Exception as error:
             # Only its type, and not as the cause: the message of requests has the URL with its query string.
-            problem = f"{self._delivery.target} has not answered the request to prepare: {type(error).__name__}"
+            problem = f"{self._exchange.target} has not answered the request to prepare: {type(error).__name__}"
             failure = lost_hold(problem)
 
         if failure and state.remaining() > 0:  # otherwise the cause is the run's timeout
@@ -48,9 +48,9 @@ class RemoteHold:
 
     async def _prepare(self, state: RunState, tickets: Tickets | None, keep: Keep) -> Failure | None:
         header = replace(state.header, tickets=tickets, end="prepare")
-        answer, outcome = await self._delivery.send(state, header, state.expires)
+        answer, outcome = await self._exchange.send(state, header, state.expires)
         body = await discard(answer, read=outcome is not None or answer.status >= 400)
-        if failure := self._delivery.failure(answer, outcome):
+        if failure := self._exchange.failure(answer, outcome):
             reason = outcome.reason if outcome else ""
             return replace(failure, message=f"{failure.message}: {reason or body}")
 
@@ -59,7 +59,7 @@ class RemoteHold:
             keep(receipts, outcome.tickets)
             return None
 
-        problem = f"{self._delivery.target} has answered the request to prepare with status {answer.status}"
+        problem = f"{self._exchange.target} has answered the request to prepare with status {answer.status}"
         if answer.status >= 500:
             return lost_hold(problem)
         advice = "gateways and routers must pass OPTIONS requests and their headers to the service"
@@ -70,12 +70,12 @@ class RemoteHold:
         header = replace(state.header, tickets={self._name: self._first_ticket}, end="drop")
 
         async def send() -> set[str] | None:
-            answer, outcome = await self._delivery.send(state, header, deadline)
+            answer, outcome = await self._exchange.send(state, header, deadline)
             await discard(answer, read=outcome is not None)
             return set(outcome.reads) if outcome and outcome.value == "none" else None
 
         with suppress(Exception):  # the agents end the hold's sessions when the run ends (H8)
-            return await runtime.delegate(self._delivery.runtime, send())
+            return await runtime.delegate(self._exchange.runtime, send())
         return None
 
 

@@ -1,4 +1,4 @@
 """The application's own transactions, which keep their meaning although they are savepoints of a branch.
 
-``savepoints`` has their commit and rollback, and ``overlap`` decides whose turn it is.
+``savepoint`` has their commit and rollback, and ``overlap`` decides whose turn it is.
 """

@@ -23,7 +23,7 @@ from ..branch.state import RunState
 from ..branch.statement import Statement
 from ..wire.errors import ConflictError, Error
 from ..wire.failure import LOCK_TIMEOUT, Failure
-from .savepoints import Savepoints
+from .savepoint import Savepoints
 from .settings import Settings
 from .shared_reads import SharedReads
 from .snapshot import Snapshot

@@ -19,9 +19,10 @@ from ..wire.errors import ConflictError, RollbackOnlyError, SecondCallError
 from ..wire.failure import Failure
 from ..wire.names import DONE, Tickets
 from ..wire.reply import Reply, text_reply, transaction_headers
-from ..wire.signing import ReceiptsHeader, Signature
-from ..wire.tracing import Span
-from .calls import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
+from ..wire.response import ReceiptsHeader
+from ..wire.signing import Signature
+from ..wire.trace import Span
+from .call import REDIRECTS, REDIRECTS_WITHOUT_EFFECT
 from .context import current, require_request
 from .request import Request, has_wrapped
 from .warnings import MANY_SUBTRANSACTIONS, NO_WORK

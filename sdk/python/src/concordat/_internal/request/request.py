@@ -15,6 +15,7 @@ from ..branch.driver import Lease
 from ..branch.factory import new_branch
 from ..branch.isolation import Isolation
 from ..branch.pool import Database
+from ..branch.prepare import prepare
 from ..branch.state import RunState
 from ..context import LOCAL, Bound
 from ..hold.hold import HeldWork, Hold
@@ -257,7 +258,7 @@ class Request:
         await self._prepare_holds()
         for each in self.schedulers.values():
             if not self.state.failure:
-                await each.branch.run(each.branch.prepare, each.last_turn())
+                await each.branch.run(prepare, each.branch, each.last_turn())
 
         # A branch waits for a local transaction of another thread or task, which may have rolled back since.
         self._check_obstacles()

@@ -20,21 +20,14 @@ from ..runtime import Asyncio, Runtime, Threads, drive, resolve
 from ..wire.failure import INDEPENDENT_CALLS, lost_hold
 from ..wire.names import BUSY, MAX_TICKETS, MAX_TIMEOUT, SERVICE_NAME, milliseconds
 from ..wire.reply import Reply, text_reply
-from ..wire.signing import (
-    KEYS_VARIABLE,
-    TRANSACTION_HEADER,
-    ReceiptsHeader,
-    Signature,
-    TransactionHeader,
-    load_keys,
-    verify_request,
-)
-from ..wire.tracing import Span
+from ..wire.response import ReceiptsHeader
+from ..wire.signing import KEYS_VARIABLE, TRANSACTION_HEADER, Signature, TransactionHeader, load_keys, verify_request
+from ..wire.trace import Span
 from . import testmode
 from .arrival import Arrival
 from .incoming import IncomingRequest, current_incoming
 from .request import Request
-from .routes import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
+from .route import Route, RouteEntry, ServiceOptions, check_options, has_dot_segment, normalize
 
 if TYPE_CHECKING:
     from typing_extensions import Unpack

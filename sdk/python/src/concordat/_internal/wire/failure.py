@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from .errors import ConflictError, Error, MissingReceiptError, RollbackOnlyError, RunTimeoutError, SecondCallError
-from .signing import ReceiptsHeader
+from .response import ReceiptsHeader
 
 LOCK_TIMEOUT: Final = "lock-timeout"
 

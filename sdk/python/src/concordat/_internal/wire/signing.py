@@ -9,18 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from .names import (
-    BUSY,
-    DONE,
-    ID,
-    MAX_RECEIPTS,
-    MAX_TICKETS,
-    MAX_TIMEOUT,
-    PARTICIPANT,
-    SERVICE_NAME,
-    Tickets,
-    random_name,
-)
+from .names import ID, MAX_TICKETS, MAX_TIMEOUT, Tickets, random_name
+from .ticket import format_tickets, parse_tickets
 
 TRANSACTION_HEADER: Final = "Concordat-Transaction"
 RECEIPTS_HEADER: Final = "Concordat-Receipts"
@@ -29,7 +19,6 @@ KEYS_VARIABLE: Final = "CONCORDAT_SIGNING_KEYS"
 
 
 CLOCK_SKEW: Final = 30.0
-MAX_REASON: Final = 1000  # the most characters that a service can put into its caller's error
 
 _PARAMETERS = {
     "timeout": "[0-9]{1,5}",
@@ -60,36 +49,6 @@ def _split(header: str) -> tuple[str, str] | None:
     """Return the signed part of a header and its signature."""
     match = re.fullmatch("([ -~]*);sig=([0-9a-f]{64})", header)
     return (match[1], match[2]) if match else None
-
-
-def printable(text: str) -> str:
-    """Make a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length."""
-    return re.sub("[^!-~]+", " ", text).strip()[:MAX_REASON].strip()
-
-
-def _format_reason(text: str) -> str:
-    # A semicolon would end the parameter, and a comma would look like a repeated header.
-    encoded = printable(text).replace("%", "%25").replace(",", "%2C").replace(";", "%3B")
-    return f";reason={encoded}" if encoded else ""
-
-
-def _parse_reason(encoded: str) -> str:
-    return printable(encoded.replace("%3B", ";").replace("%2C", ",").replace("%25", "%"))
-
-
-def _format_tickets(tickets: Tickets) -> str:
-    return ";hold=" + "+".join(f"{name}@{ticket}" for name, ticket in tickets.items())
-
-
-def _parse_tickets(text: str) -> Tickets | None:
-    """Return None if the list is malformed."""
-    tickets: Tickets = {}
-    for item in text.split("+") if text else ():
-        match = re.fullmatch(rf"({SERVICE_NAME})@({BUSY}|{DONE}|[A-Za-z0-9]{{16}}\.[A-Za-z0-9]{{16}})", item)
-        if not match or match[1] in tickets:
-            return None
-        tickets[match[1]] = match[2]
-    return tickets
 
 
 @dataclass(frozen=True, eq=False)
@@ -126,7 +85,7 @@ class TransactionHeader:
             f";expires={self.expires_ms};call={random_name(16)}"
         )
         if self.tickets is not None:
-            value += _format_tickets(self.tickets)
+            value += format_tickets(self.tickets)
         if self.end:
             value += f";end={self.end}"
 
@@ -136,64 +95,6 @@ class TransactionHeader:
     def valid_for(self, now_ms: int) -> float:
         """Return the seconds until services refuse the header."""
         return (self.expires_ms - now_ms) / 1000 + CLOCK_SKEW
-
-
-@dataclass(frozen=True)
-class ReceiptsHeader:
-    """The header of a response, without its signature."""
-
-    value: str
-    reads: Sequence[str] = ()
-    participant: str = ""
-    tickets: Tickets = field(default_factory=dict)
-    read_only: bool = False
-    unavailable: bool = False
-    reason: str = ""  # of a failure or refusal; only for people to read
-
-    def __str__(self) -> str:
-        text = self.value
-        if self.reads:
-            text += f";read={'+'.join(self.reads)}"
-        if self.participant:
-            text += f";participant={self.participant}"
-        if self.unavailable:
-            text += ";unavailable"
-        if self.tickets:
-            text += _format_tickets(self.tickets) + (";read-only" if self.read_only else "")
-        return text + _format_reason(self.reason)
-
-    @staticmethod
-    def parse(text: str | None) -> ReceiptsHeader | None:
-        """Return None if it is missing or malformed."""
-        if text is None:
-            return None
-        value, *parameters = text.split(";")
-        pairs = [parameter.partition("=") for parameter in parameters]
-
-        def joined(wanted: str) -> str:
-            return "+".join(items for name, _, items in pairs if name == wanted)
-
-        reads = joined("read").split("+") if joined("read") else []
-        tickets = _parse_tickets(joined("hold"))
-        reason = _parse_reason(joined("reason"))
-        if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
-            return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
-
-        participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
-        return ReceiptsHeader(
-            value, reads, participant, tickets, "read-only" in parameters, "unavailable" in parameters, reason
-        )
-
-    def receipts(self, request: TransactionHeader) -> list[str] | None:
-        """Return None unless the value is a complete list of receipts of that run."""
-        if self.value == "none":
-            return []
-
-        count, *words = self.value.split(" ")
-        matches = [re.fullmatch(PARTICIPANT + r"=([^:]+:[^:]+):[A-Za-z0-9._:-]{1,64}", word) for word in words]
-        is_complete = count == str(len(words)) and 0 < len(words) <= MAX_RECEIPTS
-        is_of_run = all(match and match[1] == f"{request.id}:{request.run}" for match in matches)
-        return words if is_complete and is_of_run else None
 
 
 def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) -> tuple[TransactionHeader, Signature]:
@@ -248,7 +149,7 @@ def _parse(signed: str) -> TransactionHeader:
     if not all(0 < timeout <= MAX_TIMEOUT * 1000 for timeout in timeouts):
         raise malformed
 
-    tickets = _parse_tickets(values["hold"]) if "hold" in values else None
+    tickets = parse_tickets(values["hold"]) if "hold" in values else None
     if "hold" in values and (tickets is None or len(tickets) > MAX_TICKETS):
         raise ValueError(f"the header {TRANSACTION_HEADER} has malformed tickets: pass them on unchanged")
     if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):

@@ -35,7 +35,7 @@ from ...branch.pool import Database
 from ...branch.postgres import POSTGRES
 from ...context import LOCAL, Bound, context
 from ...request import testmode
-from ...request.callbacks import followers
+from ...request.callback import followers
 from ...request.context import check_strict, current
 from ...request.request import Request, callback_decorators, has_wrapped
 from ...runtime import Callback, thread_cleanups

@@ -15,7 +15,7 @@ from django.db.backends.signals import connection_created
 from ...branch.driver import PoolTimeoutError, query
 from ...branch.statement import UNKNOWN
 from ...context import LOCAL, Bound
-from ...localtx.sqltext.analysis import analyze
+from ...localtx.sqltext.sqltext import analyze
 from ...wire.errors import ConflictError
 from ...wire.failure import LOCK_TIMEOUT, Failure
 from ..dbapi import Connection

@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from sqlalchemy import Connection, event
 from sqlalchemy.orm import Session, SessionTransaction, SessionTransactionOrigin
 
-from ...request.callbacks import followers
+from ...request.callback import followers
 from ...request.context import current
 
 

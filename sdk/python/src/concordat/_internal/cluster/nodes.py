@@ -1,4 +1,4 @@
-"""One try at one node."""
+"""The nodes of the cluster, and one try at one of them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
-from ..wire.tracing import missing_trace_headers
+from ..wire.trace import missing_trace_headers
 
 T = TypeVar("T")
 Json = dict[str, Any]

@@ -15,8 +15,10 @@ from ..runtime import Runtime, resolve
 from ..wire.errors import ConflictError, MissingReceiptError, RollbackOnlyError, SecondCallError
 from ..wire.failure import CONFLICT_KINDS, Failure, lost_hold
 from ..wire.names import PARTICIPANT, milliseconds
-from ..wire.signing import RUN_HEADER, TRANSACTION_HEADER, ReceiptsHeader, TransactionHeader, printable
-from ..wire.tracing import missing_trace_headers
+from ..wire.reason import printable
+from ..wire.response import ReceiptsHeader
+from ..wire.signing import RUN_HEADER, TRANSACTION_HEADER, TransactionHeader
+from ..wire.trace import missing_trace_headers
 
 R = TypeVar("R")
 
@@ -76,7 +78,7 @@ class UndeliverableError(Exception):
 
 
 @dataclass(frozen=True)
-class Delivery:
+class Exchange:
     runtime: Runtime  # of the HTTP client, which may differ from that of the request
     method: str
     url: str

@@ -10,13 +10,14 @@ from dataclasses import dataclass, field, replace
 from typing import Any, TypeVar, cast
 from urllib.parse import urlsplit
 
-from ..hold.delivery import Answer, Delivery, Transmission, UndeliverableError, discard
+from ..hold.exchange import Answer, Exchange, Transmission, UndeliverableError, discard
 from ..hold.remote_hold import RemoteHold, drop_and_continue
 from ..runtime import Asyncio, Threads, drive
 from ..wire.errors import ConflictError, MissingReceiptError, SecondCallError
 from ..wire.failure import TWO_ENGINES, Failure
 from ..wire.names import Tickets
-from ..wire.signing import KEYS_VARIABLE, ReceiptsHeader
+from ..wire.response import ReceiptsHeader
+from ..wire.signing import KEYS_VARIABLE
 from .context import current, require_request
 from .request import has_wrapped
 
@@ -143,7 +144,7 @@ class OutgoingCall:
         Raises:
             concordat.Error: The run has failed, before this request or because of its response.
         """
-        return cast(R, drive(self._send(Delivery(Threads(), method, url, headers, transmit, repeatable))))
+        return cast(R, drive(self._send(Exchange(Threads(), method, url, headers, transmit, repeatable))))
 
     async def asend(
         self,
@@ -155,21 +156,21 @@ class OutgoingCall:
         repeatable: bool,
     ) -> R:
         """Like ``send``, for a client on asyncio."""
-        return cast(R, await self._send(Delivery(Asyncio(), method, url, headers, transmit, repeatable)))
+        return cast(R, await self._send(Exchange(Asyncio(), method, url, headers, transmit, repeatable)))
 
-    async def _send(self, delivery: Delivery) -> Any:
+    async def _send(self, exchange: Exchange) -> Any:
         request = self._request
         request.state.check()
         if request.in_test_mode:
-            return (await delivery.send_once(Transmission({}, request.state.remaining()))).response
+            return (await exchange.send_once(Transmission({}, request.state.remaining()))).response
 
-        self._check_sendable(delivery)
+        self._check_sendable(exchange)
         request.called = True
-        tickets = await self._take_tickets(delivery)
+        tickets = await self._take_tickets(exchange)
 
         try:
             header = replace(request.header, tickets=tickets, end="")
-            answer, outcome = await delivery.send(request.state, header, request.state.expires)
+            answer, outcome = await exchange.send(request.state, header, request.state.expires)
         except UndeliverableError as error:
             request.state.check_failure()
             raise request.state.fail(error.failure) from None
@@ -177,11 +178,11 @@ class OutgoingCall:
             request.state.unavailable = True
             raise
 
-        failure = self._reported_failure(delivery, answer, outcome) or self._receive(delivery, answer, outcome, tickets)
+        failure = self._reported_failure(exchange, answer, outcome) or self._receive(exchange, answer, outcome, tickets)
         if failure:
             request.state.fail(failure)
 
-        self._redirected_by = delivery.url if answer.status in REDIRECTS else None
+        self._redirected_by = exchange.url if answer.status in REDIRECTS else None
         if not self.redirected:
             self._finish(succeeded=answer.status < 400)
 
@@ -204,25 +205,25 @@ class OutgoingCall:
             failure.message += f": {explanation}"
         raise failure.error(request.id)
 
-    def _check_sendable(self, delivery: Delivery) -> None:
+    def _check_sendable(self, exchange: Exchange) -> None:
         forbid = self._request.state.forbid
         if not self._request.state.keys:
             raise forbid(f"a call must be signed: give the caller and its services the same {KEYS_VARIABLE}")
 
-        if self.holding and not delivery.repeatable:
+        if self.holding and not exchange.repeatable:
             raise forbid(
-                f"the call to {delivery.target} cannot hold, because its adapter cannot send it again if it reaches "
+                f"the call to {exchange.target} cannot hold, because its adapter cannot send it again if it reaches "
                 "the wrong replica: pass the body as bytes, or remove the option hold"
             )
 
         # With the signed header, a stranger could make our services lock rows and undo held work.
-        if self._redirected_by and not _keeps_credentials(self._redirected_by, delivery.url):
+        if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
-                f"a redirect leads to {delivery.target}, but the transaction is not passed on to another origin: "
+                f"a redirect leads to {exchange.target}, but the transaction is not passed on to another origin: "
                 "call that URL directly, or in concordat.local() if it takes no part"
             )
 
-    async def _take_tickets(self, delivery: Delivery) -> Tickets | None:
+    async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
         """Wait for the request's earlier calls, because this one needs the tickets that they return (H2)."""
         request = self._request
         if request.tickets is None:
@@ -230,22 +231,22 @@ class OutgoingCall:
 
         self._turn = self._turn or request.call_queue.join()
         while not self._turn.done():
-            await delivery.runtime.until(self._turn, request.state.remaining())
+            await exchange.runtime.until(self._turn, request.state.remaining())
             request.state.check()
 
         await drop_and_continue(
-            request.state, request.unwanted_holds, delivery.runtime
+            request.state, request.unwanted_holds, exchange.runtime
         )  # this call may need their locks
         request.state.check()
         return request.tickets | self._work.tickets
 
     def _reported_failure(
-        self, delivery: Delivery, answer: Answer[Any], outcome: ReceiptsHeader | None
+        self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None
     ) -> Failure | None:
         if outcome:
             self._request.state.protected_reads.update(outcome.reads)
 
-        failure = delivery.failure(answer, outcome)
+        failure = exchange.failure(answer, outcome)
         if failure and failure.kind is SecondCallError:
             self._request.keep(self._work.receipts, {})  # they show that a retry would fail in the same way
             if self._request.header.tickets is None:  # the service's own error page may lack the advice
@@ -255,12 +256,12 @@ class OutgoingCall:
         return failure
 
     def _receive(
-        self, delivery: Delivery, answer: Answer[Any], outcome: ReceiptsHeader | None, sent: Tickets | None
+        self, exchange: Exchange, answer: Answer[Any], outcome: ReceiptsHeader | None, sent: Tickets | None
     ) -> Failure | None:
         """Add a response's receipts and tickets to the call's work."""
         if answer.status >= 400:
             if outcome and outcome.read_only and sent is not None:  # a 404 is the result of a read too
-                self._add_tickets(delivery, outcome.tickets, sent)
+                self._add_tickets(exchange, outcome.tickets, sent)
             return None
         if not outcome and answer.status in REDIRECTS_WITHOUT_EFFECT:
             return None
@@ -269,20 +270,20 @@ class OutgoingCall:
         if not outcome or receipts is None or (outcome.tickets and sent is None):
             return Failure(
                 MissingReceiptError,
-                f"{delivery.target} has answered with status {answer.status} but without valid receipts, so its work "
+                f"{exchange.target} has answered with status {answer.status} but without valid receipts, so its work "
                 "may have committed outside the transaction: add the middleware to that service, let a cache in front "
                 "of it pass requests with the header Concordat-Transaction, or make the call in concordat.local()",
             )
 
         self._work.receipts += receipts
         self._work.wrote |= bool(receipts or (outcome.tickets and not outcome.read_only))
-        self._add_tickets(delivery, outcome.tickets, sent or {})
+        self._add_tickets(exchange, outcome.tickets, sent or {})
         return None
 
-    def _add_tickets(self, delivery: Delivery, tickets: Tickets, sent: Tickets) -> None:
+    def _add_tickets(self, exchange: Exchange, tickets: Tickets, sent: Tickets) -> None:
         first = next(iter(tickets), None)  # the service's own, if it holds
         if first and first not in sent:
-            self._work.holds.append(RemoteHold(first, tickets[first], delivery))
+            self._work.holds.append(RemoteHold(first, tickets[first], exchange))
         self._work.tickets |= tickets
 
     def _finish(self, succeeded: bool) -> None:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from ...branch.dialect import Dialect
 from ...branch.statement import UNKNOWN, Statement
-from .tokens import Token, split, tokenize
+from .token import Token, split, tokenize
 
 # These patterns match the outline of one statement: its keywords and symbols, each followed by a space.
 _SAVEPOINT = re.compile(r"(savepoint|release|rollback (?:work |transaction )?to) (?:savepoint )?\S+ $")

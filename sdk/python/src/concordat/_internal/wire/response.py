@@ -1,0 +1,70 @@
+"""What a service answers in the header Concordat-Receipts."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from .names import MAX_RECEIPTS, PARTICIPANT, Tickets
+from .reason import format_reason, parse_reason
+from .signing import TransactionHeader
+from .ticket import format_tickets, parse_tickets
+
+
+@dataclass(frozen=True)
+class ReceiptsHeader:
+    """The header of a response, without its signature."""
+
+    value: str
+    reads: Sequence[str] = ()
+    participant: str = ""
+    tickets: Tickets = field(default_factory=dict)
+    read_only: bool = False
+    unavailable: bool = False
+    reason: str = ""  # of a failure or refusal; only for people to read
+
+    def __str__(self) -> str:
+        text = self.value
+        if self.reads:
+            text += f";read={'+'.join(self.reads)}"
+        if self.participant:
+            text += f";participant={self.participant}"
+        if self.unavailable:
+            text += ";unavailable"
+        if self.tickets:
+            text += format_tickets(self.tickets) + (";read-only" if self.read_only else "")
+        return text + format_reason(self.reason)
+
+    @staticmethod
+    def parse(text: str | None) -> ReceiptsHeader | None:
+        """Return None if it is missing or malformed."""
+        if text is None:
+            return None
+        value, *parameters = text.split(";")
+        pairs = [parameter.partition("=") for parameter in parameters]
+
+        def joined(wanted: str) -> str:
+            return "+".join(items for name, _, items in pairs if name == wanted)
+
+        reads = joined("read").split("+") if joined("read") else []
+        tickets = parse_tickets(joined("hold"))
+        reason = parse_reason(joined("reason"))
+        if tickets is None or not all(re.fullmatch(PARTICIPANT, name) for name in reads):
+            return ReceiptsHeader(value, reason=reason) if value.startswith("failed ") else None
+
+        participant = joined("participant") if re.fullmatch(PARTICIPANT, joined("participant")) else ""
+        return ReceiptsHeader(
+            value, reads, participant, tickets, "read-only" in parameters, "unavailable" in parameters, reason
+        )
+
+    def receipts(self, request: TransactionHeader) -> list[str] | None:
+        """Return None unless the value is a complete list of receipts of that run."""
+        if self.value == "none":
+            return []
+
+        count, *words = self.value.split(" ")
+        matches = [re.fullmatch(PARTICIPANT + r"=([^:]+:[^:]+):[A-Za-z0-9._:-]{1,64}", word) for word in words]
+        is_complete = count == str(len(words)) and 0 < len(words) <= MAX_RECEIPTS
+        is_of_run = all(match and match[1] == f"{request.id}:{request.run}" for match in matches)
+        return words if is_complete and is_of_run else None

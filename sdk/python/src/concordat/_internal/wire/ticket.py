@@ -1,0 +1,22 @@
+"""The tickets of holds, as both headers list them."""
+
+from __future__ import annotations
+
+import re
+
+from .names import BUSY, DONE, SERVICE_NAME, Tickets
+
+
+def format_tickets(tickets: Tickets) -> str:
+    return ";hold=" + "+".join(f"{name}@{ticket}" for name, ticket in tickets.items())
+
+
+def parse_tickets(text: str) -> Tickets | None:
+    """Return None if the list is malformed."""
+    tickets: Tickets = {}
+    for item in text.split("+") if text else ():
+        match = re.fullmatch(rf"({SERVICE_NAME})@({BUSY}|{DONE}|[A-Za-z0-9]{{16}}\.[A-Za-z0-9]{{16}})", item)
+        if not match or match[1] in tickets:
+            return None
+        tickets[match[1]] = match[2]
+    return tickets
