@@ -6,7 +6,7 @@ import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import { type IsolationLevel, isolationIn, isStricter } from "./isolation.js";
 import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
-import { codes, explain } from "./sql-error.js";
+import { explain, isFromDatabase, isSecondCall } from "./sql-error.js";
 
 /** The version of the database's routines that this library needs. */
 const SCHEMA_VERSION = 1;
@@ -175,7 +175,7 @@ export class Branch implements BranchState {
     const sent = pool.query(connection, statement);
     await within(1000, undefined, (signal) => race(sent, signal)).then(
       () => pool.release(connection, false),
-      (error) => pool.release(connection, !codes(error).state),
+      (error) => pool.release(connection, !isFromDatabase(error)),
     );
   }
 
@@ -250,7 +250,7 @@ export class Branch implements BranchState {
 
   /** Returns the error for the application after one of the library's own statements has failed. */
   explain(cause: unknown, step: "use" | "prepare"): Error {
-    this.causedFailure = codes(cause).state !== "YC001"; // a second call names its participant itself
+    this.causedFailure = !isSecondCall(cause); // a second call names its participant itself
     return explain(cause, step, this.scope, this.hasEarlierCalls);
   }
 

@@ -5,7 +5,7 @@ import { isParticipant } from "../wire/names.js";
 import { type Branch, STEP_TIMEOUT } from "./branch.js";
 import { noteProtectedReads } from "./reads.js";
 import { timeLeft } from "./scope.js";
-import { codes } from "./sql-error.js";
+import { isRefusedLock, isSettledByAgent } from "./sql-error.js";
 
 /** Rolls back unless the branch is prepared, and returns the connection. */
 export async function close(branch: Branch): Promise<void> {
@@ -26,7 +26,7 @@ export async function cleanUp(branch: Branch): Promise<void> {
   try {
     await branch.protocol.cleanUp?.();
   } catch (cause) {
-    if (codes(cause).state === "YC004") branch.scope.failures.failSessionLock();
+    if (isRefusedLock(cause)) branch.scope.failures.failSessionLock();
     branch.sever(cause);
   }
 }
@@ -44,9 +44,7 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
   try {
     await branch.protocol.settle(verb);
   } catch (error) {
-    const { state, errno } = codes(error);
-    const settledByAgent = state === "42704" || errno === 1397;
-    if (!settledByAgent || (await branch.protocol.outcome?.()) !== "committed") throw error;
+    if (!isSettledByAgent(error) || (await branch.protocol.outcome?.()) !== "committed") throw error;
   } finally {
     branch.release();
   }

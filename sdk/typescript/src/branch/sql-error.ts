@@ -1,4 +1,4 @@
-// The error codes of the databases, as pg and mysql2 report them.
+// The error codes of the databases, as pg and mysql2 report them. No other file knows a code.
 
 import { messageOf } from "../wire/errors.js";
 import type { ConflictKind } from "../wire/failures.js";
@@ -12,7 +12,7 @@ interface DriverError {
 }
 
 /** Returns the SQLSTATE of an error that a database has sent, and its number in MariaDB and MySQL. */
-export function codes(error: unknown): { state?: string; errno?: number } {
+function codes(error: unknown): { state?: string; errno?: number } {
   const { sqlState, errno, severity, code } = (error ?? {}) as DriverError;
   return sqlState ? { state: sqlState, errno } : { state: severity && code };
 }
@@ -41,9 +41,57 @@ export function isDisconnection(error: unknown): boolean {
   return !state || /^(08|57P|25P03)/.test(state) || [1317, 1927, 4031].includes(errno);
 }
 
+/** Reports whether a database has sent the error, and not the driver or the network. */
+export function isFromDatabase(error: unknown): boolean {
+  return Boolean(codes(error).state);
+}
+
+export function isSecondCall(error: unknown): boolean {
+  return codes(error).state === "YC001";
+}
+
+/** Reports whether a routine has found a session lock that it does not allow. */
+export function isRefusedLock(error: unknown): boolean {
+  return codes(error).state === "YC004";
+}
+
+/** Reports whether the database has refused a statement because it would have committed the branch. */
+export function isRefusedCommit(error: unknown): boolean {
+  const { state, errno } = codes(error);
+  return state === "YC003" || errno === 1399;
+}
+
+/** Reports whether the database has refused a write in a read-only transaction. */
+export function isRefusedWrite(error: unknown): boolean {
+  return codes(error).state === "25006";
+}
+
+/** Reports whether a prepared branch no longer exists when the library settles it. */
+export function isSettledByAgent(error: unknown): boolean {
+  const { state, errno } = codes(error);
+  return state === "42704" || errno === 1397;
+}
+
 /** Returns the error that the database would have sent, for a rule that the library enforces in its place. */
-export function databaseError(message: string, fields: DriverError): Error {
+function databaseError(message: string, fields: DriverError): Error {
   return Object.assign(new Error(message), fields);
+}
+
+/** Returns PostgreSQL's error for a statement that follows a failed one in its transaction. */
+export function abortedTransactionError(): Error {
+  const message = "current transaction is aborted, commands ignored until end of transaction block";
+  return databaseError(message, { code: "25P02", severity: "ERROR" });
+}
+
+/** Returns PostgreSQL's error for a savepoint that was never set. */
+export function unknownSavepointError(savepoint: string | undefined): Error {
+  return databaseError(`savepoint "${savepoint}" does not exist`, { code: "3B001", severity: "ERROR" });
+}
+
+/** Returns the error of MariaDB and MySQL for a write in a read-only transaction. */
+export function readOnlyError(): Error {
+  const fields = { code: "ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION", errno: 1792, sqlState: "25006" };
+  return databaseError("Cannot execute statement in a READ ONLY transaction", fields);
 }
 
 export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
@@ -63,9 +111,10 @@ export function explain(cause: unknown, step: "use" | "prepare", scope: BranchSc
   if (conflict) return failures.failConflict(conflict, cause);
 
   failures.unavailable ||= state === "YC002";
-  if (state === "YC001") return failures.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
+  if (isSecondCall(cause))
+    return failures.failSecondCall(/participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "");
   if (state === "YC005") return failures.fail("rollback-only", "a setting cannot be restored", { cause });
-  if (state === "YC004") return failures.fail("rollback-only", messageOf(cause), { cause });
+  if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
   if (step === "prepare" && state === "0A000" && messageOf(cause).includes("NOTIFY")) {
     const message = `a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare; ${NOTIFY_ADVICE}`;
     return failures.fail("rollback-only", message, { cause });

@@ -8,7 +8,7 @@
 // fails the run. Any other statement waits for it as for a lock. After the lock timeout, a read runs beside it, and a
 // write has a conflict.
 
-import { codes } from "../branch/sql-error.js";
+import { isRefusedWrite } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
 import { applyReadOnlyDefault, checkReadOnly } from "./read-only.js";
 import type { Savepoints } from "./savepoint.js";
@@ -206,7 +206,7 @@ export class Scheduler {
       else reader.suspendedSettings = await routines?.suspendSettings();
       return result;
     } catch (error) {
-      throw codes(error).state === "25006" && !reader.mode.readOnly ? this.#failHiddenWrite() : error;
+      throw isRefusedWrite(error) && !reader.mode.readOnly ? this.#failHiddenWrite() : error;
     } finally {
       branch.defer("ROLLBACK TO SAVEPOINT concordat_read", "RELEASE SAVEPOINT concordat_read");
     }

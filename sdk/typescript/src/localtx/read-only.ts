@@ -1,7 +1,7 @@
 // A database without read-only savepoints cannot refuse the writes of a read-only local transaction. So the library does.
 
 import type { Dialect } from "../branch/dialect.js";
-import { databaseError } from "../branch/sql-error.js";
+import { readOnlyError } from "../branch/sql-error.js";
 import type { Statement } from "./sqltext/sqltext.js";
 import type { Statements } from "./statement.js";
 import type { LocalTransaction } from "./transaction.js";
@@ -18,6 +18,5 @@ export async function applyReadOnlyDefault(statements: Statements, transaction: 
 export function checkReadOnly(dialect: Dialect, transaction: LocalTransaction, statement: Statement): void {
   if (dialect.setReadOnly || !transaction.mode.readOnly || !statement.modifiesRows) return;
 
-  const fields = { code: "ER_CANT_EXECUTE_IN_READ_ONLY_TRANSACTION", errno: 1792, sqlState: "25006" };
-  throw databaseError("Cannot execute statement in a READ ONLY transaction", fields);
+  throw readOnlyError();
 }

@@ -3,7 +3,7 @@
 
 import type { Branch } from "../branch/branch.js";
 import { isStricter } from "../branch/isolation.js";
-import { codes } from "../branch/sql-error.js";
+import { isFromDatabase } from "../branch/sql-error.js";
 import { Settings } from "./settings.js";
 import { SharedReads } from "./shared-reads.js";
 import type { Statement } from "./sqltext/sqltext.js";
@@ -96,7 +96,7 @@ export class Savepoints {
       this.#sharedReads?.noteFailure();
 
       // The database has discarded the scope's work. Rolling back now lets other transactions use the connection.
-      if (dialect.errorAborts && codes(error).state) {
+      if (dialect.errorAborts && isFromDatabase(error)) {
         await this.#undo(scope).catch(() => {}); // the branch is then lost
         if (sharesSavepoint && !this.#doomed) await this.#checkUndoneReads(error);
       }

@@ -1,6 +1,6 @@
 import type { Branch } from "../branch/branch.js";
 import type { Dialect } from "../branch/dialect.js";
-import { codes, databaseError, NOTIFY_ADVICE } from "../branch/sql-error.js";
+import { abortedTransactionError, isFromDatabase, NOTIFY_ADVICE, unknownSavepointError } from "../branch/sql-error.js";
 import { Mutex } from "../support/mutex.js";
 import type { Failures } from "../wire/failures.js";
 import type { Job, Scheduler } from "./overlap.js";
@@ -79,8 +79,7 @@ export class Session {
 
       if (this.scope?.failed && control?.command !== "COMMIT" && control?.command !== "ROLLBACK") {
         if (control?.command === "SAVEPOINT") this.#refusedSavepoint = control.savepoint;
-        const message = "current transaction is aborted, commands ignored until end of transaction block";
-        throw databaseError(message, { code: "25P02", severity: "ERROR" });
+        throw abortedTransactionError();
       }
       return control
         ? query.reply(await this.#control(control, query.text))
@@ -123,7 +122,7 @@ export class Session {
     try {
       return await scheduler.run({ scope, statement, query, ...sender, admit: () => this.#admit(statement) });
     } catch (error) {
-      if (this.#dialect.errorAborts && codes(error).state) scope.failed = true;
+      if (this.#dialect.errorAborts && isFromDatabase(error)) scope.failed = true;
       throw error;
     }
   }
@@ -209,7 +208,7 @@ export class Session {
     const target = scope.path.findLast((outer) => outer.savepoint === savepoint);
     if (!target && scope.failed && savepoint === this.#refusedSavepoint) {
       // Sequelize rolls back to a savepoint even if it could not set it. An outer savepoint can still recover from that.
-      throw databaseError(`savepoint "${savepoint}" does not exist`, { code: "3B001", severity: "ERROR" });
+      throw unknownSavepointError(savepoint);
     }
     if (!target) {
       // It may have been set inside a longer text. Then the application expects a rollback that we cannot follow.

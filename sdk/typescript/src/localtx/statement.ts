@@ -1,5 +1,5 @@
 import type { Branch } from "../branch/branch.js";
-import { codes, conflictOf } from "../branch/sql-error.js";
+import { conflictOf, isRefusedCommit } from "../branch/sql-error.js";
 import { Snapshot } from "./snapshot.js";
 import { type Statement, UNKNOWN_SETTING } from "./sqltext/sqltext.js";
 
@@ -65,8 +65,7 @@ export class Statements {
         branch.scope.failures.failConflict(conflict, cause);
       }
 
-      const { state, errno } = codes(cause);
-      if (state === "YC003" || errno === 1399) {
+      if (isRefusedCommit(cause)) {
         const message = "a statement would have committed the branch; run it outside the transaction, or in local()";
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }

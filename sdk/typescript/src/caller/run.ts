@@ -1,0 +1,166 @@
+// One run of the caller's function: it does the work, prepares it, and has it committed or rolls it back.
+
+import { subtransactionsWarning } from "../localtx/subtransactions.js";
+import { Request } from "../request/request.js";
+import { enter } from "../support/storage.js";
+import { race } from "../support/time.js";
+import { ConcordatError } from "../wire/errors.js";
+import { participantOf, randomName } from "../wire/names.js";
+import type { LockTimeouts } from "./lock-timeout.js";
+import { type Failure, failureOf, type Report } from "./report.js";
+import { type Coordinator, type Decision, type Result, Retry, type RunPlan, type Work } from "./transaction.js";
+
+/** How many runs are retried because a proxy may have repeated a call. */
+const MAX_REPEATED_CALLS = 3;
+
+/** What the transactions of one client share. */
+export interface Shared {
+  coordinator: Coordinator;
+  lockTimeouts: LockTimeouts;
+  /** The names of the transactions whose subtransactions were warned of. */
+  warned: Set<string>;
+  signingKey?: string;
+}
+
+/** What the runs of one transaction have recorded so far. */
+export interface History {
+  /** That of the latest run that has failed. */
+  failure: Failure;
+  /** How many runs have failed because a proxy may have repeated a call. */
+  repeatedCalls: number;
+}
+
+/** Where a run stands in its transaction. Times are in ms. */
+interface Attempt {
+  timeout: number;
+  /** The time since the transaction began. */
+  age: number;
+  isFirst: boolean;
+  mayRetry: boolean;
+}
+
+export class Run<T> {
+  constructor(
+    private readonly client: Shared,
+    private readonly work: Work<T>,
+    private readonly options: RunPlan,
+    private readonly attempt: Attempt,
+    private readonly history: History,
+  ) {}
+
+  /** Throws a {@link Retry} if the run is rolled back, and another one may succeed. */
+  async execute(decision: Decision, report: () => Report): Promise<Result & { value: T }> {
+    const { options, work } = this;
+    const { coordinator, lockTimeouts, signingKey } = this.client;
+    const { timeout, age, mayRetry } = this.attempt;
+
+    const lockTimeout = lockTimeouts.choose({
+      name: options.name || work.name || String(work),
+      timeout,
+      age,
+      mayRetry,
+    });
+    const request = new Request({
+      id: decision.id,
+      run: randomName(15),
+      timeout,
+      lockTimeout: lockTimeout.ms,
+      expires: Math.ceil(Date.now() + timeout),
+      role: coordinator.role,
+      holdMode: options.hold ? "holding" : "not asked",
+      tickets: options.hold ? new Map() : undefined,
+      signingKey,
+      isolation: options.isolation,
+    });
+
+    // Phase one: do the work and prepare it. No Submit has been sent, so a rollback is always safe.
+    const value = await this.#prepare(request).catch(async (error: unknown) => {
+      const reported = this.#explain(request, error);
+      const failure = failureOf(request);
+      if (failure === "LOCK_TIMEOUT") lockTimeout.exceeded?.();
+
+      await request.drainBriefly();
+      await decision.rollBack(request);
+      this.history.failure = { failure, participant: request.failure?.participant ?? request.failures.participant };
+      await request.effects.runCallbacks("rollback");
+      throw reported;
+    });
+
+    // Phase two: the cluster decides.
+    const result = await this.#commit(decision, request, report).catch(async (error: unknown) => {
+      if (this.#meansRollback(error)) await request.effects.runCallbacks("rollback");
+      throw error;
+    });
+    await request.effects.runCallbacks("commit");
+    return { ...result, value };
+  }
+
+  /** Reports whether an error of phase two proves that the run cannot commit. In test mode, a part may have. */
+  #meansRollback(error: unknown): boolean {
+    if (this.client.coordinator.role === "test") return false;
+    if (error instanceof ConcordatError) return error.kind !== "unknown-outcome";
+
+    const wasCancelledBeforeSubmit = this.options.signal?.aborted === true && error === this.options.signal.reason;
+    return error instanceof Retry || wasCancelledBeforeSubmit;
+  }
+
+  async #commit(decision: Decision, request: Request, report: () => Report): Promise<Result> {
+    try {
+      return await decision.commit(request, report());
+    } catch (thrown) {
+      const { kind, reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
+      const failure = kind === "conflict" || reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
+      this.history.failure = { failure: this.options.signal?.aborted ? "CANCELED" : failure, participant };
+      throw thrown;
+    } finally {
+      await request.close();
+    }
+  }
+
+  /** Calls the function and prepares. After a timeout or a cancellation it does not wait for the function. */
+  async #prepare(request: Request): Promise<T> {
+    const { options, work } = this;
+    const { id, signal } = request;
+    const cancel = () => request.cancel(options.signal?.reason);
+    options.signal?.addEventListener("abort", cancel);
+
+    try {
+      const running = enter(request, async () => await work({ id, signal }));
+      const value = await race(running, signal);
+
+      await request.turns.drain();
+      await request.endWork();
+      await request.prepare();
+
+      const forcesRetry = this.client.coordinator.forceRetry && this.attempt.isFirst && this.attempt.mayRetry;
+      if (forcesRetry) throw request.failures.fail("conflict", "test mode forces one retry");
+      return value;
+    } finally {
+      options.signal?.removeEventListener("abort", cancel);
+      if (request.turns.hasManySubtransactions) this.#warnOfSubtransactions();
+    }
+  }
+
+  #warnOfSubtransactions(): void {
+    const { label } = this.options;
+    if (this.client.warned.has(label)) return;
+    this.client.warned.add(label);
+
+    const warning = subtransactionsWarning(`the transaction ${label}`);
+    process.emitWarning(`${warning}. This is logged once for each name`, "ConcordatWarning");
+  }
+
+  /** Returns what to throw for a failed run. Its failure takes precedence, because the function may have hidden it. */
+  #explain({ failure, sender: { receipts, protectedReads } }: Request, error: unknown): unknown {
+    if (!failure) return error;
+
+    const { id, kind, message, participant } = failure;
+    const reported = error === failure ? failure : new ConcordatError(kind, message, { id, participant, cause: error });
+    if (kind === "conflict") return new Retry(reported);
+
+    // If the run knows of no first call to that participant, it was probably a proxy's copy of the second.
+    const known = [...[...receipts].map(participantOf), ...protectedReads];
+    const repeatedByProxy = kind === "second-call" && !known.includes(participant ?? "");
+    return repeatedByProxy && this.history.repeatedCalls++ < MAX_REPEATED_CALLS ? new Retry(reported) : reported;
+  }
+}
