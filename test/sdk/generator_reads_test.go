@@ -133,8 +133,7 @@ func (g *generator) afterViewWrite() part {
 	}
 
 	p := g.afterWrite(view)
-	beforeFailure := p.steps[len(p.steps)-2]
-	if sharesSavepoint := !isNextCall(beforeFailure); sharesSavepoint {
+	if inOneCall := !slices.ContainsFunc(p.steps, isNextCall); inOneCall {
 		p.feature = viewWrite
 	}
 	return p
