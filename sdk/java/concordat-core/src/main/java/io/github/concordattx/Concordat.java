@@ -4,12 +4,12 @@ import io.github.concordattx.internal.caller.ClusterCoordinator;
 import io.github.concordattx.internal.caller.Coordinator;
 import io.github.concordattx.internal.caller.FrameworkHooks;
 import io.github.concordattx.internal.caller.Options;
-import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Effects;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Json;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Names;
 import java.net.URI;
 import java.nio.file.Path;
@@ -102,7 +102,7 @@ public final class Concordat {
     public static void setRollbackOnly(String reason) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw Exceptions.factory()
+            throw Errors.factory()
                     .noTransaction(null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
         }
         request.run.setRollbackOnly("marked as rollback-only: " + reason);
@@ -183,7 +183,7 @@ public final class Concordat {
     public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw Exceptions.factory().noTransaction(null, "addPayload needs a transaction function; or use submit");
+            throw Errors.factory().noTransaction(null, "addPayload needs a transaction function; or use submit");
         }
         request.addPayload(participant, Json.parse(json).toString());
     }
@@ -300,7 +300,7 @@ public final class Concordat {
                 throw new IllegalArgumentException("a token must not be sent over http://; use https://, or no token");
             }
             return new Concordat(new ClusterCoordinator(
-                    new Cluster(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));
+                    new ClusterClient(nodes, credentials, ca, token, tracing), signingKeys.keys, tracing));
         }
     }
 }

@@ -1,6 +1,6 @@
 package io.github.concordattx;
 
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 
 /**
  * The exceptions of this library. After all but {@link UnknownOutcome} and {@link AlreadyCommitted}, nothing was
@@ -9,7 +9,7 @@ import io.github.concordattx.internal.wire.Exceptions;
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
     static {
-        Exceptions.install(new Factory());
+        Errors.install(new Factory());
     }
 
     private final String id;
@@ -144,7 +144,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     }
 
     /** Lets the internal packages call the constructors, which are not part of the API. */
-    private static final class Factory extends Exceptions {
+    private static final class Factory extends Errors {
         @Override
         public ConcordatException conflict(String id, String message, String participant, Throwable cause) {
             return new Conflict(id, message, participant, cause);

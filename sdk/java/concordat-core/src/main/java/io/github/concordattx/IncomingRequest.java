@@ -1,7 +1,7 @@
 package io.github.concordattx;
 
 import io.github.concordattx.internal.request.Incoming;
-import io.github.concordattx.internal.wire.Response;
+import io.github.concordattx.internal.wire.ServiceReply;
 
 /**
  * A request that takes part in its caller's transaction. The adapter of a server gets it from {@link Service#join},
@@ -52,7 +52,7 @@ public final class IncomingRequest {
         return toPublic(incoming.finish(status));
     }
 
-    static Reply toPublic(Response response) {
+    static Reply toPublic(ServiceReply response) {
         return new Reply(response.receipts(), response.status(), response.text());
     }
 }

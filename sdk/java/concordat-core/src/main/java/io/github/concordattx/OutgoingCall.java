@@ -2,7 +2,7 @@ package io.github.concordattx;
 
 import io.github.concordattx.internal.request.Admission;
 import io.github.concordattx.internal.request.Call;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.SignedHeader;
 import java.io.IOException;
 import java.net.URI;
@@ -26,7 +26,7 @@ public final class OutgoingCall implements AutoCloseable {
     /** The name of the request header. */
     public static final String TRANSACTION = SignedHeader.HEADER;
     /** The name of the response header. */
-    public static final String RECEIPTS = ReceiptsHeader.HEADER;
+    public static final String RECEIPTS = ResponseHeader.HEADER;
 
     private final Call call;
 

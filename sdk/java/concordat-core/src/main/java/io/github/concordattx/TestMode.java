@@ -1,6 +1,6 @@
 package io.github.concordattx;
 
-import io.github.concordattx.internal.caller.TestCoordinator;
+import io.github.concordattx.internal.caller.TestModeCoordinator;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 
@@ -16,8 +16,8 @@ public final class TestMode {
     public record Payload(String participant, String json) {}
 
     private final List<Payload> payloads = new CopyOnWriteArrayList<>();
-    private final TestCoordinator coordinator =
-            new TestCoordinator((participant, json) -> payloads.add(new Payload(participant, json)));
+    private final TestModeCoordinator coordinator =
+            new TestModeCoordinator((participant, json) -> payloads.add(new Payload(participant, json)));
     private final Concordat client = new Concordat(coordinator);
 
     /** Returns the client for the code under test. */

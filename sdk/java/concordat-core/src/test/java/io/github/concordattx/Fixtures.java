@@ -5,6 +5,7 @@ import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Terms;
 import io.github.concordattx.internal.wire.Ticket;
 import java.io.IOException;
@@ -36,7 +37,7 @@ public final class Fixtures {
 
     static Transport.Headers headers(List<Ticket> tickets, SignedHeader.End end) {
         Terms terms = new Terms("id", "Run45678", 60_000, 60_000, System.currentTimeMillis() + 60_000);
-        String header = SignedHeader.sign(end == null ? "GET" : "OPTIONS", terms, tickets, end, WIRE_KEYS.first())
+        String header = Signing.sign(end == null ? "GET" : "OPTIONS", terms, tickets, end, WIRE_KEYS.first())
                 .value();
         return name -> name.equals(OutgoingCall.TRANSACTION) ? List.of(header) : List.of();
     }

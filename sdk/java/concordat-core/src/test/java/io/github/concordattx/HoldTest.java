@@ -3,8 +3,9 @@ package io.github.concordattx;
 import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Ticket;
 import java.io.IOException;
 import java.net.URI;
@@ -35,7 +36,7 @@ class HoldTest {
             IncomingRequest request = callee.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
             request.run(handler);
             IncomingRequest.Reply reply = request.finish(200);
-            tickets = ReceiptsHeader.parse(reply.receipts()).tickets();
+            tickets = ResponseHeader.parse(reply.receipts()).tickets();
             return reply;
         } catch (Service.Answered answered) {
             return answered.reply();
@@ -161,8 +162,7 @@ class HoldTest {
             }
 
             String header = message.headers().get(OutgoingCall.TRANSACTION).get(0);
-            String written = SignedHeader.verify(
-                            message.method(), header, Fixtures.WIRE_KEYS, System.currentTimeMillis())
+            String written = Signing.verify(message.method(), header, Fixtures.WIRE_KEYS, System.currentTimeMillis())
                     .signResponse("none;hold=stock@Holder7890123456.Step567890123456");
             return new Transport.Response<>("", 404, name -> List.of(written), () -> "", () -> {});
         };
@@ -208,7 +208,7 @@ class HoldTest {
         database.hasWritten = true;
         IncomingRequest first = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
         first.run(() -> execute(source, "TABLE a_view"));
-        tickets = ReceiptsHeader.parse(first.finish(status).receipts()).tickets();
+        tickets = ResponseHeader.parse(first.finish(status).receipts()).tickets();
 
         IncomingRequest.Reply reply = call(service, () -> {
             execute(source, "SELECT 1");

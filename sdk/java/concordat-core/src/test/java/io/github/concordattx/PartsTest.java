@@ -27,7 +27,7 @@ class PartsTest {
     private static final List<String> PARTS =
             List.of("support", "wire", "cluster", "branch", "localtx", "hold", "request", "caller", "adapters");
 
-    /** The public types that the parts use too. The rest of the public API is a face above all parts. */
+    /** The public types that the parts use too. The rest of the public API is a face that comes after all parts. */
     private static final DescribedPredicate<JavaClass> SUPPORT_TYPES = belongToAnyOf(Action.class, Work.class);
 
     private static final DescribedPredicate<JavaClass> WIRE_TYPES = belongToAnyOf(
@@ -104,10 +104,10 @@ class PartsTest {
         // The scanner gets a syntax from the dialect.
         noClasses()
                 .that()
-                .haveNameNotMatching(".*\\.(Dialect|Postgres|Mysql|TestDialect|Syntax|SqlScanner)(\\$.*)?")
+                .haveNameNotMatching(".*\\.(Dialect|Postgres|Mysql|TestModeDialect|Syntax|SqlTextScanner)(\\$.*)?")
                 .should()
                 .dependOnClassesThat()
-                .haveNameMatching(".*\\.(Postgres|Mysql|TestDialect|Dialect\\$Product)")
+                .haveNameMatching(".*\\.(Postgres|Mysql|TestModeDialect|Dialect\\$Product)")
                 .orShould()
                 .accessClassesThat()
                 .belongToAnyOf(Syntax.class, DatabaseMetaData.class)

@@ -1,6 +1,7 @@
 package io.github.concordattx;
 
 import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Terms;
 
 /** Stands in for the caller of a service, so that a test has a real run without a cluster. */
@@ -13,12 +14,12 @@ public final class Callers {
 
     /** Returns the receipts header with which a service that has written answers a request header. */
     public static String receiptFor(String method, String header) {
-        SignedHeader request = SignedHeader.verify(method, header, KEYS.keys, System.currentTimeMillis());
+        SignedHeader request = Signing.verify(method, header, KEYS.keys, System.currentTimeMillis());
         return request.signResponse("1 shop=" + request.terms().name() + ":q");
     }
 
     public static String header() {
-        return SignedHeader.sign("GET", Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.first())
+        return Signing.sign("GET", Terms.ofNewRun("id", 60_000, 60_000), null, null, KEYS.keys.first())
                 .value();
     }
 }

@@ -1,7 +1,6 @@
 package io.github.concordattx.http;
 
 import io.github.concordattx.Transport;
-import io.github.concordattx.internal.wire.Response;
 import java.io.ByteArrayOutputStream;
 import java.io.Closeable;
 import java.io.IOException;

@@ -74,12 +74,12 @@ public final class Branch {
 
     private volatile boolean begun;
     /** The database transaction has ended without a rollback of the application's work. */
-    private boolean finished;
+    boolean finished;
     /** Not null once the branch is prepared. */
-    private volatile Receipt receipt;
+    volatile Receipt receipt;
 
-    private volatile boolean triedToPrepare;
-    private String outcomeQuery;
+    volatile boolean triedToPrepare;
+    String outcomeQuery;
     private Statement running; // guarded by this
 
     public Branch(RunState run, BranchOptions options, Pool pool, Users users) {
@@ -277,7 +277,7 @@ public final class Branch {
 
     /** Begins the database transaction unless it has begun, and makes sure that it is at least this strict. */
     public void begin(Isolation ofLocalTransaction, boolean singleStatement) {
-        Isolation wanted = Levels.stricter(options.isolation(), ofLocalTransaction);
+        Isolation wanted = IsolationLevels.stricter(options.isolation(), ofLocalTransaction);
         if (!begun) {
             // Later local transactions and calls that ask for no level expect that of the connection.
             boolean mayBeWeaker = (options.isolation() == Isolation.DEFAULT || run.isHeldCall())
@@ -302,13 +302,14 @@ public final class Branch {
 
         boolean expectsDefault = wanted == Isolation.DEFAULT && !singleStatement && connectionIsolation != null;
         Isolation needed = expectsDefault ? connectionIsolation : wanted;
-        if (needed != Isolation.DEFAULT && Levels.isStricter(needed, actualIsolation())) {
+        if (needed != Isolation.DEFAULT && IsolationLevels.isStricter(needed, actualIsolation())) {
             String reason = continued
                     ? "an earlier call has begun this service's transaction. Set the option isolation for the whole service"
                             + " (in Spring, concordat.service.isolation)"
                     : "a request has one transaction in each database. Set the option isolation of the route or of"
                             + " the transaction";
-            throw run.refuse("the isolation level " + Levels.sql(needed) + " comes too late, because " + reason);
+            throw run.refuse(
+                    "the isolation level " + IsolationLevels.sql(needed) + " comes too late, because " + reason);
         }
     }
 
@@ -337,7 +338,7 @@ public final class Branch {
 
     /** Returns whether a rollback to a savepoint releases row locks, at a level that does not prevent a lost update anyway. */
     public boolean losesLocksAtRollback() {
-        return dialect.rollsBackRowLocks() && !Levels.isStricter(actualIsolation(), Isolation.READ_COMMITTED);
+        return dialect.rollsBackRowLocks() && !IsolationLevels.isStricter(actualIsolation(), Isolation.READ_COMMITTED);
     }
 
     private Isolation actualIsolation() {
@@ -351,7 +352,7 @@ public final class Branch {
 
     private Isolation connectionIsolation() throws SQLException {
         if (connectionIsolation == null) {
-            connectionIsolation = Levels.fromJdbc(dialect.connection.getTransactionIsolation());
+            connectionIsolation = IsolationLevels.fromJdbc(dialect.connection.getTransactionIsolation());
         }
         return connectionIsolation;
     }
@@ -413,31 +414,6 @@ public final class Branch {
                 return false;
             }
         });
-    }
-
-    /** Prepares the branch, and returns its receipt or null. If that fails, the request has a failure. */
-    public Receipt prepare(boolean watched) {
-        return locked(() -> {
-            try {
-                if (begun && isUsable()) {
-                    ownRun(() -> finish(watched));
-                }
-            } catch (ConcordatException e) {
-                Log.LOG.log(Level.DEBUG, "the prepare failed", e);
-            }
-            rollback();
-            return receipt;
-        });
-    }
-
-    private void finish(boolean watched) throws SQLException {
-        triedToPrepare = true;
-        if (dialect.prepare(watched)) {
-            receipt = dialect.receipt;
-            outcomeQuery = dialect.outcomeQuery();
-        }
-        finished = true;
-        dialect.freeSessionLocks();
     }
 
     /** Rolls back and returns the connection, unless the branch is prepared. Any thread may call it. */

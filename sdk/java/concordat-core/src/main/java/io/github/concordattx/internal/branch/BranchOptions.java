@@ -17,7 +17,7 @@ public final class BranchOptions {
 
     /** A branch that has begun at a weaker level fails at its next statement. */
     public synchronized void requireIsolation(Isolation level) {
-        isolation = Levels.stricter(isolation, level);
+        isolation = IsolationLevels.stricter(isolation, level);
     }
 
     /** Returns whether the run may have other branches in the same database. */

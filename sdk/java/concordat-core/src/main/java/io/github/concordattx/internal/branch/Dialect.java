@@ -16,7 +16,7 @@ import java.util.regex.Matcher;
 import java.util.regex.Pattern;
 
 /** The SQL of one branch, on one connection. Only the dialects know which database it is; others ask how it behaves. */
-public abstract sealed class Dialect permits Postgres, Mysql, TestDialect {
+public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public static final String ADVICE_FOR_NOTIFY =
             "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
 
@@ -69,7 +69,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestDialect {
             default -> Product.OTHER;
         };
         if (state.role == RunState.Role.TEST) {
-            return new TestDialect(connection, pool, state, product, inTransaction);
+            return new TestModeDialect(connection, pool, state, product, inTransaction);
         }
 
         return switch (product) {
@@ -127,7 +127,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestDialect {
         if (level == Isolation.REPEATABLE_READ && product == Product.MYSQL) {
             return run(Mysql.SNAPSHOT_ISOLATION).contains("ON");
         }
-        return Levels.isStricter(level, Isolation.READ_COMMITTED);
+        return IsolationLevels.isStricter(level, Isolation.READ_COMMITTED);
     }
 
     // The life of the branch

@@ -3,7 +3,7 @@ package io.github.concordattx.internal.branch;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.support.Log;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
@@ -53,7 +53,7 @@ final class Mysql extends Dialect {
         setReceipt(run(call("begin_branch", beginArguments(independent))).get(0));
 
         if (isolation != Isolation.DEFAULT) {
-            run("SET TRANSACTION ISOLATION LEVEL " + Levels.sql(isolation));
+            run("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
         }
         run("XA START " + xid());
         if (state.isHeldCall()) {
@@ -107,8 +107,8 @@ final class Mysql extends Dialect {
 
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
-        return ReceiptsHeader.parseParticipants(
-                run(call("protected_reads", Levels.literal(level))).get(0));
+        return ResponseHeader.parseParticipants(
+                run(call("protected_reads", IsolationLevels.literal(level))).get(0));
     }
 
     @Override

@@ -4,7 +4,7 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
@@ -49,7 +49,7 @@ final class Postgres extends Dialect {
     void begin(Isolation isolation, boolean independent) throws SQLException {
         connection.setAutoCommit(false);
         if (isolation != Isolation.DEFAULT) {
-            pending.add("SET TRANSACTION ISOLATION LEVEL " + Levels.sql(isolation));
+            pending.add("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
         }
         pending.add("CALL concordat.begin_branch(" + beginArguments(independent) + ")");
         exemptLocks = borrowed ? query("SELECT concordat.exempt_locks()") : "";
@@ -121,8 +121,9 @@ final class Postgres extends Dialect {
 
     @Override
     List<String> protectedReads(Isolation level) throws SQLException {
-        return ReceiptsHeader.parseParticipants(run("SELECT concordat.protected_reads(" + Levels.literal(level) + ")")
-                .get(0));
+        return ResponseHeader.parseParticipants(
+                run("SELECT concordat.protected_reads(" + IsolationLevels.literal(level) + ")")
+                        .get(0));
     }
 
     @Override

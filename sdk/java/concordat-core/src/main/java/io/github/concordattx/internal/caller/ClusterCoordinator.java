@@ -4,10 +4,10 @@ import io.github.concordattx.Outcome;
 import io.github.concordattx.Result;
 import io.github.concordattx.Tracing;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Trace;
 import java.util.Collections;
@@ -16,11 +16,11 @@ import java.util.Map;
 
 /** Runs transactions against a cluster. */
 public final class ClusterCoordinator implements Coordinator {
-    private final Cluster cluster;
+    private final ClusterClient cluster;
     private final Tracing tracing;
     private final Retry retry;
 
-    public ClusterCoordinator(Cluster cluster, Keys keys, Tracing tracing) {
+    public ClusterCoordinator(ClusterClient cluster, Keys keys, Tracing tracing) {
         this.cluster = cluster;
         retry = new Retry(cluster, keys);
         this.tracing = tracing;
@@ -50,14 +50,14 @@ public final class ClusterCoordinator implements Coordinator {
     @Override
     public Result<Map<String, String>> submit(Options options, Map<String, String> payloads) {
         long deadline = Timers.now() + options.deadline();
-        Cluster.Status status = cluster.status(options.id(), deadline, false);
+        ClusterClient.Status status = cluster.status(options.id(), deadline, false);
         String id = options.idFor(status);
 
-        Cluster.Tries tries =
+        ClusterClient.Tries tries =
                 cluster.submit(status, Run.submission(id, options.id() != null, status, payloads), deadline, false);
-        Cluster.Reply reply = tries.last;
+        ClusterClient.Reply reply = tries.last;
         if (reply.outcome() == Outcome.UNDECIDED && tries.unanswered) {
-            throw Exceptions.factory().unknownOutcome(id, reply.toException(id));
+            throw Errors.factory().unknownOutcome(id, reply.toException(id));
         } else if (reply.outcome() != Outcome.COMMIT || reply.heuristic()) {
             throw reply.toException(id);
         }
@@ -74,7 +74,7 @@ public final class ClusterCoordinator implements Coordinator {
 
     @Override
     public Outcome get(String id) {
-        Cluster.Reply reply = cluster.get(id, Timers.now() + Options.DEFAULT.deadline());
+        ClusterClient.Reply reply = cluster.get(id, Timers.now() + Options.DEFAULT.deadline());
         if (reply.status() != 200 || reply.heuristic()) {
             throw reply.toException(id);
         }

@@ -1,7 +1,7 @@
 package io.github.concordattx.internal.caller;
 
 import io.github.concordattx.Isolation;
-import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.wire.Names;
 
 /** The options of a transaction. The id and the name are null unless the application has chosen them. Times are milliseconds. */
@@ -11,7 +11,7 @@ public record Options(
             new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false);
 
     /** Returns the chosen id, or a new one. */
-    String idFor(Cluster.Status status) {
+    String idFor(ClusterClient.Status status) {
         if (id != null && !id.startsWith(status.idPrefix())) {
             throw new IllegalArgumentException("this client's ids must start with " + status.idPrefix() + ": " + id);
         }

@@ -1,10 +1,10 @@
 package io.github.concordattx.internal.caller;
 
 import io.github.concordattx.ConcordatException;
-import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Trace;
 import java.math.BigDecimal;
@@ -27,7 +27,7 @@ final class Report {
     /** The id and the status of the last run, or null before the first. */
     private String id;
 
-    private Cluster.Status status;
+    private ClusterClient.Status status;
     /** The last run has rolled back, and the cluster has no record of that. */
     private boolean isNews;
 
@@ -36,7 +36,7 @@ final class Report {
         this.name = name.substring(name.offsetByCodePoints(0, Math.max(0, excess)));
     }
 
-    void runBegins(String runId, Cluster.Status runStatus) {
+    void runBegins(String runId, ClusterClient.Status runStatus) {
         runs++;
         id = runId;
         status = runStatus;
@@ -63,7 +63,7 @@ final class Report {
             boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.run.wasUnavailable();
             set(isOutage ? "UNAVAILABLE" : kind.name(), request.run.failure().participant(), true);
         } else if (error instanceof ConcordatException.Conflict refused) {
-            set(Failure.Kind.OTHER_CONFLICT.name(), Exceptions.factory().participantOf(refused), true);
+            set(Failure.Kind.OTHER_CONFLICT.name(), Errors.factory().participantOf(refused), true);
         } else {
             boolean mayCommit = error instanceof ConcordatException.UnknownOutcome;
             set("CLUSTER_ERROR", "", !mayCommit);
@@ -87,7 +87,7 @@ final class Report {
     }
 
     /** Follows the last run. A commit needs no request, because its Submit has carried the report. */
-    void sendIfNews(Cluster cluster) {
+    void sendIfNews(ClusterClient cluster) {
         if (isNews) {
             boolean cancelled =
                     failure.equals("CANCELED") || Thread.currentThread().isInterrupted();

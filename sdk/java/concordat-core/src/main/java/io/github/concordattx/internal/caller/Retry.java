@@ -4,11 +4,11 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Outcome;
 import io.github.concordattx.Result;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
@@ -26,13 +26,13 @@ final class Retry {
     private static final System.Logger LOG = System.getLogger("io.github.concordattx.Transaction");
     private static final int MAX_REPEATED_CALLS = 3;
 
-    private final Cluster cluster;
+    private final ClusterClient cluster;
     private final Keys keys;
     private final LockTimeouts lockTimeouts = new LockTimeouts();
     /** The names of the transactions for which a warning was logged, each with that warning. */
     private final Set<String> warned = ConcurrentHashMap.newKeySet();
 
-    Retry(Cluster cluster, Keys keys) {
+    Retry(ClusterClient cluster, Keys keys) {
         this.cluster = cluster;
         this.keys = keys;
     }
@@ -46,7 +46,7 @@ final class Retry {
         ConcordatException last = null;
 
         for (int retries = 0; ; retries++) {
-            Cluster.Status status;
+            ClusterClient.Status status;
             String id;
             try {
                 status = cluster.status(options.id(), deadline, true);
@@ -54,7 +54,7 @@ final class Retry {
                 checkFree(options.id(), deadline);
             } catch (ConcordatException.ClusterError e) {
                 // A retry may have only a moment left to reach the cluster. The run before tells where the time went.
-                boolean outOfTime = Timers.now() + Cluster.MAX_PAUSE >= deadline;
+                boolean outOfTime = Timers.now() + ClusterClient.MAX_PAUSE >= deadline;
                 if (last == null || !outOfTime) {
                     throw e;
                 }
@@ -103,7 +103,7 @@ final class Retry {
             String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
             throw mayRetry
                     ? last
-                    : Exceptions.factory().withAdvice(last, "It was not retried, because " + obstacle.orElse(limit));
+                    : Errors.factory().withAdvice(last, "It was not retried, because " + obstacle.orElse(limit));
         }
     }
 
@@ -129,26 +129,26 @@ final class Retry {
         }
 
         boolean seenUndecided = false;
-        for (long pause = 10; ; pause = Math.min(2 * pause, Cluster.MAX_PAUSE)) {
-            Cluster.Reply reply;
+        for (long pause = 10; ; pause = Math.min(2 * pause, ClusterClient.MAX_PAUSE)) {
+            ClusterClient.Reply reply;
             try {
                 reply = cluster.check(chosenId, deadline);
             } catch (ConcordatException.ClusterError e) {
                 // A cluster error promises that nothing was committed, which would be a guess in these two cases.
                 boolean mayCommit = seenUndecided || e.reason().equals("MAY_HAVE_COMMITTED");
-                throw mayCommit ? Exceptions.factory().unknownOutcome(chosenId, e) : e;
+                throw mayCommit ? Errors.factory().unknownOutcome(chosenId, e) : e;
             }
             if (reply.isTrue("/free")) {
                 return;
             }
 
-            Cluster.Reply transaction = reply.part("/transaction");
+            ClusterClient.Reply transaction = reply.part("/transaction");
             if (transaction.heuristic() || transaction.outcome() == Outcome.ABORT) {
                 throw transaction.toException(chosenId);
             } else if (transaction.outcome() == Outcome.COMMIT) {
-                throw Exceptions.factory().alreadyCommitted(chosenId);
+                throw Errors.factory().alreadyCommitted(chosenId);
             } else if (Timers.now() + pause >= deadline) {
-                throw Exceptions.factory().unknownOutcome(chosenId, null);
+                throw Errors.factory().unknownOutcome(chosenId, null);
             }
             seenUndecided = true;
             Timers.sleep(pause);

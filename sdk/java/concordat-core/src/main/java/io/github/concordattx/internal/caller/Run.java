@@ -4,11 +4,11 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Outcome;
 import io.github.concordattx.Result;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.cluster.Cluster;
+import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.Receipts;
@@ -33,8 +33,8 @@ final class Run {
         }
     }
 
-    private final Cluster cluster;
-    private final Cluster.Status status;
+    private final ClusterClient cluster;
+    private final ClusterClient.Status status;
     private final Request request;
     private final Report report;
     private final boolean chosenId;
@@ -43,7 +43,13 @@ final class Run {
     private Outcome outcome = Outcome.ABORT;
 
     /** The deadline is that of the transaction. */
-    Run(Cluster cluster, Cluster.Status status, Request request, Report report, boolean chosenId, long deadline) {
+    Run(
+            ClusterClient cluster,
+            ClusterClient.Status status,
+            Request request,
+            Report report,
+            boolean chosenId,
+            long deadline) {
         this.cluster = cluster;
         this.status = status;
         this.request = request;
@@ -161,8 +167,8 @@ final class Run {
 
         // From here on the run may commit at any moment, so only the cluster can tell this caller to roll back.
         outcome = Outcome.UNDECIDED;
-        Cluster.Tries tries = submit(request.run.receipts.all(), own, deadline);
-        Cluster.Reply reply = tries.last;
+        ClusterClient.Tries tries = submit(request.run.receipts.all(), own, deadline);
+        ClusterClient.Reply reply = tries.last;
 
         // A branch was lost or settled by hand. The decision stands, but the data may not match it.
         if (reply.heuristic()) {
@@ -192,7 +198,7 @@ final class Run {
     }
 
     /** A proxy may have repeated the Submit, so an error does not prove that the run will never commit. A Release does. */
-    private List<String> resolveError(Cluster.Tries tries, ConcordatException error) throws Failed {
+    private List<String> resolveError(ClusterClient.Tries tries, ConcordatException error) throws Failed {
         Outcome released = namesRun() ? release() : Outcome.UNDECIDED;
         if (released == Outcome.COMMIT) {
             settle(true);
@@ -200,24 +206,24 @@ final class Run {
         } else if (released == Outcome.ABORT) {
             settle(false);
         } else if (tries.unanswered) {
-            throw new Failed(Exceptions.factory().unknownOutcome(request.run.id, error), false);
+            throw new Failed(Errors.factory().unknownOutcome(request.run.id, error), false);
         }
 
         // Without an ABORT, the outcome for the callbacks stays undecided, as it does for the branches.
-        if (tries.last.action() != Cluster.NextAction.RETRY) {
+        if (tries.last.action() != ClusterClient.NextAction.RETRY) {
             throw new Failed(error, false);
         }
         throw new Failed(tries.last.toConflict(request.run.id), true);
     }
 
-    private Failed unknown(Cluster.Reply reply) {
+    private Failed unknown(ClusterClient.Reply reply) {
         outcome = Outcome.UNDECIDED;
         return new Failed(reply.toException(request.run.id), false);
     }
 
     /** Waits until the agents have committed every branch of a committed run, so that the next read sees it (L7). */
     private List<String> awaitAll() throws Failed {
-        Cluster.Reply reply = submit(all(), List.of(), Math.min(deadline, Timers.now() + 5000)).last;
+        ClusterClient.Reply reply = submit(all(), List.of(), Math.min(deadline, Timers.now() + 5000)).last;
         if (reply.heuristic()) {
             throw unknown(reply);
         }
@@ -228,7 +234,7 @@ final class Run {
                         .toList();
     }
 
-    private Cluster.Tries submit(List<Receipt> receipts, List<Receipt> ownReceipts, long until) {
+    private ClusterClient.Tries submit(List<Receipt> receipts, List<Receipt> ownReceipts, long until) {
         Map<String, Object> body = submission(request.run.id, chosenId, status, request.effects.payloads());
         if (namesRun()) {
             body.putAll(describeRun(texts(receipts)));
@@ -239,7 +245,7 @@ final class Run {
     }
 
     static Map<String, Object> submission(
-            String id, boolean chosen, Cluster.Status status, Map<String, String> payloads) {
+            String id, boolean chosen, ClusterClient.Status status, Map<String, String> payloads) {
         List<?> branches = payloads.entrySet().stream()
                 .map(payload -> Map.of("participant", payload.getKey(), "payload", Json.parse(payload.getValue())))
                 .toList();
@@ -247,7 +253,7 @@ final class Run {
                 "id", id, "chosen_id", chosen, "since", status.index(), "wait", "COMPLETED", "branches", branches));
     }
 
-    static List<String> pending(Cluster.Reply reply) {
+    static List<String> pending(ClusterClient.Reply reply) {
         return reply.body().at("/pending").elements().map(Json::text).toList();
     }
 

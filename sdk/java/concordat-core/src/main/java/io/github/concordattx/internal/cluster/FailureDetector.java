@@ -21,14 +21,14 @@ final class FailureDetector {
     /** After so many probes in a row without a response, a URL is silent. */
     private static final int SILENT_AFTER = 10;
 
-    private final Cluster cluster;
+    private final ClusterClient cluster;
     private final Set<Watch> waiting = new HashSet<>();
     /** The probes to each URL since its last response. */
     private final int[] unanswered;
 
     private boolean running;
 
-    FailureDetector(Cluster cluster, int nodes) {
+    FailureDetector(ClusterClient cluster, int nodes) {
         this.cluster = cluster;
         this.unanswered = new int[nodes];
     }
@@ -38,11 +38,11 @@ final class FailureDetector {
         final Timers.Alarm alarm = new Timers.Alarm();
 
         private final int node;
-        private final Cluster.Status status;
+        private final ClusterClient.Status status;
         private Future<?> timer;
         private boolean closed;
 
-        private Watch(int node, Cluster.Status status) {
+        private Watch(int node, ClusterClient.Status status) {
             this.node = node;
             this.status = status;
         }
@@ -55,7 +55,7 @@ final class FailureDetector {
     }
 
     /** Watches a try that the current thread is about to send to a node. The status is the latest that it knows. */
-    Watch watch(int node, Cluster.Status status) {
+    Watch watch(int node, ClusterClient.Status status) {
         Watch watch = new Watch(node, status);
         watch.timer = Timers.after(SLOW_AFTER, () -> join(watch));
         return watch;
@@ -94,16 +94,16 @@ final class FailureDetector {
             if (++unanswered[node] == SILENT_AFTER) {
                 cluster.reconnect();
             }
-            Timers.after(0, () -> learn(node, cluster.askStatus(node, Cluster.STATUS_TIMEOUT)));
+            Timers.after(0, () -> learn(node, cluster.askStatus(node, ClusterClient.STATUS_TIMEOUT)));
         }
     }
 
     /** Gives up the tries that the result of a probe shows to be hopeless. */
-    private synchronized void learn(int node, Cluster.Reply reply) {
+    private synchronized void learn(int node, ClusterClient.Reply reply) {
         if (reply.status() != 0) {
             unanswered[node] = 0;
         }
-        Cluster.Status news = Cluster.Status.of(node, reply, Timers.now());
+        ClusterClient.Status news = ClusterClient.Status.of(node, reply, Timers.now());
         if (news == null) {
             return;
         }
@@ -122,7 +122,7 @@ final class FailureDetector {
     }
 
     /** Returns null if a try that was sent with the old status should go on waiting. */
-    private static String reasonToGiveUp(Cluster.Status old, Cluster.Status news, boolean silent) {
+    private static String reasonToGiveUp(ClusterClient.Status old, ClusterClient.Status news, boolean silent) {
         if (!news.cluster().equals(old.cluster())) {
             return null;
         }

@@ -4,7 +4,7 @@ import io.github.concordattx.Transport;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Target;
 import io.github.concordattx.internal.wire.Ticket;
@@ -28,10 +28,10 @@ public final class Exchange<R> {
     private static final int TRIES_BEFORE_NEW_CONNECTIONS = 4;
 
     /** The response of the replica that has accepted the request. The source describes it for messages. */
-    public record Answer<R>(Transport.Response<R> response, ReceiptsHeader header, String source) {
+    public record Answer<R>(Transport.Response<R> response, ResponseHeader header, String source) {
         /** Returns the failure of the run that the response reports, or null. */
         public Failure failure(Sender sender) {
-            boolean reportsOne = header.isFailure() || header.value().equals(ReceiptsHeader.REFUSED);
+            boolean reportsOne = header.isFailure() || header.value().equals(ResponseHeader.REFUSED);
             return reportsOne ? Failure.reported(header, source, this::body, sender.run.holding) : null;
         }
 
@@ -137,28 +137,28 @@ public final class Exchange<R> {
     }
 
     private boolean isInternal(SignedHeader sent, int status, Transport.Headers received) {
-        ReceiptsHeader header = verify(sent, status, received);
-        boolean becomesException = header.value().equals(ReceiptsHeader.REFUSED)
+        ResponseHeader header = verify(sent, status, received);
+        boolean becomesException = header.value().equals(ResponseHeader.REFUSED)
                 || (header.isFailure() && !Failure.Kind.parse(header.value()).isConflict());
         boolean isFollowed = transport.wantsRedirects() && Target.isRedirect(status, received);
         return sent.end() != null || becomesException || isFollowed || isMiss(status, header) || isBusy(status, header);
     }
 
-    private static ReceiptsHeader verify(SignedHeader sent, int status, Transport.Headers received) {
-        List<String> values = received.values(ReceiptsHeader.HEADER);
+    private static ResponseHeader verify(SignedHeader sent, int status, Transport.Headers received) {
+        List<String> values = received.values(ResponseHeader.HEADER);
 
         // A refusal has no signature, because the service may lack the key. So nothing but its reason is read.
         if (status == 403 && values.size() == 1) {
-            ReceiptsHeader unsigned = ReceiptsHeader.parse(values.get(0));
-            if (unsigned.value().equals(ReceiptsHeader.REFUSED)) {
-                return ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(unsigned.reason());
+            ResponseHeader unsigned = ResponseHeader.parse(values.get(0));
+            if (unsigned.value().equals(ResponseHeader.REFUSED)) {
+                return ResponseHeader.of(ResponseHeader.REFUSED).withReason(unsigned.reason());
             }
         }
 
         // Anything else counts only if it was signed for this request: a foreign server could invent receipts.
-        List<ReceiptsHeader> verified = values.stream()
+        List<ResponseHeader> verified = values.stream()
                 .flatMap(value -> sent.verifyResponse(value).stream())
-                .map(ReceiptsHeader::parse)
+                .map(ResponseHeader::parse)
                 .toList();
         if (values.size() == 1 && verified.size() == 1) {
             return verified.get(0);
@@ -166,23 +166,23 @@ public final class Exchange<R> {
 
         // Of several lists of receipts, none can be trusted to be complete. A failure counts anyway.
         return verified.stream()
-                .filter(ReceiptsHeader::isFailure)
+                .filter(ResponseHeader::isFailure)
                 .max(Comparator.comparingInt(header -> Failure.Kind.parse(header.value()).rank))
-                .orElse(ReceiptsHeader.MISSING);
+                .orElse(ResponseHeader.MISSING);
     }
 
     /** Returns whether the service could not take part. Status 500 does not say that: many services decline with it. */
-    private static boolean isOutage(int status, ReceiptsHeader header) {
+    private static boolean isOutage(int status, ResponseHeader header) {
         boolean isUnreachable = status == 502 || status == 503 || status == 504;
-        return isUnreachable || header.unavailable() || header.value().equals(ReceiptsHeader.REFUSED);
+        return isUnreachable || header.unavailable() || header.value().equals(ResponseHeader.REFUSED);
     }
 
-    private static boolean isMiss(int status, ReceiptsHeader header) {
-        return status == 421 && header.value().startsWith(ReceiptsHeader.ELSEWHERE);
+    private static boolean isMiss(int status, ResponseHeader header) {
+        return status == 421 && header.value().startsWith(ResponseHeader.ELSEWHERE);
     }
 
-    private static boolean isBusy(int status, ReceiptsHeader header) {
-        return status == 429 && header.value().equals(ReceiptsHeader.BUSY);
+    private static boolean isBusy(int status, ResponseHeader header) {
+        return status == 429 && header.value().equals(ResponseHeader.BUSY);
     }
 
     private void afterMiss(String replica) throws IOException, NotAccepted {

@@ -2,7 +2,7 @@ package io.github.concordattx.internal.hold;
 
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.Terms;
 import io.github.concordattx.internal.wire.Ticket;
 import java.util.ArrayList;
@@ -176,7 +176,7 @@ public final class Hold {
     }
 
     /** Serves end=drop. Its run may go on, so the answer has the protected reads of this hold and those behind it. */
-    public ReceiptsHeader dropAndReportReads() {
+    public ResponseHeader dropAndReportReads() {
         // A call that is still running has the branches, and nothing asks them about their reads when it is cut off.
         boolean wasIdle;
         synchronized (this) {
@@ -196,7 +196,7 @@ public final class Hold {
         boolean areComplete =
                 wasIdle && !dropped.isEmpty() && dropped.stream().allMatch(step -> step.call.run.failure() == null);
         return areComplete
-                ? new ReceiptsHeader(ReceiptsHeader.NONE, reads, "", List.of(), false)
+                ? new ResponseHeader(ResponseHeader.NONE, reads, "", List.of(), false)
                 : lost().header(reads);
     }
 

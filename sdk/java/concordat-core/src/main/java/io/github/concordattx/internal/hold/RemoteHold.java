@@ -5,7 +5,7 @@ import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Target;
 import io.github.concordattx.internal.wire.Ticket;
@@ -93,7 +93,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
                 sender.run.receipts.addProtectedReads(answer.header().reads());
             }
             answer.discard();
-            return answer.header().value().equals(ReceiptsHeader.NONE);
+            return answer.header().value().equals(ResponseHeader.NONE);
         } catch (Exception e) {
             Log.LOG.log(Level.DEBUG, "cannot drop the hold at " + target, e);
             return false;

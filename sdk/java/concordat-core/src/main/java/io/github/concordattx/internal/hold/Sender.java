@@ -3,6 +3,7 @@ package io.github.concordattx.internal.hold;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Ticket;
 import io.github.concordattx.internal.wire.Trace;
 import java.util.List;
@@ -29,7 +30,7 @@ public final class Sender {
     }
 
     public SignedHeader sign(String method, List<Ticket> sent, SignedHeader.End end) {
-        return SignedHeader.sign(method, run.terms.limit(run.timeLeft()), sent, end, keys.first());
+        return Signing.sign(method, run.terms.limit(run.timeLeft()), sent, end, keys.first());
     }
 
     /** Exchanges the holds that the request has begun for receipts. If that fails, the run has a failure. */

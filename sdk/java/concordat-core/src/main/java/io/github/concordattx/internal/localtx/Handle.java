@@ -1,7 +1,7 @@
 package io.github.concordattx.internal.localtx;
 
 import io.github.concordattx.Isolation;
-import io.github.concordattx.internal.branch.Levels;
+import io.github.concordattx.internal.branch.IsolationLevels;
 import io.github.concordattx.internal.branch.Pool;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -72,7 +72,7 @@ public final class Handle {
         }
         if (ownLacksFlags && !inOwnTransaction) {
             if (isolation != Isolation.DEFAULT) {
-                own.setTransactionIsolation(Levels.toJdbc(isolation));
+                own.setTransactionIsolation(IsolationLevels.toJdbc(isolation));
             }
             if (readOnly != null) {
                 own.setReadOnly(readOnly);

@@ -5,6 +5,7 @@ import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.BranchOptions;
 import io.github.concordattx.internal.branch.Pool;
+import io.github.concordattx.internal.branch.Prepare;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.RunState;
@@ -23,8 +24,8 @@ import java.util.function.Supplier;
 public final class LocalBranch {
     public final Branch branch;
     final CallBoundary calls;
-    final Turns turns;
-    final SessionSettings settings;
+    final Overlap overlap;
+    final Settings settings;
     /** The statements that the application has not closed. */
     final Set<Statement> statements = ConcurrentHashMap.newKeySet(0);
 
@@ -41,8 +42,8 @@ public final class LocalBranch {
         this.calls = calls;
         this.scopes = scopes;
         branch = new Branch(run, options, pool, new Heirs());
-        turns = new Turns(this, branch.newCondition());
-        settings = new SessionSettings(branch);
+        overlap = new Overlap(this, branch.newCondition());
+        settings = new Settings(branch);
     }
 
     /**
@@ -61,7 +62,7 @@ public final class LocalBranch {
                 connect(handle, lent, poolWait);
             }
             if (lent == null && (handle.hasSettings || handle.inOwnTransaction)) {
-                throw turns.overlap(
+                throw overlap.forbid(
                         "a connection has state from before this run, but the run already uses another connection");
             }
 
@@ -101,7 +102,7 @@ public final class LocalBranch {
 
     public boolean hasWritten() {
         return branch.locked(() -> branch.hasBegun()
-                && (!branch.isUsable() || turns.isAborted() || branch.own(branch.dialect()::hasWritten)));
+                && (!branch.isUsable() || overlap.isAborted() || branch.own(branch.dialect()::hasWritten)));
     }
 
     public boolean haveTouchedSettings() {
@@ -110,13 +111,13 @@ public final class LocalBranch {
 
     /** Forgets the open transactions of a call that is rolled back as a whole. */
     public void abandonTransactions() {
-        turns.abandon();
+        overlap.abandon();
     }
 
     /** Passes the branch to a hold's next call. */
     public void handOver(LocalBranch successor, boolean callMayHaveWritten) {
         branch.handOver(successor.branch);
-        successor.turns.continueAfter(turns, callMayHaveWritten);
+        successor.overlap.continueAfter(overlap, callMayHaveWritten);
     }
 
     /** A pool closes these when it gets its connection back. A result that is still streaming would block the next call. */
@@ -136,7 +137,7 @@ public final class LocalBranch {
     public void endWork(boolean watched, boolean early) {
         branch.lockedRun(() -> {
             if (branch.isUsable()) {
-                turns.endOpenTransactions(early);
+                overlap.endOpenTransactions(early);
                 settings.verify(lender); // It gets the connection back.
                 if (watched && !branch.hasBegun()) {
                     branch.begin(Isolation.DEFAULT, true);
@@ -145,7 +146,7 @@ public final class LocalBranch {
         });
     }
 
-    /** Calls {@link #endWork} and {@link Branch#prepare}, and lets no statement come between them. */
+    /** Calls {@link #endWork} and {@link Prepare#prepare}, and lets no statement come between them. */
     public Receipt endWorkAndPrepare(boolean watched, boolean early) {
         return branch.locked(() -> {
             try {
@@ -155,7 +156,7 @@ public final class LocalBranch {
                 branch.rollback();
                 return null;
             }
-            return branch.prepare(watched);
+            return Prepare.prepare(branch, watched);
         });
     }
 

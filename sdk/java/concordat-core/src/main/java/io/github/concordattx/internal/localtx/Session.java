@@ -6,8 +6,8 @@ import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.Dialect;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.branch.SqlText.Trait;
-import io.github.concordattx.internal.localtx.LocalTransaction.Kind;
-import io.github.concordattx.internal.localtx.LocalTransaction.Mark;
+import io.github.concordattx.internal.localtx.SavepointTransaction.Kind;
+import io.github.concordattx.internal.localtx.SavepointTransaction.Mark;
 import io.github.concordattx.internal.wire.RunState;
 import java.sql.Connection;
 import java.sql.SQLException;
@@ -45,12 +45,12 @@ public final class Session {
 
     private final LocalBranch local;
     private final Branch branch;
-    private final Turns turns;
+    private final Overlap overlap;
     /** Only to ask how the database behaves. Statements go through the branch, which may have lost its connection. */
     private final Dialect dialect;
 
     private final Map<Namespace, Switch> switches = new HashMap<>();
-    private volatile LocalTransaction transaction;
+    private volatile SavepointTransaction transaction;
     /** The level that the application has found on the connection, or null if it has not asked. */
     private Isolation foundIsolation;
 
@@ -59,25 +59,25 @@ public final class Session {
         this.handle = handle;
         branch = local.branch;
         run = branch.run;
-        turns = local.turns;
+        overlap = local.overlap;
         dialect = branch.dialect();
         connection = dialect.connection;
         handle.pool.inheritAutoCommit(branch.pool);
         if (!handle.autoCommit()) {
-            transaction = turns.begin(Kind.IMPLICIT);
+            transaction = overlap.begin(Kind.IMPLICIT);
             if (handle.inOwnTransaction) {
-                turns.enclose(transaction);
+                overlap.enclose(transaction);
             }
         }
     }
 
     boolean inTransaction() {
-        LocalTransaction open = transaction;
+        SavepointTransaction open = transaction;
         return open != null && (open.kind == Kind.EXPLICIT || open.thread != null);
     }
 
     public SqlText parse(String sql, Map<Integer, String> parameters) {
-        return SqlScanner.scan(sql, dialect.syntax(), parameters);
+        return SqlTextScanner.scan(sql, dialect.syntax(), parameters);
     }
 
     /** Calls a method of the driver that runs no statement. */
@@ -89,7 +89,7 @@ public final class Session {
     public <T> T configure(Work<T, SQLException> setter) throws SQLException {
         return use(() -> {
             local.calls.cannotRestoreSession();
-            turns.beforeSetter();
+            overlap.beforeSetter();
             return setter.call();
         });
     }
@@ -114,29 +114,29 @@ public final class Session {
                 return executeAlone(text, statement, method);
             }
 
-            LocalTransaction open = openTransaction();
+            SavepointTransaction open = openTransaction();
             if (open.thread == null) {
                 open.readOnly = handle.readOnly();
             }
-            return turns.execute(this, open, text, statement, method);
+            return overlap.execute(this, open, text, statement, method);
         });
     }
 
-    private LocalTransaction openTransaction() {
+    private SavepointTransaction openTransaction() {
         if (transaction == null) {
-            transaction = turns.begin(Kind.IMPLICIT);
+            transaction = overlap.begin(Kind.IMPLICIT);
         }
         return transaction;
     }
 
     private <T> T executeAlone(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
-        LocalTransaction single = turns.begin(Kind.STATEMENT);
+        SavepointTransaction single = overlap.begin(Kind.STATEMENT);
         try {
-            T result = turns.execute(this, single, text, statement, method);
-            turns.commit(single);
+            T result = overlap.execute(this, single, text, statement, method);
+            overlap.commit(single);
             return result;
         } catch (Throwable e) {
-            turns.rollback(single);
+            overlap.rollback(single);
             throw e;
         }
     }
@@ -162,7 +162,7 @@ public final class Session {
                     + " as statements of their own");
         }
         if (text.has(Trait.ADVISORY_LOCK)) {
-            turns.takesSessionLock(this);
+            overlap.takesSessionLock(this);
         }
     }
 
@@ -170,9 +170,9 @@ public final class Session {
     public <T> T fetch(SqlText text, Statement statement, Work<T, SQLException> method) throws SQLException {
         return use(() -> {
             try {
-                return turns.watch(text, statement, method);
+                return overlap.watch(text, statement, method);
             } catch (SQLException e) {
-                if (turns.isCurrent(transaction)) {
+                if (overlap.isCurrent(transaction)) {
                     transaction.statementFailed();
                 } else if (dialect.abortsAtFailure()) { // It may have aborted the work of others.
                     run.failUnlessFailed("reading a result failed: " + e.getMessage(), e);
@@ -189,21 +189,21 @@ public final class Session {
         }
         branch.lockedRun(() -> {
             rollback(false); // It has had no statement.
-            transaction = on ? null : turns.begin(Kind.EXPLICIT);
+            transaction = on ? null : overlap.begin(Kind.EXPLICIT);
         });
     }
 
     /** The next transaction begins at once, so that its rollback also covers the calls before its first statement. */
     private void beginNext() {
-        transaction = handle.autoCommit() ? null : turns.begin(Kind.IMPLICIT);
+        transaction = handle.autoCommit() ? null : overlap.begin(Kind.IMPLICIT);
     }
 
     public void commit() throws SQLException {
         use(() -> {
-            if (turns.isCurrent(transaction) && transaction.isAborted()) {
+            if (overlap.isCurrent(transaction) && transaction.isAborted()) {
                 rollback(); // as PostgreSQL does with the COMMIT of a failed transaction
             } else if (transaction != null) {
-                turns.commit(transaction);
+                overlap.commit(transaction);
                 beginNext();
             }
             return null;
@@ -218,13 +218,13 @@ public final class Session {
     }
 
     private void rollback(boolean includesCalls) {
-        LocalTransaction open = transaction;
+        SavepointTransaction open = transaction;
         transaction = null;
         if (open != null) {
             if (includesCalls && !handle.readOnly() && !run.hasEnded()) {
                 open.scope.rolledBack();
             }
-            turns.rollback(open);
+            overlap.rollback(open);
         }
     }
 
@@ -233,14 +233,14 @@ public final class Session {
             // With auto-commit off in the pool, closing a connection that has only read says nothing about its calls.
             boolean isDeliberate = transaction != null
                     && (transaction.kind == Kind.EXPLICIT
-                            || (turns.isCurrent(transaction) && transaction.hasWritten()));
+                            || (overlap.isCurrent(transaction) && transaction.hasWritten()));
             rollback(isDeliberate);
 
             if (branch.isUsable() && !run.hasEnded()) {
                 switchBack();
             }
             local.settings.close(this);
-            turns.closed(this);
+            overlap.closed(this);
         });
     }
 
@@ -252,7 +252,7 @@ public final class Session {
             checkNotAborted();
 
             Mark mark = openTransaction().addMark(null);
-            if (turns.isCurrent(transaction)) {
+            if (overlap.isCurrent(transaction)) {
                 branch.ownRun(() -> branch.dialect().setSavepoint(mark.name()));
             }
             return mark;
@@ -268,19 +268,19 @@ public final class Session {
                 throw new SQLException("the savepoint no longer exists", "3B001");
             }
 
-            if (turns.isCurrent(transaction) && rollback) {
+            if (overlap.isCurrent(transaction) && rollback) {
                 branch.ownRun(() -> branch.dialect().rollbackTo(mark.name()));
-            } else if (turns.isCurrent(transaction)) {
+            } else if (overlap.isCurrent(transaction)) {
                 checkNotAborted();
                 branch.ownRun(() -> branch.dialect().releaseSavepoint(mark.name()));
             }
-            turns.endMark(transaction, mark, rollback);
+            overlap.endMark(transaction, mark, rollback);
             return null;
         });
     }
 
     private void checkNotAborted() throws SQLException {
-        if (turns.isCurrent(transaction) && transaction.isAborted()) {
+        if (overlap.isCurrent(transaction) && transaction.isAborted()) {
             throw new SQLException(
                     "current transaction is aborted, commands ignored until end of transaction block", "25P02");
         }

@@ -1,7 +1,7 @@
 /**
  * The application's transactions are imitated in a branch. {@code Session} maps JDBC's methods to a {@code
- * LocalTransaction}, whose begin, commit and rollback are those of a savepoint. {@code Turns} decides which one may
- * run.
+ * SavepointTransaction}, whose begin, commit and rollback are those of a savepoint. {@code Overlap} decides which one
+ * may run.
  *
  * <p>The rules are in {@code docs/design/libraries/localtx.md}.
  */

@@ -10,10 +10,11 @@ import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
-import io.github.concordattx.internal.wire.Response;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.ServiceReply;
 import io.github.concordattx.internal.wire.SignedHeader;
+import io.github.concordattx.internal.wire.Signing;
 import io.github.concordattx.internal.wire.Terms;
 import io.github.concordattx.internal.wire.Ticket;
 import io.github.concordattx.internal.wire.Trace;
@@ -53,9 +54,9 @@ public final class Admission {
     /** The library has answered a request itself, and the handler must not run. */
     @SuppressWarnings("serial")
     public static final class Answered extends Exception {
-        public final transient Response response;
+        public final transient ServiceReply response;
 
-        private Answered(Response response) {
+        private Answered(ServiceReply response) {
             super(response.text(), null, false, false);
             this.response = response;
         }
@@ -73,7 +74,7 @@ public final class Admission {
             if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
                 String advice = "this route requires a transaction: call it from a transaction function, with an HTTP"
                         + " client that sends the header " + SignedHeader.HEADER;
-                throw new Answered(new Response(null, 400, advice));
+                throw new Answered(new ServiceReply(null, 400, advice));
             }
             return null;
         }
@@ -114,7 +115,7 @@ public final class Admission {
 
         // The protected reads of a hold that has ended already are unknown, so its run must not go on.
         Hold hold = findHold(header).orElseThrow(() -> fail(header, Hold.lost()));
-        ReceiptsHeader dropped = hold.dropAndReportReads();
+        ResponseHeader dropped = hold.dropAndReportReads();
         throw answer(header, dropped.toString(), dropped.isFailure() ? 409 : 200, "rolled back");
     }
 
@@ -126,7 +127,7 @@ public final class Admission {
         if (outer != null && outer.run.role == RunState.Role.SERVICE && !outer.run.hasEnded()) {
             String problem = "ConcordatFilter or another adapter is installed twice. Remove the inner one";
             outer.run.failUnlessFailed(problem, null);
-            throw new Answered(new Response(null, 500, problem));
+            throw new Answered(new ServiceReply(null, 500, problem));
         }
     }
 
@@ -147,7 +148,7 @@ public final class Admission {
 
     private SignedHeader verify(String method, Transport.Headers headers) throws Answered {
         try {
-            return SignedHeader.verify(
+            return Signing.verify(
                     method, String.join(",", headers.values(SignedHeader.HEADER)), keys, System.currentTimeMillis());
         } catch (IllegalArgumentException e) {
             throw refuse(e.getMessage());
@@ -203,7 +204,7 @@ public final class Admission {
     private Optional<Hold> findHold(SignedHeader header) throws Answered {
         Ticket ticket = ownTicket(header);
         if (ticket != null && ticket.namesStep() && !ticket.isFrom(holder.id)) {
-            throw answer(header, ReceiptsHeader.ELSEWHERE + holder.id, 421, "another replica holds this transaction");
+            throw answer(header, ResponseHeader.ELSEWHERE + holder.id, 421, "another replica holds this transaction");
         }
         return holder.find(header.terms(), ticket);
     }
@@ -251,13 +252,13 @@ public final class Admission {
     }
 
     private static Answered refuse(String reason) {
-        ReceiptsHeader refusal = ReceiptsHeader.of(ReceiptsHeader.REFUSED).withReason(reason);
-        return new Answered(new Response(refusal.toString(), 403, "the transaction is refused: " + reason));
+        ResponseHeader refusal = ResponseHeader.of(ResponseHeader.REFUSED).withReason(reason);
+        return new Answered(new ServiceReply(refusal.toString(), 403, "the transaction is refused: " + reason));
     }
 
     private static Answered busy(SignedHeader header) {
         return answer(
-                header, ReceiptsHeader.BUSY, 429, "this replica has no thread for another transaction, or is stopping");
+                header, ResponseHeader.BUSY, 429, "this replica has no thread for another transaction, or is stopping");
     }
 
     private static Answered fail(SignedHeader header, Failure failure) {
@@ -265,7 +266,7 @@ public final class Admission {
     }
 
     private static Answered answer(SignedHeader header, String value, int status, String text) {
-        return new Answered(new Response(header.signResponse(value), status, text));
+        return new Answered(new ServiceReply(header.signResponse(value), status, text));
     }
 
     public void drain(Duration limit) {

@@ -6,7 +6,7 @@ import io.github.concordattx.internal.hold.Exchange;
 import io.github.concordattx.internal.hold.RemoteHold;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
+import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Target;
@@ -138,7 +138,7 @@ public final class Call {
     }
 
     private void receive(Exchange.Answer<?> answer, Map<String, Ticket> known) {
-        ReceiptsHeader header = answer.header();
+        ResponseHeader header = answer.header();
         int status = answer.response().status();
         request.run.receipts.addProtectedReads(header.reads());
 
@@ -154,11 +154,11 @@ public final class Call {
         // Tickets that this request would never exchange for receipts stand for work that would be lost.
         boolean ticketsAreUsable =
                 header.tickets().stream().allMatch(ticket -> request.sender.tickets.areUsed() && ticket.namesStep());
-        if (!ticketsAreUsable || header.equals(ReceiptsHeader.MALFORMED)) {
+        if (!ticketsAreUsable || header.equals(ResponseHeader.MALFORMED)) {
             throw missingReceipt(answer);
         }
 
-        boolean didNothing = header.equals(ReceiptsHeader.MISSING) && Target.isRedirectWithoutWork(status);
+        boolean didNothing = header.equals(ResponseHeader.MISSING) && Target.isRedirectWithoutWork(status);
         if (status < 400 && !didNothing) {
             receipts.addAll(header.receipts(request.run.terms).orElseThrow(() -> missingReceipt(answer)));
         }

@@ -2,7 +2,7 @@ package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Action;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import java.util.Map;
 
 /**
@@ -41,7 +41,7 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
             return null;
         }
         if (!context.joined) {
-            throw Exceptions.factory()
+            throw Errors.factory()
                     .noTransaction(
                             context.request.run.id,
                             "this task runs on another thread, where its work would commit alone. Make it a job, as"

@@ -9,8 +9,8 @@ import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
-import io.github.concordattx.internal.wire.ReceiptsHeader;
-import io.github.concordattx.internal.wire.Response;
+import io.github.concordattx.internal.wire.ResponseHeader;
+import io.github.concordattx.internal.wire.ServiceReply;
 import io.github.concordattx.internal.wire.SignedHeader;
 import io.github.concordattx.internal.wire.Target;
 import io.github.concordattx.internal.wire.Ticket;
@@ -62,7 +62,7 @@ public final class Incoming {
         handlerError = Objects.requireNonNull(error, "error");
     }
 
-    public Response finish(int status) {
+    public ServiceReply finish(int status) {
         boolean succeeded = status > 0 && status < 400;
         return conclude(status, () -> {
             if (succeeded) {
@@ -81,25 +81,26 @@ public final class Incoming {
     }
 
     /** Serves the request that exchanges a hold for receipts (H5). */
-    Response prepareHold() {
-        Response answer = conclude(200, () -> {
+    ServiceReply prepareHold() {
+        ServiceReply answer = conclude(200, () -> {
             request.hold().passToPrepare(request.heldCall);
             request.finishWork();
             return response(prepare(), withChangedTickets(new Ticket(holder.name, Ticket.DONE)), false);
         });
 
         request.hold().drop(); // It has no work any more, but still its thread.
-        return new Response(answer.receipts(), answer.status(), Objects.requireNonNullElse(answer.text(), "prepared"));
+        return new ServiceReply(
+                answer.receipts(), answer.status(), Objects.requireNonNullElse(answer.text(), "prepared"));
     }
 
     /** Ends the request in the given way. If the run has a failure then, the reply reports that instead. */
-    private Response conclude(int status, Supplier<ReceiptsHeader> ending) {
+    private ServiceReply conclude(int status, Supplier<ResponseHeader> ending) {
         try {
             return Timers.uninterrupted(() -> request.sender.trace.span().call(() -> {
                 try {
-                    ReceiptsHeader response = ending.get();
+                    ResponseHeader response = ending.get();
                     request.run.throwFailure();
-                    return new Response(sign(response), status, null);
+                    return new ServiceReply(sign(response), status, null);
                 } catch (RuntimeException e) {
                     request.run.failUnlessFailed("the request could not be finished: " + e, e);
                     return reportFailure(status);
@@ -163,7 +164,7 @@ public final class Incoming {
     }
 
     /** Keeps the branches open for the caller's next call. */
-    private ReceiptsHeader hold() {
+    private ResponseHeader hold() {
         boolean readOnly = isReadOnly();
 
         Branch watched = branchToWatch();
@@ -177,7 +178,7 @@ public final class Incoming {
     }
 
     /** A failed call is held too. In "GET gives 404, so POST", the caller relies on what it has read (H2). */
-    private ReceiptsHeader holdWithoutWrites() {
+    private ResponseHeader holdWithoutWrites() {
         request.heldCall.branches().forEach(HeldBranch::undoCall);
 
         // Writes of its own calls are undone by withholding their tickets and receipts. The next call may begin the
@@ -224,7 +225,7 @@ public final class Incoming {
         return Context.current() != null && request.equals(Context.current().request());
     }
 
-    private ReceiptsHeader rollBack() {
+    private ResponseHeader rollBack() {
         request.close();
         if (request.hold() != null) {
             request.hold().drop();
@@ -234,7 +235,7 @@ public final class Incoming {
         return response(List.of(), List.of(), false);
     }
 
-    private Response reportFailure(int status) {
+    private ServiceReply reportFailure(int status) {
         rollBack();
 
         // Only the caller gets the reason, and the remedy is often this service's. So it goes to the log too.
@@ -244,11 +245,11 @@ public final class Incoming {
 
         String signed = sign(failure.header(request.run.receipts.protectedReads()));
         return status >= 400
-                ? new Response(signed, status, null)
-                : new Response(signed, failure.status(), error.getMessage());
+                ? new ServiceReply(signed, status, null)
+                : new ServiceReply(signed, failure.status(), error.getMessage());
     }
 
-    private String sign(ReceiptsHeader response) {
+    private String sign(ResponseHeader response) {
         return header.signResponse(
                 response.withUnavailable(request.run.wasUnavailable()).toString());
     }
@@ -258,8 +259,8 @@ public final class Incoming {
                 .toList();
     }
 
-    private ReceiptsHeader response(List<Receipt> receipts, List<Ticket> tickets, boolean readOnly) {
-        return new ReceiptsHeader(
-                ReceiptsHeader.valueOf(receipts), request.run.receipts.protectedReads(), "", tickets, readOnly);
+    private ResponseHeader response(List<Receipt> receipts, List<Ticket> tickets, boolean readOnly) {
+        return new ResponseHeader(
+                ResponseHeader.valueOf(receipts), request.run.receipts.protectedReads(), "", tickets, readOnly);
     }
 }

@@ -77,7 +77,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     }
 
     /** Returns the failure or refusal that a response reports. The response is described by source. */
-    public static Failure reported(ReceiptsHeader header, String source, Supplier<String> body, Holding holding) {
+    public static Failure reported(ResponseHeader header, String source, Supplier<String> body, Holding holding) {
         Kind kind = Kind.parse(header.value());
         String message = source + " with \"" + header.value() + "\"";
         if (kind.isConflict()) { // The application gets this response, so its body must stay unread.
@@ -92,7 +92,7 @@ public record Failure(Kind kind, String participant, String message, Throwable c
             return secondCall(header.value().split(" ", -1)[2], holding.adviceForSecondCall() + ". " + message);
         }
 
-        String reason = header.reason().isEmpty() ? ReceiptsHeader.printable(body.get()) : header.reason();
+        String reason = header.reason().isEmpty() ? ResponseHeader.printable(body.get()) : header.reason();
         if (!reason.isEmpty()) {
             message += ": " + reason;
         }
@@ -105,10 +105,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
         return new Failure(kind, where, message, cause);
     }
 
-    public ReceiptsHeader header(List<String> reads) {
-        ReceiptsHeader header = kind == Kind.SECOND_CALL
-                ? new ReceiptsHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
-                : new ReceiptsHeader("failed " + kind.words, reads, participant, List.of(), false);
+    public ResponseHeader header(List<String> reads) {
+        ResponseHeader header = kind == Kind.SECOND_CALL
+                ? new ResponseHeader("failed " + kind.words + " " + participant, reads, "", List.of(), false)
+                : new ResponseHeader("failed " + kind.words, reads, participant, List.of(), false);
         return header.withReason(message);
     }
 
@@ -124,10 +124,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     public ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
         return switch (kind) {
-            case SECOND_CALL -> Exceptions.factory().secondCall(id, message, because);
-            case MISSING_RECEIPT -> Exceptions.factory().missingReceipt(id, message, because);
-            case ROLLBACK_ONLY -> Exceptions.factory().rollbackOnly(id, message, because);
-            default -> Exceptions.factory().conflict(id, message, "", because);
+            case SECOND_CALL -> Errors.factory().secondCall(id, message, because);
+            case MISSING_RECEIPT -> Errors.factory().missingReceipt(id, message, because);
+            case ROLLBACK_ONLY -> Errors.factory().rollbackOnly(id, message, because);
+            default -> Errors.factory().conflict(id, message, "", because);
         };
     }
 }

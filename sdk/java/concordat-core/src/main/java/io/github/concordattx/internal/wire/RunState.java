@@ -158,7 +158,7 @@ public final class RunState {
 
     public void checkOpen() {
         if (ended) {
-            throw Exceptions.factory()
+            throw Errors.factory()
                     .noTransaction(
                             id,
                             "the request has ended or its response has begun. Finish the work before that. Work for after the"

@@ -1,14 +1,7 @@
 package io.github.concordattx.internal.wire;
 
-import java.util.Arrays;
-import java.util.HashMap;
 import java.util.List;
-import java.util.Locale;
-import java.util.Map;
 import java.util.Optional;
-import java.util.Set;
-import java.util.regex.Matcher;
-import java.util.regex.Pattern;
 
 /**
  * The transaction header of one call. It also signs and verifies the response, which is thus bound to this call.
@@ -24,123 +17,16 @@ public record SignedHeader(Terms terms, List<Ticket> tickets, End end, String co
 
     public static final String HEADER = "Concordat-Transaction";
     static final int MAX_LIST = 64;
-
-    private static final Set<String> KNOWN_PARAMETERS = Set.of(
-            "timeout",
-            "lock-timeout",
-            "expires",
-            "call",
-            "hold",
-            "end",
-            "no-redirect",
-            "read",
-            "participant",
-            "read-only",
-            "reason",
-            "unavailable");
-    private static final Pattern END = Pattern.compile("prepare|drop");
-    private static final long CLOCK_SKEW = 30_000;
-    private static final String SEPARATOR = ";sig=";
-    private static final Pattern NAME = Pattern.compile("(" + Receipt.ID + "):(" + Receipt.RUN + ")");
-    private static final Pattern NUMBER = Pattern.compile("[0-9]{1,15}");
-    private static final Pattern CALL = Pattern.compile("[A-Za-z0-9]{16}");
-
-    public static SignedHeader sign(String method, Terms terms, List<Ticket> tickets, End end, Keys.Key key) {
-        String content = terms.name() + ";timeout=" + terms.timeout() + ";lock-timeout=" + terms.lockTimeout()
-                + ";expires=" + terms.expires() + ";call=" + Names.random(16)
-                + (tickets == null ? "" : ";hold=" + Ticket.join(tickets))
-                + (end == null ? "" : ";end=" + end.name().toLowerCase(Locale.ROOT));
-        return new SignedHeader(terms, tickets, end, content, key.sign(requestMessage(method, content)), key);
-    }
-
-    /** Throws IllegalArgumentException, with advice for the sender, unless the header is valid at this time. */
-    public static SignedHeader verify(String method, String value, Keys keys, long now) {
-        require(!keys.isEmpty(), "this service has no key; set " + Keys.VARIABLE + " as in its callers");
-        require(!value.contains(","), "its header is repeated; check the proxies in front of this service");
-
-        String[] parts = value.split(SEPARATOR, 2);
-        for (Keys.Key key : keys.all()) {
-            if (parts.length == 2 && key.verifies(requestMessage(method, parts[0]), parts[1])) {
-                return parse(parts[0], parts[1], key, now);
-            }
-        }
-        throw new IllegalArgumentException(
-                "its header has no valid signature. The first key in the sender's " + Keys.VARIABLE
-                        + " must be one of this service's keys, and "
-                        + "no gateway or redirect may change the method. If a gateway has copied the header to a subrequest,"
-                        + " set this route's incoming to ignore");
-    }
-
-    /** It has the method, so that the header of a POST is useless in a gateway's GET subrequest. */
-    private static String requestMessage(String method, String content) {
-        return "concordat-request\n" + method + "\n" + content;
-    }
-
-    private static SignedHeader parse(String content, String signature, Keys.Key key, long now) {
-        Map<String, String> parts = parameters(content);
-        List<Ticket> tickets = parts.containsKey("hold") ? Ticket.parseAll(parts.get("hold")) : null;
-        End end = parts.containsKey("end")
-                ? End.valueOf(parameter(parts, "end", END).toUpperCase(Locale.ROOT))
-                : null;
-        require(end == null || tickets != null, "its header has end without hold");
-        return new SignedHeader(terms(content.split(";", 2)[0], parts, now), tickets, end, content, signature, key);
-    }
-
-    /** Returns the known parameters of either header. Throws IllegalArgumentException if one is repeated. */
-    static Map<String, String> parameters(String content) {
-        Map<String, String> parameters = new HashMap<>();
-        Arrays.stream(content.split(";", -1))
-                .skip(1)
-                .map(part -> part.split("=", 2))
-                .filter(pair -> KNOWN_PARAMETERS.contains(pair[0]))
-                .forEach(pair -> require(
-                        parameters.put(pair[0], pair.length == 2 ? pair[1] : "") == null,
-                        "its header repeats " + pair[0]));
-        return parameters;
-    }
-
-    private static Terms terms(String run, Map<String, String> parts, long now) {
-        Matcher name = NAME.matcher(run);
-        require(name.matches(), "its header must start with ID:RUN");
-        parameter(parts, "call", CALL);
-
-        long expires = Long.parseLong(parameter(parts, "expires", NUMBER));
-        long validFrom = expires - Terms.MAX_TIMEOUT - CLOCK_SKEW;
-        long validUntil = expires + CLOCK_SKEW;
-        require(
-                validFrom <= now && now < validUntil,
-                "its header has expired or is not valid yet. The clocks of caller and service may differ by 30 s");
-
-        return new Terms(name.group(1), name.group(2), millis(parts, "timeout"), millis(parts, "lock-timeout"), expires)
-                .limit(validUntil - now);
-    }
-
-    private static long millis(Map<String, String> parts, String name) {
-        long millis = Long.parseLong(parameter(parts, name, NUMBER));
-        require(millis >= 1 && millis <= Terms.MAX_TIMEOUT, "its " + name + " must be 1 to 60000 ms");
-        return millis;
-    }
-
-    private static String parameter(Map<String, String> parts, String name, Pattern form) {
-        String value = parts.getOrDefault(name, "");
-        require(form.matcher(value).matches(), "its header needs one valid " + name);
-        return value;
-    }
-
-    private static void require(boolean condition, String otherwise) {
-        if (!condition) {
-            throw new IllegalArgumentException(otherwise);
-        }
-    }
+    static final String SEPARATOR = ";sig=";
 
     /** Returns the header for a client that could follow a redirect unseen. */
     public SignedHeader withNoRedirect(String method) {
         String longer = content + ";no-redirect";
-        return new SignedHeader(terms, tickets, end, longer, key.sign(requestMessage(method, longer)), key);
+        return new SignedHeader(terms, tickets, end, longer, key.sign(Signing.requestMessage(method, longer)), key);
     }
 
     public boolean forbidsRedirect() {
-        return parameters(content).containsKey("no-redirect");
+        return Signing.parameters(content).containsKey("no-redirect");
     }
 
     public String value() {

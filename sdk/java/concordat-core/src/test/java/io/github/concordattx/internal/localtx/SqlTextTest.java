@@ -33,7 +33,7 @@ class SqlTextTest {
 
     private static void check(Json c, boolean mysql) {
         String sql = c.at("/sql").text();
-        SqlText text = SqlScanner.scan(sql, mysql ? Syntax.MYSQL : Syntax.POSTGRES, Map.of());
+        SqlText text = SqlTextScanner.scan(sql, mysql ? Syntax.MYSQL : Syntax.POSTGRES, Map.of());
         List<String> traits = text.traits().stream()
                 .map(trait -> trait.name().toLowerCase(Locale.ROOT).replace('_', '-'))
                 .toList();
@@ -58,17 +58,17 @@ class SqlTextTest {
     @Test
     void parametersNameASettingButCannotInjectSql() {
         String sql = "SELECT '?', tags ?? 'a', set_config(?, ?, ?)";
-        assertThat(SqlScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "App.Tenant", 3, "true"))
+        assertThat(SqlTextScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "App.Tenant", 3, "true"))
                         .localSettings())
                 .containsExactly("app.tenant");
-        assertThat(SqlScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "a'); --", 3, "true"))
+        assertThat(SqlTextScanner.scan(sql, Syntax.POSTGRES, Map.of(1, "a'); --", 3, "true"))
                         .localSettings())
                 .containsExactly(SqlText.UNKNOWN);
     }
 
     @Test
     void anEscapedCallMayWrite() {
-        assertThat(SqlScanner.scan("{? = call debit(?)}", Syntax.POSTGRES, Map.of())
+        assertThat(SqlTextScanner.scan("{? = call debit(?)}", Syntax.POSTGRES, Map.of())
                         .traits())
                 .containsExactly(SqlText.Trait.WRITE);
     }
@@ -77,7 +77,7 @@ class SqlTextTest {
     void agreesWithTheSharedPlainReads() throws IOException {
         Json cases = Fixtures.shared("plain-reads.json");
         Predicate<String> isPlain =
-                sql -> SqlScanner.scan(sql, Syntax.POSTGRES, Map.of()).isPlainRead();
+                sql -> SqlTextScanner.scan(sql, Syntax.POSTGRES, Map.of()).isPlainRead();
 
         assertThat(PlainReads.WORDS).containsExactlyInAnyOrderElementsOf(Fixtures.strings(cases.at("/words")));
         assertThat(Fixtures.strings(cases.at("/plain"))).isNotEmpty().allMatch(isPlain);

@@ -2,15 +2,15 @@ package io.github.concordattx.internal.adapters.jdbc;
 
 import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.branch.Levels;
+import io.github.concordattx.internal.branch.IsolationLevels;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.branch.SqlText;
 import io.github.concordattx.internal.localtx.Handle;
 import io.github.concordattx.internal.localtx.Session;
-import io.github.concordattx.internal.localtx.SqlScanner;
+import io.github.concordattx.internal.localtx.SqlTextScanner;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
@@ -149,7 +149,7 @@ public final class ConnectionHandle implements InvocationHandler {
             case "setAutoCommit" -> handle.setInOwnTransaction(args[0].equals(false));
             case "commit", "rollback" -> handle.setInOwnTransaction(handle.isInOwnTransaction() && args != null);
             case "setSchema", "setCatalog" -> handle.changedSettings();
-            case "setTransactionIsolation" -> handle.setIsolation(Levels.fromJdbc((Integer) args[0]));
+            case "setTransactionIsolation" -> handle.setIsolation(IsolationLevels.fromJdbc((Integer) args[0]));
             default -> {}
         }
         return result;
@@ -159,7 +159,7 @@ public final class ConnectionHandle implements InvocationHandler {
     void beforeStatementOutside(String sql) {
         checkUseOutsideRun();
         handle.setInOwnTransaction(!handle.autoCommit());
-        if (SETTING.matcher(sql).lookingAt() || SqlScanner.callsSetConfigForSession(sql)) {
+        if (SETTING.matcher(sql).lookingAt() || SqlTextScanner.callsSetConfigForSession(sql)) {
             handle.changedSettings();
         }
     }
@@ -172,7 +172,7 @@ public final class ConnectionHandle implements InvocationHandler {
                 }
             }
             case "setReadOnly" -> {}
-            case "setTransactionIsolation" -> current.setIsolation(Levels.fromJdbc((Integer) args[0]));
+            case "setTransactionIsolation" -> current.setIsolation(IsolationLevels.fromJdbc((Integer) args[0]));
             case "setSchema" -> current.setSchema((String) args[0]);
             case "setCatalog" -> current.setCatalog((String) args[0]);
             case "commit" -> current.commit();
@@ -196,7 +196,7 @@ public final class ConnectionHandle implements InvocationHandler {
         return switch (method.getName()) {
             case "getAutoCommit" -> handle.autoCommit();
             case "isReadOnly" -> handle.readOnly();
-            case "getTransactionIsolation" -> Levels.toJdbc(current.getIsolation());
+            case "getTransactionIsolation" -> IsolationLevels.toJdbc(current.getIsolation());
             case "getSchema" -> current.getSchema();
             case "setSavepoint" -> current.setSavepoint();
             // The application may write through the driver's own interface, so the branch must begin first.
@@ -212,7 +212,7 @@ public final class ConnectionHandle implements InvocationHandler {
 
     private void checkUseOutsideRun() {
         if (strict && !Context.isLocal()) {
-            throw Exceptions.factory()
+            throw Errors.factory()
                     .noTransaction(
                             null,
                             "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"

@@ -13,7 +13,7 @@ import java.util.stream.Stream;
  * role that it sets on one must not apply to another that it holds at the same time. Each session therefore remembers
  * the values that others have changed, and runs a statement only if they are back.
  */
-final class SessionSettings {
+final class Settings {
     /**
      * Settings by name. A null value cannot be read, and so never counts as restored.
      *
@@ -26,7 +26,7 @@ final class SessionSettings {
     private final Map<Session, View> open = new HashMap<>();
     private boolean touched;
 
-    SessionSettings(Branch branch) {
+    Settings(Branch branch) {
         this.branch = branch;
     }
 
@@ -77,7 +77,7 @@ final class SessionSettings {
             if (value == null || !value.equals(read(name))) {
                 String setting = name.equals(SqlText.UNKNOWN) ? "the session's state" : name;
                 throw branch.run.refuse(
-                        Turns.describe("one connection has changed " + setting + " while another is open"));
+                        Overlap.describe("one connection has changed " + setting + " while another is open"));
             }
         });
         view.expected.clear();

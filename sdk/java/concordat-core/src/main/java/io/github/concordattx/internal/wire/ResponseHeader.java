@@ -16,7 +16,7 @@ import java.util.stream.Collectors;
  * @param unavailable whether a database or service could not take part in the request or its calls
  * @param reason why the request has failed or was refused, or "". It is only for people to read
  */
-public record ReceiptsHeader(
+public record ResponseHeader(
         String value,
         List<String> reads,
         String participant,
@@ -35,21 +35,21 @@ public record ReceiptsHeader(
     private static final int MAX_REASON = 1000;
 
     /** Stands for a header that is absent, repeated or not signed for this call. */
-    public static final ReceiptsHeader MISSING = of("");
+    public static final ResponseHeader MISSING = of("");
     /** Stands for a signed header whose parameters cannot be read. */
-    public static final ReceiptsHeader MALFORMED = of("malformed");
+    public static final ResponseHeader MALFORMED = of("malformed");
 
-    public ReceiptsHeader(
+    public ResponseHeader(
             String value, List<String> reads, String participant, List<Ticket> tickets, boolean readOnly) {
         this(value, reads, participant, tickets, readOnly, false, "");
     }
 
-    public ReceiptsHeader withUnavailable(boolean isUnavailable) {
-        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, isUnavailable, reason);
+    public ResponseHeader withUnavailable(boolean isUnavailable) {
+        return new ResponseHeader(value, reads, participant, tickets, readOnly, isUnavailable, reason);
     }
 
-    public ReceiptsHeader withReason(String text) {
-        return new ReceiptsHeader(value, reads, participant, tickets, readOnly, unavailable, printable(text));
+    public ResponseHeader withReason(String text) {
+        return new ResponseHeader(value, reads, participant, tickets, readOnly, unavailable, printable(text));
     }
 
     /** Makes a text safe for a header, a log and a terminal: one line of printable ASCII, of limited length. */
@@ -67,8 +67,8 @@ public record ReceiptsHeader(
         return reason.replace("%3B", ";").replace("%2C", ",").replace("%25", "%");
     }
 
-    public static ReceiptsHeader of(String value) {
-        return new ReceiptsHeader(value, List.of(), "", List.of(), false);
+    public static ResponseHeader of(String value) {
+        return new ResponseHeader(value, List.of(), "", List.of(), false);
     }
 
     public static String valueOf(List<Receipt> receipts) {
@@ -78,12 +78,12 @@ public record ReceiptsHeader(
                         + receipts.stream().map(Receipt::toString).collect(Collectors.joining(" "));
     }
 
-    public static ReceiptsHeader parse(String text) {
+    public static ResponseHeader parse(String text) {
         String value = text.split(";", 2)[0];
         try {
-            Map<String, String> parameters = SignedHeader.parameters(text);
+            Map<String, String> parameters = Signing.parameters(text);
             String participant = parameters.getOrDefault("participant", "");
-            return new ReceiptsHeader(
+            return new ResponseHeader(
                     value,
                     parseParticipants(parameters.getOrDefault("read", "")),
                     Receipt.isParticipant(participant) ? participant : "",

@@ -19,7 +19,7 @@ import java.util.Set;
 import java.util.regex.Pattern;
 
 /** Finds what the text of a statement reveals, as defined by {@code sdk/testdata/statements.json}. */
-public final class SqlScanner {
+public final class SqlTextScanner {
     private static final Pattern SETTING = Pattern.compile("[a-z0-9_.$]+");
     private static final Pattern SESSION_LOCK = Pattern.compile("pg_(try_)?advisory_lock(_shared)?");
     private static final Pattern SESSION_UNLOCK = Pattern.compile("pg_advisory_(unlock|unlock_shared|unlock_all)");
@@ -35,13 +35,13 @@ public final class SqlScanner {
     /** The statement that is being examined. */
     private List<Token> tokens;
 
-    private SqlScanner(Syntax syntax) {
+    private SqlTextScanner(Syntax syntax) {
         mysql = syntax == Syntax.MYSQL;
     }
 
     /** The parameters are the values of placeholders that may name a setting or its scope, by their index. */
     static SqlText scan(String sql, Syntax syntax, Map<Integer, String> parameters) {
-        return new SqlScanner(syntax).examine(sql, parameters);
+        return new SqlTextScanner(syntax).examine(sql, parameters);
     }
 
     /** Returns whether a text calls set_config for the session. It needs no connection, and scans only a suspicious text. */

@@ -1,4 +1,4 @@
 package io.github.concordattx.internal.wire;
 
 /** What a server must send. {@code IncomingRequest.Reply} is its public form, and explains it. */
-public record Response(String receipts, int status, String text) {}
+public record ServiceReply(String receipts, int status, String text) {}

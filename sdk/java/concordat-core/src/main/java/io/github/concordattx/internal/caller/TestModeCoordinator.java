@@ -5,7 +5,7 @@ import io.github.concordattx.Result;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.request.Request;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Names;
@@ -19,13 +19,13 @@ import java.util.concurrent.ConcurrentHashMap;
 import java.util.function.BiConsumer;
 
 /** Decides the transactions of the test mode, in this process. */
-public final class TestCoordinator implements Coordinator {
+public final class TestModeCoordinator implements Coordinator {
     private final Set<String> committed = ConcurrentHashMap.newKeySet();
     private volatile boolean forceRetry;
     /** Gets the participant and the JSON text of each payload that commits. */
     private final BiConsumer<String, String> payloads;
 
-    public TestCoordinator(BiConsumer<String, String> payloads) {
+    public TestModeCoordinator(BiConsumer<String, String> payloads) {
         this.payloads = payloads;
     }
 
@@ -42,7 +42,7 @@ public final class TestCoordinator implements Coordinator {
     @Override
     public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
         if (options.id() != null && committed.contains(options.id())) {
-            throw Exceptions.factory().alreadyCommitted(options.id());
+            throw Errors.factory().alreadyCommitted(options.id());
         }
         if (forceRetry
                 && options.maxRetries() > 0
@@ -111,7 +111,7 @@ public final class TestCoordinator implements Coordinator {
     @Override
     public Outcome get(String id) {
         if (!committed.contains(id)) {
-            throw Exceptions.factory().clusterError(id, "NOT_FOUND", "this test has not committed it", null);
+            throw Errors.factory().clusterError(id, "NOT_FOUND", "this test has not committed it", null);
         }
         return Outcome.COMMIT;
     }

@@ -6,7 +6,7 @@ import io.github.concordattx.Tracing;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Exceptions;
+import io.github.concordattx.internal.wire.Errors;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
 import java.net.URI;
@@ -39,7 +39,7 @@ import java.util.concurrent.locks.ReentrantLock;
 import javax.net.ssl.SSLContext;
 
 /** The HTTP interface of the nodes: finds the leader, and repeats requests. Times are those of {@link Timers#now}. */
-public final class Cluster {
+public final class ClusterClient {
     private static final String SUBMIT = "/v1/transactions";
     private static final String RELEASE = ":release";
     /** The longest pause between two tries. So a request may be given up this long before its deadline. */
@@ -158,17 +158,17 @@ public final class Cluster {
 
         public ConcordatException toException(String id) {
             if (heuristic()) {
-                return Exceptions.factory().heuristic(id, text("/heuristic"));
+                return Errors.factory().heuristic(id, text("/heuristic"));
             }
             return status == 200 && outcome() == Outcome.ABORT
-                    ? Exceptions.factory()
+                    ? Errors.factory()
                             .aborted(id, text("/reason/code"), text("/reason/participant"), text("/reason/message"))
-                    : Exceptions.factory().clusterError(id, reason(), text("/message"), cause);
+                    : Errors.factory().clusterError(id, reason(), text("/message"), cause);
         }
 
         /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
         public ConcordatException toConflict(String id) {
-            return Exceptions.factory()
+            return Errors.factory()
                     .conflict(id, reason() + ": " + text("/message"), text("/details/participant"), null);
         }
     }
@@ -203,7 +203,7 @@ public final class Cluster {
     /** The node of the last failed try, which the next search avoids, or -1. */
     private volatile int failedNode = -1;
 
-    public Cluster(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
+    public ClusterClient(List<URI> nodes, Path credentialsPath, Path caPath, String token, Tracing tracing) {
         this.nodes = nodes;
         this.credentialsPath = credentialsPath;
         this.caPath = caPath;
@@ -232,7 +232,7 @@ public final class Cluster {
             if (error != null && (isFinal(error) || Timers.now() >= deadline)) {
                 throw error.toException(id);
             } else if (Timers.now() >= deadline) {
-                throw Exceptions.factory()
+                throw Errors.factory()
                         .clusterError(id, "UNAVAILABLE", "no leader answers, so nothing was started", null);
             }
             Timers.sleep(Math.min(pause, deadline - Timers.now()));
@@ -308,8 +308,9 @@ public final class Cluster {
             }
         }
         // An error is final only if that of every node is.
-        searchError =
-                errors.size() < nodes.size() ? null : Collections.min(errors, Comparator.comparing(Cluster::isFinal));
+        searchError = errors.size() < nodes.size()
+                ? null
+                : Collections.min(errors, Comparator.comparing(ClusterClient::isFinal));
         return best;
     }
 
@@ -361,7 +362,7 @@ public final class Cluster {
         } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
             String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
             if (last == null) {
-                throw Exceptions.factory().clusterError(id, "UNAUTHENTICATED", message, e);
+                throw Errors.factory().clusterError(id, "UNAUTHENTICATED", message, e);
             }
             Log.LOG.log(Level.WARNING, message);
         }

@@ -7,10 +7,10 @@ import java.lang.invoke.MethodHandles;
  * Creates the library's exceptions. Their constructors are not public, and Java has no access level for the packages of
  * one library. So {@link ConcordatException} installs a factory here, as the JDK does for its own packages.
  */
-public abstract class Exceptions {
-    private static volatile Exceptions factory;
+public abstract class Errors {
+    private static volatile Errors factory;
 
-    public static Exceptions factory() {
+    public static Errors factory() {
         try {
             MethodHandles.lookup().ensureInitialized(ConcordatException.class);
         } catch (IllegalAccessException e) {
@@ -19,7 +19,7 @@ public abstract class Exceptions {
         return factory;
     }
 
-    public static void install(Exceptions implementation) {
+    public static void install(Errors implementation) {
         factory = implementation;
     }
 

@@ -20,7 +20,7 @@ import java.util.concurrent.locks.Condition;
  * nothing to undo, and after that others can only wait, or read beside it. Whatever no serial order of the transactions
  * explains fails the run. All methods need the lock of the branch.
  */
-final class Turns {
+final class Overlap {
     private static final long FAILURE_CHECK_INTERVAL = TimeUnit.MILLISECONDS.toNanos(100);
     private static final String BESIDE = "concordat_beside";
     /** PostgreSQL caches this many subtransactions of a transaction. */
@@ -29,25 +29,25 @@ final class Turns {
     private final LocalBranch local;
     private final Branch branch;
     private final Condition turnEnded;
-    private final Set<LocalTransaction> open = new HashSet<>();
+    private final Set<SavepointTransaction> open = new HashSet<>();
     private final SharedReads sharedReads;
     /** The number of local transactions that have sent a write, over all calls of a hold. */
     private int writers;
 
-    private LocalTransaction current;
+    private SavepointTransaction current;
     /** The writer that a statement has waited for in vain, for the whole lock timeout, or null. */
-    private LocalTransaction overdueWriter;
+    private SavepointTransaction overdueWriter;
     /** The transaction whose statement may have fixed the snapshot of the branch, or null. */
-    private LocalTransaction firstReader;
+    private SavepointTransaction firstReader;
     /** The open session that has taken a session lock, or null. */
     private Session locker;
     /** The transaction that has made a SET LOCAL which cannot be restored, or null. */
-    private LocalTransaction unknownSetter;
+    private SavepointTransaction unknownSetter;
 
     /** In test mode, the part of the test's own transaction that is inside the run, or null. */
-    private LocalTransaction enclosed;
+    private SavepointTransaction enclosed;
 
-    Turns(LocalBranch local, Condition turnEnded) {
+    Overlap(LocalBranch local, Condition turnEnded) {
         this.local = local;
         branch = local.branch;
         this.turnEnded = turnEnded;
@@ -55,7 +55,7 @@ final class Turns {
     }
 
     /** The calls of a hold share a snapshot, as the local transactions of one request do. */
-    void continueAfter(Turns earlierCall, boolean itMayHaveWritten) {
+    void continueAfter(Overlap earlierCall, boolean itMayHaveWritten) {
         firstReader = earlierCall.firstReader;
         writers = earlierCall.writers;
         sharedReads.continueAfter(earlierCall.sharedReads, itMayHaveWritten);
@@ -73,18 +73,18 @@ final class Turns {
         turnEnded.signalAll();
     }
 
-    LocalTransaction begin(LocalTransaction.Kind kind) {
-        LocalTransaction transaction = new LocalTransaction(local, sharedReads, kind);
+    SavepointTransaction begin(SavepointTransaction.Kind kind) {
+        SavepointTransaction transaction = new SavepointTransaction(local, sharedReads, kind);
         open.add(transaction);
         return transaction;
     }
 
     /** Nobody commits the test's own transaction, so its work in the run counts when the function returns. */
-    void enclose(LocalTransaction transaction) {
+    void enclose(SavepointTransaction transaction) {
         enclosed = transaction;
     }
 
-    boolean isCurrent(LocalTransaction transaction) {
+    boolean isCurrent(SavepointTransaction transaction) {
         return current != null && current.equals(transaction) && branch.isUsable();
     }
 
@@ -96,7 +96,7 @@ final class Turns {
     /** Runs a statement of the application. The JDBC statement is null for other methods of the driver. */
     <T> T execute(
             Session session,
-            LocalTransaction transaction,
+            SavepointTransaction transaction,
             SqlText text,
             Statement statement,
             Work<T, SQLException> method)
@@ -109,11 +109,11 @@ final class Turns {
                             + " setting would leak into this one. Use a literal or a parameter for both");
         }
         checkSnapshot(transaction, text);
-        sharedReads.beforeStatement(text, transaction.kind != LocalTransaction.Kind.STATEMENT);
+        sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
         transaction.hasRead |= !text.onlyChangesSettings() && text.savepoints().isEmpty();
 
         // PostgreSQL's driver uses a cursor only in a transaction, and the rollback of a savepoint would close it.
-        boolean ignoresFetchSize = transaction.kind == LocalTransaction.Kind.STATEMENT
+        boolean ignoresFetchSize = transaction.kind == SavepointTransaction.Kind.STATEMENT
                 && branch.dialect().streamsOnlyInTransactions();
         if (statement != null && (!hasTurn || ignoresFetchSize)) {
             statement.setFetchSize(0);
@@ -162,7 +162,7 @@ final class Turns {
     }
 
     /** A plain read or a procedure may fix the snapshot. A later transaction would expect one of its own. */
-    private void checkSnapshot(LocalTransaction transaction, SqlText text) {
+    private void checkSnapshot(SavepointTransaction transaction, SqlText text) {
         boolean writes = text.has(SqlText.Trait.WRITE);
         if (!writes && !text.has(SqlText.Form.QUERY)) {
             return;
@@ -171,7 +171,7 @@ final class Turns {
         if (firstReader == null) {
             boolean onlyLocks = text.onlyChangesRows() || (text.has(SqlText.Form.QUERY) && writes);
             firstReader = onlyLocks ? null : transaction;
-        } else if (transaction.kind != LocalTransaction.Kind.STATEMENT && !transaction.equals(firstReader)) {
+        } else if (transaction.kind != SavepointTransaction.Kind.STATEMENT && !transaction.equals(firstReader)) {
             branch.checkSharedSnapshot();
         }
     }
@@ -179,7 +179,7 @@ final class Turns {
     /** A database session gets a lock that it has already, so one connection would not wait for the other. */
     void takesSessionLock(Session session) {
         if (locker != null && !locker.equals(session)) {
-            throw overlap("both take session locks, which would not exclude each other");
+            throw forbid("both take session locks, which would not exclude each other");
         }
         locker = session;
     }
@@ -199,7 +199,7 @@ final class Turns {
     }
 
     /** Makes a transaction the current one. Returns false if its statement must run beside a writer instead. */
-    private boolean awaitTurn(LocalTransaction transaction, SqlText next) throws SQLException {
+    private boolean awaitTurn(SavepointTransaction transaction, SqlText next) throws SQLException {
         while (current != null && !current.equals(transaction)) {
             if (!current.hasSomethingToUndo()) {
                 branch.ownRun(current::suspend);
@@ -223,7 +223,7 @@ final class Turns {
 
     /** Waits for the current transaction as for a lock. After the lock timeout, only a read can go on. */
     private void awaitWriter(boolean canRunBeside) throws SQLException {
-        LocalTransaction writer = current;
+        SavepointTransaction writer = current;
         long timeout = branch.run.connectionTimeout();
         try {
             long left = TimeUnit.MILLISECONDS.toNanos(timeout);
@@ -250,14 +250,18 @@ final class Turns {
 
     /** Runs a read inside the savepoint of a writer. The database confirms that it is one: its text could lie. */
     private <T> T readBeside(
-            Session session, LocalTransaction reader, SqlText text, Statement statement, Work<T, SQLException> method)
+            Session session,
+            SavepointTransaction reader,
+            SqlText text,
+            Statement statement,
+            Work<T, SQLException> method)
             throws SQLException {
         String twoWriters = "one would write, lock or change a setting while another has written and is still open";
         if (!reader.canRunBeside(text)) {
-            throw overlap(twoWriters);
+            throw forbid(twoWriters);
         }
         if (current.isAborted()) {
-            throw overlap("one sent a statement while another has failed and is not rolled back yet");
+            throw forbid("one sent a statement while another has failed and is not rolled back yet");
         }
         current.wasReadBeside = true;
 
@@ -268,7 +272,7 @@ final class Turns {
         reader.resumeSettings();
 
         // The rollback would release a lock that a function takes for the reader's transaction.
-        boolean watchesLocks = reader.kind != LocalTransaction.Kind.STATEMENT && !text.changesAdvisoryLocks();
+        boolean watchesLocks = reader.kind != SavepointTransaction.Kind.STATEMENT && !text.changesAdvisoryLocks();
         if (watchesLocks) {
             dialect.rememberLocks();
         }
@@ -279,14 +283,14 @@ final class Turns {
             result = watch(text, statement, method);
         } catch (SQLException | RuntimeException e) {
             if (e instanceof SQLException error && "25006".equals(error.getSQLState())) {
-                throw overlap(twoWriters);
+                throw forbid(twoWriters);
             }
             reader.failedBeside |= dialect.abortsAtFailure(); // On its own connection, it could not commit a write now.
             endReadBeside();
             throw e;
         }
         if (branch.own(wrote)) {
-            throw overlap(twoWriters);
+            throw forbid(twoWriters);
         }
         if (watchesLocks) {
             dialect.refuseNewLocks();
@@ -304,7 +308,7 @@ final class Turns {
     }
 
     /** Tracks the savepoints that the application sets in SQL, so that they survive a suspension. */
-    private void follow(LocalTransaction transaction, SqlText.SavepointCommand command) {
+    private void follow(SavepointTransaction transaction, SqlText.SavepointCommand command) {
         if (command.verb().equals("savepoint")) {
             transaction.addMark(command.name());
             return;
@@ -315,24 +319,24 @@ final class Turns {
                 .ifPresent(mark -> endMark(transaction, mark, command.verb().equals("rollback")));
     }
 
-    void endMark(LocalTransaction transaction, LocalTransaction.Mark mark, boolean rolledBack) {
+    void endMark(SavepointTransaction transaction, SavepointTransaction.Mark mark, boolean rolledBack) {
         transaction.endMark(mark, rolledBack);
         if (rolledBack) {
             checkDirtyRead(transaction);
         }
     }
 
-    void commit(LocalTransaction transaction) {
+    void commit(SavepointTransaction transaction) {
         if (isCurrent(transaction)) {
             if (transaction.violatesReadOnly()) {
                 throw branch.run.refuse(
                         "a read-only local transaction has written; make it and its session read-write");
             }
             if (transaction.failedBeside && transaction.hasWritten()) {
-                throw overlap("one commits a write, although its statement has failed while another had written");
+                throw forbid("one commits a write, although its statement has failed while another had written");
             }
             if (transaction.stale && transaction.hasWritten() && branch.preventsLostUpdates()) {
-                throw overlap("one has read, another has written since, and now the first commits a write, which could"
+                throw forbid("one has read, another has written since, and now the first commits a write, which could"
                         + " be a lost update that the isolation level forbids");
             }
             markReadersStale(transaction);
@@ -341,21 +345,21 @@ final class Turns {
         end(transaction);
     }
 
-    private void markReadersStale(LocalTransaction writer) {
-        List<LocalTransaction> readers = otherReaders(writer);
+    private void markReadersStale(SavepointTransaction writer) {
+        List<SavepointTransaction> readers = otherReaders(writer);
         if (!readers.isEmpty() && writer.hasWritten()) {
             readers.forEach(reader -> reader.stale = true);
         }
     }
 
-    private List<LocalTransaction> otherReaders(LocalTransaction transaction) {
+    private List<SavepointTransaction> otherReaders(SavepointTransaction transaction) {
         return open.stream()
                 .filter(other -> other.hasRead && !other.equals(transaction))
                 .toList();
     }
 
     /** Sends nothing if the whole branch is lost anyway, so that it does not hide the first error. */
-    void rollback(LocalTransaction transaction) {
+    void rollback(SavepointTransaction transaction) {
         try {
             if (isCurrent(transaction)) {
                 checkDirtyRead(transaction);
@@ -367,13 +371,13 @@ final class Turns {
         }
     }
 
-    private void checkDirtyRead(LocalTransaction writer) {
+    private void checkDirtyRead(SavepointTransaction writer) {
         if (writer.wasReadBeside) {
             branch.run.forbidSuccess(describe("one has rolled back after another may have read its writes"));
         }
     }
 
-    private void end(LocalTransaction transaction) {
+    private void end(SavepointTransaction transaction) {
         open.remove(transaction);
         if (transaction.equals(current)) {
             current = null;
@@ -388,7 +392,7 @@ final class Turns {
         }
 
         boolean mayStillWrite =
-                early && open.stream().anyMatch(transaction -> transaction.kind == LocalTransaction.Kind.EXPLICIT);
+                early && open.stream().anyMatch(transaction -> transaction.kind == SavepointTransaction.Kind.EXPLICIT);
         if (mayStillWrite || (current != null && current.hasWritten())) {
             throw branch.run.refuse(
                     "a transaction of the application was still open when the request ended, so its work would"
@@ -400,7 +404,7 @@ final class Turns {
         }
     }
 
-    ConcordatException overlap(String how) {
+    ConcordatException forbid(String how) {
         return branch.run.refuse(describe(how));
     }
 

@@ -9,11 +9,11 @@ import java.io.IOException;
 import java.util.Optional;
 import org.junit.jupiter.api.Test;
 
-class SignedHeaderTest {
+class SigningTest {
     private final Json vectors = Fixtures.shared("headers.json");
     private final Keys keys = Keys.parse(String.join(" , ", Fixtures.strings(vectors.at("/keys"))));
 
-    SignedHeaderTest() throws IOException {}
+    SigningTest() throws IOException {}
 
     @Test
     void verifiesTheSharedRequests() {
@@ -22,10 +22,9 @@ class SignedHeaderTest {
             String method = vector.at("/method").text();
             long now = Long.parseLong(vector.at("/now").text());
             if (vector.at("/valid").value().equals(true)) {
-                assertThat(SignedHeader.verify(method, header, keys, now).value())
-                        .isEqualTo(header);
+                assertThat(Signing.verify(method, header, keys, now).value()).isEqualTo(header);
             } else {
-                assertThatThrownBy(() -> SignedHeader.verify(method, header, keys, now))
+                assertThatThrownBy(() -> Signing.verify(method, header, keys, now))
                         .isInstanceOf(IllegalArgumentException.class);
             }
         });
@@ -34,8 +33,7 @@ class SignedHeaderTest {
     @Test
     void verifiesAndSignsTheSharedResponses() {
         assertThat(vectors.at("/responses").elements()).isNotEmpty().allSatisfy(vector -> {
-            SignedHeader request =
-                    SignedHeader.verify("POST", vector.at("/request").text(), keys, 1_800_000_000_000L);
+            SignedHeader request = Signing.verify("POST", vector.at("/request").text(), keys, 1_800_000_000_000L);
             String header = vector.at("/header").text();
             Optional<String> expected =
                     vector.at("/valid").value().equals(true) ? Optional.of(header) : Optional.empty();

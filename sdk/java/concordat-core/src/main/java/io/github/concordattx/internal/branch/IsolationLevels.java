@@ -6,8 +6,8 @@ import java.util.Arrays;
 import java.util.Locale;
 
 /** Translates isolation levels for JDBC and SQL, and compares them. */
-public final class Levels {
-    private Levels() {}
+public final class IsolationLevels {
+    private IsolationLevels() {}
 
     /** Returns JDBC's constant, which grows with the strictness. */
     public static int toJdbc(Isolation level) {

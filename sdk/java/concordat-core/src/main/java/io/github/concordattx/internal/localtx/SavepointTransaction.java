@@ -11,9 +11,9 @@ import java.util.List;
 
 /**
  * A transaction of the application inside a branch, or a single statement in auto-commit mode. Its savepoints exist in
- * the database only while it has its {@link Turns turn}.
+ * the database only while it has its {@link Overlap turn}.
  */
-final class LocalTransaction {
+final class SavepointTransaction {
     public enum Kind {
         STATEMENT,
         /** Begun by turning auto-commit off. An ORM may hold changes of it that it has not sent yet. */
@@ -77,7 +77,7 @@ final class LocalTransaction {
 
     private Runnable suspendedSettings = () -> {};
 
-    LocalTransaction(LocalBranch local, SharedReads sharedReads, Kind kind) {
+    SavepointTransaction(LocalBranch local, SharedReads sharedReads, Kind kind) {
         this.local = local;
         branch = local.branch;
         this.sharedReads = sharedReads;

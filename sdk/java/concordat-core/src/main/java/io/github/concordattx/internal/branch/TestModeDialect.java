@@ -14,14 +14,14 @@ import java.util.Map;
  * A branch in test mode: an ordinary transaction, or a savepoint in the test's own. It uses only JDBC, and so
  * cannot ask the database what has written, nor end a SET LOCAL before the run ends.
  */
-final class TestDialect extends Dialect {
+final class TestModeDialect extends Dialect {
     private final boolean inTestTransaction;
     private final Map<String, Savepoint> savepoints = new HashMap<>();
     private Savepoint start;
     private Integer isolationToRestore;
     private int writes;
 
-    TestDialect(Connection connection, Pool pool, RunState state, Product product, boolean inTestTransaction) {
+    TestModeDialect(Connection connection, Pool pool, RunState state, Product product, boolean inTestTransaction) {
         super(product, connection, pool, state);
         this.inTestTransaction = inTestTransaction;
     }
@@ -35,7 +35,7 @@ final class TestDialect extends Dialect {
 
         if (isolation != Isolation.DEFAULT) {
             isolationToRestore = connection.getTransactionIsolation();
-            connection.setTransactionIsolation(Levels.toJdbc(isolation));
+            connection.setTransactionIsolation(IsolationLevels.toJdbc(isolation));
         }
         connection.setAutoCommit(false);
     }
