@@ -16,6 +16,9 @@ import java.time.Duration;
 import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.concurrent.BlockingQueue;
+import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
 import javax.sql.DataSource;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.Test;
@@ -103,7 +106,7 @@ class HoldTest {
 
     @Test
     void aFailedFirstCallIsHeldWithoutItsWritesAndCallbacks() throws Exception {
-        List<Outcome> outcomes = new ArrayList<>();
+        BlockingQueue<Outcome> outcomes = new LinkedBlockingQueue<>();
         IncomingRequest incoming = service.join(Route.ACCEPT, "GET", "/", Fixtures.headers(tickets));
         incoming.run(() -> {
             update(source);
@@ -113,7 +116,8 @@ class HoldTest {
         assertThat(incoming.finish(404).receipts()).contains(";hold=orders@", ";read-only");
         assertThat(database.trips).last().asString().endsWith("ROLLBACK TO SAVEPOINT scall_0");
         assertThat(database.inUse).hasValue(1);
-        assertThat(outcomes).containsExactly(Outcome.ABORT);
+        assertThat(outcomes.poll(1, TimeUnit.MINUTES)).isEqualTo(Outcome.ABORT); // another thread runs the callback
+        assertThat(outcomes).isEmpty();
     }
 
     private String drop() {
