@@ -84,7 +84,9 @@ const levelOf = (step: Step) =>
   (step.isolation?.replace("-", " ") || undefined) as concordat.IsolationLevel | undefined;
 
 function causes(error: unknown): Error[] {
-  return error instanceof Error ? [error, ...causes(error.cause ?? Object(error).driverError)] : [];
+  if (!(error instanceof Error)) return [];
+  const { driverError, original } = Object(error); // where TypeORM and Sequelize keep the driver's error
+  return [error, ...causes(error.cause ?? driverError ?? original)];
 }
 
 function describe(error: unknown): NonNullable<Report["error"]> {
