@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
@@ -162,21 +163,32 @@ func commitSlowly(c *C, id string, meanwhile func()) {
 	requireStandbys := func(names string) {
 		c.A.Do(c, "ALTER SYSTEM SET synchronous_standby_names = '"+names+"'")
 		c.A.Do(c, "SELECT pg_reload_conf()")
-		c.Eventually("the setting is loaded", func() bool { return c.A.Column(c, "SHOW synchronous_standby_names")[0] == names })
-		c.A.Do(c, "CHECKPOINT") // the checkpointer publishes the setting
+	}
+	waits := func(statement string) bool {
+		return slices.Contains(c.A.Column(c, "SELECT query FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), statement)
 	}
 
 	commit := "COMMIT PREPARED '" + c.A.Column(c, "SELECT gid FROM pg_prepared_xacts WHERE starts_with(gid, '"+id+":')")[0] + "'"
 	requireStandbys("nobody")
 	defer requireStandbys("")
+
+	// The setting takes effect only when the checkpointer has published it, which only a commit that waits can show.
+	const probe = "SELECT pg_logical_emit_message(true, 'probe', '')"
+	var published atomic.Bool
+	c.Go(func() {
+		for !published.Load() && c.Context().Err() == nil {
+			_, err := c.A.Exec(probe)
+			c.Check(err == nil, "%s: %v", probe, err)
+		}
+	})
+	c.Eventually("commits wait for a standby", func() bool { return waits(probe) })
+	published.Store(true)
+
 	c.Go(func() {
 		_, err := c.A.Exec(commit)
 		c.Check(err == nil, "%s: %v", commit, err)
 	})
-
-	c.Eventually("the commit waits for a standby", func() bool {
-		return slices.Contains(c.A.Column(c, "SELECT query FROM pg_stat_activity WHERE wait_event = 'SyncRep'"), commit)
-	})
+	c.Eventually("the branch's commit waits", func() bool { return waits(commit) })
 	meanwhile()
 }
 

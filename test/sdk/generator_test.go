@@ -340,9 +340,10 @@ func (g *generator) interleaved(before []Step, inner Step, after []Step, end str
 	around := func(middle ...Step) Step {
 		return Begin(g.pool, slices.Concat(before, middle, after)...).With("end", end)
 	}
+	other := Try(separate(inner)) // also when it runs alone: after a caught error, JPA ends a separate transaction differently
 	return part{
-		steps:      []Step{around(Try(separate(inner)))},
-		references: [][]Step{{around(), Try(inner)}, {Try(inner), around()}},
+		steps:      []Step{around(other)},
+		references: [][]Step{{around(), other}, {other, around()}},
 	}
 }
 

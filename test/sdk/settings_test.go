@@ -223,7 +223,7 @@ var tenantCases = []Case{
 	{Name: "L6/a hidden change ends with the value that a statement has given the session", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
 		name := newSetting(c, "transaction")
 		set, value := Exec("a", "SET "+name+" = 'alice'"), valueOf(name)
-		c.Transaction(Begin("a", set, changeUnseen(name, "bob", true), value), value).OK("bob", "alice")
+		c.Transaction(Begin("a", set, changeUnseen(name, "bob", true), value), Begin("a", value)).OK("bob", "alice") // JPA keeps the connection of its transactions
 	}},
 	{Name: "L6/a hidden change that is declared for the session stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		c.UseStrict()
