@@ -27,6 +27,7 @@ func init() {
 		"L1/shared reads: a view that*": "SQLAlchemy runs every read in a local transaction",
 	}
 	django := Skip{"H1/max holds without a name*": named, "FastAPI/*": "another framework", "SQLAlchemy/*": "another ORM", "asyncio/*": "Django's ORM blocks a thread"}
+	django["L1/overlap: snapshot isolation*"] = "Django keeps the connection whose session the case changes, so the second one is refused earlier"
 	flask := Skip{"Python/a service without a key*": "WSGI has no start, so its requests fail instead"}
 	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
 	skip := func(parts ...Skip) Skip {
