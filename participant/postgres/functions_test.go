@@ -429,7 +429,7 @@ func TestOnlySetupReplacesFunctions(t *testing.T) {
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	for i, change := range []string{
-		"CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean) RETURNS text LANGUAGE sql AS 'SELECT NULL'", "DROP PROCEDURE concordat.begin_branch",
+		"CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true) RETURNS text LANGUAGE sql AS 'SELECT NULL'", "DROP PROCEDURE concordat.begin_branch",
 	} {
 		a.begin(fmt.Sprint(i)).prepare() // it must not hold up the replacement
 		do(t, connect(t, server.AdminDSN(b.name)), change)
