@@ -188,7 +188,10 @@ func requireStandbys(t *testing.T, p *dbserver.Postgres, names string) {
 		_, err := admin.Exec(within(t), "SELECT 1 / (current_setting('synchronous_standby_names') = $1)::int", names)
 		return err
 	})
-	do(t, admin, "CHECKPOINT") // the checkpointer publishes the setting
+
+	// The checkpointer publishes the setting, but the postmaster tells it later than the sessions. A new connection is
+	// accepted only after the postmaster has told all.
+	do(t, connect(t, p.AdminDSN("postgres")), "CHECKPOINT")
 }
 
 // PostgreSQL has several ways to report a write that no standby has. None of them leads to a vote or an acknowledgement.
