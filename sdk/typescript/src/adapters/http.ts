@@ -1,4 +1,5 @@
 // A service on the requests and responses of node:http, which Express, Fastify and Koa all use.
+// Like concordat/adapter, this API is unstable: a minor release may change it.
 
 import { AsyncLocalStorage } from "node:async_hooks";
 import type { IncomingMessage, ServerResponse } from "node:http";
