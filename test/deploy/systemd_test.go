@@ -44,6 +44,9 @@ func TestUnits(t *testing.T) {
 		if !slices.Equal(u["Service User"], []string{"concordat"}) && !slices.Equal(u["Service DynamicUser"], []string{"yes"}) {
 			t.Errorf("%s runs as root", name)
 		}
+		if name == participantUnit && slices.Equal(u["Service User"], readUnit(t, name, "other")["Service User"]) {
+			t.Errorf("all agents of %s run as one user", name)
+		}
 		words := strings.Fields(u["Service ExecStart"][0])
 		if words[0] != "concordat" || !slices.Contains(u["Service Environment"], "CONCORDAT_DATA_DIR=%S/"+u["Service StateDirectory"][0]) {
 			t.Errorf("%s does not run concordat in its state directory: %q", name, words)
