@@ -1,4 +1,4 @@
-# Run `make release`: .ci/release sets VERSION and builds the libraries' packages first.
+# Run `make release`: .ci/release sets VERSION, and first fills bin/build with the libraries' packages and the documents.
 version: 2
 project_name: concordat
 dist: bin/build/program
@@ -11,7 +11,8 @@ builds:
     targets: [linux_amd64, linux_arm64, darwin_arm64]
     # As in the Makefile, so that the tests' build cache is used.
     env: [CGO_ENABLED=0]
-    flags: [-trimpath]
+    # `concordat version` shows the commit, whatever GOFLAGS the machine has.
+    flags: [-trimpath, -buildvcs=true]
     ldflags: ["-s -w -X github.com/concordat-tx/concordat/node.release=v{{ .Version }}"]
 
 archives:
@@ -19,7 +20,8 @@ archives:
     wrap_in_directory: true
     files:
       - LICENSE
-      - CHANGELOG.md
+      - { src: bin/build/THIRD_PARTY_LICENSES, strip_parent: true }
+      - { src: bin/build/CHANGELOG.md, strip_parent: true }
       - { src: docs/deploy/systemd/*, dst: systemd, strip_parent: true }
 
 nfpms:
@@ -40,7 +42,8 @@ nfpms:
       - { dst: /etc/concordat, type: dir, file_info: { mode: 0750 } }
       - { src: docs/deploy/debian/databases.yaml, dst: /etc/concordat/databases.yaml, type: config, file_info: { mode: 0644 } }
       - { src: LICENSE, dst: /usr/share/doc/concordat/copyright, file_info: { mode: 0644 } }
-      - { src: CHANGELOG.md, dst: /usr/share/doc/concordat/CHANGELOG.md, file_info: { mode: 0644 } }
+      - { src: bin/build/THIRD_PARTY_LICENSES, dst: /usr/share/doc/concordat/THIRD_PARTY_LICENSES, file_info: { mode: 0644 } }
+      - { src: bin/build/CHANGELOG.md, dst: /usr/share/doc/concordat/CHANGELOG.md, file_info: { mode: 0644 } }
     scripts:
       postinstall: docs/deploy/debian/postinst
       preremove: docs/deploy/debian/prerm

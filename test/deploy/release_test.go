@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"runtime"
 	"slices"
 	"strings"
@@ -49,7 +50,7 @@ func TestReleaseFiles(t *testing.T) {
 	}
 	platforms := []string{"linux_amd64", "linux_arm64", "darwin_arm64"}
 	for _, platform := range platforms {
-		checks["concordat_VERSION_"+platform+".tar.gz"] = `tar -xzf $f && ls $(basename $f .tar.gz)/LICENSE $(basename $f .tar.gz)/systemd/concordat-server@.service`
+		checks["concordat_VERSION_"+platform+".tar.gz"] = `tar -xzf $f && ls $(basename $f .tar.gz)/{LICENSE,CHANGELOG.md,systemd/concordat-server@.service}`
 	}
 	dir, sums := t.TempDir(), readFile(t, filepath.Join(*release, "checksums.txt"))
 	for name, check := range checks {
@@ -68,11 +69,49 @@ func TestReleaseFiles(t *testing.T) {
 		if !strings.Contains(info.String(), "GOOS="+goos) || !strings.Contains(info.String(), "GOARCH="+goarch) {
 			t.Errorf("the program for %s was built with %v", platform, info.Settings)
 		}
+		if !strings.Contains(info.String(), "vcs.revision=") {
+			t.Errorf("the program for %s does not know its commit", platform)
+		}
+		licenses := readFile(t, filepath.Join(filepath.Dir(program), "THIRD_PARTY_LICENSES"))
+		for _, module := range info.Deps {
+			if !strings.Contains(licenses, " "+module.Path+"@"+module.Version+"/") {
+				t.Errorf("the archive for %s lacks the license of %s", platform, module.Path)
+			}
+		}
 		if goos == runtime.GOOS && goarch == runtime.GOARCH {
 			shell(t, dir, program+" version | grep -F 'concordat v"+version+" '")
 		}
 	}
 }
+
+// Each package has its licenses, and its page has no link to a file that is not in it.
+func TestReleaseDocuments(t *testing.T) {
+	releaseVersion(t)
+
+	for _, c := range []struct{ files, unpack, licenses, page string }{
+		{"*_linux_amd64.tar.gz", "tar -xf $f", "*/LICENSE */THIRD_PARTY_LICENSES", "*/CHANGELOG.md"},
+		{"*_amd64.deb", "dpkg-deb -x $f .", "usr/share/doc/*/{copyright,THIRD_PARTY_LICENSES}", "usr/share/doc/*/CHANGELOG.md"},
+		{"*.whl", "jar -xf $f", "*.dist-info/licenses/LICENSE", "*.dist-info/METADATA"},
+		{"concordat-[0-9]*.tgz", "tar -xf $f", "package/LICENSE", "package/README.md"},
+		{"concordat-chart-*.tgz", "tar -xf $f", "concordat/LICENSE", ""},
+		{"concordat-core-*.jar", "jar -xf $f", "META-INF/LICENSE", ""},
+		{"concordat-spring-*.jar", "jar -xf $f", "META-INF/LICENSE", ""},
+	} {
+		dir := t.TempDir()
+		shell(t, dir, fmt.Sprintf("f=$(ls %s/%s); %s; ls %s", *release, c.files, c.unpack, c.licenses))
+		if c.page == "" {
+			continue
+		}
+
+		for _, link := range markdownLink.FindAllStringSubmatch(shell(t, dir, "cat "+c.page), -1) {
+			if target := link[1]; !strings.HasPrefix(target, "https://") && !strings.HasPrefix(target, "#") {
+				t.Errorf("%s of %s links to %s", c.page, c.files, target)
+			}
+		}
+	}
+}
+
+var markdownLink = regexp.MustCompile(`\]\(([^ )]+)\)`)
 
 // The commands of docs/operate/deploy.md install the package and commit a transaction. An upgrade leaves the processes
 // running, a purge stops them, and the data survives both.

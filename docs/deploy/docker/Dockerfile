@@ -1,4 +1,4 @@
-# docker build -f docs/deploy/docker/Dockerfile -t concordat .
+# docker build -f docs/deploy/docker/Dockerfile --build-arg VERSION=v$(.ci/version) -t concordat .
 # Run this from the repository root.
 FROM golang:1.26.8-bookworm AS build
 WORKDIR /src
@@ -10,12 +10,18 @@ COPY cluster ./cluster
 COPY rpc ./rpc
 COPY participant ./participant
 COPY node ./node
-RUN CGO_ENABLED=0 go build -trimpath -ldflags="-s -w" -o /out/concordat ./cmd/concordat && mkdir -p /out/data
+# What `concordat version` reports, and `concordat doctor` compares to find an unfinished upgrade.
+ARG VERSION=devel
+RUN CGO_ENABLED=0 go build -trimpath -ldflags="-s -w -X github.com/concordat-tx/concordat/node.release=$VERSION" -o /out/concordat ./cmd/concordat && mkdir -p /out/data
+COPY LICENSE ./
+COPY .ci/licenses ./.ci/
+RUN mkdir /out/doc && cp LICENSE /out/doc && bash .ci/licenses >/out/doc/THIRD_PARTY_LICENSES
 # For databases whose certificates come from a public CA.
 RUN cp /etc/ssl/certs/ca-certificates.crt /out/ca-certificates.crt
 
 FROM scratch
 COPY --from=build /out/ca-certificates.crt /etc/ssl/certs/
+COPY --from=build /out/doc /usr/share/doc/concordat
 COPY --from=build /out/concordat /usr/bin/concordat
 # A new volume inherits the owner of this directory.
 COPY --from=build --chown=65532:65532 /out/data /data
