@@ -4,10 +4,10 @@ import (
 	"context"
 	"fmt"
 	"slices"
-	"sync"
 	"sync/atomic"
 
 	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -25,7 +25,8 @@ const checkWorkers = 16
 type epochFence struct {
 	db      sqldb.FailoverDatabase // nil if the participant has none
 	current atomic.Pointer[epoch]  // nil before the first fence with an instance
-	mu      sync.Mutex             // serializes the changes of current
+	// changing is a cancellable mutex for the changes of current. whileIn holds it while it waits for the database.
+	changing *semaphore.Weighted
 }
 
 // epoch identifies an instance. A restored cluster may use the numbers of the lost history again.
@@ -38,7 +39,7 @@ func (e epoch) before(o epoch) bool {
 }
 
 // follow turns to the instance of a verified fence, or returns an error if that is of an older epoch.
-func (f *epochFence) follow(p *pb.Fence) error {
+func (f *epochFence) follow(ctx context.Context, p *pb.Fence) error {
 	if f.db == nil {
 		return nil
 	}
@@ -48,7 +49,9 @@ func (f *epochFence) follow(p *pb.Fence) error {
 		return p.GetInstance() != "" && (current == nil || current.before(epochOf(p)))
 	}
 	if isNewer() {
-		f.mu.Lock()
+		if err := f.changing.Acquire(ctx, 1); err != nil {
+			return err
+		}
 		if isNewer() {
 			// Calls of the old epoch must notice the change before they can reach the new instance. Calls of the new one
 			// must wait until they cannot reach the old. So in between, the epoch matches no fence.
@@ -56,7 +59,7 @@ func (f *epochFence) follow(p *pb.Fence) error {
 			f.db.Use(p.GetInstance())
 			f.current.Store(new(epochOf(p)))
 		}
-		f.mu.Unlock()
+		f.changing.Release(1)
 	}
 
 	f.requireWatermark(p.GetWatermark())
@@ -80,10 +83,13 @@ func (f *epochFence) now() epoch {
 	return epoch{}
 }
 
-// whileIn runs work only if e is the current epoch, and delays the next one until work returns.
-func (f *epochFence) whileIn(e epoch, work func()) {
-	f.mu.Lock()
-	defer f.mu.Unlock()
+// whileIn runs work only if e is the current epoch and ctx has not ended, and delays the next one until work returns.
+func (f *epochFence) whileIn(ctx context.Context, e epoch, work func()) {
+	if f.changing.Acquire(ctx, 1) != nil {
+		return
+	}
+	defer f.changing.Release(1)
+
 	if e.number != 0 && f.now() == e {
 		work()
 	}
@@ -229,7 +235,7 @@ func (s *Server) rollBackPresumed(ctx context.Context, refs []resource.Ref, aske
 
 	ctx, cancel := context.WithTimeout(ctx, cleanupTimeout)
 	defer cancel()
-	s.fence.epoch.whileIn(asked, func() {
+	s.fence.epoch.whileIn(ctx, asked, func() {
 		for _, ref := range refs {
 			unlock, err := s.locks.lock(ctx, ref, nil)
 			if err != nil {

@@ -373,3 +373,31 @@ func TestPresumedAbortEndsWithItsEpoch(t *testing.T) {
 		d.wantKey(1, 0, false)
 	})
 }
+
+// F5. The rollback must not reach the next instance, so that has to wait. But a slow database must not hold a call
+// beyond its deadline.
+func TestNextEpochWaitsForAPresumedAbortUntilItsDeadline(t *testing.T) {
+	runFailover(t, func(d *failover) {
+		d.mustPrepare(nth(1))
+		d.answer(nth(1), pb.BranchOutcome_PRESUMED_ABORT)
+		next := d.fence()
+		next.Instance, next.Epoch = "data/2", 2
+
+		var err error
+		d.during.Store(new(func() {
+			ctx, cancel := context.WithTimeout(d.Context(), 100*time.Millisecond)
+			defer cancel()
+			_, err = d.server.CheckCommits(ctx, &pb.CheckCommitsRequest{Fence: next})
+		}))
+		advance(2 * time.Second)
+
+		if !errors.Is(err, context.DeadlineExceeded) {
+			d.Errorf("the call of the next epoch has returned %v, want its deadline", err)
+		}
+		d.wantCalls()
+		d.wantKey(1, 0, false)
+
+		d.enter(2)
+		d.wantCalls("Use data/2")
+	})
+}

@@ -40,6 +40,7 @@ func newFence(cfg Config, id resource.Identity) *fence {
 	f.floor.Store(&id.Binding.Floor)
 	f.finishedBelow.Store(&rpc.Attempt{})
 	f.epoch.db, _ = cfg.ResourceManager.(sqldb.FailoverDatabase)
+	f.epoch.changing = semaphore.NewWeighted(1)
 	return f
 }
 
@@ -62,7 +63,7 @@ func (f *fence) verify(ctx context.Context, p *pb.Fence, prepare bool) error {
 		case latest.Less(floor):
 			return rpc.FieldErrorf("fence.floor", "an attempt of the fence's term or an earlier one", "%s", floor)
 		case !newer:
-			if err := f.epoch.follow(p); err != nil { // before finishedBelow, which needs the watermark
+			if err := f.epoch.follow(ctx, p); err != nil { // before finishedBelow, which needs the watermark
 				return err
 			}
 			storeMax(&f.floor, floor)
@@ -154,7 +155,7 @@ func (f *fence) bind(ctx context.Context, old *resource.Binding, p *pb.Fence) er
 	if err := f.cfg.confirmFence(ctx, old, p); err != nil {
 		return err
 	}
-	if err := f.epoch.follow(p); err != nil { // the write must not go to a copy or a former primary
+	if err := f.epoch.follow(ctx, p); err != nil { // the write must not go to a copy or a former primary
 		return err
 	}
 
