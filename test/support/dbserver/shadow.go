@@ -10,8 +10,9 @@ import (
 // ShadowPath is the search path on which the shadows of ShadowCatalog hide the catalog.
 const ShadowPath = "shadow, pg_catalog, public"
 
-// ShadowError matches the error of a statement that has resolved a name to a shadow.
-var ShadowError = regexp.MustCompile(`.*(is a procedure|is only a shell|is a composite type).*`)
+// ShadowError matches the error of a statement that has resolved a name to a shadow. Newer servers word that of a
+// table differently.
+var ShadowError = regexp.MustCompile(`.*(is a procedure|is only a shell|is a composite type|cannot open relation).*`)
 
 // sqlShadow writes to the catalog directly, because CREATE cannot repeat signatures such as concat(VARIADIC "any").
 // The server refuses each kind of shadow while it parses a statement: a procedure in the place of a function, an
