@@ -68,7 +68,7 @@ var finders = map[string]suite{
 	"shows-former-losses": flapping, "found-loss-unlisted": flapping, "check-skips-finished": flapping, "check-skips-unfinished": flapping, "check-skips-payloads": flapping,
 	"admits-loss": flapping, "write-before-admission": flapping, "accepted-loss-blocks": databases,
 	"drop-leaves-no-trace": late, "admits-incomplete": late, "setting-covers-cannot-tell": late, "presumes-after-incomplete": late,
-	"presumes-payload-after-incomplete": late,
+	"presumes-payload-after-incomplete": databases.with("had stopped"),
 	"old-receipt":                       databases.with("stays up"), "agent-stays-behind": databases.with("stays up"), "presumes-for-former-primary": databases.with("sleeps"),
 	"minority-chooses": databases.with("one agent"), "displaces-working-primary": databases.with("an agent stays"), "turns-to-dump": databases.with("dump"),
 	"restored-admits-any": bothRestored, "restored-check-complete": bothRestored,

@@ -28,6 +28,7 @@ var databaseFaults = []fault{
 	{"no loss: switchover while the watermark is stuck", false, anyDatabase, withoutOperator(switchesOverBehind)},
 	{"loss: failover", false, anyDatabase, failsOver},
 	{"loss: failover after the retention", false, anyDatabase, failsOverLate},
+	{"loss: failover to a standby that had stopped", false, anyDatabase, failsOverToStale},
 	{"loss: former primary stays up", false, anyDatabase, leavesPrimaryRunning},
 	{"loss: failback", false, anyDatabase, failsBack},
 	{"loss: failovers in quick succession", false, anyDatabase, flaps},
@@ -124,6 +125,21 @@ func failsOverLate(n *nemesis, name string) bool {
 	n.databases[name].primary().Stop()
 	n.outlastRetention()
 	return failsOver(n, name)
+}
+
+// failsOverToStale promotes a standby whose replication had stopped within a commit that the cluster has forgotten
+// since. It still holds that submitted branch, which must not be rolled back (F6). Chance alone rarely gives that.
+func failsOverToStale(n *nemesis, name string) bool {
+	db := n.databases[name]
+	standby := db.primary().CopyBeforeCommit()
+	if standby == nil {
+		return false
+	}
+
+	n.outlastRetention()
+	db.primary().Stop()
+	db.promote(standby)
+	return true
 }
 
 // leavesPrimaryRunning moves only the address. Some applications, and the open connections of the agents, stay behind.

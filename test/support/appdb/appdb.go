@@ -94,6 +94,13 @@ type data struct {
 	journal   map[string]resource.JournalEntry // by id
 }
 
+func newData() data {
+	return data{
+		branches: map[string]Branch{}, markers: map[string]time.Time{},
+		payloads: map[string]Branch{}, journal: map[string]resource.JournalEntry{},
+	}
+}
+
 // NewServer returns a running server with the empty database of a participant.
 func NewServer(name string) *Server {
 	s := &Server{name: name, dataName: name, counters: &counters{}}
@@ -114,11 +121,7 @@ func (s *Server) write(change func(*data)) {
 
 // startFrom replaces the data by the result of a log, and starts a new instance.
 func (s *Server) startFrom(log []func(*data)) {
-	s.data = data{
-		branches: map[string]Branch{}, markers: map[string]time.Time{},
-		payloads: map[string]Branch{}, journal: map[string]resource.JournalEntry{},
-	}
-	s.log = nil
+	s.data, s.log = newData(), nil
 	for _, change := range log {
 		s.write(change)
 	}
@@ -143,6 +146,27 @@ func (s *Server) Restart() {
 
 // Copy returns a running physical copy that lacks the last writes, as a promoted standby does.
 func (s *Server) Copy(lostWrites int) *Server { return s.copyAs(s.dataName, lostWrites) }
+
+// CopyBeforeCommit returns a Copy from the last moment at which a submitted branch was prepared that has committed since.
+// It returns nil if no submitted branch has committed.
+func (s *Server) CopyBeforeCommit() *Server {
+	unlock := s.lock()
+	lostWrites, replayed := 0, newData()
+	for i, change := range s.log {
+		change(&replayed)
+		for payload, b := range replayed.payloads {
+			if b.State == Prepared && s.payloads[payload].State == Committed {
+				lostWrites = len(s.log) - (i + 1)
+			}
+		}
+	}
+	unlock()
+
+	if lostWrites == 0 {
+		return nil
+	}
+	return s.Copy(lostWrites)
+}
 
 // Dump returns a running logical copy.
 func (s *Server) Dump() *Server { return s.copyAs(s.dataName+"-dump", 0) }
