@@ -281,13 +281,12 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 func TestNodesDetachTheirBranches(t *testing.T) {
 	h := startHosting(t)
 	dbs[maria].SetMaxIdleConns(0)
-	setPostgres := func(state int32) {
-		for _, links := range h.links {
-			links[pg].state.Store(state)
-		}
-	}
 
-	setPostgres(linkBlackHole) // keeps the transaction undecided
+	// This keeps the transaction undecided. A broken link would not do: once the leader has noticed that PostgreSQL is
+	// down, it prepares no other branch (P12).
+	dbs[pg].execute(t, gateSchema...)
+	trigger := slowTrigger{"detached"}
+	trigger.close(t)
 	s := h.submit(h.Client, "detached", sqlBranch(pg, marking(pg, "detached")), sqlBranch(maria, marking(maria, "detached")))
 	eventually.True(t, "the branch is prepared and has no session", func() bool {
 		prepared, _ := xaRecover(within(t))
@@ -295,7 +294,7 @@ func TestNodesDetachTheirBranches(t *testing.T) {
 		return err == nil && len(prepared) == 1 && (others == 0 || mariaDB.IsMySQL())
 	})
 
-	setPostgres(linkUp)
+	trigger.open(t)
 	h.wantCommitted(s.wait(t))
 }
 
