@@ -141,7 +141,7 @@ test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, te
 
 # $(call suite,LANGUAGE) runs the suite for libraries. The layer of each case says where it runs: see test/sdk/README.md.
 ifdef ALL
-# Two targets keep two processors busy. With three, a JVM got so little of them that it missed its deadline to start.
+# Two targets keep two processors busy. With three, the load was so high that it probably made a JVM miss its deadline to start.
 suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 2 && $(GOTEST) . -languages $(1) -all -targets 2 -databases mysql
 else
 suite = cd test/sdk && $(GOTEST) . -languages $(1) -databases postgres,mariadb,mysql
