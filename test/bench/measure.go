@@ -11,6 +11,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
 
 	nodebench "github.com/concordat-tx/concordat/cmd/concordat/bench"
@@ -200,15 +201,32 @@ func usageOf(s *system) usage {
 	return u
 }
 
-// processorTime returns the time of processes in user and system mode. It skips those that have exited.
+// processorTime returns the time of processes in user and system mode, with that of their children
+// that have exited. PostgreSQL has a process for each session, and the sum must not fall when one ends.
 func processorTime(pids []int) (sum time.Duration) {
 	for _, pid := range pids {
 		var used unix.Timespec
 		if unix.ClockGettime(int32(^pid<<3|2), &used) == nil { // as clock_getcpuclockid(3); /proc counts only in steps of 10 ms
 			sum += time.Duration(used.Nano())
 		}
+		sum += timeOfExitedChildren(pid)
 	}
 	return sum
+}
+
+// timeOfExitedChildren returns cutime + cstime of proc_pid_stat(5), or 0 if the process itself has exited.
+func timeOfExitedChildren(pid int) time.Duration {
+	process, err := procfs.NewProc(pid)
+	if err != nil {
+		return 0
+	}
+	stat, err := process.Stat()
+	if err != nil {
+		return 0
+	}
+
+	const tick = 10 * time.Millisecond
+	return time.Duration(stat.CUTime+stat.CSTime) * tick
 }
 
 // procField returns the number after a name in one of a process's files.
