@@ -496,19 +496,12 @@ func (m *moments) startService(db *sql.DB, number, amount int) string {
 	return server.URL
 }
 
-// positionsWithoutPause reads the positions of both logs at a moment when a transfer is half committed.
-func (m *moments) positionsWithoutPause() (positions map[string]string) {
-	read := func() map[string]string {
-		return map[string]string{books: m.postgres.position(), bank: m.mysql.position()}
-	}
-	count := func(db *sql.DB) string { return value(m.t, db, "SELECT sum(balance * (id + 1)) FROM account") }
-	m.control("pair of positions", func() bool {
-		// The balances only grow apart, so one that is the same before and after was that at the position too.
-		inBooks, inBank := count(m.directBooks), count(m.plain)
-		positions = read()
-		return inBank != "-"+inBooks && inBooks == count(m.directBooks) && inBank == count(m.plain)
-	})
-	return positions
+// positionsWithoutPause reads the positions of the two logs one after the other, with whole transfers in between.
+// A transfer that only looks half committed would not do: a log can have its commit before a query sees it.
+func (m *moments) positionsWithoutPause() map[string]string {
+	inBank := m.mysql.position()
+	m.awaitCommits()
+	return map[string]string{bank: inBank, books: m.postgres.position()}
 }
 
 // loseEverything kills all processes, deletes all their data, and recovers the databases.
