@@ -473,9 +473,15 @@ func readOnly(s *system) {
 }
 
 // A replica becomes the primary before it has applied its relay log. The commits are lost only until it has.
+// The check commits the branches that it finds prepared, so their XA COMMIT in the relay log must be skipped.
 func stillApplying(s *system) {
 	g := s.group.(*mysqlGroup)
-	execute(s.t, g.other.Admin(), "STOP REPLICA SQL_THREAD")
+	eventually.True(s.t, "the replica stops between a prepare and its commit", func() bool {
+		execute(s.t, g.other.Admin(), "START REPLICA SQL_THREAD")
+		g.catchUp()
+		execute(s.t, g.other.Admin(), "STOP REPLICA SQL_THREAD")
+		return len(s.prepared(s.kind(), g.other.Admin())) > 0
+	})
 	s.awaitCommits()
 	s.settle()
 	g.awaitReceived()
@@ -485,7 +491,7 @@ func stillApplying(s *system) {
 	s.follow()
 	s.awaitLoss()
 
-	execute(s.t, s.admin(), "START REPLICA SQL_THREAD")
+	s.t.Logf("%d repeated commits were skipped", g.applyRestOfRelayLog())
 	s.awaitDatabase("the replica is admitted", (*pb.DatabaseInfo).GetAdmitted)
 	s.startLoad()
 	s.wantAllTransfers()

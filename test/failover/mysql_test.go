@@ -34,6 +34,8 @@ type flavor struct {
 	// written is the variable with all that a primary has logged, and received the column of SHOW REPLICA STATUS with all
 	// that a replica has. awaitApplied is a format for either, and returns 0 once that is applied.
 	written, received, awaitApplied string
+	// hasApplied is a format like awaitApplied, and returns 1 or 0 at once.
+	hasApplied string
 }
 
 func startMariaDB(t *testing.T, synchronous bool) group {
@@ -48,6 +50,7 @@ func startMariaDB(t *testing.T, synchronous bool) group {
 		written:      "@@gtid_binlog_pos",
 		received:     "Gtid_IO_Pos",
 		awaitApplied: "MASTER_GTID_WAIT('%s')",
+		hasApplied:   "MASTER_GTID_WAIT('%s', 0) = 0",
 	}.start(t, synchronous)
 }
 
@@ -63,6 +66,7 @@ func startMySQL(t *testing.T, synchronous bool) group {
 		written:      "@@gtid_executed",
 		received:     "Retrieved_Gtid_Set",
 		awaitApplied: "WAIT_FOR_EXECUTED_GTID_SET('%s')",
+		hasApplied:   "GTID_SUBSET('%s', @@gtid_executed)",
 	}.start(t, synchronous)
 }
 
@@ -161,6 +165,48 @@ func (g *mysqlGroup) detach() (address string, admin *sql.DB) {
 func (g *mysqlGroup) makeWritable() {
 	g.current, g.other = g.other, g.current
 	execute(g.t, g.admin(), "SET GLOBAL read_only = OFF")
+}
+
+// applyRestOfRelayLog lets a server that was made writable too early catch up, as docs/operate/failover.md says.
+// It returns how often it had to skip the XA COMMIT of a branch that the agent had already committed.
+func (g *mysqlGroup) applyRestOfRelayLog() (skipped int) {
+	execute(g.t, g.admin(), "START REPLICA SQL_THREAD")
+	eventually.NoError(g.t, func() error {
+		status := query(g.t, g.admin(), "SHOW REPLICA STATUS")[0]
+		if statements := g.howToSkipRepeatedCommit(status); statements != nil {
+			session, err := g.admin().Conn(within(g.t))
+			must(g.t, err)
+			defer session.Close()
+			for _, statement := range append(statements, "START REPLICA SQL_THREAD") {
+				_, err := session.ExecContext(within(g.t), statement)
+				must(g.t, err)
+			}
+			skipped++
+		}
+
+		if value(g.t, g.admin(), fmt.Sprintf(g.hasApplied, status[g.received])) != "1" {
+			return fmt.Errorf("the relay log is not applied: %v", status)
+		}
+		return nil
+	})
+	return skipped
+}
+
+// howToSkipRepeatedCommit returns the statements of the guide, or nil unless replication has stopped with XAER_NOTA.
+func (g *mysqlGroup) howToSkipRepeatedCommit(status map[string]string) []string {
+	const unknownXID = "1397"
+	if status["Slave_SQL_Running"] == "No" && status["Last_SQL_Errno"] == unknownXID {
+		return []string{"SET GLOBAL sql_slave_skip_counter = 1"}
+	}
+
+	// MySQL has several workers. Its status may show the error of one that has stopped because another has failed.
+	if status["Replica_SQL_Running"] == "No" {
+		failed := query(g.t, g.admin(), "SELECT applying_transaction AS gtid FROM performance_schema.replication_applier_status_by_worker WHERE last_error_number = "+unknownXID)
+		if len(failed) > 0 {
+			return []string{"SET gtid_next = '" + failed[0]["gtid"] + "'", "BEGIN", "COMMIT", "SET gtid_next = 'AUTOMATIC'"}
+		}
+	}
+	return nil
 }
 
 func (g *mysqlGroup) snapshot() (restore func()) {
