@@ -15,7 +15,7 @@ const (
 	// The sizes of the pools control and settlers, unless Options.MaxConnections lowers them.
 	controlConnections = 8
 	settleConnections  = 8
-	// lookConnections is the new connection of ListInstances, which belongs to no pool. A busy database gets one a second.
+	// lookConnections is the new connection of ListInstances, which belongs to no pool.
 	lookConnections = 1
 
 	// Every closeUnusedEvery, a pool closes the connections that were unused for maxUnused. That check reverses the order

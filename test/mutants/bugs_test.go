@@ -184,7 +184,7 @@ var bugs = []bug{
 		overlay.Replace("participant/internal/server/failover.go", `f.db.Use(p.GetInstance())`, `if f.db.Use(p.GetInstance()); mutants.On("agent-stays-behind") { f.db.Use("") }`),
 	}},
 	{"commit-before-admission", "F2", "the leader sends Prepares and decisions to an instance that is not admitted", []overlay.Edit{
-		overlay.Replace("node/internal/coordinator/failover.go", `if !p.database.Load() {`, `if !p.database.Load() || mutants.On("commit-before-admission") {`),
+		overlay.Replace("node/internal/coordinator/failover.go", `pending() error {`, `pending() error { if mutants.On("commit-before-admission") { return nil };`),
 	}},
 	{"presumes-for-former-primary", "F2", "an agent that still uses a former primary gets a presumed abort", []overlay.Edit{
 		overlay.Replace("node/internal/coordinator/application.go", `mayPresume := r.Counts(`, `mayPresume := mutants.On("presumes-for-former-primary") || r.Counts(`),

@@ -135,6 +135,12 @@ func (t *transaction) prepare(i int, budget time.Duration) {
 	c.done = func(err error) {
 		vote, err := readVote(ref, response, err)
 		vote.Epoch = fence.GetEpoch() // an agent votes only in the fence's epoch (F2)
+
+		// An agent votes FAILED if the branch needs a new connection, and that reaches another instance.
+		if err == nil && response.GetReason().GetCode() == pb.Reason_FAILED {
+			t.participants[i].noteFailure()
+		}
+
 		t.onResponse(i, c, err, func(now time.Duration) []twophase.Effect {
 			t.l.metrics.votes.WithLabelValues(participant, pb.Vote(vote.Vote).String()).Inc()
 			t.handler.bytes += len(vote.Result)

@@ -173,6 +173,9 @@ func (p *participantClient) finishCall(c *call, err error) {
 	} else if IsUnreachable(err) && !errors.Is(err, twophase.ErrDown) { // a participant that is down is probed anyway
 		p.requestProbe()
 	}
+	if withdrawn := c.cancelled.Load() && !c.timedOut.Load(); err != nil && !withdrawn {
+		p.noteFailure()
+	}
 	c.done(err)
 	p.dispatch()
 }

@@ -31,6 +31,11 @@ const (
 	searchPause      = 250 * time.Millisecond
 	searchEagerlyFor = time.Minute
 
+	// While the database is busy, the agent in use makes a new connection after reconnectEvery. A failure brings that
+	// forward, but not to less than reconnectPause after the previous one.
+	reconnectEvery = 5 * time.Second
+	reconnectPause = time.Second
+
 	// A survey costs each agent a new connection. Without a sign of a problem it is due after surveyEvery, and while the
 	// agents disagree after surveyAgainEvery.
 	surveyEvery      = 30 * time.Second
@@ -61,6 +66,9 @@ type databaseWatch struct {
 	writtenEpoch  uint32        // the epoch in which this leader has last written the participant's row
 	witnesses     []string      // the agents that have last reached the current instance; nil until this leader has seen any
 	minVoters     int           // the voters of the last survey that has reached it, if that has also reached another one
+
+	failure       chan struct{} // holds at most one failure that no round has followed yet; see noteFailure
+	reconnectedAt atomic.Int64  // Leadership.now after a round has last asked for a new connection
 
 	unwritten     atomic.Bool                 // this leader has started an epoch that is not in the row yet
 	blocked       atomic.Bool                 // the last check has found that an operator must accept the instance
@@ -94,18 +102,57 @@ func (p *participantClient) watchDatabase(ctx context.Context) {
 	}
 
 	lastInUse := p.l.now()
-	for pause := time.Duration(0); retry.Sleep(ctx, pause) == nil; {
-		pause = watchPause
-		if p.watchOnce(ctx) {
+	for afterFailure := false; ctx.Err() == nil; {
+		pause := watchPause
+		if p.watchOnce(ctx, afterFailure) {
 			lastInUse = p.l.now()
 		} else if p.l.now()-lastInUse < searchEagerlyFor && !p.watch.blocked.Load() {
 			pause = searchPause
 		}
+		afterFailure = p.awaitRound(ctx, pause)
+	}
+}
+
+// awaitRound waits for pause, or until ctx ends. A failure shortens the wait as far as reconnectPause allows.
+func (p *participantClient) awaitRound(ctx context.Context, pause time.Duration) (afterFailure bool) {
+	due := p.l.now() + pause
+	select {
+	case <-ctx.Done():
+		return false
+	case <-time.After(pause):
+		return false
+	case <-p.watch.failure:
+	}
+
+	due = min(due, time.Duration(p.watch.reconnectedAt.Load())+reconnectPause)
+	return retry.Sleep(ctx, due-p.l.now()) == nil
+}
+
+// noteFailure has the agent in use make a new connection, because something has failed that a moved address would
+// explain (F3). It does nothing for a participant without a database.
+func (p *participantClient) noteFailure() {
+	if !p.database.Load() {
+		return
+	}
+	select {
+	case p.watch.failure <- struct{}{}:
+	default:
+	}
+}
+
+// noteFailureAt takes a caller's word that a run has failed at a participant. That may be the only sign of a moved
+// address: the new server refuses every branch, so the leader makes no call. Lies cost the database at most one
+// connection a second.
+func (l *Leadership) noteFailureAt(caller *access.Caller, participant string) {
+	if participant != "" && caller.SeesParticipant(participant) && l.database(participant) != nil {
+		p := l.client(participant)
+		p.markBusy()
+		p.noteFailure()
 	}
 }
 
 // watchOnce runs one round. It reports whether all is in order, which it also is for a participant without a database.
-func (p *participantClient) watchOnce(ctx context.Context) (ok bool) {
+func (p *participantClient) watchOnce(ctx context.Context, afterFailure bool) (ok bool) {
 	if p.watch.turn.Acquire(ctx, 1) != nil {
 		return false
 	}
@@ -118,7 +165,7 @@ func (p *participantClient) watchOnce(ctx context.Context) (ok bool) {
 		return true
 	}
 
-	found := p.findInstance(ctx, r.Database)
+	found := p.findInstance(ctx, r.Database, afterFailure)
 	if found == nil {
 		return false
 	}
@@ -152,34 +199,33 @@ func (s *sighting) leftBehind(d *fsm.Database) bool {
 }
 
 // findInstance returns the instance that the cluster must use, or nil if there is none now.
-func (p *participantClient) findInstance(ctx context.Context, d *fsm.Database) *sighting {
+func (p *participantClient) findInstance(ctx context.Context, d *fsm.Database, afterFailure bool) *sighting {
 	p.mu.Lock()
 	inUse := p.inUse
 	p.mu.Unlock()
 
-	// An open connection says nothing about where the address leads by now. But new ones are expensive, so that is
-	// asked often only while applications use the database.
+	// An open connection shows whether the server still works.
 	var current *sighting
 	if d.Admitted() && inUse != "" {
 		current = p.lookAt(ctx, inUse, d.Instance, false)
 	}
 	inOrder := current != nil && p.l.now() < p.watch.nextSurvey
-	if inOrder && (!p.busy() || p.lookAt(ctx, inUse, d.Instance, true) != nil) {
+
+	// Only a new connection shows where the address leads by now. It costs the server far more, so most rounds make none.
+	sinceReconnect := p.l.now() - time.Duration(p.watch.reconnectedAt.Load())
+	reconnectDue := afterFailure || p.busy() && sinceReconnect >= reconnectEvery
+	if inOrder && !reconnectDue {
 		return current
 	}
 
+	defer func() { p.watch.reconnectedAt.Store(int64(p.l.now())) }()
+	if inOrder && p.lookAt(ctx, inUse, d.Instance, true) != nil {
+		return current
+	}
 	if chosen := p.choose(ctx, d, p.survey(ctx, "")); chosen != nil {
 		return chosen
 	}
 	return current // its server may only refuse new connections
-}
-
-// noteFailureAt takes a caller's word that a run has failed at a participant. If its database is idle, that may be the only
-// sign of a moved address: the new server refuses every branch. A lie costs the database one connection a second.
-func (l *Leadership) noteFailureAt(caller *access.Caller, participant string) {
-	if participant != "" && caller.SeesParticipant(participant) && l.database(participant) != nil {
-		l.client(participant).markBusy()
-	}
 }
 
 // lookAt asks one agent, and returns nil unless that reaches the given instance and no other.

@@ -110,7 +110,7 @@ func newParticipantClient(l *Leadership, name string) *participantClient {
 		active:      limit.Quota{Capacity: l.Config.Limits.ActiveAtOne, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
 		undelivered: limit.Quota{Capacity: l.Config.Limits.Undelivered},
 		releasing:   limit.Quota{Capacity: maxReleasing},
-		watch:       databaseWatch{turn: semaphore.NewWeighted(1)},
+		watch:       databaseWatch{turn: semaphore.NewWeighted(1), failure: make(chan struct{}, 1)},
 		l:           l, name: name, createdBeforeReady: l.Leadership() != l, problem: errNotProbed,
 		probeNow: make(chan struct{}, 1), probed: make(chan struct{}), spare: map[string]*rpc.Conn{},
 	}
@@ -355,6 +355,9 @@ func (p *participantClient) recordDatabase(address string, unreachable bool) {
 		if unreachable && e.healthy() {
 			e.since = time.Now()
 		}
+		if unreachable && address == p.inUse {
+			p.noteFailure()
+		}
 		e.noDatabase = unreachable
 	}
 }
@@ -367,6 +370,10 @@ func (p *participantClient) recordProbe(address string, err error) {
 		if e == nil {
 			return // removed during the probe
 		}
+		if err != nil && address == p.inUse { // a standby may stay down for days, which says nothing about the database
+			p.noteFailure()
+		}
+
 		// Tolerate a first timeout, and any timeout while calls still succeed. Timeouts are common on a busy
 		// machine, and reconnecting fails every call in flight.
 		last := time.Duration(p.lastResponse.Load())

@@ -136,7 +136,7 @@ func (l *Leadership) AddParticipant(ctx context.Context, req *pb.AddParticipantR
 	}
 	l.client(name).probeAll(ctx, true)
 	if l.client(name).pending() != nil { // so that a new database is usable when the call returns
-		l.client(name).watchOnce(ctx)
+		l.client(name).watchOnce(ctx, false)
 	}
 	if slices.ContainsFunc(l.client(name).snapshot(), endpoint.inNode) {
 		l.client(name).requestProbe() // ends a wait of checkEvery
