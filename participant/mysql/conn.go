@@ -62,7 +62,12 @@ func (k *connector) setUp(ctx context.Context, c *conn) error {
 			return err
 		}
 	}
-	if err := k.m.identify(ctx, c); err != nil || k.anyInstance {
+
+	identify := k.m.identify
+	if k.oneUse {
+		identify = k.m.identifyByLock
+	}
+	if err := identify(ctx, c); err != nil || k.anyInstance {
 		return err
 	}
 	return k.m.checkNewConnection(ctx, c)

@@ -2,6 +2,7 @@ package mysql
 
 import (
 	"context"
+	"crypto/rand"
 	"database/sql"
 	"errors"
 	"fmt"
@@ -28,6 +29,37 @@ func (m *manager) identify(ctx context.Context, c *conn) error {
 	c.instance = instance
 	c.session, err = strconv.ParseUint(id, 10, 64)
 	return err
+}
+
+// identifyByLock is identify for the connection of a branch. The name of an instance contains the server's start, and to
+// tell that, the server computes all of its status variables. That is too slow for each branch.
+//
+// So c takes a user-level lock with a random name, and a control connection looks who holds it. Such a lock exists only in
+// the memory of one running server. If the control connection sees it, both have reached the same instance. The name is
+// used once, so nobody can take it on another server beforehand.
+func (m *manager) identifyByLock(ctx context.Context, c *conn) error {
+	lock := "concordat:" + rand.Text()
+	id, err := c.queryText(ctx, "SELECT CONCAT(IF(GET_LOCK('"+lock+"', 0) = 1, CONNECTION_ID(), 0))")
+	if err != nil {
+		return fmt.Errorf("identify the server: %w", err)
+	}
+
+	control, err := m.control.Conn(ctx)
+	if err != nil {
+		return err
+	}
+	defer control.Close()
+
+	var holder sql.Null[uint64]
+	if err := control.QueryRowContext(ctx, "SELECT IS_USED_LOCK(?)", lock).Scan(&holder); err != nil {
+		return fmt.Errorf("identify the server: %w", err)
+	}
+	if sameInstance := holder.Valid && strconv.FormatUint(holder.V, 10) == id; !sameInstance {
+		return m.identify(ctx, c) // the address has moved, and the error must name the instance that it leads to
+	}
+
+	c.session, c.instance = holder.V, rawConn(control).instance
+	return nil
 }
 
 // checkNewConnection fails unless a connection of a pool has reached the target. From then on, c checks each statement.
