@@ -142,7 +142,8 @@ test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, te
 # $(call suite,LANGUAGE) runs the suite for libraries. The layer of each case says where it runs: see test/sdk/README.md.
 ifdef ALL
 # Two targets keep two processors busy. With three, the load was so high that it probably made a JVM miss its deadline to start.
-suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 2 && $(GOTEST) . -languages $(1) -all -targets 2 -databases mysql
+suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 2 && $(GOTEST) . -languages $(1) -all -targets 2 -databases mysql \
+	&& $(GOTEST) . -languages $(1) -listing b -databases postgres -run TestSuite
 else
 suite = cd test/sdk && $(GOTEST) . -languages $(1) -databases postgres,mariadb,mysql
 endif
@@ -151,6 +152,7 @@ endif
 test-go: build
 	@.ci/deps test mysql
 	$(call suite,go)
+	$(if $(ALL),,cd test/sdk && $(GOTEST) . -listing b -databases postgres -run 'TestSuite/go/gorm.gin/postgres/differential')
 	cd test/sdk && $(GOTEST) ./pools $(if $(ALL),&& $(GOTEST) ./pools -mysql)
 
 # Only a clean build is sure to pass through Error Prone. It comes first, so that the suite finds the classes compiled.

@@ -88,9 +88,8 @@ A database has one participant, named by the first agent that connects. An agent
 another name is refused, unless you have added that name with --participant.
 
 In PostgreSQL, setup also lists the settings that your functions, views and policies use,
-and says which of them need --setting. Repeat it when a migration has added such a setting.
-If none of them takes an advisory lock, declare that with --advisory-locks statements.
-Otherwise every branch must read pg_locks, which can halve the throughput of a busy server.
+and says which of them need --setting. It names the code that takes advisory locks, which
+a branch does not see. Repeat it after a migration that adds such code.
 
 Repeat the command to admit another application, or to upgrade the schema before you
 upgrade agents and libraries. It never downgrades a schema, and never changes a password.`,
@@ -104,7 +103,6 @@ upgrade agents and libraries. It never downgrades a schema, and never changes a 
 	flags.StringVar(&s.passwordFile, "agent-password-file", "", "`file` with the password for a new agent's user; a missing file is created with a random password")
 	flags.StringArrayVar(&s.options.Participants, "participant", nil, "`name` of a participant to add to the database; repeatable (default: the name of the first agent that connects)")
 	flags.StringArrayVar(&s.settings, "setting", nil, "`NAME=SCOPE` of a PostgreSQL setting that functions or triggers change: transaction (as by SET LOCAL) or session (as by SET); repeatable")
-	flags.StringVar(&s.options.AdvisoryLocks, "advisory-locks", "", "`where` PostgreSQL's advisory locks are taken: anywhere, or only in the applications' statements, which makes branches faster (default: as declared before, at first anywhere)")
 	flags.BoolVar(&s.printSQL, "print-sql", false, "check the database, and print the SQL for psql, mariadb or mysql instead of running it")
 	flags.BoolVar(&s.options.AllowPublished, "allow-published", false, "go on although a PostgreSQL publication will include Concordat's tables; set up its subscribers first")
 	return asAdministrator(cmd, s.run)

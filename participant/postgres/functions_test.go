@@ -149,6 +149,7 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 		{"REVOKE " + role + " FROM " + b.name, "GRANT " + role + " TO " + b.name, "YC002", "GRANT"},
 		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "a copy"},
 		{"UPDATE concordat.participant SET instance = instance || 'x'", "UPDATE concordat.participant SET instance = left(instance, -1)", "40001", "not admitted"},
+		{"UPDATE concordat.participant SET closed = true", "UPDATE concordat.participant SET closed = false", "YC002", "no new branches"},
 		{"UPDATE concordat.participant SET owner = owner || '1'", "SELECT", "40001", "outdated"},
 		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not admitted"},
 	} {
@@ -249,8 +250,8 @@ func TestHelpersIgnoreOverloads(t *testing.T) {
 	for _, f := range []string{"split_part(text, text, integer)", "current_setting(text, boolean)", "current_setting(text)", "pg_walfile_name(pg_lsn)"} {
 		a.do("CREATE FUNCTION public." + f + " RETURNS text LANGUAGE plpgsql AS 'BEGIN ASSERT current_user = session_user; RETURN 1; END'")
 	}
-	a.begin("k").do("SET LOCAL search_path = public, pg_catalog",
-		"SELECT concordat.instance(), concordat.set_role_privilege()")
+	a.do("SET search_path = public, pg_catalog")
+	a.begin("k").do("SELECT concordat.instance(), concordat.set_role_privilege()")
 	a.mark(true)
 	a.do("ROLLBACK")
 }
@@ -331,8 +332,9 @@ func TestApplicationRoles(t *testing.T) {
 	// The branch belongs to the role that is current at its prepare.
 	tenant := `"Tenant ""` + role + `"`
 	admin.do("CREATE ROLE "+tenant, "GRANT ALL ON counts TO "+tenant, "GRANT "+tenant+" TO "+role)
-	a.begin("tenant").do("SET LOCAL ROLE " + tenant)
-	local := a.prepare()
+	a.do("SET ROLE " + tenant)
+	local := a.begin("tenant").prepare()
+	a.do("RESET ROLE")
 	admin.do("REVOKE "+tenant+" FROM "+role, "SET ROLE "+tenant)
 	admin.begin("k").fails(sqlName, "YC002", "GRANT "+tenant+" TO "+b.name)
 	admin.do("RESET ROLE")

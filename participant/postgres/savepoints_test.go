@@ -3,6 +3,8 @@ package postgres
 import (
 	"fmt"
 	"testing"
+
+	"github.com/concordat-tx/concordat/participant/schema"
 )
 
 func TestCommitInsideABranchIsRefused(t *testing.T) {
@@ -128,21 +130,71 @@ const (
 	sqlSuspend = "SELECT concordat.suspend_settings()"
 )
 
+// list adds rows to the table concordat.setting, and repeats the setup.
+func (b *fixture) list(rows string) {
+	do(b.t, connect(b.t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES "+rows)
+	must(b.t, server.Setup(within(b.t), b.name, schema.Options{AgentUser: b.name}))
+}
+
+// beginListed is begin for a database that lists settings.
+func (a app) beginListed(key string) app {
+	a.t.Helper()
+	a.do("BEGIN", "CALL concordat.remember_settings()", sqlBegin(newRun(), false), sqlAdd(key))
+	return a
+}
+
+// begin_branch has the answer of lists_settings in its plan, which the setup must invalidate in every session.
+func TestBeginRefusesALibraryThatWouldIgnoreListedSettings(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, _ := b.newApp(true)
+	for range 10 {
+		a.begin("k").do("ROLLBACK")
+	}
+
+	b.list("('app.tenant', NULL)")
+	a.fails("BEGIN; "+sqlBegin(newRun(), false), "YC006", "remember_settings")
+	a.beginListed("k").do("ROLLBACK")
+	a.fails("BEGIN; "+sqlBegin(newRun(), false), "YC006")
+}
+
+// Without a list, no routine compares settings before the end of the branch.
+func TestHiddenRoleOrPathFailsTheEndOfABranch(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, role := b.newApp(true)
+	ends := []func() string{func() string { return sqlMark(a.text(sqlName)) }}
+
+	for name, value := range map[string]string{"role": role, "search_path": "tenant, public"} {
+		for _, end := range ends {
+			for _, local := range []bool{true, false} {
+				a.begin("k").do(hidden(name, value, local))
+				a.fails(end(), "YC005", "--setting "+name+"=")
+			}
+
+			a.begin("k").do(hidden(name, value, false), "CALL concordat.keep_settings('"+name+"')")
+			a.do(end(), "ROLLBACK")
+			a.begin("k").do("CALL concordat.save_settings('"+name+"', '')", hidden(name, value, true), sqlRestore)
+			a.do(end(), "ROLLBACK")
+		}
+	}
+}
+
 func TestHiddenChangeNeedsAScope(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
 	a, role := b.newApp(true)
-	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('app.listed', NULL), ('app.disputed', 'session'), ('app.disputed', 'transaction')")
+	b.list("('app.listed', NULL), ('app.disputed', 'session'), ('app.disputed', 'transaction')")
 
 	for name, value := range map[string]string{"role": role, "search_path": "tenant", "app.listed": "a", "app.disputed": "a"} {
 		for _, local := range []bool{true, false} {
 			for _, compare := range []string{sqlRestore, sqlSuspend, "CALL concordat.end_call()", "CALL concordat.save_settings('" + name + "', '')"} {
-				a.begin("k").fails(hidden(name, value, local)+"; "+compare, "YC005")
+				a.beginListed("k").fails(hidden(name, value, local)+"; "+compare, "YC005")
 			}
 		}
 
 		// A change that is rolled back, or that a statement's text explains, needs none.
-		a.begin("k").do("SAVEPOINT a", hidden(name, value, false), "ROLLBACK TO a", sqlRestore)
+		a.beginListed("k").do("SAVEPOINT a", hidden(name, value, false), "ROLLBACK TO a", sqlRestore)
 		a.do(hidden(name, value, false), "CALL concordat.keep_settings('"+name+"')", sqlRestore, "ROLLBACK")
 	}
 }
@@ -151,11 +203,11 @@ func TestHiddenChangeFollowsItsScope(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
 	a, _ := b.newApp(true)
-	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('search_path', 'transaction'), ('app.tenant', 'session')")
+	b.list("('search_path', 'transaction'), ('app.tenant', 'session')")
 	const show = "SELECT concat_ws('/', current_setting('search_path'), current_setting('app.tenant'))"
 
 	a.do("SET search_path = public", "SET app.tenant = 'pooled'")
-	a.begin("k").do(hidden("search_path", "a", true))
+	a.beginListed("k").do(hidden("search_path", "a", true))
 	state := a.text(sqlSuspend)
 	a.want(show, "public/pooled")
 	a.want(sqlSuspend, "")
@@ -178,11 +230,11 @@ func TestEndCallLeavesTheSessionAsItWas(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
 	a, _ := b.newApp(true)
-	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('statement_timeout', 'session'), ('lock_timeout', NULL), ('pg_trgm.similarity_threshold', NULL)")
+	b.list("('statement_timeout', 'session'), ('lock_timeout', NULL), ('pg_trgm.similarity_threshold', NULL)")
 	do(t, connect(t, server.AdminDSN(b.name)), "CREATE EXTENSION pg_trgm SCHEMA public")
 
 	a.do("SET statement_timeout = '1h'")
-	inBranch := a.begin("k").text("SHOW statement_timeout")
+	inBranch := a.beginListed("k").text("SHOW statement_timeout")
 	for range 2 {
 		a.do("SELECT public.similarity('a', 'b')", hidden("statement_timeout", "2h", false), sqlRestore, "CALL concordat.end_call()")
 		a.want("SHOW statement_timeout", inBranch)
@@ -196,9 +248,9 @@ func TestSettingOfTheSessionIsNotSetLocally(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
 	a, _ := b.newApp(true)
-	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('app.tenant', 'session')")
+	b.list("('app.tenant', 'session')")
 
-	a.begin("k").do("CALL concordat.save_settings('app.other', 'app.tenant')")
+	a.beginListed("k").do("CALL concordat.save_settings('app.other', 'app.tenant')")
 	a.fails("CALL concordat.save_settings('app.tenant', ''); SET LOCAL app.tenant = 'a'; "+hidden("app.tenant", "b", false)+"; "+sqlRestore,
 		"YC005", "app.tenant", "only one scope")
 }
@@ -209,10 +261,10 @@ func TestHiddenReadOnlyDefaultIsRefused(t *testing.T) {
 	b, _ := openStore(t, Options{})
 	a, _ := b.newApp(true)
 	const name = "default_transaction_read_only"
-	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('"+name+"', 'session')")
+	b.list("('" + name + "', 'session')")
 
-	a.begin("k").fails(hidden(name, "on", false)+"; "+sqlRestore, "YC005", "read-only")
-	a.begin("k").do("SET "+name+" = on", "CALL concordat.keep_settings('"+name+"')", sqlRestore, hidden(name, "off", false), sqlRestore, "ROLLBACK")
+	a.beginListed("k").fails(hidden(name, "on", false)+"; "+sqlRestore, "YC005", "read-only")
+	a.beginListed("k").do("SET "+name+" = on", "CALL concordat.keep_settings('"+name+"')", sqlRestore, hidden(name, "off", false), sqlRestore, "ROLLBACK")
 }
 
 // Only an administrator may read some settings. One of those in the table must not stop the applications.
@@ -221,11 +273,11 @@ func TestUnreadableSettingIsNotCompared(t *testing.T) {
 	b, _ := openStore(t, Options{})
 	a, role := b.newApp(true)
 	admin := app{t, connect(t, server.AdminDSN(b.name))}
-	admin.do("INSERT INTO concordat.setting VALUES ('data_directory', 'session'), ('app.tenant', 'transaction')")
+	b.list("('data_directory', 'session'), ('app.tenant', 'transaction')")
 
 	// The administrator loses the right in the middle of the branch.
 	for _, session := range []app{a, admin} {
-		session.begin("k").do("SET ROLE "+role, "CALL concordat.keep_settings('role')", hidden("app.tenant", "a", true), sqlRestore)
+		session.beginListed("k").do("SET ROLE "+role, "CALL concordat.keep_settings('role')", hidden("app.tenant", "a", true), sqlRestore)
 		session.want("SHOW app.tenant", "")
 		session.do("CALL concordat.end_call()", "ROLLBACK")
 	}
@@ -260,11 +312,11 @@ func TestLockThatIsStillHeldIsReleasedBeforeThePrepare(t *testing.T) {
 func TestSharedReadsMayChangeNoSetting(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
-	do(t, connect(t, server.AdminDSN(b.name)), "INSERT INTO concordat.setting VALUES ('app.listed', NULL), ('app.local', 'transaction'), ('app.session', 'session')")
+	b.list("('app.listed', NULL), ('app.local', 'transaction'), ('app.session', 'session')")
 	a, _ := b.newApp(true)
 
 	for _, name := range []string{"app.listed", "app.local", "app.session", "search_path"} {
-		a.begin("k").do("SAVEPOINT a", "SELECT 1", "RELEASE a", "CALL concordat.end_shared_reads()")
+		a.beginListed("k").do("SAVEPOINT a", "SELECT 1", "RELEASE a", "CALL concordat.end_shared_reads()")
 		a.do("SAVEPOINT a", "SELECT set_config('"+name+"', 'changed', true)", "RELEASE a")
 		a.fails("CALL concordat.end_shared_reads()", "YC005")
 	}

@@ -66,9 +66,6 @@ type Options struct {
 	// Settings declares for how long a function's change of a setting of PostgreSQL lasts: "transaction" or "session".
 	// Earlier declarations of other settings stay.
 	Settings map[string]string
-	// AdvisoryLocks declares where advisory locks of PostgreSQL are taken: "anywhere", or only in the "statements" that
-	// applications send. If it is empty, the earlier declaration stays; the first is "anywhere".
-	AdvisoryLocks string
 	// AllowPublished declares that the subscribers of PostgreSQL's publications can cope with Concordat's tables.
 	AllowPublished bool
 }

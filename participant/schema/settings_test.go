@@ -8,6 +8,8 @@ import (
 
 const listedSettings = "SELECT concat_ws('=', name, scope) FROM concordat.setting ORDER BY 1"
 
+const listsSettings = "SELECT concordat.lists_settings()::text"
+
 func function(name, body string) string {
 	return "CREATE FUNCTION " + name + "() RETURNS void LANGUAGE plpgsql AS $$ BEGIN " + body + "; END $$"
 }
@@ -41,7 +43,7 @@ func TestSetupDeclaresScopes(t *testing.T) {
 	d := newPostgres(t)
 	d.do(d.root, function("log_in", "SET LOCAL app.login = 1"))
 	d.options.Settings = map[string]string{"app.login": "session", "app.other": "session"}
-	d.mentions(d.plan().Warnings, "declared with the scope session")
+	d.mentions(d.plan().Warnings, "declared with the scope session", "function public.log_in()")
 	must(d, d.setup())
 
 	d.options.Settings = map[string]string{"app.login": "transaction"}
@@ -62,16 +64,141 @@ func TestDoctorFindsNewSettings(t *testing.T) {
 	d := newPostgres(t)
 	a := d.setUpAndServe()
 	d.do(d.root, function("log_in", "SET LOCAL app.login = 1"))
-	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "do not compare it yet", "database setup", "--setting app.login=transaction")
+	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "function public.log_in()", "do not compare it yet", "database setup", "--setting app.login=transaction")
 
 	must(d, d.setup())
-	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "until its scope is declared")
+	d.mentions(d.finding(a, "setting app.login"), "ADVICE", "function public.log_in()", "until its scope is declared")
 
 	d.options.Settings = map[string]string{"app.login": "transaction"}
 	must(d, d.setup())
-	if finding := d.finding(a, "setting app.login"); finding != "" {
-		t.Errorf("after the declaration: %s", finding)
+	d.findsNothing(a, "setting app.login")
+}
+
+func (d *database) findsNothing(a agent, subject string) {
+	d.Helper()
+	if finding := d.finding(a, subject); finding != "" {
+		d.Errorf("doctor finds: %s: %s", subject, finding)
 	}
+}
+
+// Without a list, only the prepare compares these two.
+func TestDoctorNamesCodeThatChangesRoleOrPath(t *testing.T) {
+	d := newPostgres(t)
+	a := d.setUpAndServe()
+	d.do(d.root, function("become_clerk", "SET LOCAL ROLE clerk"), "CREATE VIEW enter AS SELECT set_config('search_path', 'a', false)")
+	d.mentions(d.finding(a, "setting role"), "ADVICE", "function public.become_clerk()", "only reads", "--setting role=transaction")
+	d.mentions(d.finding(a, "setting search_path"), "ADVICE", "of view public.enter", "only reads", "--setting search_path=session")
+
+	d.options.Settings = map[string]string{"role": "transaction", "search_path": "session"}
+	must(d, d.setup())
+	d.findsNothing(a, "setting role")
+	d.findsNothing(a, "setting search_path")
+	d.want(d.app, listsSettings, "true")
+}
+
+func TestComputedSettingsAreNamed(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.root,
+		function("literal_name", "EXECUTE format('SET LOCAL ROLE %I', a); EXECUTE 'SET search_path = ' || a; PERFORM set_config('app.a', a || b, true)"),
+		function("dynamic_update", "EXECUTE 'UPDATE t ' || 'SET ' || a; EXECUTE format('UPDATE t SET %I = 1', a)"))
+	a := d.setUpAndServe()
+	d.findsNothing(a, "computed settings")
+
+	d.do(d.root,
+		function("by_argument", "PERFORM set_config(name, 'yes', true)"),
+		function("by_format", "EXECUTE format('SET LOCAL app.%s = 1', name)"),
+		function("by_operator", "EXECUTE 'SET ' || name || ' = 1'"),
+		"CREATE VIEW by_view AS SELECT set_config('app.' || n, '', true) FROM item")
+	const named = "function public.by_argument(), function public.by_format(), function public.by_operator(), view public.by_view seems"
+	d.mentions(d.finding(a, "computed settings"), "ADVICE", named, "--setting NAME=transaction")
+	d.mentions(d.plan().Warnings, named)
+
+	d.options.Settings = map[string]string{"app.computed": "transaction"}
+	must(d, d.setup())
+	d.want(d.root, listedSettings, "app.a\napp.computed=transaction\nrole\nsearch_path")
+}
+
+// Row-level security needs the comparison, although a policy only reads its setting.
+func TestAPolicyAloneListsItsSetting(t *testing.T) {
+	d := newPostgres(t)
+	a := d.setUpAndServe()
+	d.want(d.app, listsSettings, "false")
+	d.commit(a, d.prepare())
+
+	d.do(d.app, "CREATE POLICY own ON item USING (n = current_setting('app.tenant')::int)")
+	d.mentions(d.finding(a, "setting app.tenant"), "ADVICE", "policy own on table public.item", "database setup")
+
+	must(d, d.setup())
+	d.findsNothing(a, "setting app.tenant")
+	d.want(d.app, listsSettings, "true")
+	d.prepareFails("YC006")
+}
+
+// Rows that are written by hand or by logical replication leave concordat.lists_settings() as it was.
+func TestSetupRepairsTheListOfSettings(t *testing.T) {
+	const (
+		ofFunction = " FROM pg_proc WHERE oid = 'concordat.lists_settings'::regproc"
+		access     = "SELECT concat(proowner::regrole, proacl)" + ofFunction
+		rowVersion = "SELECT xmin::text" + ofFunction
+	)
+
+	for _, administrator := range []string{"superuser", "owner of the database"} {
+		t.Run(administrator, func(t *testing.T) {
+			d := newPostgres(t)
+			if administrator != "superuser" {
+				d.adminUser, d.options.AgentUser = d.name, d.name
+			}
+			a := d.setUpAndServe()
+			accessBefore := d.text(d.root, access)
+
+			repair := func(change, problem, answer string) {
+				d.do(d.root, change)
+				d.mentions(d.finding(a, "list of settings"), "BROKEN", problem, "database setup")
+
+				must(d, d.setup())
+				d.findsNothing(a, "list of settings")
+				d.want(d.app, listsSettings, answer)
+
+				version := d.text(d.root, rowVersion)
+				must(d, d.setup())
+				d.want(d.root, rowVersion, version)
+			}
+			repair("INSERT INTO concordat.setting VALUES ('app.tenant', 'session')", "has rows", "true")
+			repair("DELETE FROM concordat.setting", "is empty", "false")
+			d.want(d.root, access, accessBefore)
+			repair("DROP FUNCTION concordat.lists_settings", "is empty", "false")
+		})
+	}
+}
+
+// The table may change between --print-sql and the run of its script.
+func TestScriptReadsTheListWhenItRuns(t *testing.T) {
+	d := newPostgres(t)
+	must(d, d.setup())
+	script := d.plan().Script
+
+	d.options.Settings = map[string]string{"app.tenant": "session"}
+	must(d, d.setup())
+	d.do(d.root, script)
+	d.want(d.app, listsSettings, "true")
+
+	script = d.plan().Script
+	d.do(d.root, "DELETE FROM concordat.setting", script)
+	d.want(d.app, listsSettings, "false")
+}
+
+func TestDeclarationBesideALockedTable(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.app, "CREATE VIEW visible AS SELECT FROM item WHERE current_setting('app.admin') = 'yes'", "BEGIN", "LOCK TABLE visible")
+	d.options.Settings = map[string]string{"app.tenant": "session"}
+	d.mentions(d.plan().Warnings, "a table is locked", "repeat this command")
+	must(d, d.setup())
+	d.want(d.root, listedSettings, "app.tenant=session")
+	d.want(d.root, listsSettings, "true")
+
+	d.do(d.app, "ROLLBACK")
+	must(d, d.setup())
+	d.want(d.root, listedSettings, "app.admin\napp.tenant=session")
 }
 
 // Every branch reads every listed setting, and any role may create temporary objects.
@@ -96,6 +223,7 @@ func TestSetupLimitsTheSettings(t *testing.T) {
 	d.mentions(d.setup(), "501 settings", "at most 500", "flood.n")
 	d.mentions(d.finding(a, "settings"), "ADVICE", "at most 500")
 	d.want(d.root, listedSettings, "")
+	d.want(d.root, listsSettings, "false")
 
 	d.do(d.app, "DROP FUNCTION flood", function("flood", strings.Join(changes[1:], "; ")))
 	must(d, d.setup())
@@ -103,27 +231,27 @@ func TestSetupLimitsTheSettings(t *testing.T) {
 	d.mentions(d.setup(), "501 settings")
 }
 
-// Branches look for advisory locks that no statement shows, until the administrator declares that there are none.
-func TestAdvisoryLocksAreDeclared(t *testing.T) {
-	const mayLock = "SELECT concordat.code_may_lock()::text"
+// A branch does not see the advisory locks of the database's code, so setup and doctor name that code.
+func TestLockingCodeIsNamed(t *testing.T) {
+	const forSession, forTransaction = "session-level advisory locks", "transaction-level advisory locks"
 	d := newPostgres(t)
 	a := d.setUpAndServe()
-	d.want(d.root, mayLock, "true")
+	d.findsNothing(a, forSession)
+	d.findsNothing(a, forTransaction)
 
-	for _, where := range []string{"statements", ""} { // a later setup keeps the declaration
-		d.options.AdvisoryLocks = where
-		must(d, d.setup())
-		d.want(d.root, mayLock, "false")
-	}
-
-	d.do(d.root, function("take", "PERFORM PG_ADVISORY_LOCK(1)"), "CREATE VIEW locking AS SELECT pg_try_advisory_xact_lock(1)")
-	d.mentions(d.finding(a, "advisory locks"), "ADVICE", "take()", "locking", "--advisory-locks anywhere")
-	d.mentions(d.plan().Warnings, "take()", "locking")
-
-	d.options.AdvisoryLocks = "anywhere"
+	d.do(d.root, function("take", "PERFORM PG_ADVISORY_LOCK(1)"), "CREATE VIEW locking AS SELECT pg_try_advisory_xact_lock(1)",
+		"CREATE POLICY shared ON item USING (pg_try_advisory_lock_shared(n))")
+	d.mentions(d.finding(a, forSession), "ADVICE", "of function public.take(), policy shared on table public.item seems", "pooled connection", "use pg_advisory_xact_lock")
+	d.mentions(d.finding(a, forTransaction), "ADVICE", "of view public.locking seems", "only reads", "as a statement")
+	d.mentions(d.plan().Warnings, "take()", "view public.locking")
 	must(d, d.setup())
-	d.want(d.root, mayLock, "true")
 
-	d.options.AdvisoryLocks = "nowhere"
-	d.mentions(d.plan().Err(), "--advisory-locks", "nowhere")
+	d.do(d.root, "DROP FUNCTION take", function("take", "PERFORM pg_advisory_xact_lock(1)"), "DROP POLICY shared ON item")
+	d.findsNothing(a, forSession)
+	d.mentions(d.finding(a, forTransaction), "of function public.take(), view public.locking seems")
+
+	for i := range 23 {
+		d.do(d.root, function(fmt.Sprintf("take_%02d", i), "PERFORM pg_advisory_lock(1)"))
+	}
+	d.mentions(d.finding(a, forSession), "take_00()", "take_19() and 3 more")
 }

@@ -169,7 +169,7 @@ func TestFailedFunction(t *testing.T) {
 	})
 	is(t, err, ErrRollbackOnly)
 	is(t, err, own)
-	equal(t, "steps", w.matching(steps+"|ROLLBACK;"), "ROLLBACK; | ROLLBACK; | ROLLBACK;")
+	equal(t, "steps", w.matching(steps+"|ROLLBACK$"), "ROLLBACK | ROLLBACK | ROLLBACK")
 }
 
 func TestConflictsAndTimeouts(t *testing.T) {

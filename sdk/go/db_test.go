@@ -39,7 +39,7 @@ func play(ctx context.Context, db *sql.DB, script string) {
 
 // TestRoundTrips shows each round trip of a branch before its prepare. "+NAME" sets a savepoint, "!NAME" releases it,
 // "-NAME" rolls back to it, and "?" asks whether it has written. "ever?" asks whether the branch has.
-// FAIL and "TABLE fail" are statements that fail, and "TABLE writes" is a read that writes.
+// The database lists settings. FAIL and "TABLE fail" are statements that fail, and "TABLE writes" is a read that writes.
 func TestRoundTrips(t *testing.T) {
 	for _, c := range []struct {
 		script, want string
@@ -79,26 +79,67 @@ func TestRoundTrips(t *testing.T) {
 		{"TABLE fail, SELECT, SELECT", "BEGIN; +tx | TABLE fail | -tx | !tx; +tx | SELECT | ever? | SELECT", nil},
 		{"TABLE writes, TABLE fail", "BEGIN; +tx | TABLE writes | TABLE fail | -tx | ever? | ROLLBACK", ErrRollbackOnly},
 		{"TABLE writes, SHOW a, SELECT, TABLE fail", "BEGIN; +tx | TABLE writes | !tx; restore; +tx | SHOW a | !tx; restore; +tx | SELECT | ever? | !tx; restore; +tx | TABLE fail | -tx", nil},
-		{"a+, b+, a: UPDATE, b: SELECT, b!, a!", "BEGIN; +tx | UPDATE | +read; suspend; remember; read-only | SELECT | suspend | refuse-new; -read; !read", nil},
+		{"a+, b+, a: UPDATE, b: SELECT, b!, a!", "BEGIN; +tx | UPDATE | +read; suspend; read-only | SELECT | suspend | -read; !read", nil},
 		{"UPDATE notify", "BEGIN; +tx | UPDATE notify", nil},
 		{"a+, a: UPDATE; COMMIT, a!", "BEGIN; +tx | ROLLBACK", ErrRollbackOnly},
 	} {
-		w := newWorld(t)
-		w.database.fail("FAIL", postgresError("23505"))
-		w.database.fail("TABLE fail", postgresError("22012"))
-		_, err := w.Transaction(background, func(ctx context.Context) error {
-			play(ctx, w.db, c.script)
-			return nil
-		})
+		got, err := roundTrips(t, c.script, true)
 		is(t, err, c.err)
-		got := regexp.MustCompile(`sql |; CALL concordat.begin_branch\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
-		got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
-			"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
-			"SELECT concordat.savepoint_has_written(0)::pg_catalog.text", "ever?", "CALL concordat.end_shared_reads()", "end-shared",
-			"CALL concordat.remember_locks()", "remember", "CALL concordat.refuse_new_locks()", "refuse-new",
-			"; SELECT pg_catalog.pg_advisory_unlock_all() WHERE concordat.code_may_lock()", "").Replace(got)
-		got = regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1")
-		equal(t, c.script, got, c.want)
+
+		// The pool's first branch learns of the list.
+		begin, _, _ := strings.Cut(c.want, " | ")
+		equal(t, c.script, got, begin+" | ROLLBACK | "+c.want)
+	}
+}
+
+// Without a list, a branch calls the routines for settings only for those that its statements name.
+func TestRoundTripsWithoutListedSettings(t *testing.T) {
+	for script, want := range map[string]string{
+		"UPDATE, SELECT, SELECT, UPDATE":                 "BEGIN; +tx | UPDATE | !tx; +tx | SELECT | !tx; +tx | SELECT | !tx; +tx | UPDATE",
+		"SELECT, SELECT, UPDATE":                         "BEGIN; +tx | SELECT | SELECT | !tx; +tx | UPDATE",
+		"a+, a: SELECT, UPDATE, a-":                      "BEGIN; +tx | SELECT | ? | !tx; +tx | UPDATE",
+		"a+, a: UPDATE, SELECT, a!":                      "BEGIN; +tx | UPDATE | +read; read-only | SELECT | -read; !read",
+		"SET ROLE r, UPDATE, UPDATE":                     "BEGIN; +tx | SET ROLE r | !tx; keep; +tx | UPDATE | !tx; +tx | UPDATE",
+		"a+, a: SET LOCAL ROLE r, a!, UPDATE, UPDATE":    "BEGIN; +tx | save | SET LOCAL ROLE r | !tx; restore; +tx | UPDATE | !tx; restore; +tx | UPDATE",
+		"a+, a: SET LOCAL ROLE r, a: UPDATE, SELECT, a!": "BEGIN; +tx | save | SET LOCAL ROLE r | UPDATE | +read; suspend; read-only | SELECT | suspend; -read; !read",
+	} {
+		got, err := roundTrips(t, script, false)
+		must(t, err)
+		equal(t, script, got, want)
+	}
+}
+
+// roundTrips plays a script in the first branch of a pool, and returns its round trips in the notation of TestRoundTrips.
+func roundTrips(t *testing.T, script string, listsSettings bool) (string, error) {
+	w := newWorld(t)
+	w.database.listsSettings = listsSettings
+	w.database.fail("FAIL", postgresError("23505"))
+	w.database.fail("TABLE fail", postgresError("22012"))
+	_, err := w.Transaction(background, func(ctx context.Context) error {
+		play(ctx, w.db, script)
+		return nil
+	})
+
+	got := regexp.MustCompile(`sql |; CALL concordat.(begin_branch|remember_settings)\(.*?\)| \| sql SELECT concordat.name_branch.*`).ReplaceAllString(w.matching("^sql .*"), "")
+	got = strings.NewReplacer("ROLLBACK TO SAVEPOINT concordat_", "-", "RELEASE SAVEPOINT concordat_", "!", "SAVEPOINT concordat_", "+",
+		"SELECT concordat.savepoint_has_written(1)::pg_catalog.text", "?", "SET LOCAL transaction_read_only = on", "read-only",
+		"SELECT concordat.savepoint_has_written(0)::pg_catalog.text", "ever?", "CALL concordat.end_shared_reads()", "end-shared").Replace(got)
+	return regexp.MustCompile(`\w+ concordat\.(\w+)_settings\(.*?\)`).ReplaceAllString(got, "$1"), err
+}
+
+func TestPoolLearnsOnceThatSettingsAreListed(t *testing.T) {
+	w := newWorld(t)
+	w.database.listsSettings = true
+	for range 2 {
+		_, err := w.Transaction(background, w.write, WithMaxRetries(0))
+		must(t, err)
+	}
+	equal(t, "begins", w.matching("remember_settings|BEGIN; CALL concordat.begin_branch"), "BEGIN; CALL concordat.begin_branch | remember_settings | remember_settings")
+
+	// A database that asks for it again must not keep the library in a loop.
+	w.database.fail("CALL concordat.remember_settings", postgresError("YC006"))
+	if _, err := w.Transaction(background, w.write); !strings.Contains(fmt.Sprint(err), "YC006") {
+		t.Errorf("got the error %v", err)
 	}
 }
 
@@ -108,11 +149,11 @@ func TestDatabaseIsToldOfPossibleLocks(t *testing.T) {
 		"UPDATE":                             "name_branch(false, true)",
 		"SELECT pg_advisory_lock(1)":         "name_branch(false, true) | transfer_locks",
 		"SELECT pg_advisory_lock(1), COMMIT": "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()",
-		"UPDATE, COMMIT":                     "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all() WHERE concordat.code_may_lock()",
+		"UPDATE, COMMIT":                     "ROLLBACK",
 	} {
 		w := newWorld(t)
 		_, _ = w.Transaction(background, func(ctx context.Context) error { play(ctx, w.db, script); return nil })
-		equal(t, script, w.matching(`name_branch.*|transfer_locks|ROLLBACK;.*`), want)
+		equal(t, script, w.matching(`name_branch.*|transfer_locks|ROLLBACK(;.*|$)`), want)
 	}
 
 	w := newWorld(t)

@@ -297,6 +297,7 @@ type database struct {
 	outcome string
 
 	protectedReads string // what the routine of that name returns
+	listsSettings  bool
 }
 
 // markStatement starts the round trip that prepares a branch.
@@ -354,6 +355,9 @@ func (c *fakeConn) ExecContext(ctx context.Context, text string, _ []driver.Name
 	if _, rest, ok := strings.Cut(text, "begin_branch('"); ok {
 		c.run, _, _ = strings.Cut(rest, "'")
 		c.wrote = false
+		if c.listsSettings && !strings.Contains(text, "remember_settings") {
+			return nil, postgresError("YC006")
+		}
 	}
 	c.wrote = c.wrote || text == "TABLE writes"
 	if text == "SLEEP" {

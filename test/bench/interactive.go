@@ -28,15 +28,6 @@ func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) 
 	}
 	rows = append(rows, row{services, 64, false})
 
-	if db.name == "postgres" && !b.Brief {
-		other := b.postgres()
-		c, dsns := b.newTestbed("declared").startLedgers(ctx, other)
-		declareLocks(ctx, other, dsns)
-		_, declared, _ := c.interactive(other, dsns, c.keepLibrary())
-		declared.name += declaredLocks
-		rows = append(rows, row{declared, 64, false})
-	}
-
 	b.measureRows(ctx, rows...)
 	transferred(ctx, pools)
 }

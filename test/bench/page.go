@@ -41,7 +41,6 @@ func (r *results) quotients() []quotient {
 		{"Spring with Concordat / with Narayana, 1 client", r.rates(withConcordat, withNarayana, 1)},
 		{"Spring with Concordat / with Narayana, 64 clients", r.rates(withConcordat, withNarayana, 64)},
 		{"Spring with Concordat / with Narayana, ten reads", r.rates(withConcordat+withReads, withNarayana+withReads, requestCallers)},
-		{"interactive on postgres, declared / by hand, 64 clients", r.rates("postgres"+ownDatabases+declaredLocks, "postgres"+inSteps, 64)},
 	}
 
 	for _, db := range []string{"postgres", "mariadb"} {

@@ -4,8 +4,6 @@ import (
 	"context"
 	"database/sql"
 
-	"github.com/concordat-tx/concordat/participant/schema"
-	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	concordat "github.com/concordat-tx/concordat/sdk/go"
 )
 
@@ -21,39 +19,29 @@ const (
 	withReads      = ", ten reads"
 	requestByHand  = inSteps + withReads
 	requestLibrary = ownDatabases + withReads
-	// declaredLocks marks databases for which it is declared that only statements take advisory locks.
-	declaredLocks = ", declared"
 )
 
 // requestCost compares such transfers through sdk/go with a loop that sends the same statements by hand.
 func requestCost(ctx context.Context, b *bench, start func() *server) {
 	db := start()
-	library, pools := b.startRequests(ctx, db, "")
+	library, pools := b.startRequests(ctx, db)
 	byHand := &system{name: db.name + requestByHand, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
 		return db.commitByHand(ctx, pools, number, both, func(i int, conn *sql.Conn) error { return db.readAndWrite(ctx, conn, i, number) })
 	}}
 	rows := []row{{byHand, requestCallers, false}, {library, requestCallers, true}}
 
-	if db.name == "postgres" {
-		declared, _ := b.startRequests(ctx, start(), declaredLocks)
-		rows = append(rows, row{declared, requestCallers, true})
-	}
-
 	b.measureRows(ctx, rows...)
 	transferred(ctx, pools)
 }
 
-// startRequests starts a cluster with two ledgers. variant is empty or declaredLocks.
-func (b *bench) startRequests(ctx context.Context, db *server, variant string) (*system, [2]*sql.DB) {
-	c, dsns := b.newTestbed("requests"+variant).startLedgers(ctx, db)
-	if variant == declaredLocks {
-		declareLocks(ctx, db, dsns)
-	}
+// startRequests starts a cluster with two ledgers.
+func (b *bench) startRequests(ctx context.Context, db *server) (*system, [2]*sql.DB) {
+	c, dsns := b.newTestbed("requests").startLedgers(ctx, db)
 
 	pools, client := b.openPools(db, dsns), c.library(c.Nodes...)
 	wrapped := [2]*sql.DB{concordat.WrapDB(pools[0]), concordat.WrapDB(pools[1])}
 
-	s := c.system(db.name+requestLibrary+variant, nil, db.processes, nil)
+	s := c.system(db.name+requestLibrary, nil, db.processes, nil)
 	s.do = func(ctx context.Context, _ int, number uint64) error {
 		_, err := client.Transaction(ctx, func(ctx context.Context) error {
 			return inOrder(func(i int) error { return db.readAndWrite(ctx, wrapped[i], i, number) })
@@ -61,15 +49,6 @@ func (b *bench) startRequests(ctx context.Context, db *server, variant string) (
 		return err
 	}
 	return s, pools
-}
-
-// declareLocks does what 'concordat database setup --advisory-locks statements' does.
-func declareLocks(ctx context.Context, db *server, dsns [2]string) {
-	for _, dsn := range dsns {
-		admin := must(pgschema.Connect(ctx, db.asAdministrator(dsn), pgschema.Current))
-		check(schema.Setup(ctx, admin, schema.Options{AdvisoryLocks: "statements"}))
-		check(admin.Close())
-	}
 }
 
 // queryer is a pool or a connection.

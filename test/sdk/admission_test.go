@@ -9,6 +9,7 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/participant/schema"
 )
 
 // TestAdmission checks that a run which meets a restart or failover of its database has a conflict (L5). The cases change
@@ -78,6 +79,9 @@ var admissionCases = []Case{
 		commitsPlainly(c, p, x, "is busy")
 		c.Check(waits.IsSet(), "the caller has not waited for the commit of its branch")
 	}},
+
+	// This is here because it needs a database whose list of settings no other case uses.
+	{Name: "L6/the first listed setting takes effect under load, without an error or a retry", Layer: DatabaseRule, On: onPostgres, Run: listsFirstSetting},
 
 	{Name: "L5/a server that is not admitted yet is a conflict", Layer: DatabaseRule, Run: func(c *C) {
 		admit := suspendAdmission(c)
@@ -155,6 +159,48 @@ var admissionCases = []Case{
 		c.Script(Transaction(x.Exec(1)).With("max_retries", 0)).OK().Ran(1)
 		x.Is(102)
 	}},
+}
+
+// listsFirstSetting follows the guide while callers and services commit on connections that have met an empty list.
+func listsFirstSetting(c *C) {
+	const clients, commitsPerStage = 4, 40
+	name := Unique("app.setting")
+	setup := func(settings map[string]string) {
+		c.Must(c.A.Server.Process.Setup(c.Context(), c.A.Name, schema.Options{AgentUser: c.A.Name, Settings: settings}))
+	}
+	inherited := func() string { return c.Transaction(changeUnseen(name, "alice", true), valueOf(name)).OK().Last() }
+
+	var commits atomic.Int64
+	var stop atomic.Bool
+	stopped := c.Go(func() {
+		Concurrently(clients, func(i int) {
+			x := c.Row("a")
+			work := []Step{x.Exec(1), c.Call(x.Exec(1))}[i%2]
+			for balance := int64(101); !stop.Load() && !c.Failed(); balance++ {
+				c.Script(Transaction(work).With("max_retries", 0)).OK()
+				x.Is(balance)
+				commits.Add(1)
+			}
+		})
+	})
+	defer stopped()
+	defer stop.Store(true)
+	awaitCommits := func() {
+		enough := commits.Load() + commitsPerStage
+		c.Eventually("the load commits", func() bool { return commits.Load() >= enough })
+	}
+
+	awaitCommits()
+	c.Check(inherited() == "alice", "a setting is compared although it is not listed")
+
+	setup(map[string]string{name: "transaction"})
+	c.Check(inherited() == "unset", "the declaration does not apply to the next branch")
+	awaitCommits()
+
+	// The pool goes on as if the list had a row. The next application finds it empty.
+	c.A.Do(c, "DELETE FROM concordat.setting")
+	setup(nil)
+	awaitCommits()
 }
 
 // commitSlowly commits the prepared branch of an id, as an agent would, but waits for a standby while meanwhile runs.

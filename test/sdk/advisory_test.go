@@ -39,7 +39,7 @@ var sessionLockCases = []Case{
 			sessionLockIsFreed(c, lock)
 		}
 	}},
-	{Name: "L6/a session lock that no text shows fails the run, and does not stay in the pool", Layer: DatabaseRule, On: withSessions, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a session lock that no text shows fails the run, and does not stay in the pool", Layer: DatabaseRule, On: onInnoDB, BothRoles: true, Run: func(c *C) {
 		lock, view := Unique(""), Unique("locking")
 		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT take_lock(%s) AS taken", view, lock))
 		take := Query("b", "SELECT taken FROM "+view)
@@ -52,12 +52,49 @@ var sessionLockCases = []Case{
 			sessionLockIsFreed(c, lock)
 		}
 	}},
-	{Name: "L6/a transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, view := Unique(""), Unique("locking")
-		c.B.Define(c, fmt.Sprintf("CREATE VIEW %s AS SELECT pg_advisory_xact_lock(%s)::text AS taken", view, key))
+	{Name: "L6/a function's session lock stays on its connection in PostgreSQL, as the guide says", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		c.UseStrict()
+		hidden, own, x := Unique(""), Unique(""), c.Row("strict")
+		inStrict := func(function string) Step { return advisory(function, own).With("db", "strict") }
 
-		lastsUntilCommit(c, c.B, key, Begin("b", advisory("xact_lock", key)))
-		lastsUntilCommit(c, c.B, key, Begin("b", Query("b", "SELECT taken FROM "+view)))
+		c.Request(Query("strict", "SELECT take_lock("+hidden+")"), x.Exec(1)).OK()
+		x.Is(101)
+		c.Check(advisoryLockIsTaken(c, c.A, hidden), "the lock has ended")
+
+		// The next request that names an advisory lock finds it.
+		c.Request(inStrict("lock"), x.Exec(1), inStrict("unlock")).Fails("rollback-only", "still held")
+		sessionLockIsFreed(c, hidden)
+	}},
+	{Name: "L6/a statement's transaction lock lasts until the global commit, even in a branch that has not written", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key, y := Unique(""), c.Row("b")
+		lock := advisory("xact_lock", key)
+
+		lastsUntilCommit(c, c.B, key, Begin("b", lock))
+		lastsUntilCommit(c, c.B, key, lock, plainRead(y), plainRead(y))
+
+		// Only the first call of this hold shows the lock.
+		run := c.NewHoldingRun()
+		run.Call(Begin("b", lock)).OK()
+		run.Call(y.Read()).OK()
+		run.End("prepare").OK()
+		c.Check(advisoryLockIsTaken(c, c.B, key), "the lock has ended before the hold's commit")
+		run.Commit(1)
+	}},
+	{Name: "L6/a function's transaction lock lasts until the global commit only in a branch that writes", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		key, function, y := Unique(""), Unique("lock_order"), c.Row("b")
+		c.B.Define(c, "CREATE FUNCTION "+function+"() RETURNS text LANGUAGE sql AS 'SELECT pg_advisory_xact_lock("+key+")::text'")
+		lock := Begin("b", Query("b", "SELECT "+function+"()"))
+
+		lastsUntilCommit(c, c.B, key, lock, y.Add(1))
+
+		// The guide says that it ends early in a branch that only reads, and in a read beside a writer.
+		c.Serve(lock).OK().Answers(200, "none")
+		c.Check(!advisoryLockIsTaken(c, c.B, key), "a branch that only read has kept the lock")
+
+		hasEnded := c.Then(func() { c.Check(!advisoryLockIsTaken(c, c.B, key), "a read beside a writer has kept the lock") })
+		flush := y.Read() // a library may send the rollback of that read only with its next statement
+		c.Transaction(Begin("b", y.Add(1), separate(lock)), flush, hasEnded).OK()
+		y.Is(102)
 	}},
 	{Name: "L6/a session lock that the request releases lasts until the global commit", On: onPostgres, Run: func(c *C) {
 		for _, key := range []string{Unique(""), Unique("-900000000000"), Unique("-7, -")} {
@@ -113,6 +150,7 @@ var sessionLockCases = []Case{
 		}{
 			{"still held", []Step{lock}},
 			{"still held", []Step{lock, y.Add(1)}},
+			{"still held", []Step{y.Add(1), lock}},
 			{"still held", []Step{lock, lock, y.Add(1), unlock}},
 			{"ended before", []Step{rolledBack("b", lock, advisory("unlock_all", "")), Begin("b", lock, y.Add(1), unlock)}},
 			{"ended before", []Step{rolledBack("b", lock, unlock, unlock)}},
@@ -133,46 +171,7 @@ var sessionLockCases = []Case{
 			sessionLockIsFreed(c, key)
 		}
 	}},
-	{Name: "L6/a function's transaction lock in a read beside a writer fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
-		key, function, y := Unique(""), Unique("lock_order"), c.Row("b")
-		c.B.Define(c, "CREATE FUNCTION "+function+"() RETURNS text LANGUAGE sql AS 'SELECT pg_advisory_xact_lock("+key+")::text'")
-		beside := func(steps ...Step) Step { return Try(separate(Begin("b", steps...))) }
-
-		c.Request(Begin("b", y.Add(1), beside(Query("b", "SELECT "+function+"()")))).Fails("rollback-only", "overlap")
-		sessionLockIsFreed(c, key)
-
-		// The writer's own lock is not the reader's.
-		c.Request(Begin("b", y.Add(1), advisory("xact_lock", key), beside(y.Read()))).OK("101", "ok")
-		y.Is(101)
-	}},
-
-	// For database a, it is declared that only statements take advisory locks.
-	{Name: "L6/declared locks: the lock of a statement lasts until the global commit", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		key, x := Unique(""), c.Row("a")
-		inA := func(function string) Step { return advisory(function, key).With("db", "a") }
-
-		lastsUntilCommit(c, c.A, key, Begin("a", inA("xact_lock")))
-		lastsUntilCommit(c, c.A, key, inA("xact_lock"), plainRead(x), plainRead(x))
-		lastsUntilCommit(c, c.A, key, inA("lock"), inA("unlock"))
-
-		// Only the first call of this hold shows the lock.
-		run := c.NewHoldingRun()
-		run.Call(Begin("a", inA("xact_lock"))).OK()
-		run.Call(x.Read()).OK()
-		run.End("prepare").OK()
-		c.Check(advisoryLockIsTaken(c, c.A, key), "the lock has ended before the hold's commit")
-		run.Commit(1)
-	}},
-	{Name: "L6/declared locks: a session lock that is still held fails the run, and is released", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
-		key, x := Unique(""), c.Row("a")
-		lock, unlock := advisory("lock", key).With("db", "a"), advisory("unlock", key).With("db", "a")
-
-		for _, steps := range [][]Step{{lock}, {x.Add(1), lock}, {lock, x.Add(1)}, {lock, lock, x.Add(1), unlock}} {
-			c.Request(steps...).Fails("rollback-only", "still held")
-			sessionLockIsFreed(c, key)
-		}
-	}},
-	{Name: "L6/declared locks: a session lock from before the request stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a session lock from before the request stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
 		key := Unique("")
 		setSession(c, "DO 'BEGIN PERFORM pg_advisory_lock("+key+"); END'", "DO 'BEGIN PERFORM pg_advisory_unlock("+key+"); END'") // as a connect hook would
 		x := c.Row("strict")

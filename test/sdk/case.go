@@ -45,6 +45,8 @@ type Case struct {
 	Once bool
 	// Alone is for a case that exhausts the pools, or makes hundreds of requests in one run. No other case uses the application meanwhile.
 	Alone bool
+	// Declares is for a case that declares settings in the database a, which it must not do with -listing b.
+	Declares bool
 	// Thorough is for a case that costs too much for 'make check'. It runs only with -all.
 	Thorough bool
 	Run      func(c *C)

@@ -128,10 +128,13 @@ func (d *Database) Define(t testing.TB, statements ...string) {
 }
 
 // Declare makes the branches of a PostgreSQL database compare a setting. The scope is "transaction", "session", or empty
-// for a name that setup has only found.
+// for a name that setup has only found. Unlike setup, it does not also list the names in the objects of other cases.
 func (d *Database) Declare(t testing.TB, setting, scope string) {
 	t.Helper()
 	d.Do(t, fmt.Sprintf("INSERT INTO concordat.setting VALUES ('%s', nullif('%s', ''))", setting, scope))
+	if d.Column(t, "SELECT concordat.lists_settings()")[0] == "false" {
+		d.Do(t, "CREATE OR REPLACE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE RETURN true")
+	}
 }
 
 // Do runs a statement.

@@ -119,7 +119,7 @@ var faults = []fault{
 		MariaDB, "H3/a later call that fails, panics or loses its response leaves nothing", "want the results"},
 	{"a ticket works in another run", also(inHold+"holder.go", "found.run == run.Name()"),
 		Postgres, "H3/an unknown step, or that of another run, never begins a branch", "lost-hold"},
-	{"a tenant reaches the next call", unless(inLocalTx+"calls.go", "b.Dialect.Settings != nil"),
+	{"a tenant reaches the next call", unless(inLocalTx+"calls.go", "b.TracksSettings"),
 		Postgres, "H3/leaks: a session's tenant reaches neither the next call nor the pool", "want the results"},
 	{"a caller submits without the work of a hold", unless(inHold+"tickets.go", "t.State != wire.Done"),
 		Postgres, "H5/a caller submits only if every ticket is done", "want an error of kind rollback-only"},
@@ -172,7 +172,7 @@ var splits = []fault{
 	{name: "a holder keeps the steps after the ticket's", edits: before(inHold+"steps.go", "if i < 0 || h.ctx.Err() != nil", "i = len(h.steps) - 1")},
 	{name: "the writes of a failed call stay in its hold", edits: before(inRequest+"held.go", "return b.RollbackCall(ctx)", "return nil")},
 	{name: "a lost hold begins anew", edits: before(inHold+"holder.go", "return nil, scope.Failures.Fail(hasEnded())", "return h.begin(scope, cancel)")},
-	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, `statements := []string{"ROLLBACK"}`, `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
+	{name: "a failed request commits in PostgreSQL", edits: before(postgresFile, "if p.b.SentSessionLock {", `_ = p.b.Exec(ctx, "CLOSE ALL", "COMMIT")`)},
 	{name: "an unanswered Submit counts as refused", edits: append(
 		also(inCluster+"repeat.go", "!err.resend()"), replace(commitFile, "case !submit.Sent:", "case FAULT: r.Settle(false); return result, true, err.AsError(t.ID, nil); case !submit.Sent:")...)},
 }

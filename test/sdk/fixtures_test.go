@@ -5,15 +5,15 @@ import (
 	"testing"
 )
 
-// defineFixtures creates the objects that several cases share. Only b has functions that hide a setting, a
-// session lock or a notification.
+// defineFixtures creates the objects that several cases share. Only the database of -listing declares the settings that
+// the functions hide.
 func defineFixtures(t testing.TB, a, b *Database) {
 	const credit = "UPDATE accounts SET balance = balance + amount WHERE id = account"
 	if a.Server.Engine != Postgres {
 		for _, d := range []*Database{a, b} {
 			d.Define(t, "CREATE FUNCTION credit(account bigint, amount bigint) RETURNS int MODIFIES SQL DATA BEGIN "+credit+"; RETURN 1; END")
+			d.Define(t, "CREATE FUNCTION take_lock(name varchar(64)) RETURNS int READS SQL DATA RETURN GET_LOCK(name, 0)")
 		}
-		b.Define(t, "CREATE FUNCTION take_lock(name varchar(64)) RETURNS int READS SQL DATA RETURN GET_LOCK(name, 0)")
 		return
 	}
 
@@ -27,15 +27,16 @@ func defineFixtures(t testing.TB, a, b *Database) {
 			INSERT INTO documents VALUES ('alice'), ('bob');
 			ALTER TABLE documents ENABLE ROW LEVEL SECURITY, FORCE ROW LEVEL SECURITY;
 			CREATE POLICY own ON documents USING (owner IN (current_setting('app.tenant', true), current_setting('app.login', true), current_setting('app.customer', true)))`)
+		d.Define(t,
+			"CREATE FUNCTION log_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, true); RETURN 1; END $$",
+			"CREATE FUNCTION choose_customer(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.customer', who, false); RETURN 1; END $$",
+			"CREATE FUNCTION take_lock(id bigint) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(id); RETURN 1; END $$",
+			"CREATE FUNCTION announce() RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_notify('orders', ''); RETURN 1; END $$")
 	}
 
-	b.Declare(t, "app.login", "transaction")
-	b.Declare(t, "app.customer", "session")
-	b.Define(t,
-		"CREATE FUNCTION log_in(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.login', who, true); RETURN 1; END $$",
-		"CREATE FUNCTION choose_customer(who text) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM set_config('app.customer', who, false); RETURN 1; END $$",
-		"CREATE FUNCTION take_lock(id bigint) RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_advisory_lock(id); RETURN 1; END $$",
-		"CREATE FUNCTION announce() RETURNS int LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_notify('orders', ''); RETURN 1; END $$")
+	declaring := map[string]*Database{"a": a, "b": b}[*listing]
+	declaring.Declare(t, "app.login", "transaction")
+	declaring.Declare(t, "app.customer", "session")
 }
 
 // clerkRole is a role that the user of a PostgreSQL database can switch to.

@@ -24,7 +24,7 @@ var misleadingComments = []string{
 	"-- set_config('app.login', '', false) and set_config('app.customer', '', true) would be wrong here.",
 }
 
-// generateFunctions creates functions for the database b.
+// generateFunctions creates functions for the database b. It has those with a declared scope only if it lists settings.
 func generateFunctions(t testing.TB, b *Database) storedFunctions {
 	random := rand.New(rand.NewPCG(0, seed.Value))
 	define := func(statement string) (name string) {
@@ -47,9 +47,9 @@ func generateFunctions(t testing.TB, b *Database) storedFunctions {
 	}
 
 	define("SET LOCAL search_path = public") // no handler calls it
-	return storedFunctions{
-		logIn:    setters("app.login", true),
-		customer: setters("app.customer", false),
-		schema:   []string{define("SET search_path = tenant, public")},
+	functions := storedFunctions{schema: []string{define("SET search_path = tenant, public")}}
+	if *listing == "b" {
+		functions.logIn, functions.customer = setters("app.login", true), setters("app.customer", false)
 	}
+	return functions
 }

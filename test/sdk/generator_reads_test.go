@@ -13,7 +13,7 @@ import (
 // laneViews are views whose query looks like a plain read.
 type laneViews struct {
 	credit string // adds to the lane's first row
-	logIn  string // sets app.login, whose scope only database b declares
+	logIn  string // sets app.login, whose scope only the database of -listing declares
 }
 
 func (l *lane) defineViews(t testing.TB) {

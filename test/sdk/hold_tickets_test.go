@@ -207,14 +207,14 @@ func ordinaryBetweenCalls(c *C, service *App) {
 
 var leakCases = []Case{
 	{Name: "H3/leaks: a local tenant does not reach the next call", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
-		for _, set := range []Step{setLocalTenant("a", "alice"), Query("a", "SELECT set_config('app.tenant', 'alice', true)"), Query("b", "SELECT log_in('alice')")} {
+		for _, set := range []Step{setLocalTenant("b", "alice"), Query("b", "SELECT set_config('app.tenant', 'alice', true)"), Query(*listing, "SELECT log_in('alice')")} {
 			pool := set["db"].(string)
 			asAlice, anonymous := c.Call(Begin(pool, set, visibleDocuments(pool))), c.Call(visibleDocuments(pool))
 			c.Holding(asAlice, anonymous, asAlice, anonymous).OK("alice", "nothing", Any, "alice", "nothing")
 		}
 	}},
 	{Name: "H3/leaks: a session's tenant reaches neither the next call nor the pool", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
-		for _, set := range []Step{Exec("a", "SET app.tenant = 'alice'"), Query("b", "SELECT choose_customer('alice')")} {
+		for _, set := range []Step{Exec("b", "SET app.tenant = 'alice'"), Query(*listing, "SELECT choose_customer('alice')")} {
 			pool := set["db"].(string)
 			x, visible := c.Row(pool), visibleDocuments(pool)
 			asAlice := c.Call(x.Add(1), Begin(pool, set, visible))
@@ -229,8 +229,8 @@ var leakCases = []Case{
 		}
 	}},
 	{Name: "H3/leaks: a tenant that a function sets for the session does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
-		visible := visibleDocuments("b")
-		asAlice := c.Call(Begin("b", Query("b", "SELECT choose_customer('alice')"), visible))
+		visible := visibleDocuments(*listing)
+		asAlice := c.Call(Begin(*listing, Query(*listing, "SELECT choose_customer('alice')"), visible))
 		c.Holding(asAlice, c.Call(visible), asAlice, c.Call(visible)).OK("alice", "nothing", Any, "alice", "nothing")
 		c.Holding(asAlice).OK("alice")
 		for range poolSize {
@@ -238,9 +238,9 @@ var leakCases = []Case{
 		}
 	}},
 	{Name: "H3/leaks: a role does not reach the next call", Layer: DatabaseRule, On: []Engine{Postgres}, Alone: true, Run: func(c *C) {
-		user := Query("a", "SELECT concat(current_user)")
+		user := Query("b", "SELECT concat(current_user)")
 		for _, set := range []string{"SET LOCAL ROLE ", "SET ROLE "} {
-			c.Holding(c.Call(Begin("a", Exec("a", set+clerkRole(c.A)), user)), c.Call(user)).OK(clerkRole(c.A), c.A.Name)
+			c.Holding(c.Call(Begin("b", Exec("b", set+clerkRole(c.B)), user)), c.Call(user)).OK(clerkRole(c.B), c.B.Name)
 		}
 	}},
 	{Name: "H3/leaks: a user variable reaches neither the next call nor the pool", Layer: DatabaseRule, On: onInnoDB, Alone: true, Run: func(c *C) {

@@ -28,7 +28,7 @@ var roundTrips = map[string][]trips{
 		{variant: "jdbc+servlet+httpclient", engine: MariaDB, without: 11, caller: 20, service: 19},
 	},
 	"python": {
-		{variant: "django+wsgi+requests", engine: Postgres, without: 11, caller: 16, service: 15},
+		{variant: "django+wsgi+requests", engine: Postgres, without: 11, caller: 15, service: 14},
 		// SQLAlchemy puts each of the eleven statements into a local transaction.
 		{variant: "sqlalchemy-asyncio+fastapi+httpx", engine: MariaDB, without: 33, caller: 55, service: 51},
 	},

@@ -118,6 +118,7 @@ func setLocalTenant(pool, tenant string) Step {
 }
 
 // newSetting returns a custom setting that the branches of database a compare. An empty scope is not declared.
+// The case must have Declares.
 func newSetting(c *C, scope string) string {
 	name := Unique("app.setting")
 	c.A.Declare(c, name, scope)
@@ -169,10 +170,10 @@ var tenantCases = []Case{
 	}},
 	{Name: "L6/a tenant of row-level security ends with its local transaction", On: onPostgres, BothRoles: true, Run: func(c *C) {
 		for _, set := range []Step{
-			setLocalTenant("a", "alice"),
-			Query("a", "SELECT set_config('app.tenant', 'alice', true)"),
-			Exec("a", "DO $$ BEGIN SET LOCAL app.tenant = 'alice'; END $$"),
-			Query("b", "SELECT log_in('alice')"),
+			setLocalTenant("b", "alice"),
+			Query("b", "SELECT set_config('app.tenant', 'alice', true)"),
+			Exec("b", "DO $$ BEGIN SET LOCAL app.tenant = 'alice'; END $$"),
+			Query(*listing, "SELECT log_in('alice')"),
 		} {
 			pool := set["db"].(string)
 			visible := visibleDocuments(pool)
@@ -196,7 +197,7 @@ var tenantCases = []Case{
 		c.Transaction(computed).OK("alice")
 		c.Transaction(computed, Try(visibleDocuments("a"))).Fails("rollback-only", "literal")
 	}},
-	{Name: "L6/a hidden change of a setting needs a declared scope", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a hidden change of a setting needs a declared scope", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		listed := newSetting(c, "")
 		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(c.A), listed: "alice"} {
 			for _, local := range []bool{true, false} {
@@ -209,7 +210,36 @@ var tenantCases = []Case{
 			}
 		}
 	}},
-	{Name: "L6/a hidden change that is declared for the transaction ends with it", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/without a list, a hidden change of role or search_path fails only a branch that writes", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+		x := c.Row(notListing())
+		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.db)} {
+			change := func(local bool) Step { return Begin(x.pool, changeUnseen(name, value, local).With("db", x.pool)) }
+			for _, local := range []bool{true, false} {
+				c.Request(change(local), x.Exec(1)).Fails("rollback-only", "Declare its scope", "--setting "+name+"=")
+				c.Request(x.Exec(1), change(local)).Fails("rollback-only", "Declare its scope")
+				c.Request(change(local).With("end", "rollback"), x.Exec(1)).OK()
+			}
+
+			// The guide says that this is not noticed.
+			c.Request(change(true), Query(x.pool, "SELECT current_setting('"+name+"')")).OK(value)
+		}
+		x.Is(104)
+	}},
+	{Name: "L6/without a list, a statement may change role and search_path in a branch that writes", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+		x := c.Row(notListing())
+		for name, value := range map[string]string{"search_path": "tenant, public", "role": clerkRole(x.db)} {
+			assignment := name + " = " + value
+			c.Request(Begin(x.pool, Exec(x.pool, "SET LOCAL "+assignment), x.Exec(1))).OK()
+			c.Request(onConnection(x.pool, Exec(x.pool, "SET "+assignment), x.Exec(1), Exec(x.pool, "RESET "+name))).OK()
+		}
+		x.Is(104)
+	}},
+	{Name: "H3/leaks: without a list, a call's hidden search_path lets no later call commit a write", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+		x := c.Row(notListing())
+		change := Begin(x.pool, changeUnseen("search_path", "tenant, public", true).With("db", x.pool))
+		c.Holding(c.Call(x.Exec(1), change), c.Call(x.Exec(1))).Fails("rollback-only")
+	}},
+	{Name: "L6/a hidden change that is declared for the transaction ends with it", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		name := newSetting(c, "transaction")
 		change, value := changeUnseen(name, "alice", true), valueOf(name)
 		c.Request(Begin("a", change, value), value, change, value).OK("alice", "unset", Any, "unset")
@@ -220,12 +250,12 @@ var tenantCases = []Case{
 		enter := Query("a", "SELECT "+function+"('"+strings.TrimPrefix(name, "app.")+"')")
 		c.Request(Begin("a", enter, Exec("a", "SET LOCAL "+name+" = 'carol'"), value), value).OK("carol", "unset")
 	}},
-	{Name: "L6/a hidden change ends with the value that a statement has given the session", Layer: DatabaseRule, On: []Engine{Postgres}, Run: func(c *C) {
+	{Name: "L6/a hidden change ends with the value that a statement has given the session", Layer: DatabaseRule, On: []Engine{Postgres}, Declares: true, Run: func(c *C) {
 		name := newSetting(c, "transaction")
 		set, value := Exec("a", "SET "+name+" = 'alice'"), valueOf(name)
 		c.Transaction(Begin("a", set, changeUnseen(name, "bob", true), value), Begin("a", value)).OK("bob", "alice") // JPA keeps the connection of its transactions
 	}},
-	{Name: "L6/a hidden change that is declared for the session stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Run: func(c *C) {
+	{Name: "L6/a hidden change that is declared for the session stays", Layer: DatabaseRule, On: []Engine{Postgres}, BothRoles: true, Declares: true, Run: func(c *C) {
 		c.UseStrict()
 		name, x := newSetting(c, "session"), c.Row("strict")
 		change, value := changeUnseen(name, "alice", false).With("db", "strict"), valueOf(name).With("db", "strict")
@@ -236,7 +266,7 @@ var tenantCases = []Case{
 		c.Script(Local(value)).OK("alice")
 		x.Is(101)
 	}},
-	{Name: "L6/overlapping transactions keep their own hidden settings", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+	{Name: "L6/overlapping transactions keep their own hidden settings", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		name, x := newSetting(c, "transaction"), c.Row("a")
 		value := valueOf(name)
 		writer := Begin("a", value, changeUnseen(name, "bob", true), x.Add(1), outer("a", value), value)
@@ -244,11 +274,11 @@ var tenantCases = []Case{
 		c.Transaction(Begin("a", enter, separate(writer), value), value).OK("unset", Any, "alice", "bob", "alice", "unset")
 		x.Is(101)
 	}},
-	{Name: "L6/a read beside a writer cannot lose a hidden change of the session", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+	{Name: "L6/a read beside a writer cannot lose a hidden change of the session", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		choose := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, "session"), "alice", false))
 		c.Transaction(Begin("a", c.Row("a").Add(1), Try(separate(Begin("a", choose))))).Fails("rollback-only", "overlap")
 	}},
-	{Name: "H3/leaks: a hidden change without a declared scope fails the run", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+	{Name: "H3/leaks: a hidden change without a declared scope fails the run", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		name, x := newSetting(c, ""), c.Row("a")
 		change := c.Call(x.Add(1), Begin("a", changeUnseen(name, "alice", false)))
 		c.Holding(change, Try(c.Call(valueOf(name)))).Fails("rollback-only", "Declare its scope")

@@ -121,7 +121,7 @@ var sharedReadCases = []Case{
 			c.Request(read, view, read, Try(failing)).Fails("rollback-only", "a read has written")
 		}
 	}},
-	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {
+	{Name: "L1/shared reads: a view that changes a setting fails the run", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Declares: true, Run: func(c *C) {
 		x := c.Row("a")
 		for scope, local := range map[string]bool{"transaction": true, "session": false} {
 			change := Query("a", "SELECT * FROM "+viewThatSets(c, newSetting(c, scope), "alice", local))
@@ -129,7 +129,7 @@ var sharedReadCases = []Case{
 			c.Request(change, plainRead(x), Try(x.Add(1))).Fails("rollback-only", "shared its savepoint")
 		}
 	}},
-	{Name: "L1/shared reads: a view that writes or changes a setting fails a held call too", Layer: DatabaseRule, On: onPostgres, Run: func(c *C) {
+	{Name: "L1/shared reads: a view that writes or changes a setting fails a held call too", Layer: DatabaseRule, On: onPostgres, Declares: true, Run: func(c *C) {
 		x := c.Row("a")
 		read, failing := plainRead(x), Try(failingReads("a")[0])
 		c.Holding(c.Call(read), c.Call(creditThroughView(c, x, 1), failing)).Fails("rollback-only", "a read has written")

@@ -12,7 +12,6 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
-	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 	"github.com/concordat-tx/concordat/test/support/skip"
@@ -22,6 +21,7 @@ var (
 	languages = flag.String("languages", "go", "the libraries to test, separated by commas, or all")
 	databases = flag.String("databases", "postgres,mariadb", "the servers to test on, separated by commas: postgres, mariadb, mysql")
 	all       = flag.Bool("all", false, "run each case in every combination of variant and database, and the slow tests")
+	listing   = flag.String("listing", "a", "the database, a or b, whose table concordat.setting has rows in PostgreSQL; that of the other is empty")
 	targets   = flag.Int("targets", 1, "how many applications are tested at a time")
 	width     = flag.Int("cases", min(12, 3*runtime.GOMAXPROCS(0)), "how many cases run at a time in each application")
 )
@@ -39,6 +39,14 @@ var (
 	// A session behind pgbouncer has no settings of its own.
 	withSessions = []Engine{Postgres, MariaDB, MySQL}
 )
+
+// notListing returns the pool whose database lists no settings.
+func notListing() string {
+	if *listing == "a" {
+		return "b"
+	}
+	return "a"
+}
 
 // kv is the name of a KV participant.
 const kv = "kv"
@@ -65,9 +73,6 @@ func install(t *testing.T, nodes int, engines ...Engine) installation {
 	for _, server := range started {
 		name := string(server.Engine)
 		a, b := server.NewDatabase(t, name+"-a", name+"-strict"), server.NewDatabase(t, name+"-b")
-		if server.Engine == Postgres { // b keeps the default, so that the cases meet both
-			must(t, server.Process.Setup(t.Context(), a.Name, schema.Options{AgentUser: a.Name, AdvisoryLocks: "statements"}))
-		}
 		in.databases[server.Engine], list = [2]*Database{a, b}, append(list, a, b)
 	}
 	in.databases[Pgbouncer] = in.databases[Postgres]
@@ -184,6 +189,13 @@ func TestSuite(t *testing.T) {
 	limited(*targets, tests)
 	if !t.Failed() {
 		in.Audit(t)
+	}
+
+	if pair, ok := in.databases[Postgres]; ok {
+		empty := map[string]*Database{"a": pair[0], "b": pair[1]}[notListing()]
+		if listed := empty.Column(t, "SELECT name FROM concordat.setting"); len(listed) > 0 {
+			t.Errorf("a case has listed %q in the database %s, so later ones have not met an empty table", listed, notListing())
+		}
 	}
 }
 

@@ -166,7 +166,6 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 		return p.Plan, nil
 	}
 
-	p.Require(options.AdvisoryLocks == "", "--advisory-locks is only for PostgreSQL")
 	p.Require(len(options.Settings) == 0, "--setting is only for PostgreSQL: here, no setting ends with its transaction")
 
 	p.Add(sqlSession)

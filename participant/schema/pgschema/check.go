@@ -128,13 +128,30 @@ func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (compl
 	f.Check(complete, pb.Finding_BROKEN, "schema concordat", fmt.Sprint("version ", installed.Version),
 		"a routine is missing or was changed", "run "+schema.SetupCommand)
 
-	if err := diagnoseAdvisoryLocks(ctx, conn, f); err != nil {
+	if err := checkAdvisoryLocks(ctx, conn, f); err != nil {
 		return false, err
 	}
 	if err := diagnoseSettings(ctx, conn, f); err != nil {
 		return false, err
 	}
 	return complete, checkPublications(ctx, conn, f, pb.Finding_ADVICE, "")
+}
+
+// sqlObjectName names the object id of a catalog, such as "function public.log_in(text)" or "view public.orders".
+// One that another session has just dropped has no name.
+const sqlObjectName = `left(regexp_replace(coalesce(pg_describe_object(catalog, id, 0), 'a dropped object'), '^rule _RETURN on ', ''), 200)`
+
+// objects are values of sqlObjectName, in any order and perhaps repeated.
+type objects []string
+
+// String lists the objects for a finding. It limits their number, because any role that may create a function can add some.
+func (o objects) String() string {
+	const limit = 20
+	names := slices.Compact(slices.Sorted(slices.Values(o)))
+	if len(names) > limit {
+		return fmt.Sprintf("%s and %d more", strings.Join(names[:limit], ", "), len(names)-limit)
+	}
+	return strings.Join(names, ", ")
 }
 
 // checkPublications looks for logical replication of Concordat's tables.

@@ -1,24 +1,23 @@
 package pgschema
 
-// A function, trigger or view can take an advisory lock that no statement's text shows. Only pg_locks tells, and reading
-// it is slow on a busy server. So the administrator may declare that the database has no such code. Setup and doctor
-// search the source code to check that declaration, but never make it.
+// A branch keeps only the advisory locks that its statements name. Finding those of a function, trigger or view would
+// need pg_locks in every branch, which is slow on a busy server. So setup and doctor name the code that takes one.
 
 import (
 	"context"
-	"strings"
 
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
-	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
-// sqlLockingCode names up to five objects whose code seems to take an advisory lock. Parsed code has a function's oid
-// instead of its name.
-const sqlLockingCode = `WITH calls (pattern) AS (
-	SELECT ':funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE proname ~ '^pg_(try_)?advisory' AND pronamespace = 'pg_catalog'::regnamespace
+// sqlLockingCode returns the objects whose code seems to take a session lock, and those for a transaction lock. Parsed
+// code has a function's oid instead of its name. Unlike sqlSettingUses it prints no code, and so waits for no table.
+const sqlLockingCode = `WITH kinds (kind, name) AS (VALUES ('session', 'pg_(try_)?advisory_lock'), ('transaction', 'pg_(try_)?advisory_xact_lock')),
+calls (kind, pattern) AS MATERIALIZED (
+	SELECT kind, name || '|:funcid (' || string_agg(oid::text, '|') || ') ' FROM kinds, pg_proc
+	WHERE proname ~ name AND pronamespace = 'pg_catalog'::regnamespace GROUP BY kind, name
 ),
 code (catalog, id, source) AS (
 	SELECT tableoid, oid, concat(prosrc, prosqlbody, proargdefaults) COLLATE "C" FROM pg_proc WHERE pronamespace IS DISTINCT FROM to_regnamespace('concordat')
@@ -28,49 +27,34 @@ code (catalog, id, source) AS (
 	UNION ALL SELECT tableoid, oid, conbin::text FROM pg_constraint
 	UNION ALL SELECT tableoid, oid, tgqual::text FROM pg_trigger
 )
-SELECT pg_describe_object(catalog, id, 0) FROM code, calls
-WHERE id >= 16384 AND (source ~* 'pg_(try_)?advisory' OR source ~ pattern) -- lower ones are built in
-ORDER BY 1 LIMIT 5`
+SELECT array_agg(` + sqlObjectName + `) FILTER (WHERE kind = 'session'), array_agg(` + sqlObjectName + `) FILTER (WHERE kind = 'transaction')
+FROM code, calls WHERE id >= 16384 AND source ~* pattern -- lower ones are built in`
 
-// checkAdvisoryLocks adds a finding if the source code contradicts the declaration that it takes no advisory lock.
+// checkAdvisoryLocks adds a finding for each kind of advisory lock that the database's code seems to take.
 func checkAdvisoryLocks(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	rows, _ := conn.Query(ctx, sqlLockingCode, pgx.QueryExecModeExec) // CollectRows returns the error
-	objects, err := pgx.CollectRows(rows, pgx.RowTo[string])
-
-	if len(objects) > 0 {
-		f.Check(false, pb.Finding_ADVICE, "advisory locks", "", "it is declared that only the applications' statements take them, but so does, it seems: "+
-			strings.Join(objects, ", ")+". Such a lock may end before the global commit, or stay on a pooled connection, without an error",
-			"run "+schema.SetupCommand+" with --advisory-locks anywhere")
-	}
-	return err
-}
-
-// diagnoseAdvisoryLocks checks the declaration that the database has.
-func diagnoseAdvisoryLocks(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
-	var mayLock bool
-	if err := conn.QueryRow(ctx, "SELECT concordat.code_may_lock()", pgx.QueryExecModeExec).Scan(&mayLock); err != nil || mayLock {
+	var forSession, forTransaction objects
+	if err := conn.QueryRow(ctx, sqlLockingCode, pgx.QueryExecModeExec).Scan(&forSession, &forTransaction); err != nil {
 		return err
 	}
-	return checkAdvisoryLocks(ctx, conn, f)
+
+	if len(forSession) > 0 {
+		f.Check(false, pb.Finding_ADVICE, "session-level advisory locks", "", "the code of "+forSession.String()+" seems to take one, which a branch does not see. "+
+			"Without an error, the lock ends before the global commit if the code releases it, and otherwise stays on the pooled connection",
+			"if distributed transactions run that code, let the application send pg_advisory_lock and pg_advisory_unlock as statements instead, or use pg_advisory_xact_lock")
+	}
+	if len(forTransaction) > 0 {
+		f.Check(false, pb.Finding_ADVICE, "transaction-level advisory locks", "", "the code of "+forTransaction.String()+" seems to take one, which a branch does not see. "+
+			"Without an error, the lock ends before the global commit in a branch that only reads, and in a read while another local transaction of the request has written and is still open",
+			"if distributed transactions run that code in such a read, let the application send pg_advisory_xact_lock as a statement instead, and run its local transactions one after the other. "+
+				"A trigger needs no change, because it runs in a write")
+	}
+	return nil
 }
 
-// planAdvisoryLocks records the administrator's declaration, and checks the one that will apply.
-func (p *planner) planAdvisoryLocks(ctx context.Context) (err error) {
-	where := p.options.AdvisoryLocks
-	p.Require(where == "" || where == "anywhere" || where == "statements", "--advisory-locks must be anywhere or statements, got %q", where)
-
-	if where != "" {
-		p.Add("CREATE OR REPLACE FUNCTION concordat.code_may_lock() RETURNS boolean IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$ SELECT %t $$",
-			where != "statements")
-	}
-
+// noteAdvisoryLocks adds those findings to the plan.
+func (p *planner) noteAdvisoryLocks(ctx context.Context) error {
 	var findings sqlbranch.Findings
-	switch {
-	case where == "statements":
-		err = checkAdvisoryLocks(ctx, p.conn, &findings)
-	case where == "" && p.From > 0:
-		err = diagnoseAdvisoryLocks(ctx, p.conn, &findings)
-	}
+	err := checkAdvisoryLocks(ctx, p.conn, &findings)
 	p.Note(findings)
 	return err
 }

@@ -14,13 +14,18 @@
 --
 -- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
 --
+-- Cost: every branch runs begin_branch and mark_branch, so their usual path has only one query, the marker's INSERT. A
+-- branch checks what its statements name, and what setup has found in the database's code. It does not search for more.
+--
 -- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
 -- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds
 -- no dynamic SQL, and touches no table of an application.
 --
 -- Names: a role that may create objects on the caller's search path could replace a function, an operator or a type by
--- its own, and so run code as the caller. Therefore a routine fixes its search path. The few that must see or change the
--- caller's path are in LANGUAGE sql and qualify every name. TestRoutinesIgnoreTheSearchPath checks both rules.
+-- its own, and so run code as the caller. Therefore a routine fixes its search path. A few cannot, because they must see
+-- or change the caller's path, or because PostgreSQL should inline them. Those are in LANGUAGE sql and qualify every name.
+-- TestRoutinesIgnoreTheSearchPath checks both rules. Libraries leave out each argument caller_path, whose default is
+-- computed before the routine fixes its own path.
 --
 -- All their settings and locks end with the branch, so the routines work through a pooler in transaction mode.
 -- 'concordat database setup' installs the routines. Later versions keep the signatures of those that begin, end and
@@ -29,12 +34,23 @@
 -- Lowers a timeout for this transaction, unless the application has chosen a shorter one. A setting of 0 is no limit.
 -- Returns the new value, or NULL if nothing has changed.
 CREATE OR REPLACE FUNCTION concordat.shorten_timeout(setting text, milliseconds integer)
-RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	RETURN CASE WHEN current_setting(setting)::interval NOT BETWEEN interval '1 ms' AND milliseconds::float8 * interval '1 ms'
-		THEN set_config(setting, greatest(milliseconds, 1)::text, true)
-	END;
-END
+RETURNS text LANGUAGE sql AS $$
+	SELECT CASE WHEN pg_catalog.current_setting(setting) OPERATOR(pg_catalog.=) '0'
+			OR pg_catalog.current_setting(setting)::interval OPERATOR(pg_catalog.>) (interval '1 ms' OPERATOR(pg_catalog.*) milliseconds)
+		THEN pg_catalog.set_config(setting, greatest(milliseconds, 1)::pg_catalog.text, true)
+	END
+$$;
+
+-- The key of a run's advisory lock: the first 64 bits of its SHA-256. By it, the agent also finds a session whose run has ended.
+CREATE OR REPLACE FUNCTION concordat.lock_key(run text)
+RETURNS bigint LANGUAGE sql AS $$
+	SELECT pg_catalog.textcat('x', pg_catalog.encode(pg_catalog.sha256(pg_catalog.textsend(run)), 'hex'))::bit(64)::bigint
+$$;
+
+-- The two settings that decide whose tables a statement reaches, in the form of concordat.expected_settings.
+CREATE OR REPLACE FUNCTION concordat.role_and_path(caller_path text)
+RETURNS jsonb LANGUAGE sql AS $$
+	SELECT pg_catalog.jsonb_build_object('role', pg_catalog.current_setting('role'), 'search_path', caller_path)
 $$;
 
 -- The query of the commit guard: see begin_branch.
@@ -46,31 +62,16 @@ BEGIN
 END
 $$;
 
--- Whether the current role may read a setting. Some are only for administrators, and branches do not compare those.
-CREATE OR REPLACE FUNCTION concordat.may_read(setting text)
-RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	PERFORM current_setting(setting, true);
-	RETURN true;
-EXCEPTION WHEN insufficient_privilege THEN
-	RETURN false;
-END
-$$;
-
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
--- version is that of the schema for which the library was made. Libraries leave out caller_path, whose default is
--- computed before the routine fixes its own path.
+-- version is that of the schema for which the library was made.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
 	caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	schema_version CONSTANT integer := 1;
 	oldest_library CONSTANT integer := 1;
-	-- The first 64 bits of the run's SHA-256. By this lock, the agent also finds a session whose run has ended.
-	run_lock CONSTANT bigint := ('x' || encode(sha256(textsend(run)), 'hex'))::bit(64)::bigint;
 	timeout_lock CONSTANT integer := 1668247156; -- "cont" in ASCII
-	admitted boolean;
-	compared jsonb;
+	unused text; -- an assignment is much cheaper than PERFORM, which runs a query
 BEGIN
 	IF version > schema_version THEN
 		RAISE 'concordat: the library needs schema version %, and the database has %. Upgrade the database with ''concordat database setup'' of a newer release',
@@ -84,39 +85,33 @@ BEGIN
 
 	-- A second branch of the same run would not see the writes of the first. The first still holds this lock, even when
 	-- it is prepared. Branches that were declared independent of each other share it.
-	IF independent THEN
-		admitted := pg_try_advisory_xact_lock_shared(run_lock);
-	ELSE
-		admitted := pg_try_advisory_xact_lock(run_lock);
-	END IF;
-	IF NOT admitted THEN
+	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(concordat.lock_key(run)) ELSE pg_try_advisory_xact_lock(concordat.lock_key(run)) END) THEN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent',
 			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
 	END IF;
 
-	BEGIN
-		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO compared FROM concordat.setting;
-	EXCEPTION WHEN insufficient_privilege THEN -- rare, and asking about each name is slower
-		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO compared FROM concordat.setting WHERE concordat.may_read(name);
-	END;
-	compared := compared || jsonb_build_object('role', current_setting('role'), 'search_path', caller_path);
-
-	PERFORM
-		-- For the routines that compare settings: see classify_changes and end_call.
-		set_config('concordat.expected_settings', compared::text, true),
-		set_config('concordat.session_settings', compared::text, true),
+	unused := concat(
 		-- "ID:RUN TIMEOUT PARTICIPANT", for the later steps. If they miss it, the application has ended the transaction.
 		set_config('concordat.branch', concat(run, ' ', timeout, ' ', participant), true),
-		set_config('concordat.run_lock', run_lock::text, true), -- for advisory_locks
 		-- The agent reads the timeout from pg_locks, and ends a session whose branch outlives it.
 		pg_try_advisory_xact_lock_shared(timeout_lock, timeout),
 		-- These free the locks of a stuck application even while no agent runs.
 		concordat.shorten_timeout('lock_timeout', lock_timeout),
 		concordat.shorten_timeout('statement_timeout', timeout),
-		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout);
+		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout));
 
-	IF compared ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
-		CALL concordat.keep_settings(NULL, caller_path); -- these changes are not the application's
+	-- A library assumes that the table concordat.setting is empty, and compares no settings. If that is wrong, the error
+	-- tells it so, and it calls remember_settings first from then on. So no library is ever out of date.
+	IF current_setting('concordat.expected_settings', true) <> '' THEN
+		IF current_setting('concordat.expected_settings')::jsonb ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
+			CALL concordat.keep_settings(NULL, caller_path); -- these changes are not the application's
+		END IF;
+	ELSIF concordat.lists_settings() THEN
+		RAISE 'concordat: this database has settings to compare, so CALL concordat.remember_settings() must precede begin_branch. A library does that by itself after this error, once for each pool'
+			USING ERRCODE = 'YC006';
+	ELSE
+		-- What remember_settings would do with an empty table: see check_role_and_path and end_call.
+		unused := set_config('concordat.session_settings', set_config('concordat.expected_settings', concordat.role_and_path(caller_path)::text, true), true);
 	END IF;
 
 	-- The commit guard. COMMIT runs the query of a held cursor, and this one fails. So the application cannot commit the
@@ -216,19 +211,44 @@ BEGIN
 END
 $$;
 
+-- The error for a change that no statement's text has explained, of a setting whose scope is not declared.
+CREATE OR REPLACE PROCEDURE concordat.refuse_undeclared_change(setting text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not tell for how long. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
+		setting, setting, setting USING ERRCODE = 'YC005';
+END
+$$;
+
+-- Fails if role or search_path has another value than the library expects. The branch's later statements may then have
+-- written to another tenant's tables. The routines for settings keep the expected values up to date.
+CREATE OR REPLACE PROCEDURE concordat.check_role_and_path(caller_path text)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	expected CONSTANT jsonb := nullif(current_setting('concordat.expected_settings', true), '');
+BEGIN
+	IF expected ->> 'role' <> current_setting('role') THEN
+		CALL concordat.refuse_undeclared_change('role');
+	ELSIF expected ->> 'search_path' <> caller_path THEN
+		CALL concordat.refuse_undeclared_change('search_path');
+	END IF;
+END
+$$;
+
 -- The application's advisory locks. It releases a session lock when it believes that its work has committed. In a branch
 -- that is too early: the next holder would not see the work. So the library takes each such lock a second time, and
 -- turns that into a transaction lock just before the prepare. PostgreSQL counts how often a session has taken a lock.
+-- It calls these routines only if the text of a statement names an advisory lock. Setup and doctor name the code that takes others.
 --
 -- A lock is named MODE:KEY or MODE:KEY1:KEY2, and lists are separated by spaces. pg_locks does not tell the session's locks
 -- from the transaction's, so these routines treat both alike.
 
 -- Returns the advisory locks of this session, without those of begin_branch and those in concordat.exempt_locks.
--- PostgreSQL lists the locks of all sessions for this, so it is slow on a busy server: see code_may_lock.
+-- PostgreSQL lists the locks of all sessions for this, so it is slow on a busy server.
 CREATE OR REPLACE FUNCTION concordat.advisory_locks()
 RETURNS text[] SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	run_lock CONSTANT text := current_setting('concordat.run_lock', true);
+	own_key CONSTANT text := concordat.lock_key(split_part(current_setting('concordat.branch', true), ' ', 1));
 	timeout_lock CONSTANT integer := 1668247156;
 	exempt CONSTANT text[] := string_to_array(coalesce(current_setting('concordat.exempt_locks', true), ''), ' ');
 BEGIN
@@ -238,7 +258,7 @@ BEGIN
 			SELECT CASE objsubid WHEN 1 THEN (classid::bigint << 32 | objid::bigint)::text ELSE concat(classid::integer, ':', objid::integer) END
 		) AS k (key)
 		WHERE locktype = 'advisory' AND pid = pg_backend_pid()
-			AND key IS DISTINCT FROM run_lock AND (classid::integer, objsubid) <> (timeout_lock, 2)
+			AND key IS DISTINCT FROM own_key AND (classid::integer, objsubid) <> (timeout_lock, 2)
 			AND mode || ':' || key <> ALL (exempt)
 	);
 END
@@ -281,15 +301,6 @@ BEGIN
 		THEN CASE WHEN shared THEN pg_advisory_unlock_shared(key1) ELSE pg_advisory_unlock(key1) END
 		ELSE CASE WHEN shared THEN pg_advisory_unlock_shared(key1::integer, key2) ELSE pg_advisory_unlock(key1::integer, key2) END
 	END;
-END
-$$;
-
--- The error for a session lock that the application has not released.
-CREATE OR REPLACE PROCEDURE concordat.refuse_held_lock()
-SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock. Keep a lock that must outlast requests on a connection outside the pool'
-		USING ERRCODE = 'YC004';
 END
 $$;
 
@@ -340,64 +351,7 @@ BEGIN
 		END LOOP;
 	END LOOP;
 	IF still_held THEN
-		CALL concordat.refuse_held_lock();
-	END IF;
-
-	PERFORM set_config('concordat.exempt_locks', concat_ws(' ', nullif(current_setting('concordat.exempt_locks', true), ''), held), true);
-END
-$$;
-
--- Keeps a branch from being prepared while its session has a lock that no library has kept, such as one of a trigger.
-CREATE OR REPLACE PROCEDURE concordat.refuse_session_locks()
-SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-DECLARE
-	held CONSTANT text[] := concordat.advisory_locks();
-	name text;
-BEGIN
-	IF held = '{}' THEN
-		RETURN;
-	END IF;
-
-	-- Exempt locks must stay, so leave it to PREPARE TRANSACTION, which refuses a lock of both session and transaction.
-	-- A session that keeps locks between its transactions is not behind a pooler in transaction mode.
-	IF current_setting('concordat.exempt_locks', true) <> '' THEN
-		FOREACH name IN ARRAY held LOOP
-			CALL concordat.change_lock('xact_lock', name);
-		END LOOP;
-		RETURN;
-	END IF;
-
-	-- Otherwise release them here. Behind a pooler, the library cannot reach this session after a failed prepare.
-	PERFORM pg_advisory_unlock_all();
-	IF NOT concordat.advisory_locks() @> held THEN
-		CALL concordat.refuse_held_lock();
-	END IF;
-END
-$$;
-
--- A transaction of the application that reads while another has written runs in a savepoint that is then rolled back.
--- That would release a lock that a function has taken for it. So this precedes its statement, in that savepoint.
-CREATE OR REPLACE PROCEDURE concordat.remember_locks()
-SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-BEGIN
-	IF concordat.code_may_lock() THEN
-		PERFORM set_config('concordat.remembered_locks', concordat.advisory_locks()::text, true);
-	END IF;
-END
-$$;
-
--- Follows that statement, and fails if the session has more locks than remember_locks has seen.
-CREATE OR REPLACE PROCEDURE concordat.refuse_new_locks()
-SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
-DECLARE
-	earlier CONSTANT text[] := nullif(current_setting('concordat.remembered_locks', true), '');
-BEGIN
-	IF earlier IS NULL THEN
-		RETURN;
-	END IF;
-
-	IF NOT earlier @> concordat.advisory_locks() THEN
-		RAISE 'concordat: local transactions overlap: one has written and is still open, and a function of another has taken an advisory lock, which would end too early. Run them one after the other, or use one'
+		RAISE 'concordat: a session lock (pg_advisory_lock) was still held when the request ended, and would have stayed in the pool. Release it before the request ends. In a function or trigger, use pg_advisory_xact_lock. Keep a lock that must outlast requests on a connection outside the pool'
 			USING ERRCODE = 'YC004';
 	END IF;
 END
@@ -440,9 +394,7 @@ DECLARE
 	elapsed integer;
 BEGIN
 	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
-		IF NOT may_lock AND NOT concordat.code_may_lock() THEN
-			RETURN NULL;
-		ELSIF concordat.advisory_locks() = '{}' THEN
+		IF NOT may_lock OR concordat.advisory_locks() = '{}' THEN
 			RETURN NULL;
 		END IF;
 	END IF;
@@ -464,41 +416,51 @@ BEGIN
 END
 $$;
 
+-- Makes the branch's prepare or commit survive a crash and, if replication is synchronous, a failover.
+-- Returns the new value, or NULL if nothing has changed.
+CREATE OR REPLACE FUNCTION concordat.require_synchronous_commit()
+RETURNS text LANGUAGE sql AS $$
+	SELECT CASE WHEN pg_catalog.current_setting('synchronous_commit') OPERATOR(pg_catalog.=) ANY ('{off, local}')
+		THEN pg_catalog.set_config('synchronous_commit', 'on', true)
+	END
+$$;
+
+-- Until when the application may ask for the outcome of a watched branch: a minute after the timeout in its receipt.
+CREATE OR REPLACE FUNCTION concordat.end_of_watch(receipt text)
+RETURNS timestamptz SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN clock_timestamp() + split_part(receipt, ':', 4)::integer * interval '1 ms' + interval '1 minute';
+END
+$$;
+
 -- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
+-- The agent deletes a marker soon after the commit, but not while it is watched.
 -- The INSERT may wait while another session extends the table. That is no conflict between transactions, so the
 -- branch's own lock timeout, which may be very short, does not apply.
-CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean)
+CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
 DECLARE
-	branch CONSTANT text := split_part(receipt, '=', 2);
-	durability CONSTANT text := current_setting('synchronous_commit');
-	chosen concordat.participant;
-	watched_until timestamptz;
 	guard refcursor := 'concordat_commit_guard';
+	unused text;
 BEGIN
-	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So check again.
-	chosen := concordat.check_branch();
-	IF split_part(receipt, '=', 1) <> chosen.name OR split_part(branch, ':', 3) <> chosen.owner THEN
+	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So the INSERT has
+	-- the conditions of check_branch and check_role_and_path, which run only to explain why it has added no row.
+	INSERT INTO concordat.marker (participant, branch, watched_until)
+	SELECT name, split_part(receipt, '=', 2), CASE WHEN watched THEN concordat.end_of_watch(receipt) END
+	FROM concordat.participant
+	WHERE name = split_part(receipt, '=', 1) AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance() AND NOT closed
+		AND pg_has_role(agent_role, coalesce(nullif(current_setting('role'), 'none')::name, session_user), concordat.set_role_privilege())
+		AND current_setting('concordat.branch', true) <> ''
+		AND nullif(current_setting('concordat.expected_settings', true), '')::jsonb @> concordat.role_and_path(caller_path);
+
+	IF NOT FOUND THEN
+		CALL concordat.check_role_and_path(caller_path);
 		RAISE 'concordat: the receipt is outdated; name_branch now returns %. Run the transaction again',
-			concordat.name_branch(true) USING ERRCODE = 'serialization_failure';
+			concordat.name_branch(true) USING ERRCODE = 'serialization_failure'; -- name_branch calls check_branch
 	END IF;
 
-	IF concordat.code_may_lock() THEN
-		CALL concordat.refuse_session_locks();
-	END IF;
-
-	-- Other databases will commit because this one has prepared. So the prepare must survive a crash and, if
-	-- replication is synchronous, a failover.
-	IF durability IN ('off', 'local') THEN
-		PERFORM set_config('synchronous_commit', 'on', true);
-	END IF;
-
-	-- The agent deletes a marker soon after the commit, but not while the application may still ask for the outcome.
-	IF watched THEN
-		watched_until := clock_timestamp() + split_part(branch, ':', 4)::integer * interval '1 ms' + interval '1 minute';
-	END IF;
-
-	INSERT INTO concordat.marker VALUES (chosen.name, branch, watched_until);
+	-- Other databases will commit because this one has prepared.
+	unused := concordat.require_synchronous_commit();
 	CLOSE guard;
 END
 $$;
@@ -569,8 +531,9 @@ $$;
 
 -- SET LOCAL outlives the release of a savepoint, so the application's next transaction would inherit a tenant or a role.
 -- The routines below restore such settings. A library names those that it finds in the text of a statement. To notice
--- what functions and triggers change, the routines compare values: of role, search_path and the names in the table
--- concordat.setting. PostgreSQL can neither list custom settings nor tell the scope of a change, so that table has both.
+-- what functions and triggers change, the routines compare the values of the names in the table concordat.setting, and
+-- with them role and search_path. PostgreSQL can neither list custom settings nor tell the scope of a change, so that
+-- table has both. While it is empty, a library calls these routines only after a statement has named a setting.
 --
 -- The routines keep their state in settings of the branch, so that a rollback restores it together with the values that
 -- it describes. Each has the form {"name": "value", ...}:
@@ -589,6 +552,36 @@ CREATE OR REPLACE FUNCTION concordat.stored_settings(store text)
 RETURNS jsonb SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
 	RETURN coalesce(nullif(current_setting(store, true), ''), '{}');
+END
+$$;
+
+-- Whether the current role may read a setting. Some are only for administrators, and branches do not compare those.
+CREATE OR REPLACE FUNCTION concordat.may_read(setting text)
+RETURNS boolean SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	PERFORM current_setting(setting, true);
+	RETURN true;
+EXCEPTION WHEN insufficient_privilege THEN
+	RETURN false;
+END
+$$;
+
+-- Notes the values of the compared settings. It precedes begin_branch in a database whose table concordat.setting has a row.
+CREATE OR REPLACE PROCEDURE concordat.remember_settings(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	listed jsonb;
+	compared text;
+	unused text;
+BEGIN
+	BEGIN
+		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO listed FROM concordat.setting;
+	EXCEPTION WHEN insufficient_privilege THEN -- rare, and asking about each name is slower
+		SELECT coalesce(jsonb_object_agg(name, current_setting(name, true)), '{}') INTO listed FROM concordat.setting WHERE concordat.may_read(name);
+	END;
+
+	compared := listed || concordat.role_and_path(caller_path);
+	unused := concat(set_config('concordat.expected_settings', compared, true), set_config('concordat.session_settings', compared, true));
 END
 $$;
 
@@ -648,8 +641,7 @@ BEGIN
 			RAISE 'concordat: a function, trigger or computed statement has made the session read-only, which the request''s later transactions would ignore. Send SET default_transaction_read_only as a statement of its own'
 				USING ERRCODE = 'YC005';
 		ELSIF declared IS NULL THEN
-			RAISE 'concordat: a function, trigger or computed statement has changed the setting %, and PostgreSQL does not tell for how long. Declare its scope: repeat ''concordat database setup'' with --setting %=transaction if it is changed as by SET LOCAL, or with --setting %=session if as by SET',
-				changed, changed, changed USING ERRCODE = 'YC005';
+			CALL concordat.refuse_undeclared_change(changed);
 		ELSIF declared = 'transaction' THEN
 			saved := saved || jsonb_build_object(changed, old_value);
 		ELSIF situation = 'overlapping' THEN
@@ -776,7 +768,7 @@ RETURNS jsonb STRICT SET jit = off LANGUAGE sql AS $$
 	FROM concordat.setting_changes(wanted, pg_catalog.current_setting('search_path')), LATERAL pg_catalog.set_config(setting, new_value, true)
 $$;
 
--- Follows every transaction of the application that commits. It ends that transaction's settings, as a real COMMIT would.
+-- Follows a transaction of the application that commits. It ends that transaction's settings, as a real COMMIT would.
 -- Returns whether it has changed any.
 CREATE OR REPLACE FUNCTION concordat.restore_settings()
 RETURNS boolean LANGUAGE sql AS $$

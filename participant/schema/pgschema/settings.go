@@ -35,42 +35,50 @@ func canCompare(setting string) bool {
 }
 
 // sqlSettingUses lists the settings that the database's own code changes, and the custom ones that it reads: a statement
-// may change those under a computed name. Printing a view, policy or default locks its table, so it prints only those
-// whose parse tree has one of the functions. It skips temporary objects, which every role may create.
+// may change those under a computed name. The empty name stands for all that the code itself computes.
+// Printing a view, policy or default locks its table, so it prints only those whose parse tree has one of the functions.
+// It skips temporary objects, which every role may create.
 const sqlSettingUses = `WITH trees (pattern) AS (
 	SELECT ':funcid (' || string_agg(oid::text, '|') || ') ' FROM pg_proc WHERE proname IN ('current_setting', 'set_config') AND pronamespace = 'pg_catalog'::regnamespace
 ),
 temporary_tables AS (SELECT oid FROM pg_class WHERE relpersistence = 't'),
-sources (source) AS MATERIALIZED (
-	SELECT lower(source COLLATE "C") FROM (
-		SELECT coalesce(pg_get_function_sqlbody(oid), prosrc) COLLATE "C" FROM pg_proc
+sources (catalog, id, source) AS MATERIALIZED (
+	SELECT catalog, id, lower(source COLLATE "C") FROM (
+		SELECT tableoid, oid, coalesce(pg_get_function_sqlbody(oid), prosrc) COLLATE "C" FROM pg_proc
 		WHERE oid >= 16384 AND pronamespace IS DISTINCT FROM to_regnamespace('concordat') -- lower ones are built in
 			AND pronamespace NOT IN (SELECT oid FROM pg_namespace WHERE starts_with(nspname, 'pg_temp_'))
-		UNION ALL SELECT pg_get_ruledef(oid) FROM pg_rewrite, trees WHERE oid >= 16384 AND ev_action::text ~ pattern AND ev_class NOT IN (TABLE temporary_tables)
-		UNION ALL SELECT concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) FROM pg_policy, trees
+		UNION ALL SELECT pg_rewrite.tableoid, oid, pg_get_ruledef(oid) FROM pg_rewrite, trees
+		WHERE oid >= 16384 AND ev_action::text ~ pattern AND ev_class NOT IN (TABLE temporary_tables)
+		UNION ALL SELECT pg_policy.tableoid, oid, concat(pg_get_expr(polqual, polrelid), pg_get_expr(polwithcheck, polrelid)) FROM pg_policy, trees
 		WHERE concat(polqual, polwithcheck) ~ pattern AND polrelid NOT IN (TABLE temporary_tables)
-		UNION ALL SELECT pg_get_expr(adbin, adrelid) FROM pg_attrdef, trees WHERE adbin::text ~ pattern AND adrelid NOT IN (TABLE temporary_tables)
-	) AS texts (source)
+		UNION ALL SELECT pg_attrdef.tableoid, oid, pg_get_expr(adbin, adrelid) FROM pg_attrdef, trees
+		WHERE adbin::text ~ pattern AND adrelid NOT IN (TABLE temporary_tables)
+	) AS texts (catalog, id, source)
 ),
-uses (name, changed, local) AS (
-	SELECT match[1], false, NULL::boolean FROM sources, regexp_matches(source, '\mcurrent_setting\s*\(\s*''+(\w+\.[\w.]+)''', 'g') AS match
+uses (catalog, id, name, changed, local) AS (
+	SELECT catalog, id, match[1], false, NULL::boolean FROM sources, regexp_matches(source, '\mcurrent_setting\s*\(\s*''+(\w+\.[\w.]+)''', 'g') AS match
 	UNION
 	-- The second pattern skips the first two arguments, which may have two levels of parentheses.
-	SELECT substring(arguments FROM '^''+([\w.]+)''+(?:::text)?\s*,'), true,
+	SELECT catalog, id, coalesce(substring(arguments FROM '^''+([\w.]+)''+(?:::text)?\s*,'), ''), true,
 		substring(arguments FROM '^(?:[^()]|\((?:[^()]|\([^()]*\))*\))*,\s*''?(true|false|t(?='')|f(?=''))''?\s*\)')::boolean
 	FROM sources, regexp_split_to_table(source, '\mset_config\s*\(\s*') WITH ORDINALITY AS calls (arguments, number)
 	WHERE strpos(source, 'set_config') > 0 AND number > 1
 	UNION
 	-- The SET of an UPDATE follows the name of a table, and so does not match.
-	SELECT CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization'
+	SELECT catalog, id, CASE match[2] WHEN 'schema' THEN 'search_path' WHEN 'time' THEN 'timezone' WHEN 'authorization' THEN 'session_authorization'
 			WHEN 'characteristics' THEN 'default_transaction_read_only' ELSE match[2] END,
 		true, match[1] IS NOT NULL
 	FROM sources, regexp_matches(regexp_replace(source, '--[^\n]*', ';', 'g'),
 		'(?:^|[;''$/]|\m(?:begin|then|else|loop))\s*(?:re)?set\s+(local\s+)?(?:session\s+)*"?([\w.]*\w)["\s=;'']', 'g') AS match
+	UNION
+	-- EXECUTE 'SET ' || name, or EXECUTE format('SET LOCAL app.%s ...').
+	SELECT catalog, id, '', true, NULL FROM sources
+	WHERE source ~ '\mexecute\s*(format\s*\(\s*)?(''+|\$\w*\$)\s*(re)?set\s+(local\s+|session\s+)?"?[\w.]*(%|''+\s*\|\|)'
 )
-SELECT uses.name, bool_or(changed), bool_or(local) IS TRUE, bool_or(NOT local) IS TRUE
+SELECT uses.name, array_agg(` + sqlObjectName + `) FILTER (WHERE NOT changed), array_agg(` + sqlObjectName + `) FILTER (WHERE changed),
+	bool_or(local) IS TRUE, bool_or(NOT local) IS TRUE
 FROM uses LEFT JOIN pg_settings s ON lower(s.name) = uses.name
-WHERE CASE WHEN s.name IS NULL THEN uses.name ~ '[.]' OR uses.name IN ('role', 'session_authorization')
+WHERE CASE WHEN s.name IS NULL THEN uses.name ~ '[.]' OR uses.name IN ('', 'role', 'session_authorization')
 	-- Only an administrator may read the last kind, so a branch could not compare it.
 	ELSE s.context = 'user' OR s.context = 'superuser' AND s.name !~ '_(path|libraries)$' END
 GROUP BY 1 ORDER BY 1`
@@ -78,7 +86,7 @@ GROUP BY 1 ORDER BY 1`
 // settingUse is what the database's source code seems to do with a setting.
 type settingUse struct {
 	Name                       string
-	Changed                    bool
+	ReadBy, ChangedBy          objects
 	ForTransaction, ForSession bool // neither is set if the scope is computed
 }
 
@@ -97,7 +105,8 @@ func (u settingUse) advice() string {
 	return declare + "=transaction if it is changed as by SET LOCAL, or =session if as by SET"
 }
 
-// findSettings searches the source code. If a table is locked, it returns no uses and a finding.
+// findSettings searches the source code. It adds a finding for code that computes a name. If a table is locked, it
+// returns no uses and a finding.
 func findSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (uses []settingUse, err error) {
 	err = pgx.BeginFunc(ctx, conn, func(tx pgx.Tx) error {
 		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '1s'; SET LOCAL jit = off; SET LOCAL standard_conforming_strings = on"); err != nil {
@@ -111,6 +120,13 @@ func findSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (u
 	if codeOf(err) == lockNotAvailable {
 		f.Check(false, pb.Finding_ADVICE, "settings", "", "a table is locked, so the settings that the database's code uses are unknown", "repeat this command")
 		return nil, nil
+	}
+
+	if i := slices.IndexFunc(uses, func(u settingUse) bool { return u.Name == "" }); i >= 0 {
+		f.Check(false, pb.Finding_ADVICE, "computed settings", "", "the code of "+uses[i].ChangedBy.String()+" seems to change a setting under a computed name, which setup cannot list. "+
+			"Unless that name is listed, the request's later transactions inherit the value, without an error",
+			"for each name that it can compute, run "+schema.SetupCommand+" with --setting NAME=transaction if it is changed as by SET LOCAL, or NAME=session if as by SET. "+
+				"This advice stays afterwards, because only you know those names")
 	}
 	return slices.DeleteFunc(uses, func(u settingUse) bool { return !canCompare(u.Name) }), err
 }
@@ -149,20 +165,21 @@ func checkCount(uses []settingUse, scopes map[string]string, level pb.Finding_Le
 func checkScopes(uses []settingUse, scopes map[string]string, f *sqlbranch.Findings) {
 	for _, use := range uses {
 		scope, listed := scopes[use.Name]
-		alwaysCompared := use.Name == "role" || use.Name == "search_path"
+		changed, change := len(use.ChangedBy) > 0, "the code of "+use.ChangedBy.String()+" seems to change it"
+		comparedAtPrepare := use.Name == "role" || use.Name == "search_path"
 
 		switch subject := "setting " + use.Name; {
-		case !listed && !alwaysCompared:
-			remedy := "run " + schema.SetupCommand + " again"
-			if use.Changed {
-				remedy = use.advice()
-			}
-			f.Check(false, pb.Finding_ADVICE, subject, "", "the database's code uses it, but branches do not compare it yet: "+
-				"if a function changes it, the request's later transactions inherit that value", remedy)
-		case use.Changed && scope == "":
-			f.Check(false, pb.Finding_ADVICE, subject, "", "the database's code seems to change it, which fails a distributed transaction until its scope is declared", use.advice())
+		case !listed && comparedAtPrepare:
+			f.Check(false, pb.Finding_ADVICE, subject, "", change+". Until its scope is declared, that fails a branch that writes, and may go unnoticed in one that only reads", use.advice())
+		case !listed && changed:
+			f.Check(false, pb.Finding_ADVICE, subject, "", change+", but branches do not compare it yet: the request's later transactions inherit the value, without an error", use.advice())
+		case !listed:
+			f.Check(false, pb.Finding_ADVICE, subject, "", "the code of "+use.ReadBy.String()+" reads it, but branches do not compare it yet: "+
+				"if a function changes it, the request's later transactions inherit that value", "run "+schema.SetupCommand+" again")
+		case changed && scope == "":
+			f.Check(false, pb.Finding_ADVICE, subject, "", change+", which fails a distributed transaction until its scope is declared", use.advice())
 		case use.ForTransaction && scope == "session", use.ForSession && scope == "transaction":
-			f.Check(false, pb.Finding_ADVICE, subject, "", "it is declared with the scope "+scope+", but the database's code seems to change it with the other one",
+			f.Check(false, pb.Finding_ADVICE, subject, "", "it is declared with the scope "+scope+", but "+change+" with the other one",
 				"make the code agree with the declaration, or run "+schema.SetupCommand+" with another --setting")
 		}
 	}
@@ -175,11 +192,40 @@ func diagnoseSettings(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings
 	}
 
 	scopes, err := readScopes(ctx, conn)
+	if err != nil {
+		return err
+	}
 	if checkCount(uses, scopes, pb.Finding_ADVICE, f) {
 		checkScopes(uses, scopes, f)
 	}
-	return err
+
+	var outdated bool
+	if err := conn.QueryRow(ctx, "SELECT "+sqlAnswerIsOutdated, pgx.QueryExecModeExec).Scan(&outdated); err != nil || !outdated {
+		return err
+	}
+
+	problem := "the table concordat.setting has rows, but concordat.lists_settings() does not say so, and branches may ignore them"
+	if len(scopes) == 0 {
+		problem = "the table concordat.setting is empty, but concordat.lists_settings() does not say so"
+	}
+	f.Check(false, pb.Finding_BROKEN, "list of settings", "", problem+". That happens when rows are changed by hand or by logical replication",
+		"run "+schema.SetupCommand+" again")
+	return nil
 }
+
+// sqlAnswerIsOutdated is the condition that concordat.lists_settings() disagrees with the table. It reads the function's
+// body, so that it also holds if the function is missing.
+const sqlAnswerIsOutdated = `pg_get_function_sqlbody(to_regprocedure('concordat.lists_settings()')) IS DISTINCT FROM 'RETURN ' || EXISTS (SELECT FROM concordat.setting)`
+
+// sqlUpdateAnswer makes concordat.lists_settings() agree with the table. The server decides that, and not the plan,
+// because a printed script may run much later. The lock keeps out other writers of the table, but no branch.
+// The function is replaced only if it must be, because every session then plans begin_branch again. It keeps its owner and grants.
+const sqlUpdateAnswer = `DO $$ BEGIN
+	LOCK TABLE concordat.setting IN SHARE ROW EXCLUSIVE MODE;
+	IF ` + sqlAnswerIsOutdated + ` THEN
+		EXECUTE 'CREATE OR REPLACE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE LANGUAGE sql RETURN ' || EXISTS (SELECT FROM concordat.setting);
+	END IF;
+END $$`
 
 // planSettings records the administrator's declarations, and the names that are new in the source code.
 func (p *planner) planSettings(ctx context.Context) error {
@@ -209,19 +255,17 @@ func (p *planner) planSettings(ctx context.Context) error {
 		}
 	}
 
-	if !checkCount(uses, scopes, pb.Finding_BROKEN, &findings) {
-		p.Note(findings)
-		return nil
-	}
-
-	for _, use := range uses {
-		if _, listed := scopes[use.Name]; !listed {
-			p.Add("INSERT INTO concordat.setting VALUES ('%s', NULL)", use.Name)
-			scopes[use.Name] = ""
+	if checkCount(uses, scopes, pb.Finding_BROKEN, &findings) {
+		for _, use := range uses {
+			if _, listed := scopes[use.Name]; !listed {
+				p.Add("INSERT INTO concordat.setting VALUES ('%s', NULL)", use.Name)
+				scopes[use.Name] = ""
+			}
 		}
+		checkScopes(uses, scopes, &findings)
 	}
 
-	checkScopes(uses, scopes, &findings)
+	p.Add("%s", sqlUpdateAnswer)
 	p.Note(findings)
 	return nil
 }

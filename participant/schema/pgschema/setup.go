@@ -120,7 +120,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 	p.Add("SET LOCAL search_path = pg_catalog, pg_temp")
 	p.Add("SET LOCAL standard_conforming_strings = on")
 	p.Add("SET LOCAL lock_timeout = '5s'") // as in Connect, for a script that runs in another session
-	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planSettings, p.planAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer} {
+	for _, step := range []func(context.Context) error{a.lock, p.readRoles, p.planAgent, p.planApplications, p.planSchema, p.planSettings, p.noteAdvisoryLocks, p.checkOwner, p.planAccess, p.checkServer} {
 		if err := step(ctx); err != nil {
 			return nil, err
 		}

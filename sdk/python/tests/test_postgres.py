@@ -1,6 +1,7 @@
 """What a branch sends to PostgreSQL around the application's statements. The suite for libraries has the effects."""
 
 import asyncio
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any
@@ -19,6 +20,12 @@ READ, FAILING_READ, WRITING_READ, WRITE = "SELECT 1", "SELECT 1 / 0", "TABLE wri
 SAVEPOINT, RELEASE = "SAVEPOINT concordat_0", "RELEASE SAVEPOINT concordat_0"
 RESTORE, END_SHARED = "SELECT concordat.restore_settings()", "CALL concordat.end_shared_reads()"
 QUESTION = "SELECT concordat.savepoint_has_written(0)"
+REMEMBER = "CALL concordat.remember_settings()"
+
+
+class ServerError(Exception):
+    def __init__(self, sqlstate: str) -> None:
+        self.sqlstate = sqlstate
 
 
 class Server(Database):
@@ -26,8 +33,9 @@ class Server(Database):
 
     autocommit = description = True
 
-    def __init__(self) -> None:
+    def __init__(self, has_list: bool = False) -> None:
         super().__init__(POSTGRES, participant="shop", refusal="")
+        self.has_list = has_list  # the table concordat.setting has a row
         self.sent: list[str] = []
         self.connection = self
 
@@ -44,10 +52,14 @@ class Server(Database):
         self.sent.append(sql)
         if sql == FAILING_READ:
             raise ZeroDivisionError
+        if "begin_branch" in sql and self.has_list and self.sent[-2] != REMEMBER:
+            raise ServerError("YC006")
 
     def fetchall(self) -> list[tuple[object]]:
         if "savepoint_has_written" in self.sent[-1]:
             return [(WRITE in self.sent or WRITING_READ in self.sent,)]
+        if "name_branch" in self.sent[-1] and WRITE in self.sent:
+            return [("shop=id:Run45678:owner:1:q",)]
         return [("",)]
 
     def close(self) -> None:
@@ -55,6 +67,9 @@ class Server(Database):
 
     def since(self, sql: str) -> list[str]:
         return self.sent[self.sent.index(sql) :]
+
+    def routines(self) -> list[str]:
+        return re.findall(r"concordat\.(\w+)\(", " ".join(self.sent))
 
 
 class Call:
@@ -92,7 +107,37 @@ def service() -> Iterator[Service]:
 
 @pytest.fixture
 def server() -> Server:
-    return Server()
+    return Server(has_list=True)
+
+
+def test_without_a_list_a_branch_calls_no_routine_for_settings(service: Service) -> None:
+    server = Server()
+    Call(service, server).send(READ, READ, WRITE, READ).end()
+    assert server.routines() == ["begin_branch", "name_branch", "mark_branch"]
+
+    held = Server()
+    Call(service, held, {}).send(WRITE).end()
+    assert held.routines() == ["begin_branch"]
+
+
+def test_a_branch_tracks_settings_once_a_statement_names_one_to_restore(service: Service) -> None:
+    server = Server()
+    Call(service, server).send("SET ROLE clerk", "SET LOCAL app.tenant = 'alice'", READ).end()
+    assert server.routines()[1:5] == ["keep_settings", "save_settings", "restore_settings", "restore_settings"]
+
+    server.sent.clear()
+    Call(service, server).send(READ).end()
+    assert RESTORE not in server.sent
+
+
+def test_a_pool_learns_once_that_its_database_lists_settings(service: Service, server: Server) -> None:
+    Call(service, server).send(WRITE).end()
+    assert server.since("ROLLBACK")[:3] == ["ROLLBACK", "BEGIN", REMEMBER]
+    assert server.sent.count(SAVEPOINT) == 1
+
+    server.sent.clear()
+    Call(service, server).send(WRITE).end()
+    assert server.routines() == ["remember_settings", "begin_branch", "restore_settings", "mark_branch"]
 
 
 def test_plain_reads_share_a_savepoint_until_the_first_write(service: Service, server: Server) -> None:
@@ -211,30 +256,9 @@ def test_the_prepare_tells_whether_a_statement_may_have_taken_a_lock(
     assert ("CALL concordat.transfer_locks('')" in server.sent) == transfers
 
 
-@pytest.mark.parametrize(
-    ("sql", "condition"), [(WRITE, " WHERE concordat.code_may_lock()"), ("SELECT pg_advisory_lock(1)", "")]
-)
-def test_a_rollback_releases_only_locks_that_may_be_the_requests(
-    service: Service, server: Server, sql: str, condition: str
+@pytest.mark.parametrize(("sql", "unlocks"), [(WRITE, False), ("SELECT pg_advisory_lock(1)", True)])
+def test_a_rollback_releases_locks_only_if_a_statement_has_named_one(
+    service: Service, server: Server, sql: str, unlocks: bool
 ) -> None:
     Call(service, server).send(sql).incoming.end(500)
-    assert f"SELECT pg_catalog.pg_advisory_unlock_all(){condition}" in server.sent
-
-
-@pytest.mark.parametrize(
-    ("explicit", "sql", "watched"),
-    [(True, "SELECT f()", True), (False, "SELECT f()", False), (True, "SELECT pg_advisory_unlock(1)", False)],
-)
-def test_a_transaction_that_reads_beside_a_writer_may_take_no_lock_unseen(
-    service: Service, server: Server, explicit: bool, sql: str, watched: bool
-) -> None:
-    call = Call(service, server)
-    writer = call.connect(autocommit=False)
-    writer.execute(WRITE)
-    call.connect(autocommit=not explicit).execute(sql)
-    writer.commit()
-    call.end()
-
-    checks = ["CALL concordat.remember_locks()", sql, "CALL concordat.refuse_new_locks()"]
-    expected = [*(checks if watched else [sql]), "ROLLBACK TO SAVEPOINT concordat_read"]
-    assert [each for each in server.sent if each in (*checks, expected[-1])] == expected
+    assert ("SELECT pg_catalog.pg_advisory_unlock_all()" in server.sent) == unlocks

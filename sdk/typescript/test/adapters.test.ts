@@ -25,7 +25,6 @@ import {
   listen,
   listenAsService,
   RECEIPT,
-  ROLLBACK,
   serve,
   signed,
   summary,
@@ -100,7 +99,7 @@ for (const [name, start] of Object.entries(frameworks)) {
     fails = true;
     assert.deepEqual(await post(), [200, null, "sorry"]);
     assert.match(String(await post(signed("POST"))), /^500,failed rollback-only,the handler has failed/);
-    assert.equal(log.at(-1), ROLLBACK);
+    assert.equal(log.at(-1), "ROLLBACK");
   });
 }
 

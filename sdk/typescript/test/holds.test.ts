@@ -22,7 +22,7 @@ import Koa from "koa";
 import pg from "pg";
 import { parseReceipts } from "../dist/wire/response.js";
 import { middleware as honoMiddleware } from "./hono.js";
-import { coordinator, database, listen, RECEIPT, ROLLBACK, signed } from "./support.js";
+import { coordinator, database, listen, RECEIPT, signed } from "./support.js";
 
 const OPTIONS = { incoming: "accept", serviceName: "orders", maxHolds: 1 } as const;
 const HOLD = { hold: true, maxRetries: 0 };
@@ -169,7 +169,7 @@ test("a hold that a redirect has begun is dropped if the next request fails", as
 
   const { client, requests } = await coordinator(t);
   await client.transaction(async () => assert.equal((await post(url)).status, 404), HOLD);
-  assert.deepEqual([log.at(-1), requests[0]?.receipts], [ROLLBACK, []]);
+  assert.deepEqual([log.at(-1), requests[0]?.receipts], ["ROLLBACK", []]);
 });
 
 test("a call that fails while its own call is in progress is held without its writes", async (t) => {
@@ -234,7 +234,7 @@ test("a failed call that has lost its connection asks about its reads on another
 
     const { headers } = await fetch(url, { headers: signed("GET", run) });
     assert.match(headers.get("concordat-receipts") ?? "", /^none;sig/);
-    assert.match(log.join(), /ROLLBACK;[^,]*,SELECT concordat.protected_reads/);
+    assert.match(log.join(), /ROLLBACK,SELECT concordat.protected_reads/);
     assert.equal(pool.idleCount, 1);
   }
 });
@@ -251,7 +251,7 @@ test("closing a pool rolls back its holds instead of waiting for them", async (t
     client.transaction(() => post(url).then(() => pool.end()), HOLD),
     /lost its hold/,
   );
-  assert.equal(log.at(-1), ROLLBACK);
+  assert.equal(log.at(-1), "ROLLBACK");
 });
 
 test("a graceful stop takes no new hold, and lets an open one commit", async (t) => {

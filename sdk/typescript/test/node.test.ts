@@ -22,7 +22,7 @@ import knex from "knex";
 import mysql from "mysql2";
 import pg from "pg";
 import { DataSource } from "typeorm";
-import { database, listen, listenAsService, RECEIPT, ROLLBACK, serve, signed, summary } from "./support.js";
+import { database, listen, listenAsService, RECEIPT, serve, signed, summary } from "./support.js";
 
 test("the events of a request's body keep its context", async (t) => {
   const { pool } = database();
@@ -59,7 +59,7 @@ test("a branch that has written names itself after the last one, unless a prepar
   assert.match(String(await receipts("DELETE")), /^1 shop=id:Run45678:q:\d{1,5}:[0-9a-f]{12}$/);
   assert.equal(await receipts("GET"), `1 ${RECEIPT}`);
   outdated = true;
-  assert.deepEqual([await receipts("DELETE"), log.includes(ROLLBACK)], ["failed conflict serialization", true]);
+  assert.deepEqual([await receipts("DELETE"), log.includes("ROLLBACK")], ["failed conflict serialization", true]);
   outdated = false;
   assert.equal(await receipts("DELETE"), `1 ${RECEIPT}`);
 });
@@ -428,7 +428,7 @@ test("an error handler replaces what was held", async (t) => {
     throw new Error("late");
   });
   const [status, receipts, text] = await call();
-  assert.deepEqual([status, receipts, log.at(-1)], [500, "none", ROLLBACK]);
+  assert.deepEqual([status, receipts, log.at(-1)], [500, "none", "ROLLBACK"]);
   assert.match(String(text), /^<!DOCTYPE/);
 });
 

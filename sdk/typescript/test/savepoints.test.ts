@@ -2,17 +2,27 @@
 
 import assert from "node:assert/strict";
 import { type TestContext, test } from "node:test";
-import { coordinator, database, ROLLBACK, serve, signed } from "./support.js";
+import { coordinator, database, serve, signed } from "./support.js";
 
 const READ = "SELECT 1";
 const FAILING_READ = "SELECT 1 / 0";
 const SLOW_READ = "SELECT * FROM huge";
 const QUESTION = "SELECT concordat.savepoint_has_written(0)::pg_catalog.text";
 
+/** Fails as begin_branch does in a database that lists settings. */
+function requireRememberedSettings(text: string): void {
+  if (!text.includes("begin_branch") || text.includes("remember_settings")) return;
+  throw Object.assign(new Error("this database has settings to compare"), { severity: "ERROR", code: "YC006" });
+}
+
+/** Removes the arguments and names that differ from run to run. */
+const outline = (log: string[]) => log.map((text) => text.replaceAll(/(?<=_branch)\(.*?\)| '.*?'$/g, ""));
+
 /** Runs statements on one connection in a transaction, and catches their errors. */
-async function run(t: TestContext, statements: string[], { hasWritten = false } = {}) {
+async function run(t: TestContext, statements: string[], { hasWritten = false, listsSettings = false } = {}) {
   const { client } = await coordinator(t);
   const { pool, log } = database((text) => {
+    if (listsSettings) requireRememberedSettings(text);
     if (text === FAILING_READ) throw Object.assign(new Error("division by zero"), { severity: "ERROR", code: "22012" });
     if (text === SLOW_READ) throw new Error("Query read timeout");
     return text.endsWith(QUESTION) && [String(hasWritten)];
@@ -25,14 +35,61 @@ async function run(t: TestContext, statements: string[], { hasWritten = false } 
   };
   const error = await client.transaction(work).then(() => undefined, String);
 
-  const sent = log.flatMap((text) => text.split("; "));
+  const sent = log.slice(listsSettings ? 1 : 0).flatMap((text) => text.split("; ")); // without the refused begin
   const count = (start: string) => sent.filter((text) => text.startsWith(start)).length;
   return { log, error, count };
 }
 
 test("ten reads and a write take 16 round trips on a new connection", async (t) => {
   const { log, count } = await run(t, [...Array(10).fill(READ), "UPDATE t"]);
-  assert.deepEqual([log.length, count("SAVEPOINT"), count("CALL concordat.end_shared_reads")], [16, 2, 1]);
+  assert.deepEqual([log.length, count("SAVEPOINT"), count("CALL concordat.end_shared_reads")], [16, 2, 0]);
+});
+
+test("one write on a used connection needs only begin_branch and mark_branch", async (t) => {
+  const { client } = await coordinator(t);
+  const { pool, log } = database();
+  await client.transaction(() => pool.query("UPDATE t"));
+
+  const earlier = log.length;
+  await client.transaction(() => pool.query("UPDATE t"));
+  assert.deepEqual(outline(log.slice(earlier)), [
+    "BEGIN; CALL concordat.begin_branch; SAVEPOINT concordat_0",
+    "UPDATE t",
+    "RELEASE SAVEPOINT concordat_0; CALL concordat.mark_branch; PREPARE TRANSACTION",
+    "COMMIT PREPARED",
+  ]);
+});
+
+test("a pool learns once that its database lists settings, without an error or a retry", async (t) => {
+  const { client } = await coordinator(t);
+  const { pool, log } = database(requireRememberedSettings);
+  const options = { maxRetries: 0, isolation: "serializable" } as const;
+  for (let i = 0; i < 2; i++) await client.transaction(() => pool.query("UPDATE t"), options);
+
+  const [begin, rest] = ["BEGIN ISOLATION LEVEL serializable", "CALL concordat.begin_branch; SAVEPOINT concordat_0"];
+  assert.deepEqual(
+    outline(log).filter((text) => text.includes("BEGIN")),
+    [
+      `${begin}; ${rest}`,
+      `ROLLBACK; ${begin}; CALL concordat.remember_settings(); ${rest}`,
+      `${begin}; CALL concordat.remember_settings(); ${rest}`,
+    ],
+  );
+  assert.equal(log.filter((text) => text.includes("restore_settings")).length, 2);
+});
+
+test("without a list, a branch restores settings only from the first statement that names one to restore", async (t) => {
+  const cases: [statements: string[], restores: number, keeps: number][] = [
+    [["UPDATE t", "UPDATE t"], 0, 0],
+    [["SET search_path = tenant", "UPDATE t"], 0, 1],
+    [["UPDATE t", "BEGIN", "SET LOCAL search_path = tenant", "COMMIT", "UPDATE t"], 2, 0],
+  ];
+
+  for (const [statements, ...expected] of cases) {
+    const { count } = await run(t, statements);
+    const actual = [count("SELECT concordat.restore_settings"), count("CALL concordat.keep_settings")];
+    assert.deepEqual(actual, expected, statements.join("; "));
+  }
 });
 
 test("only consecutive plain reads share a savepoint, and only before the first write", async (t) => {
@@ -52,7 +109,7 @@ test("only consecutive plain reads share a savepoint, and only before the first 
   ];
 
   for (const [statements, hasWritten, ...expected] of cases) {
-    const { error, count } = await run(t, statements, { hasWritten });
+    const { error, count } = await run(t, statements, { hasWritten, listsSettings: true });
     const actual = [count("SAVEPOINT"), count(QUESTION), count("CALL concordat.end_shared_reads")];
     assert.deepEqual([error, actual, count("RELEASE")], [undefined, expected, expected[0]], statements.join("; "));
   }
@@ -81,11 +138,11 @@ test("the routines learn whether a statement may have taken an advisory lock", a
   }
 });
 
-test("a rollback releases session locks only if the request may have taken one", async (t) => {
+test("a rollback releases session locks only if a statement has named one", async (t) => {
   const cases = [
-    [READ, false, ROLLBACK],
+    [READ, false, "ROLLBACK"],
     ["SELECT pg_advisory_lock(1)", false, "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all()"],
-    [READ, true, "ROLLBACK"],
+    ["SELECT pg_advisory_lock(1)", true, "ROLLBACK"],
   ] as const;
 
   for (const [text, beginFails, rollback] of cases) {

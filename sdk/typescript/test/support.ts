@@ -51,9 +51,6 @@ export function database(onStatement: (text: string) => unknown = () => {}) {
   return { log, options, pool: wrap(new pg.Pool(options)) };
 }
 
-/** What rolls back a branch. */
-export const ROLLBACK = "ROLLBACK; SELECT pg_catalog.pg_advisory_unlock_all() WHERE concordat.code_may_lock()";
-
 export async function listen(t: TestContext, listener: RequestListener): Promise<string> {
   const server = createServer(listener).listen(0, "127.0.0.1");
   t.after(() => server.close().closeAllConnections());

@@ -64,9 +64,8 @@ CREATE TABLE concordat.setting (
 );
 ALTER TABLE concordat.setting REPLICA IDENTITY FULL;
 
--- Whether the database's own code, such as a function, trigger or view, may take advisory locks. No statement's text shows
--- those, so every branch must then read pg_locks. 'concordat database setup --advisory-locks' replaces this function.
-CREATE FUNCTION concordat.code_may_lock()
-RETURNS boolean IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$ SELECT true $$;
+-- Whether that table has a row. 'concordat database setup' replaces this function when the answer changes. It is
+-- IMMUTABLE, so the answer is a constant in the plans of begin_branch, and no branch has to read an empty table.
+CREATE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE LANGUAGE sql RETURN false;
 
 INSERT INTO concordat.migration (version, oldest_agent) VALUES (1, 1);

@@ -28,7 +28,6 @@ type Options struct {
 
 // Begin takes a connection with ctx, and begins a branch on it.
 func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch, error) {
-	// Nothing has run yet, so the next connection may replace one that broke while it was idle.
 	for tries := 1; ; tries++ {
 		b := &Branch{Pool: p, scope: scope, independent: options.Independent, connectCtx: ctx}
 		b.chooseIsolation(options.Declared, options.Asked)
@@ -51,7 +50,13 @@ func Begin(ctx context.Context, scope *Scope, p *Pool, options Options) (*Branch
 		cleanup, cancel := context.WithTimeout(context.WithoutCancel(ctx), StepTimeout)
 		b.Rollback(cleanup)
 		cancel()
-		if !errors.Is(err, driver.ErrBadConn) || tries == 100 {
+
+		// Nothing has run yet, so the application need not see these two errors.
+		switch {
+		case hasState(err, stateListsSettings) && !b.TracksSettings:
+			p.listsSettings.Store(true)
+		case errors.Is(err, driver.ErrBadConn) && tries < 100: // the connection broke while it was idle
+		default:
 			return nil, b.explain(err, "begin")
 		}
 	}

@@ -36,6 +36,7 @@ type Branch struct {
 	Queried         bool // a statement of any other kind was sent
 	SentWrite       bool // a statement has looked like a write
 	SentSessionLock bool // a statement has taken or released a session lock, as far as its text tells
+	TracksSettings  bool // the database lists settings to compare, or a statement has named one to restore
 	Depth           int  // the savepoints of calls that are open around all others; 0 unless it is held
 	HasEarlierCalls bool // it has work that a ticket stands for
 	callState

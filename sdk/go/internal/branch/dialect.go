@@ -73,10 +73,6 @@ type LockRoutines interface {
 	Keep() string
 	// Transfer leaves the locks of that result to the transaction.
 	Transfer(kept string) string
-	// Remember notes the session's locks, until the end of the present savepoint.
-	Remember() string
-	// RefuseNew fails if the session has more than those.
-	RefuseNew() string
 }
 
 // A protocol is the SQL that begins and ends one branch: in PostgreSQL, in MariaDB and MySQL, or in test mode.

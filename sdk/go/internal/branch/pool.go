@@ -39,7 +39,8 @@ type Pool struct {
 	database atomic.Pointer[string]
 	name     atomic.Pointer[string] // of its participant
 
-	receipts lastReceipts
+	listsSettings atomic.Bool // begin_branch has said that the table concordat.setting has a row
+	receipts      lastReceipts
 
 	places sync.Map // see Places
 }

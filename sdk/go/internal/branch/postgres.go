@@ -57,9 +57,7 @@ func (postgresSettings) EndCall() string        { return "CALL concordat.end_cal
 
 type postgresLocks struct{}
 
-func (postgresLocks) Keep() string      { return "SELECT concordat.keep_locks($1)" }
-func (postgresLocks) Remember() string  { return "CALL concordat.remember_locks()" }
-func (postgresLocks) RefuseNew() string { return "CALL concordat.refuse_new_locks()" }
+func (postgresLocks) Keep() string { return "SELECT concordat.keep_locks($1)" }
 
 func (postgresLocks) Transfer(kept string) string {
 	return "CALL concordat.transfer_locks('" + strings.ReplaceAll(kept, "'", "''") + "')"
@@ -70,11 +68,17 @@ type postgresProtocol struct{ b *Branch }
 
 func (p postgresProtocol) begin(ctx context.Context, then []string) error {
 	b := p.b
-	begin := "BEGIN"
+	b.TracksSettings = b.Pool.listsSettings.Load()
+
+	statements := []string{"BEGIN"}
 	if b.isolation != "" {
-		begin += " ISOLATION LEVEL " + b.isolation
+		statements[0] += " ISOLATION LEVEL " + b.isolation
 	}
-	return b.Exec(ctx, append([]string{begin, "CALL concordat.begin_branch" + b.beginArguments()}, then...)...)
+	if b.TracksSettings {
+		statements = append(statements, "CALL concordat.remember_settings()")
+	}
+	statements = append(statements, "CALL concordat.begin_branch"+b.beginArguments())
+	return b.Exec(ctx, append(statements, then...)...)
 }
 
 func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
@@ -118,20 +122,14 @@ func (p postgresProtocol) keep(ctx context.Context, closing []string, statements
 	return p.b.Exec(ctx, slices.Concat(closing, statements)...)
 }
 
-// rollback also releases the session's locks, which must not stay in the pool. It does so in the same round trip, because
-// a pooler may give the next one to another session.
+// rollback also releases the locks that the branch's statements have given the session, which must not stay in the pool.
+// It does so in the same round trip, because a pooler may give the next one to another session. Without such a
+// statement, a lock may be older than the branch, as from a connect hook, and must stay.
 func (p postgresProtocol) rollback(ctx context.Context) error {
-	const unlock = "SELECT pg_catalog.pg_advisory_unlock_all()"
-
-	statements := []string{"ROLLBACK"}
-	switch {
-	case !p.b.begun:
-	case p.b.SentSessionLock:
-		statements = append(statements, unlock)
-	default: // unless a function may have taken a lock, any that the session has is older than the branch, and must stay
-		statements = append(statements, unlock+" WHERE concordat.code_may_lock()")
+	if p.b.SentSessionLock {
+		return p.b.Exec(ctx, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()")
 	}
-	return p.b.Exec(ctx, statements...)
+	return p.b.Exec(ctx, "ROLLBACK")
 }
 
 func (p postgresProtocol) settle(ctx context.Context, commit bool) error {

@@ -18,6 +18,7 @@ const (
 	stateBranchEnded    = "YC003"
 	stateSessionLock    = "YC004"
 	stateSettingChanged = "YC005"
+	stateListsSettings  = "YC006"
 
 	stateNotSupported         = "0A000"
 	stateReadOnly             = "25006"

@@ -31,12 +31,6 @@ func (s *Statement) keepLocks(from *Handle) error {
 	return b.LoseAfter(err)
 }
 
-// watchesLocks reports whether the database must check that a read beside a writer takes no lock. The rollback after the
-// read would release one that a function has taken for a transaction that goes on. keepLocks sees to those that the text shows.
-func (s *Statement) watchesLocks() bool {
-	return s.branch.Dialect.Locks != nil && !s.tx.implicit && !s.traits.AdvisoryLock && !s.traits.AdvisoryUnlock
-}
-
 // transferLocks returns the SQL that leaves the kept locks to the transaction, just before it is prepared.
 func (b *Branch) transferLocks() []string {
 	// Even if none is kept yet, the last statement may have taken one.

@@ -46,7 +46,7 @@ func (b *Branch) EndCall() (lostLocks bool, _ error) {
 	if b.Writes.Wrote { // perhaps through a view, which must not be blamed on the shared reads of a later call
 		b.history = max(b.history, mayHaveWritten)
 	}
-	if b.Dialect.Settings != nil {
+	if b.TracksSettings {
 		b.deferred = append(b.deferred, b.Dialect.Settings.EndCall())
 	}
 	if b.Send(b.RestoreVariables()...) != nil {

@@ -159,11 +159,8 @@ func (s *Statement) beginBeside(writer *Tx) ([]string, error) {
 
 	if b.readsBesideInSavepoint() {
 		statements := []string{"SAVEPOINT " + besideSavepoint}
-		if b.Dialect.Settings != nil { // the reader must not have the writer's tenant or role
+		if b.TracksSettings { // the reader must not have the writer's tenant or role
 			statements = append(statements, b.Dialect.Settings.Suspend())
-		}
-		if s.watchesLocks() {
-			statements = append(statements, b.Dialect.Locks.Remember())
 		}
 		return slices.Concat(statements, tx.resumeSettings(true), tx.resumeSavepoints()), nil
 	}
@@ -197,10 +194,7 @@ func (s *Statement) endBeside() {
 	case tx.aborted:
 	case !tx.implicit:
 		_ = tx.suspend()
-		if s.watchesLocks() {
-			statements = []string{b.Dialect.Locks.RefuseNew()}
-		}
-	case b.Dialect.Settings != nil: // it fails if the rollback would undo a change for the session
+	case b.TracksSettings: // it fails if the rollback would undo a change for the session
 		statements = []string{b.Dialect.Settings.Suspend()}
 	}
 	if b.readsBesideInSavepoint() { // the savepoint was read-only, so this undoes nothing but settings

@@ -4,7 +4,8 @@ import "encoding/hex"
 
 // localSettings tracks the SET LOCAL of one transaction. PostgreSQL keeps such a setting when the savepoint is released,
 // so the next transaction would run with a foreign tenant or role. Routines save the earlier values and restore them.
-// They also compare values to find what functions have changed, so they run even if no text has named a setting.
+// They also compare the settings that the database lists, to find what functions have changed. A branch that has neither
+// reason does not call them: see Branch.TracksSettings.
 type localSettings struct {
 	suspended string // the transaction's own values in hexadecimal, while it is not current
 	changes   int
@@ -17,11 +18,14 @@ func (tx *Tx) saveSettings(local, session []string) []string {
 	if !needed || tx.aborted || tx.branch.Dialect.Settings == nil {
 		return nil
 	}
+
+	tx.branch.TracksSettings = true
 	return []string{tx.branch.Dialect.Settings.Save(local, session)}
 }
 
 // keepSettings follows a statement that has changed these settings for the session. Without it, the comparison would
-// take that change for a function's. An error loses the branch.
+// take that change for a function's. Every branch compares role and search_path, even if it tracks no settings.
+// An error loses the branch.
 func (tx *Tx) keepSettings(session []string) {
 	b := tx.branch
 	if len(session) == 0 || tx.aborted || b.Dialect.Settings == nil {
@@ -57,7 +61,7 @@ func (tx *Tx) resumeSettings(readOnly bool) (statements []string) {
 // suspendSettings restores the earlier values, and remembers those of the transaction.
 func (tx *Tx) suspendSettings() error {
 	b := tx.branch
-	if b.Dialect.Settings == nil {
+	if !b.TracksSettings {
 		return nil
 	}
 
@@ -72,7 +76,7 @@ func (tx *Tx) suspendSettings() error {
 // endSettings ends the settings of the current transaction, which commits. That waits for the round trip of the next
 // savepoint or of the prepare. Shared reads end theirs together.
 func (tx *Tx) endSettings() {
-	if b := tx.branch; b.Dialect.Settings != nil && b.shared.count == 0 {
+	if b := tx.branch; b.TracksSettings && b.shared.count == 0 {
 		b.deferred = append(b.deferred, b.Dialect.Settings.Restore())
 	}
 }

@@ -100,10 +100,10 @@ func (b *Branch) closeSharedReads() []string {
 	count := b.shared.count
 	b.shared = sharedReads{}
 
-	switch count {
-	case 0:
+	switch {
+	case count == 0, !b.TracksSettings:
 		return nil
-	case 1:
+	case count == 1:
 		return []string{b.Dialect.Settings.Restore()}
 	}
 	return []string{b.Dialect.Settings.EndSharedReads()}

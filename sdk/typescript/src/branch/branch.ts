@@ -43,8 +43,6 @@ export class Branch implements BranchState {
 
   // The user of the branch says what the application has sent.
 
-  /** It has begun in the database, and a statement of the application has followed. */
-  sentStatement = false;
   /** An INSERT, UPDATE or DELETE has succeeded. */
   modifiedRows = false;
   /** A statement other than INSERT, UPDATE, DELETE or REPLACE was sent. */
@@ -230,7 +228,18 @@ export class Branch implements BranchState {
   async sql(...statements: string[]): Promise<string> {
     const all = [...this.#deferred, ...statements];
     this.#deferred = [];
-    const texts = this.dialect.batchesStatements && all.length > 1 ? [all.join("; ")] : all;
+
+    try {
+      return await this.#sendAll(all);
+    } catch (error) {
+      const corrected = this.protocol.beginAgain?.(error, all);
+      if (!corrected) throw error;
+      return this.#sendAll(corrected);
+    }
+  }
+
+  async #sendAll(statements: string[]): Promise<string> {
+    const texts = this.dialect.batchesStatements && statements.length > 1 ? [statements.join("; ")] : statements;
 
     let rows: string[] = [];
     for (const text of texts) rows = await this.send((connection) => this.pool.query(connection, text));

@@ -58,7 +58,6 @@ export interface BranchState {
   readonly beginArguments: string;
   readonly receipt: string;
   readonly qualifier: string;
-  readonly sentStatement: boolean;
   readonly modifiedRows: boolean;
   readonly sawWriteStatement: boolean;
   readonly seemsWritten: boolean;
@@ -75,6 +74,8 @@ export interface BranchState {
 /** The statements that begin and end one branch: in PostgreSQL, in MariaDB and MySQL, or in test mode. */
 export interface Protocol {
   begin(isolation?: IsolationLevel): Promise<void>;
+  /** Follows the error of a round trip. If a deferred begin has failed and can be corrected, it returns what to send instead. */
+  beginAgain?(error: unknown, statements: string[]): string[] | undefined;
   /** Precedes a statement that does not look like a write. */
   beforeRead?(): Promise<void>;
   /** Directly precedes a statement, so that the application's session locks last until the global commit. */
@@ -115,10 +116,6 @@ export interface SavepointRoutines {
   /** Like suspendSettings, inside a savepoint that will be rolled back. It needs no round trip. */
   hideSettings(): void;
   resumeSettings(state: string): void;
-  /** Precedes a read in a savepoint that will be rolled back, which would release an advisory lock of a function. */
-  rememberLocks?(): void;
-  /** Follows that read, and makes the next round trip fail if it has taken such a lock. */
-  refuseNewLocks?(): void;
   /** Absent in test mode. */
   readonly shared?: SharedSavepoints;
 }
@@ -127,6 +124,6 @@ export interface SavepointRoutines {
 export interface SharedSavepoints {
   /** Reports whether anything has written or locked a row in the branch, also in a savepoint that was rolled back. */
   branchHasWritten(): Promise<boolean>;
-  /** Returns the statement that compares the settings at the end of a savepoint of one read, or of several. */
-  endOfReads(isShared: boolean): string;
+  /** Returns what compares the settings, if necessary, at the end of a savepoint of one read, or of several. */
+  endOfReads(isShared: boolean): string[];
 }

@@ -3,8 +3,10 @@ import { millis } from "../wire/names.js";
 import type { BranchState, Dialect, Protocol, SavepointRoutines, SharedSavepoints } from "./dialect.js";
 import type { IsolationLevel } from "./isolation.js";
 import { timeLeft } from "./scope.js";
+import { isListingSettings } from "./sql-error.js";
 
-const UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()";
+const BEGIN_BRANCH = "CALL concordat.begin_branch";
+const REMEMBER_SETTINGS = "CALL concordat.remember_settings()";
 const RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
 const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
 
@@ -14,6 +16,8 @@ const SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()";
  */
 const lastReceipts = new WeakMap<object, WeakMap<object, string>>();
 const participants = new WeakMap<object, string>();
+/** The pools for which begin_branch has said that the table concordat.setting has a row. */
+const poolsWithListedSettings = new WeakSet<object>();
 
 export const POSTGRES: Dialect = {
   syntax: "postgres",
@@ -47,6 +51,11 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   #locksChanged = false;
   /** Any statement of the branch has taken or released one. */
   #usedSessionLocks = false;
+  /**
+   * The database lists settings to compare, or a statement has named one to restore. Most branches have neither reason,
+   * and do not call the routines that compare and restore settings.
+   */
+  #tracksSettings = false;
 
   constructor(private readonly branch: BranchState) {}
 
@@ -55,27 +64,41 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   async begin(isolation?: IsolationLevel): Promise<void> {
-    this.branch.defer(
-      isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN",
-      `CALL concordat.begin_branch(${this.branch.beginArguments})`,
-    );
+    const { branch } = this;
+    this.#tracksSettings = poolsWithListedSettings.has(branch.pool);
 
-    if (this.branch.held) this.branch.setCallSavepoint();
+    branch.defer(isolation ? `BEGIN ISOLATION LEVEL ${isolation}` : "BEGIN");
+    if (this.#tracksSettings) branch.defer(REMEMBER_SETTINGS);
+    branch.defer(`${BEGIN_BRANCH}(${branch.beginArguments})`);
+    if (branch.held) branch.setCallSavepoint();
+  }
+
+  /**
+   * A pool assumes that its database lists no settings, until begin_branch refuses that. No statement after that call has
+   * run, and none of the application has been sent, so the whole round trip can be repeated.
+   */
+  beginAgain(error: unknown, statements: string[]): string[] | undefined {
+    const begin = statements.findIndex((statement) => statement.startsWith(BEGIN_BRANCH));
+    if (begin < 0 || !isListingSettings(error)) return undefined;
+
+    poolsWithListedSettings.add(this.branch.pool);
+    this.#tracksSettings = true;
+    return ["ROLLBACK", ...statements.slice(0, begin), REMEMBER_SETTINGS, ...statements.slice(begin)];
   }
 
   /** Asks the database before and after each statement that takes or releases a session lock. */
   async keepLocks(changes: boolean): Promise<void> {
-    this.#usedSessionLocks ||= changes;
     if (!changes && !this.#locksChanged) return;
 
     this.#keptLocks = await this.branch.step(`SELECT concordat.keep_locks('${this.#keptLocks}')`);
     this.#locksChanged = changes;
+    this.#usedSessionLocks ||= changes;
   }
 
   async prepare(watched: boolean): Promise<boolean> {
     const { branch } = this;
 
-    // An administrator may have declared that only statements take advisory locks. The routines then rely on this.
+    // Only if a statement may have taken an advisory lock does the routine look into pg_locks, which is slow.
     const mayLock = branch.sawWriteStatement || this.#usedSessionLocks;
 
     try {
@@ -116,12 +139,11 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   async rollBack(): Promise<void> {
-    const { branch } = this;
-
-    // The request's session locks must not stay in the pool, but one that the connection had before should, if the
-    // request cannot have taken any. A pooler may give another round trip to another session.
-    const unlock = this.#usedSessionLocks ? UNLOCK_ALL : `${UNLOCK_ALL} WHERE concordat.code_may_lock()`;
-    await branch.sql("ROLLBACK", ...(branch.sentStatement ? [unlock] : []));
+    // The locks that the branch's statements have given the session must not stay in the pool. Their release is part of
+    // this round trip, because a pooler may give the next one to another session. Without such a statement, a lock may
+    // be older than the branch, as from a connect hook, and must stay.
+    const unlock = this.#usedSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
+    await this.branch.sql("ROLLBACK", ...unlock);
   }
 
   async settle(verb: "COMMIT" | "ROLLBACK"): Promise<void> {
@@ -145,7 +167,7 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   async endCall(): Promise<void> {
-    this.branch.defer("CALL concordat.end_call()");
+    if (this.#tracksSettings) this.branch.defer("CALL concordat.end_call()");
   }
 
   callHasWritten(): Promise<boolean> {
@@ -166,35 +188,30 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   async saveSettings(local: string[], session: string[]): Promise<void> {
+    this.#tracksSettings = true;
     this.branch.defer(`CALL concordat.save_settings('${local.join(" ")}', '${session.join(" ")}')`);
   }
 
+  /** Every branch needs this, because mark_branch refuses a change of role or search_path that it was not told of. */
   keepSettings(session: string[]): void {
     this.branch.defer(`CALL concordat.keep_settings('${session.join(" ")}')`);
   }
 
   restoreSettings(): void {
-    this.branch.defer(RESTORE_SETTINGS);
+    if (this.#tracksSettings) this.branch.defer(RESTORE_SETTINGS);
   }
 
-  endOfReads(isShared: boolean): string {
-    return isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS;
+  endOfReads(isShared: boolean): string[] {
+    if (!this.#tracksSettings) return [];
+    return [isShared ? "CALL concordat.end_shared_reads()" : RESTORE_SETTINGS];
   }
 
-  rememberLocks(): void {
-    this.branch.defer("CALL concordat.remember_locks()");
-  }
-
-  refuseNewLocks(): void {
-    this.branch.defer("CALL concordat.refuse_new_locks()");
-  }
-
-  suspendSettings(): Promise<string> {
-    return this.branch.step(SUSPEND_SETTINGS);
+  async suspendSettings(): Promise<string> {
+    return this.#tracksSettings ? this.branch.step(SUSPEND_SETTINGS) : "";
   }
 
   hideSettings(): void {
-    this.branch.defer(SUSPEND_SETTINGS);
+    if (this.#tracksSettings) this.branch.defer(SUSPEND_SETTINGS);
   }
 
   resumeSettings(state: string): void {

@@ -55,6 +55,11 @@ export function isRefusedLock(error: unknown): boolean {
   return codes(error).state === "YC004";
 }
 
+/** Reports whether begin_branch has refused because the database lists settings, which a branch must remember first. */
+export function isListingSettings(error: unknown): boolean {
+  return codes(error).state === "YC006";
+}
+
 /** Reports whether the database has refused a statement because it would have committed the branch. */
 export function isRefusedCommit(error: unknown): boolean {
   const { state, errno } = codes(error);

@@ -193,13 +193,8 @@ export class Scheduler {
     if (reader.suspendedSettings) routines?.resumeSettings(reader.suspendedSettings);
     await settings.save(reader, statement);
 
-    // The rollback would release a lock that a function has taken for the rest of the reader's transaction.
-    const watchesLocks = !reader.singleStatement && !statement.changesSessionLocks;
-    if (watchesLocks) routines?.rememberLocks?.();
-
     try {
       const result = await statements.execute(statement, query);
-      if (watchesLocks) routines?.refuseNewLocks?.();
 
       // Both compare the reader's settings, before the rollback would hide a change.
       if (reader.singleStatement) routines?.hideSettings();

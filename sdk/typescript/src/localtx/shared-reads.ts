@@ -67,7 +67,7 @@ export class SharedReads {
 
   #deferEnd(): () => boolean {
     return this.statements.branch.deferRevocably(
-      this.database.endOfReads(this.isShared),
+      ...this.database.endOfReads(this.isShared),
       "RELEASE SAVEPOINT concordat_0",
     );
   }

@@ -36,7 +36,6 @@ export class Statements {
     if (traits.has("write") && !statement.isLockingRead) this.admitWrite?.();
     await branch.protocol.keepLocks?.(statement.changesSessionLocks);
     await branch.step();
-    branch.sentStatement = true;
 
     const hasUnknownSetting = [...localSettings, ...sessionSettings].includes(UNKNOWN_SETTING);
     this.irreversibleChange ||= rollbackUndoesSettings ? hasUnknownSetting : traits.has("session");

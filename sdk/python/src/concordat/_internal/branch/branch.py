@@ -6,7 +6,7 @@ import copy
 import functools
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import Any, TypeVar
 
@@ -71,6 +71,7 @@ class Branch(ABC):
         self._failure: Failure | None = None  # that this database has caused
         self.is_writer = False  # a statement of any call has looked like a write
         self.changed_session = False
+        self.tracks_settings = False  # the database lists settings to compare, or a statement has named one to restore
         self.read_only_may_differ = False  # the session's read-only default may have changed since the branch began
 
         # For a branch that stays open over several calls.
@@ -198,14 +199,17 @@ class Branch(ABC):
                 f"because {self.unrestorable_session}"
             )
 
-        self._set_call_savepoint()
-        if not self._try():
+        self._enter_call()
+        if not self._try(*self._call_savepoint()):
             raise self._lost()
 
-    def _set_call_savepoint(self) -> None:
+    def _call_savepoint(self) -> list[str]:
         """A call of a hold must be undone alone if it fails, or if its response is lost."""
+        return [] if self.step is None else [f"SAVEPOINT concordat_call_{self.step}"]
+
+    def _enter_call(self) -> None:
+        """Follow ``_call_savepoint``, once that is sent or deferred."""
         if self.step is not None:
-            self.defer(f"SAVEPOINT concordat_call_{self.step}")
             self._steps.append(self.step)
             self._in_call = True
 
@@ -263,8 +267,11 @@ class Branch(ABC):
         if self._broken:
             raise self._lost()
 
-    def begin(self, isolation: Isolation | None, single_statement: bool = False) -> None:
-        """Begin the transaction, or check that the one that has begun is strict enough."""
+    def begin(self, isolation: Isolation | None, single_statement: bool = False, then: Sequence[str] = ()) -> None:
+        """Begin the transaction, or check that the one that has begun is strict enough.
+
+        The statements of ``then`` follow a begin, in its round trip if the driver can.
+        """
         isolation = strictest(isolation, self.state.isolation)
         if self.is_open:
             if isolation or not single_statement:  # a transaction that names no level expects the session's
@@ -272,7 +279,7 @@ class Branch(ABC):
             return
 
         try:
-            self._begin(isolation)
+            self._begin(isolation, [*self._call_savepoint(), *then])
         except Exception as error:
             if self.is_open:
                 with suppress(Exception):
@@ -288,7 +295,7 @@ class Branch(ABC):
 
         self.begun = self.state.has_begun_branch = True
         self._isolation, self._independent = isolation, self.state.independent
-        self._set_call_savepoint()
+        self._enter_call()
 
     @contextmanager
     def executing(self, statement: Statement) -> Iterator[None]:
@@ -365,20 +372,15 @@ class Branch(ABC):
         """Precede a statement, so that the application's session locks last until the global commit."""
         return None
 
-    def remember_locks(self) -> None:
-        """Precede a statement whose savepoint will be rolled back, which would release the locks of its functions."""
-        return None
-
-    def refuse_new_locks(self) -> None:
-        """Follow that statement. The next flush fails the run if it has taken a lock."""
-        return None
-
     def save_settings(self, statement: Statement) -> None:
         """Precede a statement that changes settings, so that they can be restored."""
         return None
 
     def keep_settings(self, statement: Statement) -> None:
-        """Follow a change of the session's settings. The comparison would otherwise take it for a function's."""
+        """Follow a change of the session's settings. The comparison would otherwise take it for a function's.
+
+        Every branch needs this, because even one that tracks no settings compares role and search_path at its prepare.
+        """
         return None
 
     def restore_settings(self) -> None:
@@ -453,7 +455,8 @@ class Branch(ABC):
         return None
 
     @abstractmethod
-    def _begin(self, isolation: Isolation | None) -> None: ...
+    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+        """Begin the transaction, and send or defer the statements of ``then``."""
 
     @abstractmethod
     def _roll_back(self) -> None: ...

@@ -92,12 +92,13 @@ class MySQLBranch(Branch):
     def _question(self, routine: str, argument: str) -> str:
         return self._call(f"{routine}({argument})")
 
-    def _begin(self, isolation: Isolation | None) -> None:
+    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
         if not self.database.name:
             self.database.name = self.query("SELECT DATABASE()")[0][0] or ""
         receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self._start(isolation)
+        self.defer(*then)
 
     def _only_read(self) -> bool:
         return not (self._earlier_call_wrote or self._looked_like_write or self._call_has_written())

@@ -39,6 +39,8 @@ class Database:
         # A restart or failover makes a receipt outdated, but also ends the driver's connection, which is its key.
         self.last_receipts: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
         self.reported_participant = participant or ""
+        # Set for good once begin_branch has said that the table concordat.setting has a row. A copy shares it.
+        self.lists_settings = threading.Event()
 
     def lease(self, wait: float) -> Lease:
         """Take a connection within that many seconds, or raise PoolTimeoutError."""

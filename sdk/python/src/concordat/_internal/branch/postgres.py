@@ -14,10 +14,9 @@ from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
 from .isolation import Isolation, parse_level
-from .sqlerror import error_code
+from .sqlerror import LISTS_SETTINGS, error_code
 from .statement import UNKNOWN, Statement
 
-_UNLOCK_ALL = "SELECT pg_catalog.pg_advisory_unlock_all()"
 _SUSPEND_SETTINGS = "SELECT concordat.suspend_settings()"
 _WRITE_WITHOUT_LOCK = (
     "this write could lose an update: an earlier call has read with a lock, such as FOR UPDATE, and then released it "
@@ -116,13 +115,8 @@ class PostgresBranch(Branch):
             raise self.state.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
         self._locks_changed = statement.names_session_lock
 
-    def remember_locks(self) -> None:
-        self.defer("CALL concordat.remember_locks()")
-
-    def refuse_new_locks(self) -> None:
-        self.defer("CALL concordat.refuse_new_locks()")
-
     def save_settings(self, statement: Statement) -> None:
+        self.tracks_settings = True
         self.defer(f"CALL concordat.save_settings({_names(statement.local)}, {_names(statement.session)})")
 
     def keep_settings(self, statement: Statement) -> None:
@@ -130,12 +124,14 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.keep_settings({_names(statement.session)})")
 
     def restore_settings(self) -> None:
-        self.defer("SELECT concordat.restore_settings()")
+        self._defer_if_tracking("SELECT concordat.restore_settings()")
 
     def hide_settings(self) -> None:
-        self.defer(_SUSPEND_SETTINGS)
+        self._defer_if_tracking(_SUSPEND_SETTINGS)
 
     def suspend_settings(self) -> str:
+        if not self.tracks_settings:
+            return ""
         with self.fragile():
             suspended: str = self.query(_SUSPEND_SETTINGS)[0][0]
         return suspended
@@ -145,7 +141,12 @@ class PostgresBranch(Branch):
             self.defer(f"CALL concordat.resume_settings('{suspended}')")
 
     def end_shared_reads(self) -> None:
-        self.defer("CALL concordat.end_shared_reads()")
+        self._defer_if_tracking("CALL concordat.end_shared_reads()")
+
+    def _defer_if_tracking(self, sql: str) -> None:
+        """Most branches have no setting to restore or to compare, and should not pay for these routines."""
+        if self.tracks_settings:
+            self.defer(sql)
 
     def has_ever_written(self) -> bool:
         return self._savepoint_has_written(0)
@@ -168,7 +169,7 @@ class PostgresBranch(Branch):
             # The stricter levels prevent a lost update without the lock.
             self._lost_locks = self.level() in ("READ UNCOMMITTED", "READ COMMITTED")
 
-        self.defer("CALL concordat.end_call()")
+        self._defer_if_tracking("CALL concordat.end_call()")
 
     def _participant_name(self) -> str:
         database = self.database
@@ -191,19 +192,35 @@ class PostgresBranch(Branch):
             self.lease.connection.autocommit = False
         return True
 
-    def _begin(self, isolation: Isolation | None) -> None:
+    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
+        try:
+            self._send_begin(isolation, then)
+        except Exception as error:
+            if error_code(error) != LISTS_SETTINGS or self.tracks_settings:
+                raise
+
+            # Nothing has run yet, so the application need not see this error.
+            self.database.lists_settings.set()
+            self._abort()
+            self._send_begin(isolation, then)
+
+    def _send_begin(self, isolation: Isolation | None, then: list[str]) -> None:
         begin = "BEGIN"
         if level := isolation or parse_level(self.lease.setting("isolation_level")):
             begin += f" ISOLATION LEVEL {level}"
         if self.lease.setting("read_only") or self.lease.setting("readonly"):
             begin += " READ ONLY"
 
+        self.tracks_settings = self.database.lists_settings.is_set()
+        remember = ["CALL concordat.remember_settings()"] if self.tracks_settings else []
+        statements = begin, *remember, f"CALL concordat.begin_branch({self._begin_arguments()})"
+
         self.is_open = True
-        statements = begin, f"CALL concordat.begin_branch({self._begin_arguments()})"
-        if self.lease.borrowed:
+        if self.lease.borrowed:  # a batch returns only the rows of its last statement
             self._exempt_locks = self._batch(*statements, "SELECT concordat.exempt_locks()")[0][0]
+            self.defer(*then)
         else:
-            self._batch(*statements)
+            self._batch(*statements, *then)
 
     def send_prepare(self) -> None:
         watched = str(self.watched).lower()
@@ -258,19 +275,19 @@ class PostgresBranch(Branch):
 
     def _roll_back(self) -> None:
         """Also release the session locks of the request, while a pooler cannot yet switch to another session."""
-        if not self.begun:
-            release = []
-        elif self._exempt_locks:
-            release = [f"CALL concordat.release_locks('{self._exempt_locks}')"]
-        elif self._uses_session_locks:
-            release = [_UNLOCK_ALL]
-        else:  # unless a function may have taken it, a lock is older than the request, such as that of a connect hook
-            release = [f"{_UNLOCK_ALL} WHERE concordat.code_may_lock()"]
+        if not self._uses_session_locks:  # a lock may be older than the request, as from a connect hook, and must stay
+            self._batch("ROLLBACK")
+            return
 
-        if self._uses_session_locks and not self._transferred_locks and not self.lease.takes_batches:
-            self._batch("ROLLBACK AND CHAIN", *release, "ROLLBACK")
+        if self._exempt_locks:
+            release = f"CALL concordat.release_locks('{self._exempt_locks}')"
         else:
-            self._batch("ROLLBACK", *release)
+            release = "SELECT pg_catalog.pg_advisory_unlock_all()"
+
+        if self._transferred_locks or self.lease.takes_batches:
+            self._batch("ROLLBACK", release)
+        else:
+            self._batch("ROLLBACK AND CHAIN", release, "ROLLBACK")
 
     def _end_prepared(self, verb: str) -> None:
         self.query(f"{verb} PREPARED '{self.name}'")

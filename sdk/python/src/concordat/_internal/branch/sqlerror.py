@@ -12,6 +12,7 @@ CONFLICTS: dict[object, str] = {
 }
 NOT_READY = ("YC002", 1644)  # the drivers of MariaDB and MySQL give only this number for a routine's SIGNAL
 REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a savepoint cannot handle
+LISTS_SETTINGS = "YC006"  # no failure: the begin must be repeated with remember_settings
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
 COMMITTED_BY_APPLICATION = "YC003"

@@ -19,12 +19,13 @@ class OrdinaryBranch(Branch):
     def has_written(self, counters: object) -> bool:
         return False  # only the text tells
 
-    def _begin(self, isolation: Isolation | None) -> None:
+    def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
         self.is_open = True
         if self.lease.in_transaction:
             self.query("SAVEPOINT concordat_run")
         else:
             self._batch(*self.dialect.begin_ordinary(self.lease, isolation))
+        self.defer(*then)
 
     def send_prepare(self) -> None:
         self.flush()

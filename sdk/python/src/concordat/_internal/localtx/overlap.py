@@ -81,7 +81,7 @@ class Scheduler:
                 raise Error("the current transaction is aborted: roll it back first", self._state.id)
 
             if not transaction.aborted:
-                self.branch.begin(transaction.isolation, single_statement=not transaction.scope)
+                self.savepoints.begin_branch(transaction)
             self._admit(transaction, statement)
 
             writer = None if is_current else self.savepoints.current
@@ -225,9 +225,6 @@ class Scheduler:
         hidden_write = "one has written and is still open, and the other calls a function that writes"
         writer.read_beside = True
 
-        # The rollback below would release a lock that a function has taken for the reader's transaction.
-        watches_locks = reader.scope is not None and not statement.names_session_lock
-
         counters = branch.write_counters()
         if self._dialect.read_only:
             branch.defer("SAVEPOINT concordat_read", self._dialect.read_only)
@@ -235,15 +232,11 @@ class Scheduler:
             self._settings.resume(reader)
             branch.keep_locks(statement)
             self._settings.before_change(reader, statement)
-        if watches_locks:
-            branch.remember_locks()
 
         try:
             with branch.executing(statement):
                 yield
             self._settings.suspend(reader)
-            if watches_locks:
-                branch.refuse_new_locks()
         except Exception as error:
             reader.aborted = self._dialect.error_aborts_transaction
             if error_code(error) == READ_ONLY_VIOLATION and not reader.read_only:

@@ -28,6 +28,7 @@ class Savepoints:
         self.open: set[LocalTransaction] = set()  # that have sent a statement
         self.current: LocalTransaction | None = None
         self.finished = False  # the request has had its last turn
+        self._has_first_savepoint = False  # the begin has set it, and no transaction has used it yet
 
     # What the application asks for. These take the branch's lock.
 
@@ -77,6 +78,13 @@ class Savepoints:
             self._branch.check()
 
     # For the scheduler, which has the lock.
+
+    def begin_branch(self, transaction: LocalTransaction) -> None:
+        """Precede a statement. Where every transaction has a savepoint, the first shares the begin's round trip."""
+        sets_savepoint = not self._branch.is_open and self._dialect.error_aborts_transaction
+        then = ["SAVEPOINT concordat_0"] if sets_savepoint else []
+        self._branch.begin(transaction.isolation, single_statement=not transaction.scope, then=then)
+        self._has_first_savepoint |= sets_savepoint
 
     def has_written(self, current: LocalTransaction) -> bool:
         if not current.wrote:
@@ -131,8 +139,9 @@ class Savepoints:
             transaction.counters = self._branch.write_counters()
 
         self.current = transaction
-        if self._needs_savepoint(transaction):
+        if self._needs_savepoint(transaction) and not self._has_first_savepoint:
             self._branch.defer("SAVEPOINT concordat_0")
+        self._has_first_savepoint = False
         if transaction.read_only and self._dialect.read_only:
             self._branch.defer(self._dialect.read_only)
         elif self._dialect.read_only_by_default and self._branch.read_only_may_differ and not transaction.read_write:

@@ -1,7 +1,8 @@
 """Ends the settings of a local transaction with it, and keeps those of one checkout from another.
 
 PostgreSQL keeps a SET LOCAL when its savepoint is released, so the next transaction would inherit it. The routines also
-compare values to find what functions have changed, so they run even if no text names a setting.
+compare the settings that the database lists, to find what functions have changed. A branch that has neither reason
+does not call them: see ``Branch.tracks_settings``.
 """
 
 from __future__ import annotations

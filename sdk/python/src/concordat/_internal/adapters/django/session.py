@@ -105,7 +105,7 @@ class FirstSession:
 
 def _listed_settings(held: Connection) -> list[str]:
     """Return the settings that PostgreSQL's functions may change for the session."""
-    if not held.branch.saves_settings:
+    if not held.branch.tracks_settings:
         return []
     with held.branch.lock:
         rows = held.branch.query("SELECT name, scope FROM concordat.setting")

@@ -65,8 +65,58 @@ class BranchTest {
                         "begin_branch; SAVEPOINT s1",
                         "UPDATE 1",
                         "UPDATE 2",
-                        "RELEASE SAVEPOINT s1; restore_settings; name_branch",
+                        "RELEASE SAVEPOINT s1; name_branch",
                         "mark_branch; PREPARE TRANSACTION 'id:Run45678:q'");
+    }
+
+    @Test
+    void aPoolLearnsOnceThatItsDatabaseListsSettings() throws Exception {
+        database.listsSettings = true;
+        assertThat(serve(() -> execute(source.getConnection(), "UPDATE 1"))).startsWith("1 ");
+        assertThat(database.trips)
+                .startsWith(
+                        "begin_branch; SAVEPOINT s1",
+                        "ROLLBACK",
+                        "remember_settings; begin_branch; SAVEPOINT s1",
+                        "UPDATE 1",
+                        "RELEASE SAVEPOINT s1; restore_settings; name_branch");
+
+        database.trips.clear();
+        IncomingRequest next = Fixtures.incoming();
+        next.run(() -> execute(source.getConnection(), "UPDATE 2"));
+        next.finish(200);
+        assertThat(database.trips).startsWith("remember_settings; begin_branch; SAVEPOINT s1", "UPDATE 2");
+    }
+
+    @Test
+    void theSecondBeginRepeatsAllThatSharedTheRoundTripOfTheFirst() throws Exception {
+        database.listsSettings = true;
+        ConcordatDataSource other = new ConcordatDataSource(database.pool).withPlainPool(true);
+        IncomingRequest lending = Fixtures.incoming();
+        try (Connection lent = other.getConnection()) {
+            lending.run(() -> execute(lent, "UPDATE 1"));
+            assertThat(lending.finish(200).receipts()).startsWith("1 ");
+        }
+        serve(() -> execute(source.getConnection(), "SET LOCAL app.tenant = 'a'"));
+
+        assertThat(database.trips)
+                .containsSequence("ROLLBACK", "remember_settings; begin_branch; exempt_locks")
+                .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1; save_settings");
+    }
+
+    @Test
+    void onlyASettingToRestoreMakesABranchTrackSettings() throws Exception {
+        serve(() -> {
+            Connection connection = source.getConnection();
+            execute(connection, "SET search_path = a");
+            execute(connection, "SET LOCAL app.tenant = 'a'");
+            execute(connection, "UPDATE 1");
+            connection.close();
+        });
+        assertThat(String.join("\n", database.trips))
+                .contains("keep_settings; RELEASE SAVEPOINT s1; SAVEPOINT s2; save_settings")
+                .contains("RELEASE SAVEPOINT s2; restore_settings; SAVEPOINT s3")
+                .contains("RELEASE SAVEPOINT s3; restore_settings; name_branch");
     }
 
     @Test
@@ -102,9 +152,7 @@ class BranchTest {
         });
         assertThat(database.trips)
                 .containsSequence(
-                        "UPDATE 1",
-                        "RELEASE SAVEPOINT s3; restore_settings; SAVEPOINT s1; resume_settings; SAVEPOINT \"mine\"",
-                        "ROLLBACK TO mine");
+                        "UPDATE 1", "RELEASE SAVEPOINT s3; SAVEPOINT s1; SAVEPOINT \"mine\"", "ROLLBACK TO mine");
     }
 
     @Test
@@ -123,28 +171,12 @@ class BranchTest {
 
     @ParameterizedTest
     @ValueSource(booleans = {false, true})
-    void aRollbackAsksBeforeItUnlocksUnlessAStatementHasLocked(boolean locks) throws Exception {
+    void aRollbackUnlocksOnlyIfAStatementHasLocked(boolean locks) throws Exception {
         handler.run(() -> execute(source.getConnection(), locks ? "SELECT pg_advisory_lock(1)" : "UPDATE 1"));
         handler.finish(500);
 
-        String ending = locks ? "pg_advisory_unlock_all()" : "WHERE concordat.code_may_lock()";
-        assertThat(database.texts).anyMatch(sql -> sql.startsWith("ROLLBACK") && sql.endsWith(ending));
-    }
-
-    @Test
-    void onlyATransactionsReadBesideAWriterIsWatchedForLocks() throws Exception {
-        serve(() -> {
-            Connection writer = transaction();
-            execute(writer, "UPDATE 1");
-            execute(source.getConnection(), "SELECT alone()");
-            execute(transaction(), "SELECT inside()");
-            writer.commit();
-        });
-
-        int inside = database.trips.indexOf("SELECT inside()");
-        assertThat(database.trips.subList(0, inside - 1)).noneMatch(trip -> trip.contains("_locks"));
-        assertThat(database.trips.get(inside - 1)).endsWith("remember_locks");
-        assertThat(database.trips.get(inside + 1)).startsWith("refuse_new_locks");
+        String unlock = locks ? "; SELECT pg_catalog.pg_advisory_unlock_all()" : "";
+        assertThat(database.texts).contains("ROLLBACK" + unlock);
     }
 
     @Test

@@ -23,6 +23,8 @@ public final class FakePostgres {
     final AtomicInteger inUse = new AtomicInteger();
     /** What the database says when it is asked whether anything has written. */
     public volatile boolean hasWritten;
+    /** Whether the table concordat.setting has a row. */
+    public volatile boolean listsSettings;
 
     public final DataSource pool = fake(DataSource.class, (method, args) -> connect());
 
@@ -59,7 +61,10 @@ public final class FakePostgres {
                 if (sql.contains("missing")) {
                     throw new SQLException("no such table", "42P01");
                 }
-                yield sql.contains("SELECT concordat.");
+                if (listsSettings && sql.contains("begin_branch") && !sql.contains("remember_settings")) {
+                    throw new SQLException("this database has settings to compare", "YC006");
+                }
+                yield sql.contains("SELECT concordat.") || sql.contains("SELECT coalesce(");
             }
             case "getResultSet" ->
                 result(

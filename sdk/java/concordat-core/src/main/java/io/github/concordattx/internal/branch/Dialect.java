@@ -228,12 +228,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
         return false;
     }
 
-    /** Notes the session's locks, in a savepoint that will be rolled back. */
-    public void rememberLocks() {}
-
-    /** Makes the next round trip fail if the session has got more locks since {@link #rememberLocks}. */
-    public void refuseNewLocks() {}
-
     /** Returns the question whether anything has written since now. Ask it while the next savepoint is the outermost. */
     public abstract Work<Boolean, SQLException> watchWrites() throws SQLException;
 

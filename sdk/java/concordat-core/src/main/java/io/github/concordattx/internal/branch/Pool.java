@@ -25,6 +25,8 @@ public final class Pool {
      * ones from it. A restart or failover makes a receipt outdated, but also ends its connection.
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
+    /** The routine begin_branch has said that the table concordat.setting has a row. This is never reset. */
+    volatile boolean listsSettings;
     /** The name that PostgreSQL has given for reports, or null before the first failure. */
     volatile String onlyParticipant;
 

@@ -21,16 +21,27 @@ final class Postgres extends Dialect {
     private static final String RESTORE_SETTINGS = "SELECT concordat.restore_settings()";
     private static final String END_SHARED_READS = "CALL concordat.end_shared_reads()";
     private static final String RELEASE = "RELEASE SAVEPOINT ";
+    /** The SQLSTATE with which begin_branch asks for remember_settings. */
+    private static final String LISTS_SETTINGS = "YC006";
+
+    private record Begin(Isolation isolation, boolean independent) {}
 
     private final List<String> pending = new ArrayList<>();
 
+    /** The begin that waits for the first round trip, or null. */
+    private Begin dueBegin;
     /** The round trip that begins the branch has succeeded. No statement of the application runs before that. */
     private boolean begun;
 
     private boolean changedRows;
+    /**
+     * The database lists settings to compare, or a statement has named one to restore. Any other branch calls no routine
+     * for settings but keep_settings.
+     */
+    private boolean tracksSettings;
     /** The statement that ends the settings of a local transaction that has committed, or null if none is due. */
     private String dueRestore;
-    /** The text of a statement could take an advisory lock. Otherwise the routines may not need to look for one. */
+    /** The text of a statement could take an advisory lock. Otherwise the routines do not look for one. */
     private boolean mayLock;
     /** The text of a statement has taken or released a session lock. */
     private boolean usedSessionLocks;
@@ -48,10 +59,7 @@ final class Postgres extends Dialect {
     @Override
     void begin(Isolation isolation, boolean independent) throws SQLException {
         connection.setAutoCommit(false);
-        if (isolation != Isolation.DEFAULT) {
-            pending.add("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
-        }
-        pending.add("CALL concordat.begin_branch(" + beginArguments(independent) + ")");
+        dueBegin = new Begin(isolation, independent);
         exemptLocks = borrowed ? query("SELECT concordat.exempt_locks()") : "";
     }
 
@@ -100,16 +108,14 @@ final class Postgres extends Dialect {
 
     @Override
     void rollback() throws SQLException {
-        // Session locks must not stay in the pool. A pooler may give another round trip to another session.
-        if (!begun) { // All locks are from before, and the routines may be missing.
-            connection.rollback();
-        } else if (exemptLocks.isEmpty()) {
-            // If neither a statement nor the database's code takes locks, any lock is the pool's, as from a connect
-            // hook.
-            String condition = usedSessionLocks ? "" : " WHERE concordat.code_may_lock()";
-            run(connection, "ROLLBACK", "SELECT pg_catalog.pg_advisory_unlock_all()" + condition);
+        if (!begun || !usedSessionLocks) { // A lock may be older than the branch, as from a connect hook.
+            run("ROLLBACK");
         } else {
-            run(connection, "ROLLBACK", "CALL concordat.release_locks('" + exemptLocks + "')");
+            // The branch's locks must not stay in the pool. A pooler may give another round trip to another session.
+            String unlock = exemptLocks.isEmpty()
+                    ? "SELECT pg_catalog.pg_advisory_unlock_all()"
+                    : "CALL concordat.release_locks('" + exemptLocks + "')";
+            run(connection, "ROLLBACK", unlock);
         }
         connection.setAutoCommit(true);
     }
@@ -146,6 +152,10 @@ final class Postgres extends Dialect {
 
     @Override
     public void endCall() {
+        if (!tracksSettings) {
+            return;
+        }
+
         if (RESTORE_SETTINGS.equals(dueRestore)) {
             dueRestore = null; // end_call includes it.
         }
@@ -163,6 +173,7 @@ final class Postgres extends Dialect {
         // A change for the session is undone only if another call follows.
         if (!text.localSettings().isEmpty()
                 || (state.isHeldCall() && !text.sessionSettings().isEmpty())) {
+            tracksSettings = true;
             pending.add("CALL concordat.save_settings('" + join(text.localSettings()) + "', '"
                     + join(text.sessionSettings()) + "')");
         }
@@ -170,6 +181,7 @@ final class Postgres extends Dialect {
         flush();
     }
 
+    /** Even a branch that tracks no settings needs this, because mark_branch compares role and search_path. */
     @Override
     public void keepSettings(SqlText text) {
         if (!text.sessionSettings().isEmpty()) {
@@ -236,16 +248,6 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    public void rememberLocks() {
-        pending.add("CALL concordat.remember_locks()");
-    }
-
-    @Override
-    public void refuseNewLocks() {
-        pending.add("CALL concordat.refuse_new_locks()");
-    }
-
-    @Override
     public void rollbackTo(String name) throws SQLException {
         pending.add("ROLLBACK TO SAVEPOINT " + name);
         flush();
@@ -272,23 +274,29 @@ final class Postgres extends Dialect {
 
     @Override
     public void endLocalSettings() {
-        dueRestore = RESTORE_SETTINGS; // even if no text has named a setting, because the routine also compares values
+        if (tracksSettings) {
+            dueRestore = RESTORE_SETTINGS;
+        }
     }
 
     @Override
     public void endSharedReads() {
-        dueRestore = END_SHARED_READS;
+        if (tracksSettings) {
+            dueRestore = END_SHARED_READS;
+        }
     }
 
     @Override
     public Runnable suspendLocalSettings() throws SQLException {
-        String state = query(SUSPEND_SETTINGS);
+        String state = tracksSettings ? query(SUSPEND_SETTINGS) : "";
         return state.isEmpty() ? () -> {} : () -> pending.add("CALL concordat.resume_settings('" + state + "')");
     }
 
     @Override
     public void hideLocalSettings() {
-        pending.add(SUSPEND_SETTINGS);
+        if (tracksSettings) {
+            pending.add(SUSPEND_SETTINGS);
+        }
     }
 
     @Override
@@ -313,14 +321,45 @@ final class Postgres extends Dialect {
     }
 
     private List<String> flush() throws SQLException {
-        String[] statements = pending.toArray(String[]::new);
+        List<String> statements = List.copyOf(pending);
         pending.clear();
-        if (statements.length == 0) {
-            return List.of();
+
+        if (dueBegin != null) {
+            Begin begin = dueBegin;
+            dueBegin = null;
+            return sendBegin(begin, statements);
+        }
+        return statements.isEmpty() ? List.of() : run(connection, statements.toArray(String[]::new));
+    }
+
+    /** Begins the branch, and runs further statements in the same round trip. */
+    private List<String> sendBegin(Begin begin, List<String> then) throws SQLException {
+        boolean remembersSettings = pool.listsSettings;
+        tracksSettings |= remembersSettings;
+
+        List<String> statements = new ArrayList<>();
+        if (begin.isolation != Isolation.DEFAULT) {
+            statements.add("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(begin.isolation));
+        }
+        if (remembersSettings) {
+            statements.add("CALL concordat.remember_settings()");
+        }
+        statements.add("CALL concordat.begin_branch(" + beginArguments(begin.independent) + ")");
+        statements.addAll(then);
+
+        try {
+            List<String> cells = run(connection, statements.toArray(String[]::new));
+            begun = true;
+            return cells;
+        } catch (SQLException e) {
+            if (remembersSettings || !LISTS_SETTINGS.equals(e.getSQLState())) {
+                throw e;
+            }
         }
 
-        List<String> cells = run(connection, statements);
-        begun = true;
-        return cells;
+        // No statement of the application has run yet, so it need not see this error.
+        pool.listsSettings = true;
+        run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
+        return sendBegin(begin, then);
     }
 }

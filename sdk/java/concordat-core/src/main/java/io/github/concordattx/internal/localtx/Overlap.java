@@ -270,12 +270,6 @@ final class Overlap {
         Work<Boolean, SQLException> wrote = dialect.forbidWrites() ? () -> false : branch.own(dialect::watchWrites);
         dialect.hideLocalSettings(); // The rollback below applies them again.
         reader.resumeSettings();
-
-        // The rollback would release a lock that a function takes for the reader's transaction.
-        boolean watchesLocks = reader.kind != SavepointTransaction.Kind.STATEMENT && !text.changesAdvisoryLocks();
-        if (watchesLocks) {
-            dialect.rememberLocks();
-        }
         beforeStatement(session, text);
 
         T result;
@@ -291,9 +285,6 @@ final class Overlap {
         }
         if (branch.own(wrote)) {
             throw forbid(twoWriters);
-        }
-        if (watchesLocks) {
-            dialect.refuseNewLocks();
         }
         branch.ownRun(reader::suspendSettings);
         endReadBeside();

@@ -42,11 +42,19 @@ class SharedReadsTest {
                         "begin_branch; SAVEPOINT s1",
                         "SELECT 1",
                         "SELECT 2",
-                        "RELEASE SAVEPOINT s1; end_shared_reads; SAVEPOINT s3",
+                        "RELEASE SAVEPOINT s1; SAVEPOINT s3",
                         "UPDATE 1",
-                        "RELEASE SAVEPOINT s3; restore_settings; SAVEPOINT s4",
+                        "RELEASE SAVEPOINT s3; SAVEPOINT s4",
                         "SELECT 3",
-                        "RELEASE SAVEPOINT s4; restore_settings; SAVEPOINT s5");
+                        "RELEASE SAVEPOINT s4; SAVEPOINT s5");
+    }
+
+    @Test
+    void listedSettingsAreComparedOnceForAllSharedReads() throws Exception {
+        database.listsSettings = true;
+        serve(() -> execute("SELECT 1", "SELECT 2", "UPDATE 1"));
+        assertThat(database.trips)
+                .containsSequence("SELECT 1", "SELECT 2", "RELEASE SAVEPOINT s1; end_shared_reads; SAVEPOINT s3");
     }
 
     @Test
@@ -61,7 +69,7 @@ class SharedReadsTest {
         serve(() -> execute("SELECT f()", "SELECT 1", "SELECT 2", "SELECT 3"));
         assertThat(database.trips)
                 .containsOnlyOnce("savepoint_has_written")
-                .containsSequence("RELEASE SAVEPOINT s2; restore_settings; SAVEPOINT s3", "SELECT 2");
+                .containsSequence("RELEASE SAVEPOINT s2; SAVEPOINT s3", "SELECT 2");
     }
 
     @Test
@@ -116,7 +124,7 @@ class SharedReadsTest {
         assertThat(database.trips)
                 .containsSequence(
                         "SET application_name",
-                        "RELEASE SAVEPOINT s1; restore_settings; SAVEPOINT s2",
+                        "RELEASE SAVEPOINT s1; SAVEPOINT s2",
                         "TABLE missing",
                         "ROLLBACK TO SAVEPOINT s2");
     }
