@@ -309,8 +309,10 @@ func TestMarkerIsOnlyWrittenInABranch(t *testing.T) {
 		for _, step := range steps {
 			mustExec(t, c, strings.ReplaceAll(step, "%s", xidOf(b)))
 		}
-		_, err = c.ExecContext(t.Context(), qualify(c, "CALL concordat_mark_branch(false)"))
-		mustSignal(t, err, "YC003", "concordat: ")
+		for _, end := range []string{"CALL concordat_mark_branch(false)", "CALL concordat_allow_one_phase_commit()"} {
+			_, err = c.ExecContext(t.Context(), qualify(c, end))
+			mustSignal(t, err, "YC003", "concordat: ")
+		}
 		_, _ = c.ExecContext(t.Context(), "COMMIT") // fails in the last case
 		mustHaveOutcome(t, a.db, b, "absent")
 	}

@@ -125,6 +125,20 @@ func TestMarkBranch(t *testing.T) {
 	}
 }
 
+// A refusal is a change of the database after which no branch may be prepared or committed, with its error.
+type refusal struct{ change, undo, code, text string }
+
+// refusals returns those for a role's branches. The last one cannot be undone.
+func refusals(b *fixture, role string) []refusal {
+	return []refusal{
+		{"REVOKE " + role + " FROM " + b.name, "GRANT " + role + " TO " + b.name, "YC002", "GRANT"},
+		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "a copy"},
+		{"UPDATE concordat.participant SET instance = instance || 'x'", "UPDATE concordat.participant SET instance = left(instance, -1)", "40001", "not admitted"},
+		{"UPDATE concordat.participant SET closed = true", "UPDATE concordat.participant SET closed = false", "YC002", "no new branches"},
+		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not admitted"},
+	}
+}
+
 // A library may build a receipt from an earlier one. mark_branch then checks all that name_branch would.
 func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 	t.Parallel()
@@ -145,18 +159,42 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 	}
 	a.fails(sqlMark(build()), "YC003")
 	admin := connect(t, server.AdminDSN(b.name))
-	for _, c := range []struct{ change, undo, code, text string }{
-		{"REVOKE " + role + " FROM " + b.name, "GRANT " + role + " TO " + b.name, "YC002", "GRANT"},
-		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "a copy"},
-		{"UPDATE concordat.participant SET instance = instance || 'x'", "UPDATE concordat.participant SET instance = left(instance, -1)", "40001", "not admitted"},
-		{"UPDATE concordat.participant SET closed = true", "UPDATE concordat.participant SET closed = false", "YC002", "no new branches"},
-		{"UPDATE concordat.participant SET owner = owner || '1'", "SELECT", "40001", "outdated"},
-		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not admitted"},
-	} {
+	outdated := refusal{"UPDATE concordat.participant SET owner = owner || '1'", "UPDATE concordat.participant SET owner = left(owner, -1)", "40001", "outdated"}
+	for _, c := range slices.Insert(refusals(b, role), 0, outdated) {
 		do(t, admin, c.change)
 		a.begin("k").fails(sqlMark(build()), c.code, c.text)
 		do(t, admin, c.undo)
 	}
+}
+
+const sqlAllowCommit = "CALL concordat.allow_one_phase_commit()"
+
+func TestOnePhaseCommit(t *testing.T) {
+	t.Parallel()
+	b, _ := openStore(t, Options{})
+	a, role := b.newApp(true)
+	admin := connect(t, server.AdminDSN(b.name))
+
+	a.begin("committed").do("SET LOCAL synchronous_commit = off", sqlAllowCommit)
+	a.want("SHOW synchronous_commit", "on")
+	a.do("COMMIT")
+	b.mustCount("committed", 1)
+	if n := number(t, admin, "SELECT count(*) FROM concordat.marker"); n != 0 {
+		t.Errorf("%d markers", n)
+	}
+
+	const commit = sqlAllowCommit + "; COMMIT"
+	a.begin("k").do("ROLLBACK AND CHAIN", sqlAdd("k"))
+	a.fails(commit, "YC003")
+	_, _ = a.begin("k").conn.Exec(within(t), "SELECT 1 / 0")
+	a.fails(commit, "25P02")
+
+	for _, c := range refusals(b, role) {
+		do(t, admin, c.change)
+		a.begin("k").fails(commit, c.code, c.text)
+		do(t, admin, c.undo)
+	}
+	b.mustCount("k", 0)
 }
 
 func TestEndExpired(t *testing.T) {

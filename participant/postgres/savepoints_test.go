@@ -163,7 +163,7 @@ func TestHiddenRoleOrPathFailsTheEndOfABranch(t *testing.T) {
 	t.Parallel()
 	b, _ := openStore(t, Options{})
 	a, role := b.newApp(true)
-	ends := []func() string{func() string { return sqlMark(a.text(sqlName)) }}
+	ends := []func() string{func() string { return sqlMark(a.text(sqlName)) }, func() string { return sqlAllowCommit }}
 
 	for name, value := range map[string]string{"role": role, "search_path": "tenant, public"} {
 		for _, end := range ends {

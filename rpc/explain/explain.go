@@ -88,7 +88,8 @@ func explainUnknown(id string, orphans []Orphan) *Explanation {
 		return e
 	}
 	e.Summary = "the id is unknown. Either the transaction has not begun (a delayed submit may still begin it), " +
-		"its application has rolled it back, or it finished so long ago that it was forgotten."
+		"its application has rolled it back, or it finished so long ago that it was forgotten. " +
+		"If its caller allows one-phase commit, it may also have committed without a record: then only the data tell, and an abort proves nothing."
 	e.offer("abort", "concordat tx abort "+id, "To make sure that it never begins, abort it:")
 	e.advise("concordat tx watch "+id+" --timeout 1m", "To wait until it is submitted:")
 	e.advise("", "If you submitted it and kept its --since: submit it again with the same id, content and --since; it runs at most once.")

@@ -72,6 +72,8 @@ type Result struct {
 	ID string
 	// Committed is true unless there is an error, or the function has joined a run that has not ended yet.
 	Committed bool
+	// OnePhase is true if the run has committed without the cluster: see [WithOnePhaseCommit].
+	OnePhase bool
 	// Pending names the participants that have not applied the commit yet, so that a read there may not see it.
 	// They will apply it.
 	Pending []string
@@ -119,7 +121,7 @@ func (c *Client) Submit(ctx context.Context, branches []Branch, options ...Optio
 
 // Get returns the result of a committed transaction. Otherwise the error is [ErrAborted], [ErrUnknownOutcome] while it
 // is undecided, [ErrNotFound], or says why the cluster did not answer until the deadline of ctx, or for 30 s.
-// The cluster logs no run that was rolled back before its commit, and none that only read.
+// The cluster logs no run that was rolled back before its commit, that only read, or that committed in one phase.
 func (c *Client) Get(ctx context.Context, id string) (Result, error) {
 	return public(c.caller.Get(ctx, id))
 }

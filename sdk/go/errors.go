@@ -21,7 +21,8 @@ var (
 	ErrAlreadyCommitted = wire.ErrAlreadyCommitted
 	// ErrUnknownOutcome means that the transaction commits or rolls back completely, and [Client.Get] tells which.
 	// If its [Error.Reason] starts with HEURISTIC, a database has lost a branch or somebody has settled one by hand: the
-	// work may be done in part, and an operator must check the data.
+	// work may be done in part, and an operator must check the data. If it is ONE_PHASE, the answer to a one-phase commit
+	// was lost: the cluster has no record, so only the data tell. See [WithOnePhaseCommit].
 	ErrUnknownOutcome = wire.ErrUnknownOutcome
 	// ErrNoTransaction means that the work needs a run, and its context has none or one that has ended.
 	ErrNoTransaction = wire.ErrNoTransaction

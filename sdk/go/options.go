@@ -46,6 +46,19 @@ func WithIsolation(level sql.IsolationLevel) Option {
 // the other, and the commit takes one more request to each service.
 func WithHold() Option { return func(o *caller.Options) { o.Hold = true } }
 
+// WithOnePhaseCommit lets a run that has used only one wrapped pool commit there directly, without a prepare and without
+// the cluster. That is several times as fast. It does not apply to a run that has started a call, has a payload, or has
+// [WithID]; those commit as always. [Result.OnePhase] tells which way a run has committed.
+//
+// Such a run is a local transaction, and gives up what the cluster's record provides:
+//   - [Client.Get], the console and the list of lost commits omit it.
+//   - If the answer to its commit is lost, the error is [ErrUnknownOutcome], and only the data tell the outcome.
+//     No callback runs then.
+//   - A former primary that still runs accepts it.
+//
+// On a nested Transaction and in test mode, the option has no effect.
+func WithOnePhaseCommit() Option { return func(o *caller.Options) { o.OnePhase = true } }
+
 func collect(options []Option) caller.Options {
 	all := caller.Options{MaxRetries: math.MaxInt}
 	for _, option := range options {

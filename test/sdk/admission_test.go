@@ -105,6 +105,32 @@ var admissionCases = []Case{
 			commitsInARetry(c, proxy(c, nil), forms[i], c.InRun(2, awaitAdmission))
 		})
 	}},
+	{Name: "L16/a server that is not admitted yet commits nothing in one phase", Layer: DatabaseRule, Run: func(c *C) {
+		x, p := c.Row("a"), proxy(c, nil)
+		once := p.with(InOnePhase(x.Exec(1)).With("max_retries", 0))
+		c.Script(once).OK().Phases(1) // PostgreSQL's libraries now know a receipt, and will skip name_branch
+
+		admit := suspendAdmission(c)
+		c.Script(once).Fails("conflict").Ran(1)
+		x.Becomes(101)
+
+		// The leader learns from the Release that this database refuses branches.
+		var released struct{ Participant string }
+		c.Eventually("the run is released", func() bool { return len(p.sent(release)) > 0 })
+		c.Must(json.Unmarshal(p.sent(release)[0].Body, &released))
+		c.Check(released.Participant == c.A.Participants[0], "the Release names the participant %q", released.Participant)
+
+		c.Script(InOnePhase(c.InRun(2, c.Then(admit)), x.Exec(1))).OK().Phases(1).Ran(2)
+		x.Is(102)
+	}},
+	// This is here because it makes the whole server read-only, as a switchover does.
+	{Name: "L16/a server that has become read-only reports the rollback of a one-phase commit", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		defer c.A.Do(c, "SET GLOBAL read_only = OFF")
+		switchOver := c.Then(func() { c.A.Do(c, "SET GLOBAL read_only = ON") })
+
+		r := c.Script(InOnePhase(c.Row("a").Exec(1), switchOver)).Fails(Any, "read-only").Ran(1)
+		c.Check(r.Error.Kind != "unknown-outcome", "the database has reported the rollback: %v", r.Message)
+	}},
 	{Name: "L5/a receipt of an old epoch is a conflict", Layer: DatabaseRule, Run: func(c *C) {
 		arrivals, admitted := admitAfter(c, 2*len(forms), func() { suspendAdmission(c)() })
 

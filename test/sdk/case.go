@@ -308,6 +308,13 @@ func (r Result) Ran(runs int) Result {
 	return r
 }
 
+// Phases asserts that the library's result says that the transaction has committed in one phase, or in two.
+func (r Result) Phases(n int) Result {
+	r.c.Helper()
+	r.c.Check(r.OnePhase == (n == 1), "want a commit in %d phases, got %v", n, r.Message)
+	return r
+}
+
 // Answers asserts the status and the only header with receipts.
 func (r Result) Answers(status int, receipts string) Result {
 	r.c.Helper()

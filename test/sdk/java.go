@@ -96,6 +96,14 @@ var javaCases = []Case{
 	{Name: "JDBC/a session lock around the transaction is kept", On: []Engine{Postgres}, Run: func(c *C) {
 		keepsOuterLock(c, func(steps ...Step) Result { return c.Script(Op("connection", steps...).With("db", "b")) })
 	}},
+	{Name: "JDBC/the error of a replayed transaction is no rollback of its one-phase commit", On: []Engine{MariaDB}, Run: func(c *C) {
+		pools, arm := losesNextCommit(c)
+		app, y := c.StartApp(pools, "MARIADB_REPLAY=1"), c.AbsentRow("b")
+
+		// The driver inserts the row again, and gets a duplicate key.
+		c.PostTo(app, "/run", nil, InOnePhase(y.Insert(7), AfterRollback(c.Never("a callback")), arm)).Fails("unknown-outcome").Ran(1)
+		y.Becomes(7)
+	}},
 	{Name: "JDBC/a local transaction from before the run is refused", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Begin("a", Transaction(Try(x.Add(1))))).Fails("rollback-only", "inside the transaction function")

@@ -2,11 +2,7 @@ package sdk
 
 import (
 	"bytes"
-	"context"
 	"encoding/json"
-	"fmt"
-	"io"
-	"net"
 	"slices"
 	"strings"
 	"time"
@@ -40,37 +36,6 @@ func (p *nodeProxy) lastReport(call string) (r callerReport) {
 func (r callerReport) failed(c *C, failure, participant string) {
 	c.Helper()
 	c.Check(r.Failure == failure && r.Participant == participant, "want the failure %q at %q, got %+v", failure, participant, r)
-}
-
-// relay returns a port that leads to another one, until cutOff closes it and all its connections.
-func relay(c *C, target int) (port int, cutOff func()) {
-	l, err := net.Listen("tcp", "127.0.0.1:0")
-	c.Must(err)
-	ctx, cancel := context.WithCancel(context.Background())
-	cutOff = func() { l.Close(); cancel() }
-	c.Cleanup(cutOff)
-
-	pipe := func(to, from net.Conn) {
-		context.AfterFunc(ctx, func() { to.Close() })
-		_, _ = io.Copy(to, from)
-		to.Close()
-	}
-	go func() {
-		for {
-			client, err := l.Accept()
-			if err != nil {
-				return
-			}
-			server, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", target))
-			if err != nil {
-				client.Close()
-				continue
-			}
-			go pipe(client, server)
-			go pipe(server, client)
-		}
-	}()
-	return l.Addr().(*net.TCPAddr).Port, cutOff
 }
 
 var reportCases = []Case{

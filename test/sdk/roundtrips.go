@@ -141,19 +141,19 @@ func (t *tripCounter) forward(client net.Conn, serverPort int) {
 	var awaitsAnswer atomic.Bool
 	go func() {
 		defer client.Close()
-		_, _ = io.Copy(client, io.TeeReader(server, onWrite(func() { awaitsAnswer.Store(false) })))
+		_, _ = io.Copy(client, io.TeeReader(server, onWrite(func([]byte) { awaitsAnswer.Store(false) })))
 	}()
-	_, _ = io.Copy(server, io.TeeReader(client, onWrite(func() {
+	_, _ = io.Copy(server, io.TeeReader(client, onWrite(func([]byte) {
 		if !awaitsAnswer.Swap(true) {
 			t.trips.Add(1)
 		}
 	})))
 }
 
-// onWrite is a writer that only tells that it was used.
-type onWrite func()
+// onWrite is a writer that only tells what it was given.
+type onWrite func([]byte)
 
 func (f onWrite) Write(p []byte) (int, error) {
-	f()
+	f(p)
 	return len(p), nil
 }

@@ -40,6 +40,9 @@ func Transaction(steps ...Step) Step {
 // Holding is Transaction with the option hold.
 func Holding(steps ...Step) Step { return Transaction(steps...).With("hold", true) }
 
+// InOnePhase is Transaction with the option one-phase commit.
+func InOnePhase(steps ...Step) Step { return Transaction(steps...).With("one_phase", true) }
+
 func Add(db string, row, n int64) Step    { return Step{"op": "add", "db": db, "row": row, "n": n} }
 func Insert(db string, row, n int64) Step { return Step{"op": "insert", "db": db, "row": row, "n": n} }
 func Read(db string, row int64) Step      { return Step{"op": "read", "db": db, "row": row} }
@@ -81,6 +84,7 @@ type Report struct {
 	Runs     int
 	ID       string
 	Pending  []string
+	OnePhase bool `json:"one_phase"`
 	Returned map[string]any
 	Error    struct{ Kind, Message, ID, Code string }
 }

@@ -99,7 +99,9 @@ var settingCases = []Case{
 			CREATE FUNCTION %[1]s() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
 			CREATE CONSTRAINT TRIGGER at_prepare AFTER INSERT ON %[1]s INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION %[1]s()`, name))
 		setSession(c, "SET synchronous_commit = off", "RESET synchronous_commit")
-		c.Transaction(Exec("strict", "INSERT INTO "+name+" VALUES (1)")).OK()
+		insert := Exec("strict", "INSERT INTO "+name+" VALUES (1)")
+		c.Transaction(insert).OK()
+		c.Script(InOnePhase(insert)).OK().Phases(1)
 	}},
 }
 

@@ -14,13 +14,13 @@ import (
 var (
 	// createProcedure matches a procedure: its comment, its head after CREATE, the name within that, and its body.
 	createProcedure = regexp.MustCompile(`(?ms)((?:^--[^\n]*\n)*)^CREATE (PROCEDURE (\w+).*?)^(BEGIN$.*?^END)//`)
-	// labeledBlock matches a block in a server's own file: its text with its comment, and the label within that.
+	// labeledBlock matches a block outside a procedure: its text with its comment, and the label within that.
 	labeledBlock = regexp.MustCompile(`(?ms)((?:^--[^\n]*\n)*^(\w+): BEGIN$.*?^END)//`)
 	// lineStart matches the first character of each line that is not empty.
 	lineStart = regexp.MustCompile(`(?m)^.`)
 )
 
-// routines returns the SQL of this server's procedures: its own, and the common ones with its blocks in the place of
+// routines returns the SQL of this server's procedures: its own, and the common ones with the blocks in the place of
 // the lines INCLUDE. Its own come first, so that during an upgrade they exist before the common ones call them.
 func (s Server) routines(source schema.Source) string {
 	own, common := source.ServerRoutines["mysql"], source.Routines
@@ -28,7 +28,7 @@ func (s Server) routines(source schema.Source) string {
 		own = source.ServerRoutines["mariadb"]
 	}
 
-	for _, match := range labeledBlock.FindAllStringSubmatch(own, -1) {
+	for _, match := range labeledBlock.FindAllStringSubmatch(own+common, -1) {
 		block, label := match[1], match[2]
 		include := regexp.MustCompile(`(?m)^ *INCLUDE ` + label + `;$`)
 		common = include.ReplaceAllStringFunc(common, func(line string) string {
@@ -36,7 +36,7 @@ func (s Server) routines(source schema.Source) string {
 			return lineStart.ReplaceAllString(block, indent+"$0") + ";"
 		})
 	}
-	return labeledBlock.ReplaceAllString(own, "") + common
+	return labeledBlock.ReplaceAllString(own+common, "")
 }
 
 // updateProcedures returns the statements that install those procedures of source that the database lacks, or has in another form.

@@ -16,6 +16,7 @@
 -- Libraries also call:
 --
 --   concordat_hold_branch, concordat_end_call   for a branch that stays open over several calls to a service
+--   concordat_allow_one_phase_commit            in place of concordat_mark_branch, if the caller commits in one phase
 --   concordat_branch_outcome                    to learn whether a prepared branch has committed
 --   concordat_protected_reads                   to learn whether the isolation level forbids lost updates
 --
@@ -27,8 +28,8 @@
 -- They keep the state of a branch in the user variables @concordat_*.
 --
 -- This file has the code that MariaDB and MySQL share. What differs is in routines_mariadb.sql and routines_mysql.sql:
--- two procedures, and a few blocks. Setup puts the block NAME in the place of the line "INCLUDE NAME;", because a CALL
--- would cost every branch some time. 'concordat database setup --print-sql' shows the result, which is plain SQL.
+-- two procedures, and a few blocks. Setup puts the block NAME, from here or there, in the place of the line "INCLUDE NAME;",
+-- because a CALL would cost every branch some time. 'concordat database setup --print-sql' shows the result, which is plain SQL.
 --
 -- "LIMIT 1" and "AND NO CHAIN NO RELEASE" override the session's sql_select_limit and completion_type.
 
@@ -203,7 +204,7 @@ BEGIN
 
     -- Step 3: the participant. The agent has recorded which instance of the database the cluster has admitted. Another
     -- one may lack committed transactions. But it may be a read replica, so a branch can begin there, and only
-    -- concordat_mark_branch refuses it.
+    -- the block check_branch refuses it.
     CALL concordat_find_instance(application);
     SELECT COUNT(*), MIN(participant), MIN(owner), MAX(closed), MIN(instance)
       INTO participants_found, participant_name, branch_owner, is_closed, admitted_instance
@@ -287,12 +288,9 @@ BEGIN
   END IF;
 END//
 
--- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
--- The agent keeps the marker of a watched branch for longer, because the application will ask for its outcome.
-CREATE PROCEDURE concordat_mark_branch(watched BOOLEAN)
-SQL SECURITY INVOKER
-BEGIN
-  -- Outside the branch, the marker would prove a commit that did not happen. XA START fails with 1399 only in an XA transaction.
+-- Fails unless the session's branch may be prepared or committed.
+check_branch: BEGIN
+  -- Outside the branch, a marker would prove a commit that did not happen. XA START fails with 1399 only in an XA transaction.
   probe: BEGIN
     DECLARE EXIT HANDLER FOR 1399 BEGIN END;
     BEGIN
@@ -316,8 +314,23 @@ BEGIN
     SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1020,
       MESSAGE_TEXT = 'concordat: this server is not admitted since its restart or failover: retry; if this lasts, see concordat alerts';
   END IF;
+END//
 
+-- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
+-- The agent keeps the marker of a watched branch for longer, because the application will ask for its outcome.
+CREATE PROCEDURE concordat_mark_branch(watched BOOLEAN)
+SQL SECURITY INVOKER
+BEGIN
+  INCLUDE check_branch;
   INCLUDE insert_marker;
+END//
+
+-- Precedes XA END and XA COMMIT ... ONE PHASE in the only branch of a run. It makes the checks of concordat_mark_branch,
+-- but writes no marker, because one without a logged commit would raise the alert "split".
+CREATE PROCEDURE concordat_allow_one_phase_commit()
+SQL SECURITY INVOKER
+BEGIN
+  INCLUDE check_branch;
 END//
 
 -- Returns prepared, committed or absent. A marker that only a dirty read sees belongs to a prepared branch.

@@ -12,10 +12,11 @@
 -- application that began the distributed transaction has done so. A participant is a name under which Concordat knows
 -- this database. A run, named ID:RUN, is one execution of the distributed transaction. A retry is a new run.
 --
--- A branch that only read ends with end_read_only_branch and COMMIT instead. All times are milliseconds.
+-- A branch that only read ends with end_read_only_branch and COMMIT instead. The only branch of a run may end with
+-- allow_one_phase_commit and COMMIT. All times are milliseconds.
 --
 -- Cost: every branch runs begin_branch and mark_branch, so their usual path has only one query, the marker's INSERT. A
--- branch checks what its statements name, and what setup has found in the database's code. It does not search for more.
+-- branch checks what its statements name, and the settings that setup has listed. It does not search for more.
 --
 -- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
 -- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds
@@ -101,8 +102,9 @@ BEGIN
 		concordat.shorten_timeout('idle_in_transaction_session_timeout', timeout));
 
 	-- A library assumes that the table concordat.setting is empty, and compares no settings. If that is wrong, the error
-	-- tells it so, and it calls remember_settings first from then on. So no library is ever out of date.
-	IF current_setting('concordat.expected_settings', true) <> '' THEN
+	-- tells it so, and it calls remember_settings first from then on. So no library can miss a new row.
+	-- lists_settings is a constant, which the first migration creates and setup replaces.
+	IF current_setting('concordat.expected_settings', true) <> '' THEN -- remember_settings has run
 		IF current_setting('concordat.expected_settings')::jsonb ?| '{lock_timeout, statement_timeout, idle_in_transaction_session_timeout}' THEN
 			CALL concordat.keep_settings(NULL, caller_path); -- these changes are not the application's
 		END IF;
@@ -115,7 +117,7 @@ BEGIN
 	END IF;
 
 	-- The commit guard. COMMIT runs the query of a held cursor, and this one fails. So the application cannot commit the
-	-- branch by accident. mark_branch and end_read_only_branch close the cursor.
+	-- branch by accident. The routines that end a branch close the cursor.
 	EXECUTE 'DECLARE concordat_commit_guard NO SCROLL CURSOR WITH HOLD FOR SELECT concordat.refuse_commit()';
 END
 $$;
@@ -382,7 +384,8 @@ $$;
 
 -- Returns the receipt PARTICIPANT=ID:RUN:OWNER:TIMEOUT:NONCE, whose second half is the name for PREPARE TRANSACTION.
 -- Returns NULL if the branch only read, unless it is watched, which means that the application will ask for its outcome,
--- or has an advisory lock, which must last until the global commit. may_lock is false if no statement's text took one.
+-- or has an advisory lock, which must last until the global commit.
+-- may_lock is true if a statement's text has named one or has looked like a write. Only then does it read pg_locks.
 CREATE OR REPLACE FUNCTION concordat.name_branch(watched boolean, may_lock boolean DEFAULT true)
 RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
@@ -443,14 +446,21 @@ DECLARE
 	guard refcursor := 'concordat_commit_guard';
 	unused text;
 BEGIN
-	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So the INSERT has
-	-- the conditions of check_branch and check_role_and_path, which run only to explain why it has added no row.
+	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So the INSERT checks
+	-- again whatever can have changed since. check_role_and_path and check_branch run only to explain a refusal.
 	INSERT INTO concordat.marker (participant, branch, watched_until)
 	SELECT name, split_part(receipt, '=', 2), CASE WHEN watched THEN concordat.end_of_watch(receipt) END
 	FROM concordat.participant
-	WHERE name = split_part(receipt, '=', 1) AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance() AND NOT closed
+	WHERE name = split_part(receipt, '=', 1)
+		-- The receipt has the present epoch (A1), and the cluster has admitted this server (F2).
+		AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance()
+		-- 'concordat database remove' has not begun.
+		AND NOT closed
+		-- The agent can settle a branch of this role (A1).
 		AND pg_has_role(agent_role, coalesce(nullif(current_setting('role'), 'none')::name, session_user), concordat.set_role_privilege())
+		-- The application has not ended the transaction.
 		AND current_setting('concordat.branch', true) <> ''
+		-- Nothing has changed role or search_path unseen.
 		AND nullif(current_setting('concordat.expected_settings', true), '')::jsonb @> concordat.role_and_path(caller_path);
 
 	IF NOT FOUND THEN
@@ -460,6 +470,22 @@ BEGIN
 	END IF;
 
 	-- Other databases will commit because this one has prepared.
+	unused := concordat.require_synchronous_commit();
+	CLOSE guard;
+END
+$$;
+
+-- Allows COMMIT in the only branch of a run, whose caller has asked for one-phase commit. It checks all that
+-- mark_branch does, except the receipt. It writes no marker, because one without a logged commit would raise the alert "split".
+CREATE OR REPLACE PROCEDURE concordat.allow_one_phase_commit(caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+DECLARE
+	guard refcursor := 'concordat_commit_guard';
+	unused text;
+BEGIN
+	CALL concordat.check_role_and_path(caller_path);
+	unused := (concordat.check_branch()).name;
+
 	unused := concordat.require_synchronous_commit();
 	CLOSE guard;
 END

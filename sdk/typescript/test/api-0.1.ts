@@ -38,7 +38,7 @@ type Kind =
 type Route = { incoming: "accept" | "require" | "ignore"; isolation: Level };
 type Call = { deadline: number; signal: AbortSignal };
 type Submit = Call & { id: string; timeout: number };
-type Result = { id: string; pending: string[]; results: Record<string, unknown> };
+type Result = { id: string; onePhase: boolean; pending: string[]; results: Record<string, unknown> };
 type Headers = Record<string, string>;
 type Header = (name: string) => string | null | undefined;
 type Target = { method: string; url: URL; headers: Headers };
@@ -54,7 +54,7 @@ export type AllOptions = Fits<
     Options<concordat.SubmitOptions, Submit>,
     Options<
       concordat.TransactionOptions,
-      Submit & { maxRetries: number; name: string; hold: boolean; isolation: Level }
+      Submit & { maxRetries: number; name: string; hold: boolean; isolation: Level; onePhaseCommit: boolean }
     >,
     Options<concordat.RouteOptions | adapter.RouteOptions, Route>,
     Options<

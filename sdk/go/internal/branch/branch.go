@@ -56,6 +56,9 @@ type Branch struct {
 	state         state
 	receipt       wire.Receipt // once it is known
 	mayBePrepared bool
+	committed     bool  // in one phase
+	commitErr     error // of that commit
+	rolledBack    bool  // the database has confirmed the rollback of the running branch
 }
 
 // callState is what a branch knows about the work of its present request.

@@ -81,8 +81,10 @@ type protocol interface {
 	begin(ctx context.Context, then []string) error
 	// needsPrepare reports whether the branch is watched or has written. It then has a receipt.
 	needsPrepare(ctx context.Context) (bool, error)
-	// prepare first runs the statements of closing, and so does endRead.
+	// prepare first runs the statements of closing, and so do the next two.
 	prepare(ctx context.Context, closing []string) error
+	// commitOnePhase commits a branch that needs a prepare, without one. It returns no error that follows the commit.
+	commitOnePhase(ctx context.Context, closing []string) error
 	// endRead ends a branch that needs no prepare.
 	endRead(ctx context.Context, closing []string) error
 	// rollback ends a running branch, also one whose begin or prepare has failed.

@@ -3,6 +3,7 @@ package branch
 import (
 	"context"
 	"fmt"
+	"log"
 	"slices"
 	"strings"
 	"time"
@@ -88,6 +89,19 @@ func (p *mysqlProtocol) prepare(ctx context.Context, closing []string) error {
 	return p.end(ctx, append(closing, p.call(fmt.Sprintf("mark_branch(%t)", p.b.Watched)), "XA END "+p.xid, "XA PREPARE "+p.xid)...)
 }
 
+// commitOnePhase restores the session in a round trip of its own, so that an error there cannot pass for one of the commit.
+func (p *mysqlProtocol) commitOnePhase(ctx context.Context, closing []string) error {
+	if err := p.execBlock(ctx, append(closing, p.call("allow_one_phase_commit()"), "XA END "+p.xid, "XA COMMIT "+p.xid+" ONE PHASE")); err != nil {
+		return err
+	}
+
+	if err := p.end(ctx); err != nil {
+		p.b.Discard()
+		log.Printf("concordat: run %s has committed in one phase, and its connection is closed because of a later error: %v", p.b.scope.Run, err)
+	}
+	return nil
+}
+
 func (p *mysqlProtocol) endRead(ctx context.Context, closing []string) error {
 	return p.end(ctx, append(closing, "XA END "+p.xid, "XA ROLLBACK "+p.xid)...)
 }
@@ -105,9 +119,13 @@ func (p *mysqlProtocol) rollback(ctx context.Context) error {
 	return err
 }
 
-// end runs the statements that end the transaction, and restores the session. MariaDB takes them in one round trip.
+// end runs the statements that end the transaction, and restores the session.
 func (p *mysqlProtocol) end(ctx context.Context, statements ...string) error {
-	statements = append(statements, p.call("end_branch()"), p.call("refuse_session_locks()"))
+	return p.execBlock(ctx, append(statements, p.call("end_branch()"), p.call("refuse_session_locks()")))
+}
+
+// execBlock runs statements until one fails. MariaDB takes them in one round trip.
+func (p *mysqlProtocol) execBlock(ctx context.Context, statements []string) error {
 	if p.mariaDB {
 		return p.b.Exec(ctx, "BEGIN NOT ATOMIC "+strings.Join(statements, "; ")+"; END")
 	}
@@ -184,6 +202,11 @@ func (p *mysqlProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, error
 
 	counters, err := p.b.Conn.Query(ctx, p.counterQuery(tx))
 	return !slices.Equal(counters, earlier), err
+}
+
+// reportsRollback reports whether an error with this number says that the server has rolled the transaction back.
+func reportsRollback(number int) bool {
+	return slices.Contains([]int{numberDeadlock, numberReadOnlyServer, numberXARollback, numberXATimeout, numberXADeadlock}, number)
 }
 
 // mysqlFailure returns the failure of the run that an error with a number means, or nil.

@@ -105,11 +105,11 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 
 func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
 	b := p.b
-	err := p.keep(ctx, closing, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.Watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
-	if err != nil {
-		b.Pool.receipts.clear() // of all connections, because a retry may get another one
-	}
-	return err
+	return p.keep(ctx, closing, fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.Watched), "PREPARE TRANSACTION '"+b.receipt.Branch()+"'")
+}
+
+func (p postgresProtocol) commitOnePhase(ctx context.Context, closing []string) error {
+	return p.keep(ctx, closing, "CALL concordat.allow_one_phase_commit()", "COMMIT")
 }
 
 // endRead commits, because a rollback would undo the application's changes to the session.
@@ -119,7 +119,11 @@ func (p postgresProtocol) endRead(ctx context.Context, closing []string) error {
 
 // keep runs the statements that end the transaction and keep its work.
 func (p postgresProtocol) keep(ctx context.Context, closing []string, statements ...string) error {
-	return p.b.Exec(ctx, slices.Concat(closing, statements)...)
+	err := p.b.Exec(ctx, slices.Concat(closing, statements)...)
+	if err != nil { // the cause may be a new epoch, and a retry may get another connection
+		p.b.Pool.receipts.clear()
+	}
+	return err
 }
 
 // rollback also releases the locks that the branch's statements have given the session, which must not stay in the pool.

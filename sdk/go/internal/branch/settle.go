@@ -17,6 +17,7 @@ func (b *Branch) Rollback(ctx context.Context) {
 
 	failed := b.protocol != nil && b.protocol.rollback(ctx) != nil
 	if b.begun && !failed {
+		b.rolledBack = true
 		b.learnParticipant(ctx)
 		if b.Queried { // a 404 is the result of a read too, but a failed write may be repeated
 			if err := b.reportReads(ctx); err != nil { // the caller could base a write on it, and lose an update

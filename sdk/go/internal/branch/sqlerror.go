@@ -5,6 +5,7 @@ import (
 	"database/sql/driver"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -38,10 +39,12 @@ const (
 	numberRecordChanged    = 1020
 	numberLockWaitTimeout  = 1205
 	numberDeadlock         = 1213
+	numberReadOnlyServer   = 1290
 	numberUndefinedRoutine = 1305
 	numberRoutineDenied    = 1370
 	numberUnknownXID       = 1397
 	numberNotInXA          = 1399 // the statement would commit implicitly
+	numberXARollback       = 1402
 	numberXATimeout        = 1613
 	numberXADeadlock       = 1614
 	numberConnectionKilled = 1927
@@ -113,7 +116,7 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 	return nil
 }
 
-// explain turns the error of the step "begin" or "prepare" into one for the application, and records a failure.
+// explain turns the error of the step "begin", "prepare" or "commit" into one for the application, and records a failure.
 func (b *Branch) explain(err error, step string) error {
 	var f *wire.Failure
 	if errors.As(err, &f) {
@@ -139,8 +142,8 @@ func (b *Branch) explain(err error, step string) error {
 	case step == "prepare" && state == stateNotSupported:
 		return b.Fail(wire.RollbackOnly("PostgreSQL cannot prepare a temporary table, a cursor WITH HOLD or a session lock that is still held; "+
 			"release session locks before the request ends, and move the others out of the transaction", err))
-	case step == "prepare" && (state == "" || state == stateInFailedTransaction):
-		return b.Fail(wire.RollbackOnly("the branch was lost before it was prepared", err))
+	case step != "begin" && (state == "" || state == stateInFailedTransaction):
+		return b.Fail(wire.RollbackOnly("the branch was lost before its "+step, err))
 	case step == "begin" && (state == stateUndefinedSchema || state == stateUndefinedFunction),
 		step == "begin" && (number == numberUndefinedRoutine || number == numberRoutineDenied):
 		return fmt.Errorf("concordat: the database is not set up for this user; run 'concordat database setup' with --app-user: %w", err)
@@ -157,6 +160,14 @@ func sessionHasEnded(state string, number int) bool {
 
 	return state == "" || state == stateIdleTimeout || strings.HasPrefix(state, connectionException) || strings.HasPrefix(state, operatorIntervention) ||
 		number == numberConnectionKilled || number == numberIdleTimeout
+}
+
+// canFollowCommit reports whether a database may send this error although it has committed. PostgreSQL does that with a
+// cancellation that arrives during the commit, if it then logs the statement's duration.
+func canFollowCommit(state string, number int) bool {
+	const insufficientResources, operatorIntervention, systemError, internalError = "53", "57", "58", "XX"
+
+	return sessionHasEnded(state, number) || slices.Contains([]string{insufficientResources, operatorIntervention, systemError, internalError}, state[:min(len(state), 2)])
 }
 
 // LostConnection is the failure of a held branch that has lost its connection.

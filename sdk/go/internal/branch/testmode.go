@@ -48,6 +48,8 @@ func (p *testProtocol) restoreVariables() []string                        { retu
 func (p *testProtocol) beforeRead(context.Context, *Writes) error         { return nil }
 func (p *testProtocol) hasWritten(context.Context, *Writes) (bool, error) { return false, nil }
 
+func (p *testProtocol) commitOnePhase(context.Context, []string) error { return errors.ErrUnsupported }
+
 func (p *testProtocol) outcome(context.Context, Conn) (string, error) {
 	return "", errors.ErrUnsupported
 }

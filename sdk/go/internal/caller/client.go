@@ -41,6 +41,7 @@ type Options struct {
 	Name       string
 	Isolation  string
 	Hold       bool
+	OnePhase   bool
 }
 
 // Transaction runs f until it commits, or joins the run of ctx.

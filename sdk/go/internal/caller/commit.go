@@ -5,6 +5,7 @@ import (
 	"context"
 	"slices"
 
+	"github.com/concordat-tx/concordat/sdk/go/internal/branch"
 	"github.com/concordat-tx/concordat/sdk/go/internal/cluster"
 	"github.com/concordat-tx/concordat/sdk/go/internal/request"
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
@@ -33,6 +34,10 @@ func (t *transaction) release(ctx context.Context, st *cluster.Status, r *reques
 // commit submits a prepared run. It follows the table "The end of a run" of docs/design/libraries/caller.md.
 func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request.Request) (_ cluster.Result, retry bool, _ error) {
 	sum := r.Effects.Summary()
+	if sum.OnePhase.MayHaveCommitted() {
+		result, err := t.onePhaseResult(sum.OnePhase)
+		return result, false, err
+	}
 	if nothingToCommit := len(sum.Receipts)+len(sum.Own)+len(sum.Payloads) == 0; nothingToCommit {
 		if sum.Exposed { // a call that has failed, here or in a service, may have left a branch
 			t.release(ctx, st, r)
@@ -90,6 +95,20 @@ func (t *transaction) commit(ctx context.Context, st *cluster.Status, r *request
 		}
 	}
 	return result, true, err.AsError(t.ID, wire.ErrConflict)
+}
+
+// reasonOnePhase is the reason of an unknown outcome that the cluster cannot resolve.
+const reasonOnePhase = "ONE_PHASE"
+
+// onePhaseResult returns what the application gets for a run that has ended without the cluster.
+func (t *transaction) onePhaseResult(outcome branch.OnePhaseOutcome) (cluster.Result, error) {
+	if outcome.Committed {
+		return cluster.Result{ID: t.ID, Committed: true, OnePhase: true}, nil
+	}
+
+	unknown := &wire.Error{ID: t.ID, Reason: reasonOnePhase, Kind: wire.ErrUnknownOutcome, Message: "its one-phase commit has failed, but the database has not reported a rollback. " +
+		"The cluster cannot tell whether it has committed, because it has no record of it; check the data before you repeat the work"}
+	return cluster.Result{ID: t.ID}, unknown.Because(outcome.Unknown)
 }
 
 // submission returns the body of a run's Submit.

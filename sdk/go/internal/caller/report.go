@@ -52,7 +52,7 @@ func (t *transaction) noteFailure(st *cluster.Status, r *request.Request, failur
 	}
 }
 
-// noteCommitFailure records a run whose Submit has failed.
+// noteCommitFailure records a run whose Submit or one-phase commit has failed.
 func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status, err error) {
 	t.unlogged, t.lastFailure = st, cluster.FailureReport{Failure: "CLUSTER_ERROR"}
 	if mayBeLogged := errors.Is(err, wire.ErrAborted) || errors.Is(err, wire.ErrUnknownOutcome) || errors.Is(err, wire.ErrAlreadyCommitted); mayBeLogged {
@@ -60,9 +60,12 @@ func (t *transaction) noteCommitFailure(ctx context.Context, st *cluster.Status,
 	}
 
 	var e *wire.Error
-	if errors.As(err, &e) && (e.Kind == wire.ErrConflict || e.Reason == "CONFLICT") {
+	switch errors.As(err, &e); {
+	case e != nil && (e.Kind == wire.ErrConflict || e.Reason == "CONFLICT"):
 		t.lastFailure = cluster.FailureReport{Failure: failureNames[wire.ErrConflict], Participant: e.Participant}
-	} else if canceled(ctx) {
+	case e != nil && e.Reason == reasonOnePhase:
+		t.lastFailure.Failure = "UNAVAILABLE"
+	case canceled(ctx):
 		t.lastFailure.Failure = "CANCELED"
 	}
 }

@@ -37,7 +37,8 @@ func (t *transaction) run(ctx context.Context, f func(context.Context) error) (_
 	timeout := min(cmp.Or(t.Timeout, defaultTimeout), time.Until(deadline))
 	lockTimeout, suspicious := t.lockTimeout(timeout)
 	run := wire.Run{ID: t.ID, Run: wire.Random(15), Timeout: timeout, LockTimeout: lockTimeout, Expires: time.Now().Add(timeout), Hold: t.Hold}
-	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, InjectTrace: t.tracer.Inject})
+	onePhase := t.OnePhase && !t.ChosenID // only the cluster's log makes an id an idempotency key
+	r := request.Start(ctx, request.Config{Run: run, Keys: t.keys, Isolation: t.Isolation, OnePhase: onePhase, InjectTrace: t.tracer.Inject})
 	defer r.Close()
 
 	retry, err := t.work(ctx, r, f, func() {
@@ -96,7 +97,7 @@ func (t *transaction) work(ctx context.Context, r *request.Request, f func(conte
 	own := f(r.Context())
 	t.warnOfSubtransactions(r)
 	if own == nil {
-		if err = r.Prepare(); err == nil {
+		if err = r.Prepare(); err == nil || r.Effects.Summary().OnePhase.MayHaveCommitted() {
 			prepared = true
 			return false, nil
 		}

@@ -12,6 +12,7 @@ import (
 type Result struct {
 	ID        string
 	Committed bool
+	OnePhase  bool
 	Pending   []string
 	Results   map[string]json.RawMessage
 }

@@ -134,14 +134,22 @@ func (b *Branch) MayHaveWritten() (_ bool, err error) {
 }
 
 // Prepare prepares the branch, or ends it if it only read. EndWork must precede it.
-func (b *Branch) Prepare(ctx context.Context) error {
+func (b *Branch) Prepare(ctx context.Context) error { return b.Branch.Prepare(ctx, b.close()) }
+
+// CommitOnePhase takes the place of Prepare in the only branch of a run.
+func (b *Branch) CommitOnePhase(ctx context.Context) error {
+	return b.Branch.CommitOnePhase(ctx, b.close())
+}
+
+// close returns the SQL that ends the work of the local transactions, and keeps their session's state from the pool.
+func (b *Branch) close() []string {
 	// The end of a call has only hidden its settings until the prepare. The pool's next user must not inherit any.
 	if b.session.resetIsPending() || b.IsHeld() && b.session.changed() {
 		b.Discard()
 	}
 
 	// The prepare must not run in the savepoint of the last local transaction, which may have made itself read-only.
-	return b.Branch.Prepare(ctx, slices.Concat(b.releaseTxSavepoint(), b.transferLocks()))
+	return slices.Concat(b.releaseTxSavepoint(), b.transferLocks())
 }
 
 // Rollback ends a running branch.

@@ -175,6 +175,18 @@ func (bs *Branches) prepare() error {
 	})
 }
 
+// commitOnePhase commits the only branch.
+func (bs *Branches) commitOnePhase() error {
+	return bs.each(max(bs.scope.Remaining(), branch.StepTimeout), func(b *localtx.Branch, ctx context.Context) error {
+		err := b.CommitOnePhase(ctx)
+		if b.HasFailedToCommit() {
+			b.Rollback(ctx)
+		}
+		bs.effects.addOwn(b.Branch)
+		return err
+	})
+}
+
 // rollback undoes the request's work. In a hold, that of earlier calls stays unless the run has failed.
 func (bs *Branches) rollback() {
 	if bs.hold == nil {

@@ -28,6 +28,8 @@ type Summary struct {
 	Own      []string // of its prepared branches
 	Payloads []wire.Payload
 	Exposed  bool // it has made a call or tried to prepare, so the run may have prepared branches
+
+	OnePhase branch.OnePhaseOutcome
 }
 
 // An effect is a call, a payload or a callback. The mutex of Effects guards it.
@@ -79,12 +81,14 @@ func (r *Request) AddPayload(p wire.Payload) error {
 	return r.Effects.add(&effect{hasBranches: true}, func(sum *Summary) { sum.Payloads = append(sum.Payloads, p) })
 }
 
-// addOwn records what has become of a branch that the request has tried to prepare.
+// addOwn records what has become of a branch that the request has tried to prepare, or to commit in one phase.
 func (es *Effects) addOwn(b *branch.Branch) {
 	es.mu.Lock()
 	defer es.mu.Unlock()
 
-	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared()
+	// A failed commit leaves no branch. But its Release tells the leader that this database may refuse branches (F3).
+	es.sum.Exposed = es.sum.Exposed || b.MayBePrepared() || b.HasFailedToCommit()
+	es.sum.OnePhase = b.OnePhaseOutcome()
 	if receipt, ok := b.Receipt(); ok {
 		es.sum.Own = append(es.sum.Own, receipt)
 	}

@@ -15,7 +15,7 @@ import (
 const MaxReceipts = 64
 
 // Prepare ends the request's work and prepares its branches. After an error, the branches that are not prepared are
-// rolled back.
+// rolled back. If Config.OnePhase applies, it commits instead, and Summary.OnePhase overrules its error.
 func (r *Request) Prepare() error { return r.finish(r.prepare) }
 
 // finish ends the work of a request that has succeeded, and calls keep if nothing forbids its commit.
@@ -79,7 +79,17 @@ func (r *Request) checkBranchCount() error {
 	return nil
 }
 
+// mayCommitInOnePhase reports whether one branch of the caller is all that the run can have changed (L16).
+func (r *Request) mayCommitInOnePhase() bool {
+	sum := r.Effects.Summary()
+	return r.config.OnePhase && len(r.Branches.list) == 1 && !sum.Exposed && len(sum.Payloads) == 0
+}
+
 func (r *Request) prepare() error {
+	if r.mayCommitInOnePhase() {
+		return r.Branches.commitOnePhase()
+	}
+
 	if err := r.Calls.prepareRemoteHolds(); err != nil {
 		return err
 	}

@@ -21,6 +21,7 @@ type Config struct {
 	Keys      wire.Keys    // sign its calls
 	Incoming  *wire.Signed // the header that a service has received; nil in a caller
 	Isolation string       // of its branches; may be empty
+	OnePhase  bool         // a caller allows a one-phase commit
 	Test      bool         // test mode: branches are ordinary transactions, and calls take no part
 
 	InjectTrace func(context.Context, http.Header) // adds the trace context to a call; may be nil

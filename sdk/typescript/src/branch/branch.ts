@@ -6,7 +6,7 @@ import type { BranchState, Dialect, Protocol } from "./dialect.js";
 import { type IsolationLevel, isolationIn, isStricter } from "./isolation.js";
 import type { Pool } from "./pool.js";
 import { type BranchScope, timeLeft } from "./scope.js";
-import { explain, isFromDatabase, isSecondCall } from "./sql-error.js";
+import { explain, isFromDatabase, isSecondCall, type Step } from "./sql-error.js";
 
 /** The version of the database's routines that this library needs. */
 const SCHEMA_VERSION = 1;
@@ -14,9 +14,15 @@ const SCHEMA_VERSION = 1;
 /** How long one of the library's own steps may take before its connection counts as dead, in ms. */
 export const STEP_TIMEOUT = 5000;
 
+/** What has become of a one-phase commit. The cause is the error after which the outcome is unknown. */
+export interface OnePhase {
+  outcome: "committed" | "rolled-back" | "unknown";
+  cause?: unknown;
+}
+
 /**
- * One database transaction on a connection of one pool, from its begin to its end: see prepare.ts and settle.ts.
- * It does not know the request that uses it, but gets a scope. Only one method that sends SQL may run at a time.
+ * One database transaction on a connection of one pool, from its begin to its end: see prepare.ts, one-phase.ts and
+ * settle.ts. It does not know the request that uses it, but gets a scope. Only one method that sends SQL may run at a time.
  */
 export class Branch implements BranchState {
   readonly protocol: Protocol;
@@ -26,6 +32,10 @@ export class Branch implements BranchState {
   qualifier = "";
   /** Its prepare has been sent. */
   mayBePrepared = false;
+  /** Is set if it has asked the database to commit in one phase. */
+  onePhase?: OnePhase;
+  /** The database has confirmed the rollback of the running branch. */
+  rolledBack = false;
   /** Why the branch cannot go on. */
   lost?: Error;
   /** The request's failure has happened in this database. */
@@ -129,6 +139,15 @@ export class Branch implements BranchState {
       acquired.then((connection) => this.pool.release(connection, false)).catch(() => {});
       throw error;
     }
+  }
+
+  /**
+   * Decides whether the session of a branch that has succeeded may return to the pool. The application has left a
+   * released connection as it intended, but can no longer reset one that it still has. In a hold, the reset may have
+   * been part of a call that was undone.
+   */
+  noteEndOfWork(hasChangedState: boolean): void {
+    if (!this.held) this.dirtySession = hasChangedState;
   }
 
   release(broken = false): void {
@@ -258,7 +277,7 @@ export class Branch implements BranchState {
   }
 
   /** Returns the error for the application after one of the library's own statements has failed. */
-  explain(cause: unknown, step: "use" | "prepare"): Error {
+  explain(cause: unknown, step: Step): Error {
     this.causedFailure = !isSecondCall(cause); // a second call names its participant itself
     return explain(cause, step, this.scope, this.hasEarlierCalls);
   }

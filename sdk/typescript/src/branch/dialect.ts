@@ -80,10 +80,14 @@ export interface Protocol {
   beforeRead?(): Promise<void>;
   /** Directly precedes a statement, so that the application's session locks last until the global commit. */
   keepLocks?(changesSessionLocks: boolean): Promise<void>;
-  /** Prepares the branch and returns true. If it only read and is not watched, it ends it and returns false. */
-  prepare(watched: boolean): Promise<boolean>;
+  /** Ends a branch that only read and is not watched, and returns true. Any other then has a receipt. */
+  endIfOnlyRead(watched: boolean): Promise<boolean>;
+  /** Follows endIfOnlyRead, if that has not ended the branch. */
+  prepare(watched: boolean): Promise<void>;
+  /** Takes the place of prepare. It sends nothing after the commit, so that no later error can pass for one of the commit. */
+  commitOnePhase(): Promise<void>;
   rollBack(): Promise<void>;
-  /** Makes the session fit for the pool's next user, after the prepare or the rollback. If it throws, that is closed. */
+  /** Makes the session fit for the pool's next user, after a prepare, commit or rollback. If it throws, that is closed. */
   cleanUp?(): Promise<void>;
   /** Commits or rolls back after the prepare. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;

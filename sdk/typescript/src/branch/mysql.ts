@@ -82,20 +82,23 @@ class MysqlProtocol implements Protocol {
     return before !== undefined && before !== (await this.branch.writeCounters());
   }
 
-  async #onlyRead(): Promise<boolean> {
-    return !this.branch.sawWriteStatement && this.#counters === (await this.branch.writeCounters());
+  async endIfOnlyRead(watched: boolean): Promise<boolean> {
+    const { branch } = this;
+    if (watched || branch.sawWriteStatement || this.#counters !== (await branch.writeCounters())) return false;
+
+    await this.rollBack();
+    return true;
   }
 
-  async prepare(watched: boolean): Promise<boolean> {
+  async prepare(watched: boolean): Promise<void> {
     const { branch } = this;
-    if (!watched && (await this.#onlyRead())) {
-      await this.rollBack();
-      return false;
-    }
-
     branch.mayBePrepared = true;
     await branch.sql(this.#call(`mark_branch(${watched})`), `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
-    return true;
+  }
+
+  async commitOnePhase(): Promise<void> {
+    const xid = this.#xid;
+    await this.branch.sql(this.#call("allow_one_phase_commit()"), `XA END ${xid}`, `XA COMMIT ${xid} ONE PHASE`);
   }
 
   async rollBack(): Promise<void> {

@@ -95,32 +95,50 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
     this.#usedSessionLocks ||= changes;
   }
 
-  async prepare(watched: boolean): Promise<boolean> {
+  async endIfOnlyRead(watched: boolean): Promise<boolean> {
     const { branch } = this;
+    const receipt = this.#deriveReceipt() ?? (await this.#askForReceipt(watched));
+    if (this.#usedSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
 
-    // Only if a statement may have taken an advisory lock does the routine look into pg_locks, which is slow.
-    const mayLock = branch.sawWriteStatement || this.#usedSessionLocks;
-
-    try {
-      const receipt =
-        this.#deriveReceipt() ?? (await branch.sql(`SELECT concordat.name_branch(${watched}, ${mayLock})`));
-      if (this.#usedSessionLocks) branch.defer(`CALL concordat.transfer_locks('${this.#keptLocks}')`);
-
-      if (!receipt) {
-        // ROLLBACK would undo the application's changes to the session, such as the reset of a tenant's schema.
-        await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
-        return false;
-      }
-
+    if (receipt) {
       branch.setReceipt(receipt);
-      branch.mayBePrepared = true;
-      await branch.sql(`CALL concordat.mark_branch('${receipt}', ${watched})`, `PREPARE TRANSACTION ${this.#name}`);
       this.#rememberReceipt(receipt);
-      return true;
+      return false;
+    }
+
+    // ROLLBACK would undo the application's changes to the session, such as the reset of a tenant's schema.
+    await branch.sql("CALL concordat.end_read_only_branch()", "COMMIT");
+    return true;
+  }
+
+  prepare(watched: boolean): Promise<void> {
+    const { branch } = this;
+    branch.mayBePrepared = true;
+    return this.#end(
+      `CALL concordat.mark_branch('${branch.receipt}', ${watched})`,
+      `PREPARE TRANSACTION ${this.#name}`,
+    );
+  }
+
+  commitOnePhase(): Promise<void> {
+    return this.#end("CALL concordat.allow_one_phase_commit()", "COMMIT");
+  }
+
+  /** An error may mean that the server is no longer admitted. The receipts that the pool knows are then outdated. */
+  async #end(...statements: string[]): Promise<void> {
+    try {
+      await this.branch.sql(...statements);
     } catch (error) {
-      lastReceipts.delete(branch.pool); // of all connections, because a retry may get another one
+      lastReceipts.delete(this.branch.pool); // of all connections, because a retry may get another one
       throw error;
     }
+  }
+
+  /** Returns "" if the branch needs no prepare. */
+  #askForReceipt(watched: boolean): Promise<string> {
+    // Only if a statement may have taken an advisory lock does the routine look into pg_locks, which is slow.
+    const mayLock = this.branch.sawWriteStatement || this.#usedSessionLocks;
+    return this.branch.sql(`SELECT concordat.name_branch(${watched}, ${mayLock})`);
   }
 
   #rememberReceipt(receipt: string): void {

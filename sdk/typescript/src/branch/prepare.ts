@@ -10,22 +10,39 @@ import { cleanUp, close } from "./settle.js";
  */
 export async function prepare(branch: Branch, watched: boolean, hasChangedState: boolean): Promise<void> {
   if (watched) await branch.ensureRunning();
-  if (branch.state !== "running") return close(branch);
+  if (await endIfOnlyRead(branch, watched, hasChangedState)) return;
 
   try {
-    branch.state = (await branch.protocol.prepare(watched)) ? "prepared" : "ended";
+    await branch.protocol.prepare(watched);
   } catch (error) {
     throw branch.explain(error, "prepare");
   }
 
-  // The application has left a released connection as it intended, but can no longer reset one that it still has.
-  // In a hold, the reset may have been part of a call that was undone.
-  if (!branch.held) branch.dirtySession = hasChangedState;
+  // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
+  branch.state = "prepared";
+  branch.noteEndOfWork(hasChangedState);
+  await cleanUp(branch);
+}
+
+/** Ends a branch that has nothing to commit, and returns true. The parameters are those of prepare. */
+export async function endIfOnlyRead(branch: Branch, watched: boolean, hasChangedState: boolean): Promise<boolean> {
+  if (branch.state !== "running") {
+    await close(branch);
+    return true;
+  }
+
+  try {
+    if (!(await branch.protocol.endIfOnlyRead(watched))) return false;
+  } catch (error) {
+    throw branch.explain(error, "prepare");
+  }
+
+  branch.state = "ended";
+  branch.noteEndOfWork(hasChangedState);
   await cleanUp(branch);
 
   // No call follows the prepare of a hold.
-  if (branch.state === "ended" && !branch.held) await noteProtectedReads(branch);
-
-  // A prepared branch keeps its connection for the caller's commit: all others may be waiting for its locks.
-  if (branch.state === "ended") branch.release();
+  if (!branch.held) await noteProtectedReads(branch);
+  branch.release();
+  return true;
 }

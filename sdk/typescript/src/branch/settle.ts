@@ -12,7 +12,13 @@ export async function close(branch: Branch): Promise<void> {
   if (branch.state === "running") {
     branch.state = "ended";
     branch.dropDeferred();
-    await branch.protocol.rollBack().then(() => cleanUp(branch), branch.sever);
+    try {
+      await branch.protocol.rollBack();
+      branch.rolledBack = true;
+      await cleanUp(branch);
+    } catch (cause) {
+      branch.sever(cause);
+    }
 
     // A 404 is the result of a read too. But a failed write without a query may be repeated.
     if (branch.mayHaveRead) await noteProtectedReads(branch);

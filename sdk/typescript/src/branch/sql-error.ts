@@ -35,10 +35,28 @@ export function conflictOf(error: unknown): ConflictKind | undefined {
   return CONFLICTS[errno ?? state];
 }
 
-/** Reports whether the connection has broken, or the database has ended its session. */
+/** Reports whether the session may be gone: the error is the driver's own, or the database has ended the session. */
+function endsSession(error: unknown): boolean {
+  const { state, errno } = codes(error);
+  return !state || /^(08|57P|25P03)/.test(state) || errno === 1927 || errno === 4031;
+}
+
+/** Like endsSession. But MariaDB and MySQL may also report a killed connection as an interrupted statement. */
 export function isDisconnection(error: unknown): boolean {
-  const { state, errno = 0 } = codes(error);
-  return !state || /^(08|57P|25P03)/.test(state) || [1317, 1927, 4031].includes(errno);
+  return endsSession(error) || codes(error).errno === 1317;
+}
+
+/**
+ * Reports whether a database may send this error although it has committed. PostgreSQL does that with a cancellation
+ * that arrives during the commit, if it then logs the statement's duration.
+ */
+export function canFollowCommit(error: unknown): boolean {
+  return endsSession(error) || /^(53|57|58|XX)/.test(codes(error).state ?? "");
+}
+
+/** Reports whether MariaDB or MySQL says with this error that it has rolled the transaction back. */
+export function reportsRollback(error: unknown): boolean {
+  return [1213, 1290, 1402, 1613, 1614].includes(codes(error).errno ?? 0);
 }
 
 /** Reports whether a database has sent the error, and not the driver or the network. */
@@ -101,12 +119,15 @@ export function readOnlyError(): Error {
 
 export const NOTIFY_ADVICE = "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
 
+/** What the library was doing with a branch. */
+export type Step = "use" | "prepare" | "commit";
+
 /**
  * Turns the error of one of the library's own statements into one for the application, and records a failure.
  *
  * @param hasEarlierCalls the branch has the work of earlier calls, which only a retry of the run can repeat
  */
-export function explain(cause: unknown, step: "use" | "prepare", scope: BranchScope, hasEarlierCalls: boolean): Error {
+export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarlierCalls: boolean): Error {
   const { failures, signal } = scope;
   const { state = "", errno } = codes(cause);
 
@@ -130,8 +151,8 @@ export function explain(cause: unknown, step: "use" | "prepare", scope: BranchSc
       "release session locks before the request ends, and move the others out of the transaction";
     return failures.fail("rollback-only", `${message}: ${messageOf(cause)}`, { cause });
   }
-  if (step === "prepare" && ["YC003", "25P02", ""].includes(state)) {
-    return failures.fail("rollback-only", "the branch was lost before it was prepared", { cause });
+  if (step !== "use" && ["YC003", "25P02", ""].includes(state)) {
+    return failures.fail("rollback-only", `the branch was lost before its ${step}`, { cause });
   }
 
   const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;

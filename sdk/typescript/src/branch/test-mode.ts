@@ -36,10 +36,17 @@ class TestProtocol implements Protocol {
     await branch.step(...(this.isPostgres ? ["BEGIN", ...setLevel] : [...setLevel, "BEGIN"]));
   }
 
-  async prepare(): Promise<boolean> {
+  async endIfOnlyRead(): Promise<boolean> {
+    return false;
+  }
+
+  async prepare(): Promise<void> {
     // A real prepare checks the deferred constraints, before any other database commits.
     if (this.isPostgres && !this.#nested) await this.branch.sql("SET CONSTRAINTS ALL IMMEDIATE");
-    return true;
+  }
+
+  async commitOnePhase(): Promise<void> {
+    throw new Error("test mode has no one-phase commit");
   }
 
   rollBack(): Promise<void> {

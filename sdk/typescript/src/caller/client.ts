@@ -102,7 +102,7 @@ export class Client {
       if (isolation && (!request.isolation || isStricter(isolation, request.isolation)))
         request.setIsolation(isolation);
 
-      return { id, pending: [], results: {}, value: await work({ id, signal }) };
+      return { id, onePhase: false, pending: [], results: {}, value: await work({ id, signal }) };
     } catch (cause) {
       if (!request.failure)
         request.failures.fail("rollback-only", "the function of a nested transaction failed", { cause });
@@ -122,12 +122,12 @@ export class Client {
 
     const addAll = () => branches.forEach(addBranch);
     const { id, pending, results } = await this.#execute(addAll, { ...options, label: "submit", onlyPayloads: true });
-    return { id, pending, results };
+    return { id, onePhase: false, pending, results };
   }
 
   /**
-   * Returns what the cluster knows of a transaction. It logs no run that was rolled back before its commit, and none
-   * that only read.
+   * Returns what the cluster knows of a transaction. It logs no run that was rolled back before its commit, that only
+   * read, or that committed in one phase.
    *
    * @throws {ConcordatError} `cluster` with the reason NOT_FOUND if it does not know the id; a delayed commit may still come
    */

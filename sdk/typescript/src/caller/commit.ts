@@ -1,12 +1,13 @@
 // Ending a run with the cluster. This follows the table "The end of a run" of docs/design/libraries/caller.md.
 
+import type { OnePhase } from "../branch/branch.js";
 import { type Answer, type Cluster, pause, TRY_TIMEOUT, type Tries } from "../cluster/client.js";
 import type { Status } from "../cluster/nodes.js";
 import { release, type Submission, submit } from "../cluster/submit.js";
 import { TryError } from "../cluster/try.js";
 import type { Request } from "../request/request.js";
 import { within } from "../support/time.js";
-import { ConcordatError } from "../wire/errors.js";
+import { ConcordatError, messageOf } from "../wire/errors.js";
 import { MAX_RECEIPTS, participantOf, randomName } from "../wire/names.js";
 import type { Report } from "./report.js";
 import { type Coordinator, type Decision, type Outcome, type Result, Retry, type RunPlan } from "./transaction.js";
@@ -76,7 +77,9 @@ class ClusterDecision implements Decision {
   /** Rolls back a run that has sent no Submit. */
   async rollBack(request: Request): Promise<void> {
     await request.rollBack();
-    if (request.exposed) await this.#release(request);
+
+    // A failed one-phase commit leaves no branch. But its Release tells the leader that a database may refuse them (F3).
+    if (request.exposed || request.onePhase) await this.#release(request);
   }
 
   /** Gives up the run, and returns its outcome if that is certain. */
@@ -94,6 +97,8 @@ class ClusterDecision implements Decision {
 
   async commit(request: Request, report: Report): Promise<Result> {
     const { id, plan } = this;
+    if (request.onePhase) return onePhaseResult(id, request.onePhase);
+
     const body: Submission = {
       id,
       run: plan.onlyPayloads ? undefined : request.run,
@@ -196,9 +201,20 @@ function resultOf(id: string, { pending, branches }: Answer): Result {
   const results = (branches ?? []).map((b) => [b.participant, b.result ?? b.result_base64 ?? ""] as const);
   return {
     id,
+    onePhase: false,
     pending: [...new Set(pending)],
     results: Object.fromEntries(results.filter(([, result]) => result !== "")),
   };
+}
+
+/** Returns the result of a run that has ended without the cluster, or throws if its outcome is unknown. */
+function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
+  if (outcome === "committed") return { ...resultOf(id, {}), onePhase: true };
+
+  const message =
+    `the one-phase commit of transaction ${id} has failed, but the database has not reported a rollback. ` +
+    "The cluster cannot tell whether it has committed, because it has no record of it; check the data before you repeat the work";
+  throw new ConcordatError("unknown-outcome", `${message}: ${messageOf(cause)}`, { id, reason: "ONE_PHASE", cause });
 }
 
 function aborted(id: string, { reason }: Answer): ConcordatError {

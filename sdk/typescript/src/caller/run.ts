@@ -71,9 +71,11 @@ export class Run<T> {
       tickets: options.hold ? new Map() : undefined,
       signingKey,
       isolation: options.isolation,
+      // Only the cluster's log makes an id an idempotency key.
+      allowsOnePhase: options.onePhaseCommit && options.id === undefined && coordinator.role === "caller",
     });
 
-    // Phase one: do the work and prepare it. No Submit has been sent, so a rollback is always safe.
+    // Phase one: do the work and prepare it. After an error nothing can have committed, so a rollback is always safe.
     const value = await this.#prepare(request).catch(async (error: unknown) => {
       const reported = this.#explain(request, error);
       const failure = failureOf(request);
@@ -86,7 +88,7 @@ export class Run<T> {
       throw reported;
     });
 
-    // Phase two: the cluster decides.
+    // Phase two: the cluster decides, unless the run has ended in one phase.
     const result = await this.#commit(decision, request, report).catch(async (error: unknown) => {
       if (this.#meansRollback(error)) await request.effects.runCallbacks("rollback");
       throw error;
@@ -110,7 +112,9 @@ export class Run<T> {
     } catch (thrown) {
       const { kind, reason, participant } = Object(thrown instanceof Retry ? thrown.error : thrown);
       const failure = kind === "conflict" || reason === "CONFLICT" ? "OTHER_CONFLICT" : "CLUSTER_ERROR";
-      this.history.failure = { failure: this.options.signal?.aborted ? "CANCELED" : failure, participant };
+      this.history.failure = request.onePhase
+        ? { failure: "UNAVAILABLE" }
+        : { failure: this.options.signal?.aborted ? "CANCELED" : failure, participant };
       throw thrown;
     } finally {
       await request.close();

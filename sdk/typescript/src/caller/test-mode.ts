@@ -26,13 +26,13 @@ export class TestCluster implements Coordinator {
         await request.commit();
         this.#committed.add(id);
         if (!repeated) this.payloads.push(...request.effects.payloads);
-        return { id, pending: [], results: {} };
+        return { id, onePhase: false, pending: [], results: {} };
       },
     };
   }
 
   async get(id: string): Promise<Outcome> {
-    if (this.#committed.has(id)) return { id, outcome: "COMMIT", pending: [], results: {} };
+    if (this.#committed.has(id)) return { id, outcome: "COMMIT", onePhase: false, pending: [], results: {} };
     throw new ConcordatError("cluster", `transaction ${id} was not found`, { id, reason: "NOT_FOUND" });
   }
 }

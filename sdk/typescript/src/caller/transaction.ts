@@ -42,6 +42,21 @@ export interface TransactionOptions extends SubmitOptions {
   hold?: boolean;
   /** The isolation level in the caller's own databases. By default, the first statement in each fixes it. */
   isolation?: IsolationLevel;
+  /**
+   * Lets a run that has used only one wrapped pool commit there directly, without a prepare and without the cluster. That
+   * is several times as fast. It does not apply to a run that has started a call, has a payload, or has the option `id`;
+   * those commit as always. `Result.onePhase` tells which way a run has committed.
+   *
+   * Such a run is a local transaction, and gives up what the cluster's record provides:
+   *
+   * - `Client.get`, the console and the list of lost commits omit it.
+   * - If the answer to its commit is lost, the error is `unknown-outcome` with the reason ONE_PHASE, and only the data tell
+   *   the outcome. No callback runs then.
+   * - A former primary that still runs accepts it.
+   *
+   * In a nested transaction and in test mode, the option has no effect.
+   */
+  onePhaseCommit?: boolean;
 }
 
 /** What the function of a transaction gets. The signal aborts at the timeout and when the transaction is cancelled. */
@@ -52,6 +67,8 @@ export interface Run {
 
 export interface Result {
   id: string;
+  /** The run has committed without the cluster: see the option `onePhaseCommit`. It is false for one that only read. */
+  onePhase: boolean;
   /** The participants that have not applied the commit yet, so that a read there may not see it. They will apply it. */
   pending: string[];
   /** The result of each payload that returned one, by participant. One that is not JSON is a string in base64. */
@@ -85,7 +102,7 @@ export interface Coordinator {
 /** The two ways to end one run. */
 export interface Decision {
   readonly id: string;
-  /** Commits a prepared run. It throws Retry if the run has failed but another may succeed. */
+  /** Commits a prepared run, or reports its one-phase commit. It throws Retry if it has failed but another may succeed. */
   commit(request: Request, report: Report): Promise<Result>;
   rollBack(request: Request): Promise<void>;
   /** Tells the cluster of a rollback that it has not logged. It never rejects. */

@@ -1,6 +1,7 @@
 import { setMaxListeners } from "node:events";
-import { Branch } from "../branch/branch.js";
+import { Branch, type OnePhase } from "../branch/branch.js";
 import { type IsolationLevel, isStricter } from "../branch/isolation.js";
+import { commitOnePhase } from "../branch/one-phase.js";
 import type { Pool } from "../branch/pool.js";
 import { prepare } from "../branch/prepare.js";
 import type { BranchScope } from "../branch/scope.js";
@@ -33,6 +34,8 @@ export interface RequestOptions extends RunParameters {
   role: "caller" | "service" | "test";
   holdMode: HoldMode;
   signingKey?: string;
+  /** A caller allows a one-phase commit. */
+  allowsOnePhase?: boolean;
   isolation?: IsolationLevel;
 }
 
@@ -63,6 +66,7 @@ export class Request {
   responding = false;
   usedPool = false;
 
+  readonly #allowsOnePhase: boolean;
   readonly #timeout: number;
   readonly #deadline: number;
   readonly #timer: NodeJS.Timeout;
@@ -78,6 +82,7 @@ export class Request {
     this.lockTimeout = options.lockTimeout;
     this.noRedirect = options.noRedirect ?? false;
     this.isolation = options.isolation;
+    this.#allowsOnePhase = options.allowsOnePhase ?? false;
 
     this.#timeout = options.timeout;
     this.#deadline = performance.now() + options.timeout;
@@ -115,6 +120,11 @@ export class Request {
   /** It has made a call or tried to prepare, so the run may have prepared branches. */
   get exposed(): boolean {
     return this.sender.madeCall || this.#databaseBranches.some((branch) => branch.mayBePrepared);
+  }
+
+  /** What has become of its one-phase commit, if it has sent one. */
+  get onePhase(): OnePhase | undefined {
+    return this.#databaseBranches[0]?.onePhase;
   }
 
   /** What its branches know of it. None of that can change after its first use of a pool. */
@@ -294,7 +304,10 @@ export class Request {
     if (this.lostBranch) throw this.failure ?? this.failures.failConflict("lost-hold", this.lostBranch);
   }
 
-  /** Prepares the holds that it began, and then its own branches. Call `endWork` first. */
+  /**
+   * Prepares the holds that it began, and then its own branches. Call `endWork` first.
+   * If a one-phase commit applies, it does that instead. It then throws only if nothing has committed: see `onePhase`.
+   */
   async prepare(): Promise<void> {
     await this.remoteHolds.prepare();
     this.checkAlive();
@@ -304,13 +317,21 @@ export class Request {
       throw this.failures.fail("rollback-only", `the request has more than ${MAX_RECEIPTS} branches; merge its calls`);
     }
 
-    await this.#each(
-      ({ branch, hasChangedState }) => prepare(branch, branch === this.#watched, hasChangedState),
-      this.remaining,
-    );
+    const inOnePhase = this.#mayCommitInOnePhase;
+    const end = ({ branch, hasChangedState }: LocalBranch) =>
+      inOnePhase ? commitOnePhase(branch, hasChangedState) : prepare(branch, branch === this.#watched, hasChangedState);
+    await this.#each(end, this.remaining);
+
+    if (this.onePhase) return; // it may have committed, so nothing fails the run any more
     if (this.failure) throw this.failure;
 
     this.sender.checkProtectedReads(this.ownReceipts);
+  }
+
+  /** One branch of the caller is all that the run can have changed (L16). Even a failed call may have left another. */
+  get #mayCommitInOnePhase(): boolean {
+    const hasRemoteWork = this.sender.madeCall || this.effects.payloads.length > 0;
+    return this.#allowsOnePhase && this.branches.size === 1 && !hasRemoteWork;
   }
 
   /**

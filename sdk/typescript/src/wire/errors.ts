@@ -11,7 +11,8 @@
  * - `aborted`: the cluster has logged ABORT, for example because a participant rejected its payload.
  * - `already-committed`: another call has committed the chosen id.
  * - `unknown-outcome`: the transaction commits or rolls back completely, and `Client.get` tells which. With a
- *   `reason` that starts with HEURISTIC it may be done in part, and an operator must check the data.
+ *   `reason` that starts with HEURISTIC it may be done in part, and an operator must check the data. With the
+ *   reason ONE_PHASE, the answer to a one-phase commit was lost: the cluster has no record, so only the data tell.
  * - `no-transaction`: the work needs a run, and has none or one that has ended.
  * - `cluster`: the cluster has refused the call, or could not be reached.
  */

@@ -22,6 +22,7 @@ type report struct {
 	Runs     int               `json:"runs"`
 	ID       string            `json:"id"`
 	Pending  []string          `json:"pending"`
+	OnePhase bool              `json:"one_phase"`
 	Returned any               `json:"returned"`
 	Error    map[string]string `json:"error,omitempty"`
 }
@@ -38,7 +39,9 @@ func (r *report) yield(results ...*string) {
 
 func (r *report) finish(result concordat.Result, err error) error {
 	if err == nil {
-		r.change(func() { r.ID, r.Pending, r.Returned = result.ID, result.Pending, result.Results })
+		r.change(func() {
+			r.ID, r.Pending, r.OnePhase, r.Returned = result.ID, result.Pending, result.OnePhase, result.Results
+		})
 	}
 	return err
 }

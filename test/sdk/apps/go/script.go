@@ -26,6 +26,7 @@ type step struct {
 	Row, N, Status, Timeout, Deadline                 int64
 	Lock, Direct, Flush, Cancel, Separate, Hold       bool
 	ReadOnly                                          bool `json:"read_only"`
+	OnePhase                                          bool `json:"one_phase"`
 	Headers                                           map[string]string
 	Payload, Client                                   json.RawMessage
 	Steps                                             []json.RawMessage
@@ -331,6 +332,9 @@ func (sc scope) cluster(ctx context.Context, s step) error {
 	}
 	if s.Isolation != "" {
 		options = append(options, concordat.WithIsolation(levels[s.Isolation]))
+	}
+	if s.OnePhase {
+		options = append(options, concordat.WithOnePhaseCommit())
 	}
 	if s.Hold {
 		options = append(options, concordat.WithHold())

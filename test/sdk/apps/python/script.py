@@ -348,6 +348,7 @@ class Scope:
 
         options = {name: step.get(name) for name in ("id", "name", "max_retries")}
         options |= {"isolation": LEVELS.get(step.get("isolation")), "hold": bool(step.get("hold"))}
+        options["one_phase_commit"] = bool(step.get("one_phase"))
         call = self.call_client(step, "run", function(work), **options)
         if ASYNC:
             call = scope.task = asyncio.create_task(call)
@@ -357,7 +358,7 @@ class Scope:
             if not hasattr(scope.task, "on_purpose"):
                 raise
             raise RuntimeError("the transaction was cancelled") from error
-        self.report |= {"id": result.id, "pending": result.pending}
+        self.report |= {"id": result.id, "pending": result.pending, "one_phase": result.one_phase}
 
     async def do_cancel(self, step):
         self.task.on_purpose = True

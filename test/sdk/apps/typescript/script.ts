@@ -26,6 +26,7 @@ export interface Step extends concordat.Payload {
   isolation?: string;
   read_only?: boolean;
   hold?: boolean;
+  one_phase?: boolean;
   headers?: Record<string, string>;
   schema?: string;
   separate?: boolean;
@@ -43,6 +44,7 @@ interface Report {
   runs: number;
   id?: string;
   pending?: string[];
+  one_phase?: boolean;
   returned?: Record<string, unknown>;
   error?: { kind: string; message: string; id?: string; code?: string };
 }
@@ -256,10 +258,11 @@ async function cluster(step: Step, scope: Scope): Promise<unknown> {
     maxRetries: step.max_retries,
     isolation: levelOf(step),
     hold: step.hold,
+    onePhaseCommit: step.one_phase,
     signal: cancel.signal,
   };
-  const finish = ({ id, pending, results }: concordat.Result) =>
-    Object.assign(report, { id, pending, returned: results });
+  const finish = ({ id, onePhase, pending, results }: concordat.Result) =>
+    Object.assign(report, { id, one_phase: onePhase, pending, returned: results });
   switch (step.op) {
     case "transaction":
       return finish(

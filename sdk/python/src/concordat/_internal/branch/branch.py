@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import enum
 import functools
 import re
 from abc import ABC, abstractmethod
@@ -24,7 +25,9 @@ from .sqlerror import (
     IMPLICIT_COMMIT,
     NO_ROUTINE,
     REFUSED,
+    REPORTS_ROLLBACK,
     SETTLED_BY_AGENT,
+    can_follow_commit,
     error_code,
 )
 from .state import RunState
@@ -33,6 +36,14 @@ from .statement import Statement
 T = TypeVar("T")
 
 _SCHEMA_VERSION = 1  # of the database's routines, as this library needs them
+
+
+class OnePhaseOutcome(enum.Enum):
+    """What has become of a one-phase commit (L16)."""
+
+    COMMITTED = enum.auto()
+    ROLLED_BACK = enum.auto()
+    UNKNOWN = enum.auto()  # the database has told neither
 
 
 class Branch(ABC):
@@ -58,6 +69,8 @@ class Branch(ABC):
         self.watched = False  # it is prepared even if it only read
         self.name = ""
         self.receipt = ""  # set while the branch is, or may be, prepared
+        self.one_phase: OnePhaseOutcome | None = None  # set once the database is asked to commit in one phase
+        self.commit_error: BaseException | None = None  # of that commit
 
         self.is_open = False  # there is something to roll back
         self._broken: BaseException | None = None  # why the state of the connection is unknown
@@ -432,6 +445,10 @@ class Branch(ABC):
     @abstractmethod
     def send_prepare(self) -> None: ...
 
+    def send_one_phase_commit(self) -> None:
+        """Take the place of ``send_prepare`` in the only branch of a run. The commit must be in ``_committing``."""
+        raise NotImplementedError  # test mode ignores the option
+
     def _take_connection(self) -> None:
         return None
 
@@ -562,6 +579,32 @@ class Branch(ABC):
         self._deferred.clear()
         with self.fragile():
             self._roll_back()
+
+    @contextmanager
+    def _committing(self) -> Iterator[None]:
+        """Surround a one-phase commit, and find its outcome as docs/design/libraries/branch.md says."""
+        self.one_phase = OnePhaseOutcome.UNKNOWN  # it stays so after a cancellation or a KeyboardInterrupt
+        try:
+            yield
+        except Exception as error:
+            self.commit_error = (error.__cause__ or error) if isinstance(error, Error) else error  # the driver's
+            if self._confirm_rollback(self.commit_error):
+                self.one_phase = OnePhaseOutcome.ROLLED_BACK
+            else:
+                self._broken = self._broken or error
+            raise
+        self.one_phase, self.is_open = OnePhaseOutcome.COMMITTED, False
+
+    def _confirm_rollback(self, commit_error: BaseException) -> bool:
+        """Roll back after a failed commit, and return whether the branch has certainly not committed.
+
+        An error alone proves no rollback: a server that is crashing can send any, and a driver has errors of its own.
+        """
+        try:
+            self._abort()
+        except Exception:
+            return error_code(commit_error) in REPORTS_ROLLBACK
+        return not can_follow_commit(commit_error)
 
     def _abort_and_note_reads(self) -> None:
         """If the connection is lost, the question fails too, so that the run cannot go on with unknown reads."""

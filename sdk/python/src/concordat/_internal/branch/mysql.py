@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final
 
+from ..log import logger
 from .branch import Branch
 from .dialect import Dialect, Query
 from .driver import Lease
@@ -143,6 +144,26 @@ class MySQLBranch(Branch):
             self._abort()
 
         self._refuse_session_locks()
+        self._succeeded = True
+
+    def send_one_phase_commit(self) -> None:
+        self._deferred.clear()  # they only release savepoints
+        if self._only_read():
+            self.send_prepare()  # which ends it without a prepare
+            return
+
+        with self._committing():
+            self.query(self._call("allow_one_phase_commit()"))
+            self.query(f"XA END {self._xid}")
+            self.query(f"XA COMMIT {self._xid} ONE PHASE")
+
+        try:
+            with self.fragile():
+                self.query(self._call("end_branch()"))
+                self._refuse_session_locks()
+        except Exception as error:
+            message = "transaction %s has committed in one phase, and its connection is closed after a later error: %s"
+            logger.warning(message, self.state.id, error)
         self._succeeded = True
 
     def _refuse_session_locks(self) -> None:

@@ -223,24 +223,40 @@ class PostgresBranch(Branch):
             self._batch(*statements, *then)
 
     def send_prepare(self) -> None:
-        watched = str(self.watched).lower()
         try:
-            if receipt := self._receipt(watched):
+            if receipt := self._receipt():
                 self.receipt, self.name = receipt, receipt.partition("=")[2]
-                ending = f"CALL concordat.mark_branch('{receipt}', {watched})", f"PREPARE TRANSACTION '{self.name}'"
-            else:  # ROLLBACK would undo the application's changes to the session's settings
-                ending = "CALL concordat.end_read_only_branch()", "COMMIT"
-
-            if self._uses_session_locks:  # even if none is kept yet: the last statement may have taken one
-                self.defer(f"CALL concordat.transfer_locks('{self._kept_locks}')")
-                self._transferred_locks = True
-
-            deferred, self._deferred = self._deferred, []
-            self._batch(*deferred, *ending)
+                mark = f"CALL concordat.mark_branch('{receipt}', {str(self.watched).lower()})"
+                self._send_ending(mark, f"PREPARE TRANSACTION '{self.name}'")
+            else:
+                self._end_read()
         except Exception as error:
             self.database.last_receipts.clear()  # of all connections, because a retry may get another one
             self._explain(error)
             raise
+
+    def send_one_phase_commit(self) -> None:
+        try:
+            if self._changed_rows or self._receipt():  # name_branch only tells whether the branch has written
+                with self._committing():
+                    self._send_ending("CALL concordat.allow_one_phase_commit()", "COMMIT")
+            else:
+                self._end_read()
+        except Exception:
+            self.database.last_receipts.clear()  # a new epoch may be the cause, and would fail the next prepare too
+            raise
+
+    def _end_read(self) -> None:
+        """ROLLBACK would undo the application's changes to the session's settings."""
+        self._send_ending("CALL concordat.end_read_only_branch()", "COMMIT")
+
+    def _send_ending(self, *ending: str) -> None:
+        if self._uses_session_locks:  # even if none is kept yet: the last statement may have taken one
+            self.defer(f"CALL concordat.transfer_locks('{self._kept_locks}')")
+            self._transferred_locks = True
+
+        deferred, self._deferred = self._deferred, []
+        self._batch(*deferred, *ending)
         self.is_open = False
 
     def _explain(self, error: Exception) -> None:
@@ -259,7 +275,7 @@ class PostgresBranch(Branch):
                 error,
             )
 
-    def _receipt(self, watched: str) -> str | None:
+    def _receipt(self) -> str | None:
         """Return None if the branch only read."""
         state, last = self.state, self.database.last_receipts.get(self.lease.driver)
         if last and self._changed_rows:  # this saves a round trip, and mark_branch checks the result
@@ -267,7 +283,7 @@ class PostgresBranch(Branch):
             qualifier = f"{owner}:{milliseconds(state.remaining())}:{secrets.token_hex(6)}"
             return f"{participant}={state.id}:{state.run}:{qualifier}"
 
-        may_lock = str(self.is_writer or self._uses_session_locks).lower()
+        watched, may_lock = str(self.watched).lower(), str(self.is_writer or self._uses_session_locks).lower()
         receipt: str | None = self.query(f"SELECT concordat.name_branch({watched}, {may_lock})")[0][0]
         if receipt:
             self.database.last_receipts[self.lease.driver] = receipt

@@ -1,6 +1,7 @@
-"""Prepares a branch, or ends it if it only read. The SQL is in ``send_prepare`` of each dialect."""
+"""Prepares a branch or commits it in one phase, or ends it if it only read. The SQL is in each dialect's branch."""
 
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 
 from ..wire.errors import RollbackOnlyError
 from ..wire.failure import Failure, lost_hold
@@ -10,17 +11,33 @@ from .sqlerror import NOT_READY, error_code, is_disconnection
 
 def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
     """Prepare, or record a failure. ``last_turn`` ends the local transactions, and takes the lock."""
+    with _recording_failure(branch, "prepared"), last_turn:
+        if branch.connected and branch.watched and not branch.is_open:
+            branch.begin(None)
+        if branch.is_open:
+            branch.send_prepare()
+            branch.note_protected_reads()
+
+
+def commit_in_one_phase(branch: Branch, last_turn: AbstractContextManager[None], check: Callable[[], None]) -> None:
+    """Take the place of ``prepare`` in the only branch of a run. ``Branch.one_phase`` overrules a recorded failure.
+
+    ``check`` is the last chance to fail the run, by raising an error. It follows the end of the local transactions.
+    """
+    with _recording_failure(branch, "committed"), last_turn:
+        check()
+        if branch.is_open:
+            branch.send_one_phase_commit()
+
+
+@contextmanager
+def _recording_failure(branch: Branch, goal: str) -> Iterator[None]:
     try:
-        with last_turn:
-            if branch.connected and branch.watched and not branch.is_open:
-                branch.begin(None)
-            if branch.is_open:
-                branch.send_prepare()
-                branch.note_protected_reads()
+        yield
     except Exception as error:
         branch.notice(error)
         branch.state.unavailable |= error_code(error) in NOT_READY
         if branch.held and not branch.state.failure and is_disconnection(error):
             branch.fail(lost_hold(f"its connection to the database has ended: {error}", error))
         if not branch.state.failure:
-            branch.fail(Failure(RollbackOnlyError, f"the branch could not be prepared: {error}", error))
+            branch.fail(Failure(RollbackOnlyError, f"the branch could not be {goal}: {error}", error))

@@ -15,6 +15,7 @@ REFUSED = ("YC004", "YC005")  # a routine has found a lock or a setting that a s
 LISTS_SETTINGS = "YC006"  # no failure: the begin must be repeated with remember_settings
 NO_ROUTINE = {"3F000", "42883", 1305, 1370}
 SETTLED_BY_AGENT = {"42704", "55000", 1397}  # 55000: it is doing so right now
+REPORTS_ROLLBACK = {1213, 1290, 1402, 1613, 1614}  # the server has rolled the transaction back
 COMMITTED_BY_APPLICATION = "YC003"
 IMPLICIT_COMMIT = 1399
 READ_ONLY_VIOLATION = "25006"
@@ -33,3 +34,12 @@ def is_disconnection(error: BaseException) -> bool:
     if isinstance(error, OSError) or not code:
         return True
     return code.startswith(("08", "57P", "25P03")) if isinstance(code, str) else code in (1053, 1927, 2006, 2013, 4031)
+
+
+def can_follow_commit(error: BaseException) -> bool:
+    """Return whether a database may send this error although it has committed.
+
+    PostgreSQL does that with a cancellation that arrives during the commit, if it then logs the statement's duration.
+    """
+    code = error_code(error)
+    return is_disconnection(error) or (isinstance(code, str) and code.startswith(("53", "57", "58", "XX")))

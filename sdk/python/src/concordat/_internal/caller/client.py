@@ -80,6 +80,7 @@ class Client:
         name: str | None = None,
         max_retries: int | None = None,
         hold: bool = False,
+        one_phase_commit: bool = False,
         isolation: Isolation | None = None,
         timeout: float = 10,
         deadline: float = 30,
@@ -96,6 +97,12 @@ class Client:
             max_retries: How often the function may run again: 0 is never, and None is until the deadline.
             hold: Let services keep their database transactions open between calls. The function can then call one
                 service several times, and read its own writes. Parallel calls run one after the other.
+            one_phase_commit: Let a run that has used only one engine or alias commit there directly, without a prepare
+                and without the cluster. That is several times as fast. A run that has started a call, has a payload or
+                has an ``id`` commits as always, and ``Result.one_phase`` tells which way it went. Such a run is a local
+                transaction, and gives up what the cluster's record provides: ``get``, the console and the list of lost
+                commits omit it; a former primary that still runs accepts it; and if the answer to its commit is lost,
+                no callback runs, and only the data tell the outcome. Inside a run and in test mode it has no effect.
             isolation: The level in the caller's own databases, such as "SERIALIZABLE".
             timeout: The time for one run, at most 60.
             deadline: The time for all runs and the commit.
@@ -103,7 +110,9 @@ class Client:
         Raises:
             UnknownOutcomeError: The transaction may have committed. After any other error, this call has not.
         """
-        options = Options(id, name or _name(function), max_retries, hold, isolation, timeout, deadline)
+        options = Options(
+            id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
+        )
         return drive(_run(self, Threads(), options, function))
 
     async def arun(
@@ -114,12 +123,15 @@ class Client:
         name: str | None = None,
         max_retries: int | None = None,
         hold: bool = False,
+        one_phase_commit: bool = False,
         isolation: Isolation | None = None,
         timeout: float = 10,
         deadline: float = 30,
     ) -> Result[T]:
         """Like ``run``, for an async function. A cancellation rolls back, unless the commit has been requested."""
-        options = Options(id, name or _name(function), max_retries, hold, isolation, timeout, deadline)
+        options = Options(
+            id, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
+        )
         return await _run(self, Asyncio(), options, function)
 
     def submit(self, payloads: Mapping[str, object], *, id: str | None = None, deadline: float = 30) -> Result[None]:
@@ -133,7 +145,10 @@ class Client:
         return await _begin(self, Asyncio(), Options(id, deadline=deadline)).submit(payloads)
 
     def get(self, id: str, *, deadline: float = 30) -> Outcome:
-        """Return the outcome of a transaction. An unknown id is a ClusterError with the reason NOT_FOUND."""
+        """Return the outcome of a transaction. An unknown id is a ClusterError with the reason NOT_FOUND.
+
+        The cluster logs no run that was rolled back before its commit, that only read, or that committed in one phase.
+        """
         return drive(_begin(self, Threads(), Options(id, deadline=deadline)).get(id))
 
     async def aget(self, id: str, *, deadline: float = 30) -> Outcome:
@@ -156,6 +171,7 @@ def transaction(
     name: str | None = None,
     max_retries: int | None = 0,
     hold: bool = False,
+    one_phase_commit: bool = False,
     isolation: Isolation | None = None,
     timeout: float = 10,
     deadline: float = 30,
@@ -168,6 +184,7 @@ def transaction(
     name: str | None = None,
     max_retries: int | None = 0,
     hold: bool = False,
+    one_phase_commit: bool = False,
     isolation: Isolation | None = None,
     timeout: float = 10,
     deadline: float = 30,
@@ -181,7 +198,9 @@ def transaction(
     def decorate(function: Callable[..., Any]) -> Callable[..., Any]:
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError("the body of a generator would run after the commit: return a list")
-        options = Options(None, name or _name(function), max_retries, hold, isolation, timeout, deadline)
+        options = Options(
+            None, name or _name(function), max_retries, hold, one_phase_commit, isolation, timeout, deadline
+        )
 
         @functools.wraps(function)
         def blocking(*args: Any, **kwargs: Any) -> Any:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import suppress
 
+from ..branch.branch import OnePhaseOutcome
 from ..cluster.client import TRY_TIMEOUT, Cluster, Tries
 from ..cluster.nodes import Json
 from ..runtime import Backoff
@@ -87,16 +88,18 @@ class Committer:
         result, rolled_back = None, False
         try:
             prepared = await run.vote(succeeded)
-            if not prepared or run.cancelled:
-                await run.close(commit=False)
-                may_have_left_branches = run.called or run.own_receipts()
-                if may_have_left_branches:
-                    await self._release(run)
+            if run.one_phase is OnePhaseOutcome.UNKNOWN:
+                raise self._unknown_in_one_phase(run)
+
+            if run.one_phase is OnePhaseOutcome.COMMITTED:  # even if a timeout or a cancellation has come meanwhile
+                result = Result(None, run.id, one_phase=True)
+            elif prepared and not run.cancelled:
+                self.report.is_logged = True
+                result = await self._commit(run)
+            else:
+                await self._roll_back(run)
                 rolled_back = True
                 return None
-
-            self.report.is_logged = True
-            result = await self._commit(run)
         except (Error, RetryError) as error:
             rolled_back = not isinstance(error, UnknownOutcomeError)
             raise
@@ -111,6 +114,26 @@ class Committer:
             await self._release(run)  # a failed call, also one of a service, may have left a branch
         await run.run_callbacks(committed=True)
         return result
+
+    async def _roll_back(self, run: Run) -> None:
+        await run.close(commit=False)
+
+        # A failed commit leaves no branch. But its Release tells the leader that the database may refuse branches (F3).
+        may_have_left_branches = run.called or run.own_receipts()
+        if may_have_left_branches or run.one_phase is OnePhaseOutcome.ROLLED_BACK:
+            await self._release(run)
+
+    def _unknown_in_one_phase(self, run: Run) -> UnknownOutcomeError:
+        self.report.note_failure("UNAVAILABLE")
+        cause = run.branches[0].commit_error
+        message = (
+            f"transaction {run.id} may have committed: its one-phase commit has failed, but the database has not "
+            "reported a rollback. The cluster cannot tell, because it has no record of it: check the data before you "
+            f"repeat the work ({cause})"
+        )
+        error = UnknownOutcomeError(message, run.id, "ONE_PHASE")
+        error.__cause__ = cause
+        return error
 
     async def _commit(self, run: Run) -> Result[None]:
         if not run.all_receipts() and not run.payloads:

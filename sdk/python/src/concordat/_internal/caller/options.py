@@ -31,6 +31,8 @@ class Result(Generic[T]):
     """The participants that have yet to apply the commit. Until then, a read there may not see it."""
     results: Mapping[str, Any] = field(default_factory=dict)
     """What each participant has returned for its payload. A result that is not JSON is a string in base64."""
+    one_phase: bool = False
+    """Whether the run has committed without the cluster: see the option ``one_phase_commit`` of ``Client.run``."""
 
 
 @dataclass(frozen=True)
@@ -41,6 +43,7 @@ class Options:
     name: str = ""
     max_retries: int | None = None
     hold: bool = False
+    one_phase_commit: bool = False
     isolation: Isolation | None = None
     timeout: float = MAX_TIMEOUT
     deadline: float = 30

@@ -21,6 +21,7 @@ class Report:
         self.last_id = ""
         self.was_raised_by_function = False  # the error that ends the transaction
         self.is_logged = False  # the cluster has, or may have, a decision about the last run
+        self.may_have_committed = False  # in one phase, while the caller was cancelled or interrupted
 
     def body(self) -> Json:
         duration = f"{time.monotonic() - self._attempts.started:.3f}s"
@@ -37,7 +38,8 @@ class Report:
     async def send_rollback(self, error: BaseException) -> None:
         """Tell the cluster of a rollback that it has not logged, so that `tx list` and the console show it (L14)."""
         has_other_outcome = isinstance(error, AbortedError | AlreadyCommittedError | UnknownOutcomeError)
-        if not self.last_id or self.is_logged or (has_other_outcome and not self.was_raised_by_function):
+        is_unlogged_rollback = self.last_id and not self.is_logged and not self.may_have_committed
+        if not is_unlogged_rollback or (has_other_outcome and not self.was_raised_by_function):
             return
 
         cancelled = not isinstance(error, Exception)

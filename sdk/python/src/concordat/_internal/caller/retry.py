@@ -143,6 +143,7 @@ class Transaction:
             result = await self._attempts.runtime.shield(self._committer.end(run, succeeded=raised is None))
         except BaseException:
             run.cancelled = True
+            self._report.may_have_committed = raised is None and run.ends_in_one_phase
             raise
 
         if result:

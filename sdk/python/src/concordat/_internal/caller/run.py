@@ -7,6 +7,8 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 
+from ..branch.branch import OnePhaseOutcome
+from ..branch.prepare import commit_in_one_phase
 from ..cluster.nodes import Json
 from ..request.request import Request
 from ..runtime import Runtime
@@ -67,6 +69,36 @@ class Run(Request):
         self.since = since
         self.payloads: list[Json] = []
         self.cancelled = False
+
+        # Only the cluster's log makes a chosen id an idempotency key.
+        self._allows_one_phase = options.one_phase_commit and options.id is None and not self.in_test_mode
+
+    @property
+    def ends_in_one_phase(self) -> bool:
+        """Whether the caller allows that, and one branch is all that the run can have changed (L16)."""
+        return self._allows_one_phase and len(self.schedulers) == 1 and not self.called and not self.payloads
+
+    @property
+    def one_phase(self) -> OnePhaseOutcome | None:
+        """The outcome, if the run has asked its database to commit in one phase."""
+        return next((branch.one_phase for branch in self.branches), None)
+
+    async def _prepare(self) -> None:
+        if not self.ends_in_one_phase:
+            await super()._prepare()
+            return
+
+        self._check_obstacles()
+        if not self.state.failure:
+            [only] = self.schedulers.values()
+            await only.branch.run(commit_in_one_phase, only.branch, only.last_turn(), self._check_before_commit)
+
+    def _check_before_commit(self) -> None:
+        """Make the checks that otherwise follow the prepare, because nothing can undo a commit."""
+        self._check_obstacles()
+        if self.cancelled:
+            self.state.forbid("the transaction was cancelled")
+        self.state.check_failure()
 
     def add_payload(self, participant: str, payload: object) -> None:
         self.payloads.append(payload_branch(participant, payload))

@@ -45,12 +45,14 @@ class AlreadyCommittedError(Error):
 class UnknownOutcomeError(Error):
     """The transaction commits or rolls back completely, and ``Client.get(error.id)`` tells which.
 
-    If it has a ``heuristic``, a branch was lost or settled by hand, and an operator must check the data.
+    That holds if ``reason`` is empty. If it starts with HEURISTIC, a branch was lost or settled by hand: the work may
+    be done in part, and an operator must check the data. If it is ONE_PHASE, the answer to a one-phase commit was lost:
+    the cluster has no record, so only the data tell.
     """
 
-    def __init__(self, message: str, id: str | None = None, heuristic: str = "") -> None:
+    def __init__(self, message: str, id: str | None = None, reason: str = "") -> None:
         super().__init__(message, id)
-        self.heuristic = heuristic
+        self.reason = reason
 
 
 class AbortedError(Error):

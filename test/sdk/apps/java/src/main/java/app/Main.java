@@ -57,6 +57,9 @@ public final class Main {
             pool.addDataSourceProperty("sslMode", "DISABLED");
             pool.addDataSourceProperty("allowPublicKeyRetrieval", "true");
         }
+        if (variable("MARIADB_REPLAY").isPresent()) { // The driver replays only with a failover URL.
+            pool.setJdbcUrl(pool.getJdbcUrl().replace("://", ":sequential://") + "?transactionReplay=true");
+        }
         if (p.path("pooler").asBoolean(false)) {
             pool.addDataSourceProperty("prepareThreshold", "0");
         }

@@ -130,7 +130,7 @@ final class Script {
         } else if (own instanceof ConcordatException.ClusterError cluster) {
             error.put("code", cluster.reason());
         } else if (own instanceof ConcordatException.UnknownOutcome unknown) {
-            error.put("code", unknown.heuristic());
+            error.put("code", unknown.reason());
         }
     }
 
@@ -401,11 +401,15 @@ final class Script {
     }
 
     private synchronized void succeeded(Result<?> result) {
-        report.put("id", result.id()).set("pending", Main.JSON.valueToTree(result.pending()));
+        report.put("id", result.id()).put("one_phase", result.onePhase());
+        report.set("pending", Main.JSON.valueToTree(result.pending()));
     }
 
     private Transaction options(JsonNode s) {
-        var transaction = client(s).transaction().hold(s.path("hold").asBoolean(false));
+        var transaction = client(s)
+                .transaction()
+                .hold(s.path("hold").asBoolean(false))
+                .onePhaseCommit(s.path("one_phase").asBoolean(false));
         if (s.has("id")) {
             transaction = transaction.id(s.get("id").asText());
         }

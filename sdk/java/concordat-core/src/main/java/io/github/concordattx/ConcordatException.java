@@ -97,27 +97,27 @@ public abstract sealed class ConcordatException extends RuntimeException {
         }
     }
 
-    /** The transaction commits or rolls back completely, and {@link Concordat#get} tells which; but see {@link #heuristic}. */
+    /** The transaction commits or rolls back completely, and {@link Concordat#get} tells which; but see {@link #reason}. */
     public static final class UnknownOutcome extends ConcordatException {
-        private final String heuristic;
+        private final String reason;
 
-        UnknownOutcome(String id, Throwable cause) {
-            super(id, "the outcome is unknown; Concordat.get(id) tells it later", cause);
-            heuristic = null;
+        UnknownOutcome(String id, String reason, String message, Throwable cause) {
+            super(id, reason == null ? message : reason + ": " + message, cause);
+            this.reason = reason;
         }
 
-        UnknownOutcome(String id, String heuristic) {
-            super(
-                    id,
-                    heuristic
-                            + ": a branch was lost or settled by hand, so the data may not match the outcome; an operator must check it",
-                    null);
-            this.heuristic = heuristic;
-        }
-
-        /** Returns null, unless the cluster reports a damaged transaction, such as {@code HEURISTIC_MAYBE_MIXED}. */
-        public String heuristic() {
-            return heuristic;
+        /**
+         * Returns null, unless only the data can tell what has happened:
+         *
+         * <ul>
+         *   <li>A reason that starts with {@code HEURISTIC}: a database has lost a branch, or somebody has settled one by
+         *       hand. The work may be done in part, and an operator must check it.
+         *   <li>{@code ONE_PHASE}: the answer to a {@link Transaction#onePhaseCommit one-phase commit} was lost, and the
+         *       cluster has no record of it.
+         * </ul>
+         */
+        public String reason() {
+            return reason;
         }
     }
 
@@ -177,12 +177,23 @@ public abstract sealed class ConcordatException extends RuntimeException {
 
         @Override
         public ConcordatException unknownOutcome(String id, Throwable cause) {
-            return new UnknownOutcome(id, cause);
+            return new UnknownOutcome(id, null, "the outcome is unknown; Concordat.get(id) tells it later", cause);
+        }
+
+        @Override
+        public ConcordatException unknownOnePhaseOutcome(String id, Throwable cause) {
+            String message =
+                    "its one-phase commit has failed, but the database has not reported a rollback. The cluster"
+                            + " cannot tell whether it has committed, because it has no record of it; check the data before you"
+                            + " repeat the work";
+            return new UnknownOutcome(id, ONE_PHASE, message, cause);
         }
 
         @Override
         public ConcordatException heuristic(String id, String heuristic) {
-            return new UnknownOutcome(id, heuristic);
+            String message = "a branch was lost or settled by hand, so the data may not match the outcome; an operator"
+                    + " must check it";
+            return new UnknownOutcome(id, heuristic, message, null);
         }
 
         @Override

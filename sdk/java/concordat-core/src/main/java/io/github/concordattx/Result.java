@@ -9,5 +9,6 @@ import java.util.List;
  * @param id the id of the transaction
  * @param pending the participants that have not applied the commit yet. Their agents will; until then, a read there
  *     does not see the changes
+ * @param onePhase whether the run has committed without the cluster: see {@link Transaction#onePhaseCommit}
  */
-public record Result<T>(T value, String id, List<String> pending) {}
+public record Result<T>(T value, String id, List<String> pending, boolean onePhase) {}

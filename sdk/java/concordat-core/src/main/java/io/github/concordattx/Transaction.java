@@ -46,7 +46,8 @@ public final class Transaction {
                         options.deadline(),
                         options.maxRetries(),
                         options.isolation(),
-                        options.hold()));
+                        options.hold(),
+                        options.onePhaseCommit()));
     }
 
     /** Limits one run: 1 ms to 60 s, and 10 s by default. A run that exceeds it is rolled back and not retried. */
@@ -60,7 +61,8 @@ public final class Transaction {
                         options.deadline(),
                         options.maxRetries(),
                         options.isolation(),
-                        options.hold()));
+                        options.hold(),
+                        options.onePhaseCommit()));
     }
 
     /** Limits all runs together, and the wait for the cluster. The default is 30 s. */
@@ -77,7 +79,8 @@ public final class Transaction {
                         limit.toMillis(),
                         options.maxRetries(),
                         options.isolation(),
-                        options.hold()));
+                        options.hold(),
+                        options.onePhaseCommit()));
     }
 
     /** Limits the retries after a conflict; 0 means one run. By default, only the deadline limits them. */
@@ -94,7 +97,8 @@ public final class Transaction {
                         options.deadline(),
                         limit,
                         options.isolation(),
-                        options.hold()));
+                        options.hold(),
+                        options.onePhaseCommit()));
     }
 
     /**
@@ -112,7 +116,8 @@ public final class Transaction {
                         options.deadline(),
                         options.maxRetries(),
                         options.isolation(),
-                        options.hold()));
+                        options.hold(),
+                        options.onePhaseCommit()));
     }
 
     /** Sets the isolation level in the caller's own databases. A service sets that of its {@link Route}. */
@@ -127,7 +132,8 @@ public final class Transaction {
                         options.deadline(),
                         options.maxRetries(),
                         level,
-                        options.hold()));
+                        options.hold(),
+                        options.onePhaseCommit()));
     }
 
     /**
@@ -145,6 +151,36 @@ public final class Transaction {
                         options.deadline(),
                         options.maxRetries(),
                         options.isolation(),
+                        on,
+                        options.onePhaseCommit()));
+    }
+
+    /**
+     * Lets a run that has used only one wrapped pool commit there directly, without a prepare and without the cluster.
+     * That is several times as fast. It does not apply to a run that has started a call, has a payload, or has a chosen
+     * {@link #id}; those commit as always. {@link Result#onePhase} tells which way a run has committed. It is off by
+     * default, and has no effect on a function that joins a run, or in test mode.
+     *
+     * <p>Such a run is a local transaction, and gives up what the cluster's record provides:
+     *
+     * <ul>
+     *   <li>{@link Concordat#get}, the console and the list of lost commits omit it.
+     *   <li>If the answer to its commit is lost, you get {@link ConcordatException.UnknownOutcome}, and only the data tell
+     *       the outcome. Neither {@link Concordat#afterCommit} nor {@link Concordat#afterRollback} runs its callback then.
+     *   <li>A former primary that still runs accepts it.
+     * </ul>
+     */
+    public Transaction onePhaseCommit(boolean on) {
+        return new Transaction(
+                coordinator,
+                new Options(
+                        options.id(),
+                        options.name(),
+                        options.timeout(),
+                        options.deadline(),
+                        options.maxRetries(),
+                        options.isolation(),
+                        options.hold(),
                         on));
     }
 

@@ -5,6 +5,6 @@
  * io.github.concordattx.servlet.ConcordatFilter}. Both wrap their pools in {@link io.github.concordattx.ConcordatDataSource}
  * and their HTTP clients in {@link io.github.concordattx.http.ConcordatHttpClient}.
  *
- * <p>Comments cite the rules L1 to L15 and H1 to H8 of {@code docs/design/libraries}.
+ * <p>Comments cite the rules L1 to L16 and H1 to H8 of {@code docs/design/libraries}.
  */
 package io.github.concordattx;

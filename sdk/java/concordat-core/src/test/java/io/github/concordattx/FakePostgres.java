@@ -25,6 +25,12 @@ public final class FakePostgres {
     public volatile boolean hasWritten;
     /** Whether the table concordat.setting has a row. */
     public volatile boolean listsSettings;
+    /** Gets the text of each round trip of a statement, and may fail it. */
+    public volatile Interceptor interceptor = sql -> {};
+
+    public interface Interceptor {
+        void accept(String sql) throws SQLException;
+    }
 
     public final DataSource pool = fake(DataSource.class, (method, args) -> connect());
 
@@ -42,6 +48,7 @@ public final class FakePostgres {
             case "setAutoCommit" -> autoCommit.getAndSet((Boolean) args[0]);
             case "rollback" -> trips.add("ROLLBACK");
             case "close" -> inUse.decrementAndGet();
+            case "abort" -> trips.add("abort");
             case "setClientInfo" -> trips.add("SET application_name");
             case "createStatement" -> statement();
             default -> throw new UnsupportedOperationException(method);
@@ -58,6 +65,7 @@ public final class FakePostgres {
                         .replaceAll("; SELECT pg_catalog.pg_advisory_unlock_all.*", "")
                         .replace("::pg_catalog.text", "")
                         .replace("concordat_", "s"));
+                interceptor.accept(sql);
                 if (sql.contains("missing")) {
                     throw new SQLException("no such table", "42P01");
                 }

@@ -40,6 +40,12 @@ public @interface ConcordatTransaction {
     /** Whether the method may call a service more than once. See {@link Transaction#hold}. */
     boolean hold() default false;
 
+    /**
+     * Whether a run that has used only one database commits there directly, as a local transaction. That is faster, but
+     * the cluster has no record of it: see {@link Transaction#onePhaseCommit} for what that gives up.
+     */
+    boolean onePhaseCommit() default false;
+
     /** The isolation level in the caller's own databases. */
     Isolation isolation() default Isolation.DEFAULT;
 

@@ -75,6 +75,8 @@ public final class Branch {
     private volatile boolean begun;
     /** The database transaction has ended without a rollback of the application's work. */
     boolean finished;
+    /** The database has confirmed the rollback of the running branch. */
+    boolean rolledBack;
     /** Not null once the branch is prepared. */
     volatile Receipt receipt;
 
@@ -154,10 +156,18 @@ public final class Branch {
         try {
             return sql.call();
         } catch (SQLException e) {
-            run.checkTimeout();
-            run.throwFailure();
-            throw fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classifyOwn(e));
+            throw failOwn(e);
         }
+    }
+
+    /** Records the error of a statement of the library, unless the run has a failure that may have caused it. */
+    ConcordatException failOwn(SQLException e) {
+        run.checkTimeout();
+        Failure earlier = run.failure();
+        if (earlier != null) {
+            return earlier.toException(run.id, null);
+        }
+        return fail(hasLostHold(e) ? Failure.lostHold(e.getMessage(), e) : dialect.classifyOwn(e));
     }
 
     /** Records a failure that has happened in this database, and returns its exception. */
@@ -432,6 +442,16 @@ public final class Branch {
         lockedRun(this::disconnect);
     }
 
+    /** Closes the connection of a caller's branch, whose session is in an unknown state. This needs the lock. */
+    void discard() {
+        if (dialect != null) {
+            Connection connection = dialect.connection;
+            dialect = null;
+            evict(connection);
+            returnToPool(connection);
+        }
+    }
+
     /** Commits or rolls back a caller's prepared branch. Returns false if it is still the agent's to do. */
     public boolean settle(boolean commit) {
         cancelStatement();
@@ -488,6 +508,7 @@ public final class Branch {
         try {
             if (begun && !finished) {
                 dialect.rollback();
+                rolledBack = true;
                 dialect.freeSessionLocks();
             }
             inspectEndedBranch();

@@ -20,6 +20,9 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     public static final String ADVICE_FOR_NOTIFY =
             "let the receiver poll a table instead, as docs/guides/job-queues.md shows for job queues";
 
+    /** A broken connection, an idle timeout, a lack of resources, an intervention, a system or an internal error. */
+    private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
+
     /** The version of the database's routines that this library needs. */
     private static final int SCHEMA_VERSION = 1;
 
@@ -134,9 +137,21 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     abstract void begin(Isolation isolation, boolean independent) throws SQLException;
 
-    /** Prepares the branch. If it only read and is not watched, ends it instead and returns false. */
-    abstract boolean prepare(boolean watched) throws SQLException;
+    /** Returns whether the branch is watched or has written. It then has a receipt. One of the next three follows. */
+    abstract boolean needsPrepare(boolean watched) throws SQLException;
 
+    abstract void prepare(boolean watched) throws SQLException;
+
+    /** Commits a branch that needs a prepare, without one. It sends nothing after the commit. */
+    abstract void commitOnePhase() throws SQLException;
+
+    /** Ends a branch that needs no prepare. */
+    abstract void endRead() throws SQLException;
+
+    /** Follows a successful {@link #commitOnePhase}, and undoes what the begin has done to the session. */
+    void restoreSession() throws SQLException {}
+
+    /** Ends a running branch. That always takes a round trip, as {@link OnePhase} requires. */
     abstract void rollback() throws SQLException;
 
     /** Commits or rolls back the prepared branch. */
@@ -321,6 +336,32 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                     + " Release a session lock that is still held before the request ends";
         }
         return Objects.requireNonNullElse(classify(e), Failure.rollbackOnly(message, e));
+    }
+
+    /**
+     * Returns whether the database may have committed before this error. A driver's own error says nothing. And PostgreSQL
+     * answers a cancellation that arrives during the commit with an error, if it then logs the statement's duration.
+     */
+    final boolean canFollowCommit(SQLException error) {
+        String sqlState = Objects.requireNonNullElse(error.getSQLState(), "");
+        boolean wrapsClientError = error.getCause() != null && !(error.getCause() instanceof SQLException);
+        boolean lacksNumber = product == Product.MYSQL && error.getErrorCode() <= 0;
+        if (sqlState.isEmpty() || wrapsClientError || lacksNumber) {
+            return true;
+        }
+
+        return AFTER_COMMIT.stream().anyMatch(sqlState::startsWith)
+                || Mysql.ENDS_SESSION.contains(error.getErrorCode());
+    }
+
+    /** Returns whether the connection still has the session in which the branch began, if its driver could replace it. */
+    boolean hasFirstSession() {
+        return true;
+    }
+
+    /** Returns whether this error itself says that the database has rolled the branch back. */
+    final boolean reportsRollback(SQLException error) {
+        return product == Product.MYSQL && Mysql.REPORTS_ROLLBACK.contains(error.getErrorCode());
     }
 
     // Helpers

@@ -9,6 +9,7 @@ import java.lang.System.Logger.Level;
 import java.sql.Connection;
 import java.sql.SQLException;
 import java.util.List;
+import java.util.Set;
 
 /** A branch in MariaDB or MySQL, which is an XA transaction. */
 final class Mysql extends Dialect {
@@ -18,6 +19,12 @@ final class Mysql extends Dialect {
     /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
     static final String SNAPSHOT_ISOLATION =
             "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
+
+    /** The numbers of the errors for a killed connection, and for one that was idle for too long. */
+    static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
+
+    /** Those for a deadlock, a read-only server, XA_RBROLLBACK, XA_RBTIMEOUT and XA_RBDEADLOCK. */
+    static final Set<Integer> REPORTS_ROLLBACK = Set.of(1213, 1290, 1402, 1613, 1614);
 
     /** What qualifies the name of a routine. */
     private String routines = "";
@@ -67,17 +74,44 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    boolean prepare(boolean watched) throws SQLException {
-        if (!watched && !hasWritten()) {
-            rollback();
-            return false;
-        }
+    boolean needsPrepare(boolean watched) throws SQLException {
+        return watched || hasWritten();
+    }
 
+    @Override
+    void prepare(boolean watched) throws SQLException {
         run(call("mark_branch", watched));
         run("XA END " + xid());
         run("XA PREPARE " + xid());
+        restoreSession();
+    }
+
+    @Override
+    void commitOnePhase() throws SQLException {
+        run(call("allow_one_phase_commit", ""));
+        run("XA END " + xid());
+        run("XA COMMIT " + xid() + " ONE PHASE");
+    }
+
+    /** With transactionReplay, MariaDB's driver repeats a transaction in a new session, but not what preceded it. */
+    @Override
+    boolean hasFirstSession() {
+        try {
+            return run("SELECT CAST(@concordat_branch IS NOT NULL AS CHAR)").contains("1");
+        } catch (SQLException e) {
+            Log.LOG.log(Level.DEBUG, "the session of the branch is gone", e);
+            return false;
+        }
+    }
+
+    @Override
+    void endRead() throws SQLException {
+        rollback();
+    }
+
+    @Override
+    void restoreSession() throws SQLException {
         run(call("end_branch", ""));
-        return true;
     }
 
     @Override
@@ -90,7 +124,7 @@ final class Mysql extends Dialect {
             }
             run("XA ROLLBACK " + xid());
         }
-        run(call("end_branch", ""));
+        restoreSession();
     }
 
     @Override

@@ -64,33 +64,9 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    boolean prepare(boolean watched) throws SQLException {
+    boolean needsPrepare(boolean watched) throws SQLException {
         restoreIfDue(); // The branch must be prepared with the role of the connection.
 
-        try {
-            boolean named = name(watched);
-            if (usedSessionLocks) { // even if none is kept yet, because the last statement may have taken one
-                pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
-            }
-
-            if (named) {
-                pending.add("CALL concordat.mark_branch('" + receipt + "', " + watched + ")");
-                pending.add("PREPARE TRANSACTION '" + receipt.branch() + "'");
-            } else {
-                pending.add("CALL concordat.end_read_only_branch()");
-                pending.add("COMMIT"); // A ROLLBACK would undo the application's reset of a tenant's schema.
-            }
-            flush();
-            connection.setAutoCommit(true);
-            return named;
-        } catch (SQLException e) {
-            pool.lastReceipts.clear(); // They may all be outdated, and a retry may get another connection.
-            throw e;
-        }
-    }
-
-    /** Sets the receipt, or returns false if the branch needs none. */
-    private boolean name(boolean watched) throws SQLException {
         Connection physical = connection.unwrap(Connection.class);
         Receipt last = pool.lastReceipts.get(physical);
         if (last != null && changedRows) {
@@ -98,12 +74,56 @@ final class Postgres extends Dialect {
             return true;
         }
 
-        String text = query("SELECT concordat.name_branch(" + watched + ", " + mayLock + ")");
+        String text = forgettingReceiptsOnError(
+                () -> query("SELECT concordat.name_branch(" + watched + ", " + mayLock + ")"));
         if (text != null) {
             setReceipt(text);
             pool.lastReceipts.put(physical, receipt);
         }
         return text != null;
+    }
+
+    @Override
+    void prepare(boolean watched) throws SQLException {
+        String mark = "CALL concordat.mark_branch('" + receipt + "', " + watched + ")";
+        end(mark, "PREPARE TRANSACTION '" + receipt.branch() + "'");
+        restoreSession();
+    }
+
+    @Override
+    void commitOnePhase() throws SQLException {
+        end("CALL concordat.allow_one_phase_commit()", "COMMIT");
+    }
+
+    /** This commits, because a ROLLBACK would undo the application's reset of a tenant's schema. */
+    @Override
+    void endRead() throws SQLException {
+        end("CALL concordat.end_read_only_branch()", "COMMIT");
+        restoreSession();
+    }
+
+    /** Sends the statements that end the transaction and keep its work. */
+    private void end(String... statements) throws SQLException {
+        if (usedSessionLocks) { // even if none is kept yet, because the last statement may have taken one
+            pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
+        }
+        pending.addAll(List.of(statements));
+        forgettingReceiptsOnError(this::flush);
+    }
+
+    /** After an error, the pool's receipts may all be outdated, and a retry may get another connection. */
+    private <T> T forgettingReceiptsOnError(Work<T, SQLException> step) throws SQLException {
+        try {
+            return step.call();
+        } catch (SQLException e) {
+            pool.lastReceipts.clear();
+            throw e;
+        }
+    }
+
+    @Override
+    void restoreSession() throws SQLException {
+        connection.setAutoCommit(true);
     }
 
     @Override
@@ -117,7 +137,7 @@ final class Postgres extends Dialect {
                     : "CALL concordat.release_locks('" + exemptLocks + "')";
             run(connection, "ROLLBACK", unlock);
         }
-        connection.setAutoCommit(true);
+        restoreSession();
     }
 
     @Override

@@ -28,9 +28,12 @@ public final class Prepare {
     private static void finish(Branch branch, boolean watched) throws SQLException {
         Dialect dialect = branch.dialect();
         branch.triedToPrepare = true;
-        if (dialect.prepare(watched)) {
+        if (dialect.needsPrepare(watched)) {
+            dialect.prepare(watched);
             branch.receipt = dialect.receipt;
             branch.outcomeQuery = dialect.outcomeQuery();
+        } else {
+            dialect.endRead();
         }
         branch.finished = true;
         dialect.freeSessionLocks();

@@ -41,9 +41,24 @@ final class TestModeDialect extends Dialect {
     }
 
     @Override
-    boolean prepare(boolean watched) {
+    boolean needsPrepare(boolean watched) {
         receipt = new Receipt("test", state.id, state.terms.run(), "test");
         return true;
+    }
+
+    @Override
+    void prepare(boolean watched) {
+        // The transaction stays open until it is settled.
+    }
+
+    @Override
+    void commitOnePhase() {
+        throw new UnsupportedOperationException("the test mode ignores one-phase commit");
+    }
+
+    @Override
+    void endRead() {
+        throw new UnsupportedOperationException("the test mode prepares every branch");
     }
 
     @Override

@@ -69,7 +69,7 @@ public final class ClusterCoordinator implements Coordinator {
                 results.put(branch.at("/participant").text(), result.toString());
             }
         });
-        return new Result<>(Collections.unmodifiableMap(results), id, Run.pending(reply));
+        return new Result<>(Collections.unmodifiableMap(results), id, Run.pending(reply), false);
     }
 
     @Override

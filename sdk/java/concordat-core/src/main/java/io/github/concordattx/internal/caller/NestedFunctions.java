@@ -27,7 +27,7 @@ public final class NestedFunctions {
 
         request.branches.options.requireIsolation(options.isolation());
         try {
-            return new Result<>(function.call(), request.run.id, List.of());
+            return new Result<>(function.call(), request.run.id, List.of(), false);
         } catch (Throwable e) {
             request.run.failUnlessFailed("a transaction function inside this run failed: " + e, e);
             throw e;

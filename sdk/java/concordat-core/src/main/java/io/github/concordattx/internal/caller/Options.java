@@ -6,9 +6,16 @@ import io.github.concordattx.internal.wire.Names;
 
 /** The options of a transaction. The id and the name are null unless the application has chosen them. Times are milliseconds. */
 public record Options(
-        String id, String name, long timeout, long deadline, int maxRetries, Isolation isolation, boolean hold) {
+        String id,
+        String name,
+        long timeout,
+        long deadline,
+        int maxRetries,
+        Isolation isolation,
+        boolean hold,
+        boolean onePhaseCommit) {
     public static final Options DEFAULT =
-            new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false);
+            new Options(null, null, 10_000, 30_000, Integer.MAX_VALUE, Isolation.DEFAULT, false, false);
 
     /** Returns the chosen id, or a new one. */
     String idFor(ClusterClient.Status status) {

@@ -56,6 +56,9 @@ final class Report {
                     aborted.code().equals("CONFLICT") ? Failure.Kind.OTHER_CONFLICT.name() : failure,
                     aborted.participant(),
                     false);
+        } else if (error instanceof ConcordatException.UnknownOutcome unknown
+                && Errors.ONE_PHASE.equals(unknown.reason())) {
+            set("UNAVAILABLE", "", false);
         } else if (request.run.hasTimedOut()) {
             set("RUN_TIMEOUT", "", true);
         } else if (request.run.failure() != null) {
@@ -86,7 +89,7 @@ final class Report {
         return fields;
     }
 
-    /** Follows the last run. A commit needs no request, because its Submit has carried the report. */
+    /** Follows the last run. A commit sends none: its Submit, if it had one, has carried the report. */
     void sendIfNews(ClusterClient cluster) {
         if (isNews) {
             boolean cancelled =

@@ -73,9 +73,12 @@ final class Retry {
 
             report.runBegins(id, status);
             try {
-                return new Run(cluster, status, request, report, options.id() != null, deadline).execute(function);
+                return new Run(cluster, status, request, report, options, deadline).execute(function);
             } catch (Run.Failed failed) {
                 report.runFailed(request, failed.exception);
+                if (failed.exception instanceof ConcordatException.UnknownOutcome) {
+                    throw failed.exception; // An earlier run's exception would promise a rollback.
+                }
 
                 // If the deadline has cut this run short, the one before tells more.
                 boolean cutShort = request.run.hasTimedOut() && timeout < options.timeout() && last != null;

@@ -4,6 +4,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Outcome;
 import io.github.concordattx.Result;
 import io.github.concordattx.Work;
+import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Json;
@@ -18,7 +19,7 @@ import java.util.Map;
 import java.util.concurrent.CancellationException;
 import java.util.stream.Stream;
 
-/** One execution of a caller's function, and its end: the Submit or the Release. */
+/** One execution of a caller's function, and its end: the Submit, the Release or a one-phase commit. */
 final class Run {
     /** The run did not commit, or its outcome is unknown. This is distinct from all that the function may throw. */
     @SuppressWarnings("serial")
@@ -38,6 +39,7 @@ final class Run {
     private final Request request;
     private final Report report;
     private final boolean chosenId;
+    private final boolean allowsOnePhase;
     private final long deadline;
     private List<Receipt> own = List.of();
     private Outcome outcome = Outcome.ABORT;
@@ -48,27 +50,36 @@ final class Run {
             ClusterClient.Status status,
             Request request,
             Report report,
-            boolean chosenId,
+            Options options,
             long deadline) {
         this.cluster = cluster;
         this.status = status;
         this.request = request;
         this.report = report;
-        this.chosenId = chosenId;
         this.deadline = deadline;
+
+        // Only the cluster's log makes an id an idempotency key.
+        chosenId = options.id() != null;
+        allowsOnePhase = options.onePhaseCommit() && !chosenId;
     }
 
     <T, E extends Throwable> Result<T> execute(Work<T, E> function) throws E, Failed {
         try {
-            T value = prepare(function);
-            return new Result<>(value, request.run.id, commit());
+            T value = work(function);
+            if (allowsOnePhase && request.mayCommitInOnePhase()) {
+                return new Result<>(value, request.run.id, List.of(), commitOnePhase());
+            }
+
+            own = request.prepare(null, false);
+            giveUpIfFailed();
+            return new Result<>(value, request.run.id, commit(), false);
         } finally {
             request.close();
             request.complete(outcome);
         }
     }
 
-    private <T, E extends Throwable> T prepare(Work<T, E> function) throws E, Failed {
+    private <T, E extends Throwable> T work(Work<T, E> function) throws E, Failed {
         T value;
         try {
             value = FrameworkHooks.call(request, function);
@@ -88,12 +99,30 @@ final class Run {
         }
 
         request.finishWork();
-        own = request.prepare(null, false);
+        return value;
+    }
+
+    private void giveUpIfFailed() throws Failed {
         if (request.run.failure() != null) {
             giveUp();
             throw failed(null);
         }
-        return value;
+    }
+
+    /** Commits the only branch without the cluster (L16). Returns false if it only read. */
+    private boolean commitOnePhase() throws Failed {
+        outcome = Outcome.UNDECIDED;
+        OnePhase.Outcome ofBranch = request.commitOnePhase();
+        if (ofBranch.unknown() != null) {
+            throw new Failed(Errors.factory().unknownOnePhaseOutcome(request.run.id, ofBranch.unknown()), false);
+        }
+
+        // The timeout or another thread may have failed the run during the commit. That came too late.
+        if (!ofBranch.committed()) {
+            giveUpIfFailed();
+        }
+        outcome = Outcome.COMMIT;
+        return ofBranch.committed();
     }
 
     private Failed failed(Throwable thrown) {

@@ -70,7 +70,7 @@ public final class TestModeCoordinator implements Coordinator {
                 record(request.run.id, request.effects.payloads());
                 outcome = Outcome.COMMIT;
             }
-            return new Result<>(value, request.run.id, List.of());
+            return new Result<>(value, request.run.id, List.of(), false);
         } finally {
             request.end();
             request.branches.settle(false);
@@ -105,7 +105,7 @@ public final class TestModeCoordinator implements Coordinator {
     public Result<Map<String, String>> submit(Options options, Map<String, String> submitted) {
         String id = id(options);
         record(id, submitted);
-        return new Result<>(Map.of(), id, List.of());
+        return new Result<>(Map.of(), id, List.of(), false);
     }
 
     @Override

@@ -4,6 +4,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.BranchOptions;
+import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.branch.Prepare;
 import io.github.concordattx.internal.support.Log;
@@ -148,16 +149,24 @@ public final class LocalBranch {
 
     /** Calls {@link #endWork} and {@link Prepare#prepare}, and lets no statement come between them. */
     public Receipt endWorkAndPrepare(boolean watched, boolean early) {
-        return branch.locked(() -> {
-            try {
-                endWork(watched, early);
-            } catch (ConcordatException recorded) {
-                Log.LOG.log(Level.DEBUG, "the local transactions cannot end", recorded);
-                branch.rollback();
-                return null;
-            }
-            return Prepare.prepare(branch, watched);
-        });
+        return branch.locked(() -> tryToEndWork(watched, early) ? Prepare.prepare(branch, watched) : null);
+    }
+
+    /** Takes the place of {@link #endWorkAndPrepare} in the only branch of a run. */
+    public OnePhase.Outcome endWorkAndCommit() {
+        return branch.locked(() -> tryToEndWork(false, false) ? OnePhase.commit(branch) : OnePhase.Outcome.NO_COMMIT);
+    }
+
+    /** If this returns false, the run has a failure, and the branch is rolled back. */
+    private boolean tryToEndWork(boolean watched, boolean early) {
+        try {
+            endWork(watched, early);
+            return true;
+        } catch (ConcordatException recorded) {
+            Log.LOG.log(Level.DEBUG, "the local transactions cannot end", recorded);
+            branch.rollback();
+            return false;
+        }
     }
 
     /** Decides who gets the connection when the branch has ended. */

@@ -3,6 +3,7 @@ package io.github.concordattx.internal.request;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.internal.branch.Branch;
 import io.github.concordattx.internal.branch.BranchOptions;
+import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.branch.Pool;
 import io.github.concordattx.internal.localtx.CallBoundary;
 import io.github.concordattx.internal.localtx.LocalBranch;
@@ -68,6 +69,22 @@ public final class Branches {
             }
         }
         return own;
+    }
+
+    /** Returns those that have had a statement. The others have only taken a connection. */
+    List<LocalBranch> begun() {
+        return locals().stream().filter(local -> local.branch.hasBegun()).toList();
+    }
+
+    /** Commits the only branch that has begun. The others end first, because nothing may fail after the commit. */
+    OnePhase.Outcome commitOnePhase() {
+        LocalBranch only = begun().get(0);
+        for (LocalBranch local : locals()) {
+            if (!local.equals(only)) {
+                local.endWorkAndPrepare(false, false);
+            }
+        }
+        return only.endWorkAndCommit();
     }
 
     /** Commits or rolls back a caller's own branches, and returns whether all are settled. */

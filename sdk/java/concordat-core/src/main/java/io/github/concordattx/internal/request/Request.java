@@ -4,6 +4,7 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Isolation;
 import io.github.concordattx.Outcome;
 import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.OnePhase;
 import io.github.concordattx.internal.hold.HeldCall;
 import io.github.concordattx.internal.hold.Hold;
 import io.github.concordattx.internal.hold.Sender;
@@ -202,6 +203,18 @@ public final class Request {
             Log.LOG.log(Level.DEBUG, "the run cannot commit", recorded);
         }
         return own;
+    }
+
+    /** After {@link #finishWork}, returns whether one branch of the caller is all that the run can have changed (L16). */
+    public boolean mayCommitInOnePhase() {
+        return !called && effects.payloads().isEmpty() && branches.begun().size() == 1;
+    }
+
+    /** Takes the place of {@link #prepare} if {@link #mayCommitInOnePhase}. The outcome overrules a failure of the run. */
+    public OnePhase.Outcome commitOnePhase() {
+        OnePhase.Outcome outcome = branches.commitOnePhase();
+        timer.cancel(false);
+        return outcome;
     }
 
     /** Throws unless the receipts of the request's calls and its own may commit together. */

@@ -8,6 +8,9 @@ import java.lang.invoke.MethodHandles;
  * one library. So {@link ConcordatException} installs a factory here, as the JDK does for its own packages.
  */
 public abstract class Errors {
+    /** The reason of an unknown outcome that the cluster cannot resolve. */
+    public static final String ONE_PHASE = "ONE_PHASE";
+
     private static volatile Errors factory;
 
     public static Errors factory() {
@@ -36,6 +39,8 @@ public abstract class Errors {
     public abstract ConcordatException alreadyCommitted(String id);
 
     public abstract ConcordatException unknownOutcome(String id, Throwable cause);
+
+    public abstract ConcordatException unknownOnePhaseOutcome(String id, Throwable cause);
 
     public abstract ConcordatException heuristic(String id, String heuristic);
 

@@ -117,6 +117,7 @@ public final class TransactionAdvice implements MethodInterceptor {
                     .deadline(DurationStyle.detectAndParse(resolve(options.deadline())))
                     .maxRetries(options.maxRetries())
                     .hold(options.hold())
+                    .onePhaseCommit(options.onePhaseCommit())
                     .isolation(options.isolation());
             definition = new Definition(transaction, List.of(options.noRollbackFor()));
             definitions.put(key, definition);

@@ -1,0 +1,63 @@
+package sdk
+
+import (
+	"bytes"
+	"context"
+	"fmt"
+	"io"
+	"net"
+	"sync/atomic"
+)
+
+// relay returns a port that leads to another one, until cutOff closes it and all its connections.
+func relay(c *C, target int) (port int, cutOff func()) {
+	return lossyRelay(c, target, func([]byte) bool { return false })
+}
+
+// lossyRelay is a relay that asks about all that a client sends. If losesAnswer is true, the server still gets the
+// request, but the connection closes in place of the answer.
+func lossyRelay(c *C, target int, losesAnswer func(request []byte) bool) (port int, cutOff func()) {
+	l, err := net.Listen("tcp", "127.0.0.1:0")
+	c.Must(err)
+	ctx, cancel := context.WithCancel(context.Background())
+	cutOff = func() { l.Close(); cancel() }
+	c.Cleanup(cutOff)
+
+	pipe := func(to, from net.Conn, inspect onWrite) {
+		context.AfterFunc(ctx, func() { to.Close() })
+		_, _ = io.Copy(to, io.TeeReader(from, inspect))
+		to.Close()
+	}
+	go func() {
+		for {
+			client, err := l.Accept()
+			if err != nil {
+				return
+			}
+			server, err := net.Dial("tcp", fmt.Sprint("127.0.0.1:", target))
+			if err != nil {
+				client.Close()
+				continue
+			}
+
+			var lost atomic.Bool
+			go pipe(server, client, func(request []byte) { lost.CompareAndSwap(false, losesAnswer(request)) })
+			go pipe(client, server, func([]byte) {
+				if lost.Load() {
+					client.Close()
+				}
+			})
+		}
+	}()
+	return l.Addr().(*net.TCPAddr).Port, cutOff
+}
+
+// losesNextCommit returns pools in which "b" passes a relay. After the step arm, that loses the answer to the next commit.
+func losesNextCommit(c *C) (pools Pools, arm Step) {
+	var armed atomic.Bool
+	pools = c.Pools
+	pools.B.Port, _ = lossyRelay(c, pools.B.Port, func(request []byte) bool {
+		return bytes.Contains(request, []byte("COMMIT")) && armed.Swap(false)
+	})
+	return pools, c.Then(func() { armed.Store(true) })
+}
