@@ -69,6 +69,13 @@ class BranchTest {
                         "mark_branch; PREPARE TRANSACTION 'id:Run45678:q'");
     }
 
+    /** Otherwise the driver could not keep it prepared. */
+    @Test
+    void theTextOfTheBeginDoesNotNameTheRun() throws Exception {
+        serve(() -> execute(source.getConnection(), "UPDATE 1"));
+        assertThat(database.texts).startsWith("CALL concordat.begin_branch(?, ?, ?, ?, ?, 1); SAVEPOINT concordat_1");
+    }
+
     @Test
     void aPoolLearnsOnceThatItsDatabaseListsSettings() throws Exception {
         database.listsSettings = true;

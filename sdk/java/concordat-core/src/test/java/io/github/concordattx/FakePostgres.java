@@ -3,10 +3,12 @@ package io.github.concordattx;
 import java.lang.reflect.Proxy;
 import java.sql.Connection;
 import java.sql.DatabaseMetaData;
+import java.sql.PreparedStatement;
 import java.sql.ResultSet;
 import java.sql.ResultSetMetaData;
 import java.sql.SQLException;
 import java.sql.Statement;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicBoolean;
@@ -50,23 +52,27 @@ public final class FakePostgres {
             case "close" -> inUse.decrementAndGet();
             case "abort" -> trips.add("abort");
             case "setClientInfo" -> trips.add("SET application_name");
-            case "createStatement" -> statement();
+            case "createStatement" -> statement(null);
+            case "prepareStatement" -> statement((String) args[0]);
             default -> throw new UnsupportedOperationException(method);
         }));
         return self.get();
     }
 
-    private Statement statement() {
-        return fake(Statement.class, (method, args) -> switch (method) {
+    /** The text is null unless the statement is prepared. */
+    private Statement statement(String prepared) {
+        List<Object> parameters = new ArrayList<>();
+        return fake(PreparedStatement.class, (method, args) -> switch (method) {
+            case "setString", "setInt", "setBoolean" -> parameters.add(args[1]);
             case "execute" -> {
-                String sql = (String) args[0];
+                String sql = prepared != null ? prepared : (String) args[0];
                 texts.add(sql);
                 trips.add(sql.replaceAll("(?:SELECT|CALL) concordat\\.(\\w+)\\([^)]*\\)", "$1")
                         .replaceAll("; SELECT pg_catalog.pg_advisory_unlock_all.*", "")
                         .replace("::pg_catalog.text", "")
                         .replace("concordat_", "s"));
                 interceptor.accept(sql);
-                if (sql.contains("missing")) {
+                if (sql.contains("missing") || parameters.contains("missing")) {
                     throw new SQLException("no such table", "42P01");
                 }
                 if (listsSettings && sql.contains("begin_branch") && !sql.contains("remember_settings")) {

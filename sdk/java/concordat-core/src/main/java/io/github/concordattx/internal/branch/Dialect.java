@@ -24,7 +24,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     private static final List<String> AFTER_COMMIT = List.of("08", "25P03", "53", "57", "58", "XX");
 
     /** The version of the database's routines that this library needs. */
-    private static final int SCHEMA_VERSION = 1;
+    static final int SCHEMA_VERSION = 1;
 
     private static final String NOT_SET_UP =
             "the database is not set up for this user; run 'concordat database setup' with --app-user. If it is, the JDBC"
@@ -366,12 +366,6 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
 
     // Helpers
 
-    final String beginArguments(boolean independent) {
-        String participant = pool.participant == null ? "NULL" : "'" + pool.participant + "'";
-        return "'" + state.id + ":" + state.terms.run() + "', " + state.timeLeft() + ", " + state.terms.lockTimeout()
-                + ", " + independent + ", " + participant + ", " + SCHEMA_VERSION;
-    }
-
     final void setReceipt(String text) throws SQLException {
         receipt = Receipt.parse(text);
         if (receipt == null) {
@@ -388,24 +382,28 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      * pool, whose filters are meant for the application's SQL: Druid's firewall takes them for an injection.
      */
     public static List<String> run(Connection pooled, String... statements) throws SQLException {
-        List<String> cells = new ArrayList<>();
         try (Statement statement = pooled.unwrap(Connection.class).createStatement()) {
             statement.setEscapeProcessing(false);
-            boolean rows = statement.execute(String.join("; ", statements));
+            return cells(statement, statement.execute(String.join("; ", statements)), statements.length);
+        }
+    }
 
-            // In PostgreSQL, the result of a CALL looks like the end of all results.
-            for (int n = 0;
-                    n < statements.length || rows || statement.getUpdateCount() >= 0;
-                    n++, rows = statement.getMoreResults()) {
-                if (rows) {
-                    ResultSet result = statement.getResultSet();
-                    while (result.next()) {
-                        for (int i = 1; i <= result.getMetaData().getColumnCount(); i++) {
-                            cells.add(result.getString(i));
-                        }
+    /** Returns the cells of all results of a text that has so many statements. */
+    static List<String> cells(Statement executed, boolean firstHasRows, int statements) throws SQLException {
+        List<String> cells = new ArrayList<>();
+        boolean rows = firstHasRows;
+
+        // In PostgreSQL, the result of a CALL looks like the end of all results.
+        for (int n = 0; n < statements || rows || executed.getUpdateCount() >= 0; n++) {
+            if (rows) {
+                ResultSet result = executed.getResultSet();
+                while (result.next()) {
+                    for (int i = 1; i <= result.getMetaData().getColumnCount(); i++) {
+                        cells.add(result.getString(i));
                     }
                 }
             }
+            rows = executed.getMoreResults();
         }
         return cells;
     }

@@ -69,6 +69,12 @@ final class Mysql extends Dialect {
         }
     }
 
+    private String beginArguments(boolean independent) {
+        String participant = pool.participant == null ? "NULL" : "'" + pool.participant + "'";
+        return "'" + state.terms.name() + "', " + state.timeLeft() + ", " + state.terms.lockTimeout() + ", "
+                + independent + ", " + participant + ", " + SCHEMA_VERSION;
+    }
+
     private String call(String routine, Object arguments) {
         return "CALL " + routines + "concordat_" + routine + "(" + arguments + ")";
     }

@@ -6,8 +6,10 @@ import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.ResponseHeader;
 import io.github.concordattx.internal.wire.RunState;
+import io.github.concordattx.internal.wire.Terms;
 import java.lang.System.Logger.Level;
 import java.sql.Connection;
+import java.sql.PreparedStatement;
 import java.sql.SQLException;
 import java.util.ArrayList;
 import java.util.List;
@@ -364,11 +366,11 @@ final class Postgres extends Dialect {
         if (remembersSettings) {
             statements.add("CALL concordat.remember_settings()");
         }
-        statements.add("CALL concordat.begin_branch(" + beginArguments(begin.independent) + ")");
+        statements.add("CALL concordat.begin_branch(?, ?, ?, ?, ?, " + SCHEMA_VERSION + ")");
         statements.addAll(then);
 
         try {
-            List<String> cells = run(connection, statements.toArray(String[]::new));
+            List<String> cells = runWithBeginArguments(statements, begin.independent);
             begun = true;
             return cells;
         } catch (SQLException e) {
@@ -381,5 +383,21 @@ final class Postgres extends Dialect {
         pool.listsSettings = true;
         run("ROLLBACK"); // Druid would ignore Connection.rollback, because it has seen no statement.
         return sendBegin(begin, then);
+    }
+
+    /**
+     * With parameters, most branches send the same text, so the driver can keep it prepared, and PostgreSQL need not
+     * parse it again. The driver's own settings decide that, as for the application's statements, so a pooler works.
+     */
+    private List<String> runWithBeginArguments(List<String> statements, boolean independent) throws SQLException {
+        String text = String.join("; ", statements);
+        try (PreparedStatement statement = connection.unwrap(Connection.class).prepareStatement(text)) {
+            statement.setString(1, state.terms.name());
+            statement.setInt(2, Math.toIntExact(state.timeLeft()));
+            statement.setInt(3, (int) Math.min(state.terms.lockTimeout(), Terms.MAX_TIMEOUT));
+            statement.setBoolean(4, independent);
+            statement.setString(5, pool.participant);
+            return cells(statement, statement.execute(), statements.size());
+        }
     }
 }
