@@ -71,6 +71,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
             case "MariaDB", "MySQL" -> Product.MYSQL;
             default -> Product.OTHER;
         };
+        pool.knownAsPostgres = product == Product.POSTGRES;
+
         if (state.role == RunState.Role.TEST) {
             return new TestModeDialect(connection, pool, state, product, inTransaction);
         }

@@ -25,6 +25,8 @@ public final class Pool {
      * ones from it. A restart or failover makes a receipt outdated, but also ends its connection.
      */
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
+    /** False until a branch has asked the driver. */
+    volatile boolean knownAsPostgres;
     /** The routine begin_branch has said that the table concordat.setting has a row. This is never reset. */
     volatile boolean listsSettings;
     /** The name that PostgreSQL has given for reports, or null before the first failure. */
@@ -48,6 +50,10 @@ public final class Pool {
     /** Returns whether all its connections are alike. */
     public boolean isPlain() {
         return plainPool;
+    }
+
+    public boolean isKnownAsPostgres() {
+        return knownAsPostgres;
     }
 
     public boolean autoCommit() {

@@ -46,7 +46,7 @@ public final class ConnectionHandle implements InvocationHandler {
     /** Returns a connection for the application. A strict one refuses statements that may have lost their transaction. */
     public static Connection open(Pool pool, boolean strict) throws SQLException {
         Context context = Context.current();
-        if (context != null && context.joined() && IdGenerators.isCalling(context.request().classLoader)) {
+        if (context != null && context.joined() && IdGenerators.isCalling(pool, context.request().classLoader)) {
             return pool.dataSource.getConnection();
         }
         if (pool.isPlain()) {

@@ -34,15 +34,25 @@ class IdGeneratorsTest {
             }
             """;
 
+    private static final String INCREMENTER = """
+            package org.springframework.jdbc.support.incrementer;
+            public class MySQLMaxValueIncrementer {}
+            """;
+
+    private final Pool pool = new Pool(new FakePostgres().pool, null, true);
     private final DataSource source = new ConcordatDataSource(new FakePostgres().pool).withPlainPool(true);
     private final ClassLoader container = Thread.currentThread().getContextClassLoader();
     private URLClassLoader application;
 
     @BeforeEach
     void deploy(@TempDir Path classes) throws Exception {
-        Path file = Files.writeString(classes.resolve("Generator.java"), GENERATOR);
+        application = compile(classes, "Generator", GENERATOR);
+    }
+
+    private URLClassLoader compile(Path classes, String name, String code) throws Exception {
+        Path file = Files.writeString(classes.resolve(name + ".java"), code);
         ToolProvider.getSystemJavaCompiler().run(null, null, null, "-d", classes.toString(), file.toString());
-        application = new URLClassLoader(new URL[] {classes.toUri().toURL()}, container);
+        return new URLClassLoader(new URL[] {classes.toUri().toURL()}, container);
     }
 
     @AfterEach
@@ -71,7 +81,21 @@ class IdGeneratorsTest {
 
     @Test
     void theStackIsNotWalkedWithoutAGenerator() {
-        assertThat(IdGenerators.mayBeCalling(container)).isFalse();
+        assertThat(IdGenerators.mayBeCalling(pool, container)).isFalse();
+    }
+
+    @Test
+    void springsGeneratorIsNoReasonOnceThePoolIsKnownAsPostgres(@TempDir Path classes) throws Exception {
+        try (URLClassLoader withSpring = compile(classes, "MySQLMaxValueIncrementer", INCREMENTER)) {
+            assertThat(IdGenerators.mayBeCalling(pool, withSpring)).isTrue();
+
+            IncomingRequest request = Fixtures.incoming();
+            request.run(() -> ConnectionHandle.open(pool, false).close());
+            request.finish(200);
+
+            assertThat(IdGenerators.mayBeCalling(pool, withSpring)).isFalse();
+            assertThat(IdGenerators.mayBeCalling(pool, application)).isTrue();
+        }
     }
 
     @Test
