@@ -9,12 +9,18 @@ import java.util.concurrent.Future;
 import java.util.concurrent.ScheduledThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
 import java.util.concurrent.TimeoutException;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.function.Supplier;
 
 /** Time in milliseconds, and the library's threads. They are daemons and end when idle, so nothing needs closing. */
 public final class Timers {
     private static final ExecutorService WORKERS = Executors.newCachedThreadPool(Timers::daemon);
     private static final ScheduledThreadPoolExecutor TIMER = new ScheduledThreadPoolExecutor(1, Timers::daemon);
+
+    /** The delay of the task that {@link #schedule} puts in front. It is shorter than the usual timeouts. */
+    private static final long TICK = 250;
+
+    private static final AtomicBoolean TICK_IS_PENDING = new AtomicBoolean();
 
     static {
         TIMER.setRemoveOnCancelPolicy(true);
@@ -37,7 +43,20 @@ public final class Timers {
 
     /** Runs a task that may block. */
     public static Future<?> after(long delay, Runnable task) {
-        return TIMER.schedule(() -> WORKERS.execute(task), delay, TimeUnit.MILLISECONDS);
+        return schedule(delay, () -> WORKERS.execute(task));
+    }
+
+    /**
+     * Runs a short task on the timer's thread. The executor wakes that thread whenever a new task is the earliest. A
+     * transaction sets several timeouts, and cancels each long before it is due, so most would be. An empty task in front
+     * of them prevents that, and wakes the thread only once in each {@link #TICK}. No task runs later because of it.
+     */
+    @SuppressWarnings("FutureReturnValueIgnored")
+    private static Future<?> schedule(long delay, Runnable task) {
+        if (delay > TICK && TICK_IS_PENDING.compareAndSet(false, true)) {
+            TIMER.schedule(() -> TICK_IS_PENDING.set(false), TICK, TimeUnit.MILLISECONDS);
+        }
+        return TIMER.schedule(task, delay, TimeUnit.MILLISECONDS);
     }
 
     public static void sleep(long millis) {
@@ -75,8 +94,7 @@ public final class Timers {
     /** Like the other {@code within}, with an alarm of the current thread that others may ring earlier. */
     public static <T, E extends Exception> T within(long millis, Alarm alarm, Work<T, E> wait)
             throws E, TimeoutException {
-        Future<?> timer =
-                TIMER.schedule(() -> alarm.ring("timed out after " + millis + " ms"), millis, TimeUnit.MILLISECONDS);
+        Future<?> timer = schedule(millis, () -> alarm.ring("timed out after " + millis + " ms"));
         try {
             return wait.call();
         } catch (Exception e) {
