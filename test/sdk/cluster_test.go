@@ -440,6 +440,36 @@ func commitsWith(c *C, client Client) {
 	x.Is(101)
 }
 
+// usesRenewedCredentials asserts that a client presents the certificate that its file has now, to a node that closes each
+// connection. With failsFirst, the first Submit after each renewal gets no answer.
+func usesRenewedCredentials(c *C, failsFirst bool) {
+	file, config := filepath.Join(c.TempDir(), "client.pem"), serving(certs.For(someNode, "127.0.0.1"))
+	var presented atomic.Pointer[[]byte]
+	config.SessionTicketsDisabled = true
+	config.ClientAuth = tls.RequireAnyClientCert
+	config.VerifyPeerCertificate = func(chain [][]byte, _ [][]*x509.Certificate) error { presented.Store(&chain[0]); return nil }
+
+	var failsNext atomic.Bool
+	server := c.listen(func(request *Message) *Message {
+		if request.Method == http.MethodPost && failsNext.Swap(false) {
+			return nil
+		}
+		response := c.ToNode(request)
+		response.Header.Set("Connection", "close")
+		return response
+	}, config)
+
+	for range 2 {
+		credentials := certs.For(Identity).PEM()
+		c.Must(os.WriteFile(file, credentials, 0o600))
+		failsNext.Store(failsFirst)
+
+		commitsWith(c, Client{Nodes: []string{server.URL}, Credentials: file})
+		leaf, _ := pem.Decode(credentials)
+		c.Check(bytes.Equal(*presented.Load(), leaf.Bytes), "the client has presented an old certificate")
+	}
+}
+
 // failsWith asserts that a client starts no run.
 func failsWith(c *C, client Client) {
 	c.Helper()
@@ -530,25 +560,8 @@ var nodeCases = []Case{
 		}
 		commitsWith(c, Client{Nodes: c.System.URLs(), Credentials: dir})
 	}},
-	{Name: "cluster/a new connection uses renewed credentials", Once: true, Run: func(c *C) {
-		file, config := filepath.Join(c.TempDir(), "client.pem"), serving(certs.For(someNode, "127.0.0.1"))
-		var presented atomic.Pointer[[]byte]
-		config.SessionTicketsDisabled = true
-		config.ClientAuth = tls.RequireAnyClientCert
-		config.VerifyPeerCertificate = func(chain [][]byte, _ [][]*x509.Certificate) error { presented.Store(&chain[0]); return nil }
-		server := c.listen(func(request *Message) *Message {
-			response := c.ToNode(request)
-			response.Header.Set("Connection", "close")
-			return response
-		}, config)
-		for range 2 {
-			credentials := certs.For(Identity).PEM()
-			c.Must(os.WriteFile(file, credentials, 0o600))
-			commitsWith(c, Client{Nodes: []string{server.URL}, Credentials: file})
-			leaf, _ := pem.Decode(credentials)
-			c.Check(bytes.Equal(*presented.Load(), leaf.Bytes), "the client has presented an old certificate")
-		}
-	}},
+	{Name: "cluster/a new connection uses renewed credentials", Once: true, Run: func(c *C) { usesRenewedCredentials(c, false) }},
+	{Name: "cluster/the try after a failed one uses renewed credentials", Once: true, Run: func(c *C) { usesRenewedCredentials(c, true) }},
 	{Name: "cluster/a client talks only to a node of its CA at the right host", Once: true, Run: func(c *C) {
 		foreignCA, err := auth.NewCA()
 		c.Must(err)

@@ -33,7 +33,10 @@ func init() {
 				"headers/an error about a call leaves out the query string*": "Feign adds the whole URL to every IOException of its client",
 			}},
 		},
-		Skip:  Skip{"L2/cancellation of a handler*": "a servlet does not learn that its client has gone; it prepares, and the agent rolls back"},
+		Skip: Skip{
+			"L2/cancellation of a handler*":                     "a servlet does not learn that its client has gone; it prepares, and the agent rolls back",
+			"cluster/a new connection uses renewed credentials": "the library reads them only when it looks for a node, because HttpClient has no hook for a new connection",
+		},
 		Cases: slices.Concat(javaCases, javaHoldCases, roundTripCases("java")),
 	}
 }

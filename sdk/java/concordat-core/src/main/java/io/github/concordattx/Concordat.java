@@ -263,7 +263,8 @@ public final class Concordat {
 
         /**
          * Sets a PEM file with the client's certificate, its CAs and its PKCS #8 key, or a directory with {@code
-         * tls.crt}, {@code tls.key} and {@code ca.crt}. The client notices when the files are renewed.
+         * tls.crt}, {@code tls.key} and {@code ca.crt}. The client reads renewed files within 10 s, or after a request
+         * to the cluster has failed.
          */
         public Builder credentials(Path path) {
             credentials = path;

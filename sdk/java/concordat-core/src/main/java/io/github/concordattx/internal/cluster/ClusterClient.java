@@ -176,7 +176,7 @@ public final class ClusterClient {
     /** A request to the leader. The body is null for a GET. It keeps its trace, because another thread may send it. */
     private record Message(String path, Json body, Map<String, String> traceHeaders) {}
 
-    private record Connector(List<Credentials.Version> versions, Credentials credentials, HttpClient http) {}
+    private record Connector(Credentials credentials, HttpClient http) {}
 
     /** The last reply to a request, and what its failed tries may have done. */
     public static final class Tries {
@@ -193,6 +193,7 @@ public final class ClusterClient {
     private final ReentrantLock search = new ReentrantLock();
     private final AtomicInteger unansweredSubmits = new AtomicInteger();
     private final FailureDetector detector;
+    /** Null before the first search, which precedes every other request. */
     private volatile Connector connector;
 
     /** Null if the last search found no leader, or a try has failed since. */
@@ -275,9 +276,7 @@ public final class ClusterClient {
     /** Asks all nodes at once. It prefers the leader, and any other node to the one that has just failed. */
     @SuppressWarnings("FutureReturnValueIgnored")
     private Status askAll(String id, long deadline) throws InterruptedException {
-        // Unusable credentials fail here, on the application's thread. This also finds a renewal that kept a file's
-        // time.
-        http(id, true);
+        readCredentials(id); // Unusable ones fail here, on the application's thread.
 
         long time = Timers.now();
         BlockingQueue<Map.Entry<Integer, Reply>> replies = new LinkedBlockingQueue<>();
@@ -331,7 +330,7 @@ public final class ClusterClient {
     /** Makes the next requests connect again. An HttpClient cannot close its idle connections, so it is replaced. */
     void reconnect() {
         Connector last = connector;
-        connector = new Connector(last.versions, last.credentials, newHttpClient(last.http.sslContext()));
+        connector = new Connector(last.credentials, newHttpClient(last.http.sslContext()));
     }
 
     private static HttpClient newHttpClient(SSLContext tls) {
@@ -343,21 +342,17 @@ public final class ClusterClient {
                 .build();
     }
 
-    /** Returns a new HTTP client if the files have changed. While they cannot be read, the old one stays. */
-    private HttpClient http(String id, boolean alwaysRead) {
+    /**
+     * Replaces the HTTP client if the files have changed. While they cannot be read, the old one stays. Only a search does
+     * this. That is often enough: one follows each failed try, as with an expired certificate, and each {@link
+     * #STATUS_LIFE}.
+     */
+    private void readCredentials(String id) {
         Connector last = connector;
         try {
-            List<Credentials.Version> versions = Credentials.versions(credentialsPath, caPath);
-            boolean looksUnchanged = last != null && versions.equals(last.versions);
-            if (looksUnchanged && !alwaysRead) {
-                return last.http;
-            }
-
             Credentials read = Credentials.read(credentialsPath, caPath);
             if (last == null || !read.equals(last.credentials)) {
-                connector = new Connector(versions, read, newHttpClient(read.toContext()));
-            } else if (!looksUnchanged) {
-                connector = new Connector(versions, read, last.http);
+                connector = new Connector(read, newHttpClient(read.toContext()));
             }
         } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
             String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
@@ -366,7 +361,6 @@ public final class ClusterClient {
             }
             Log.LOG.log(Level.WARNING, message);
         }
-        return connector.http;
     }
 
     private HttpRequest.Builder request(int node, String path, long timeout) {
@@ -493,7 +487,7 @@ public final class ClusterClient {
     }
 
     private Reply send(int node, HttpRequest.Builder request, Json body, long timeout, Timers.Alarm alarm) {
-        HttpClient http = http(null, false);
+        HttpClient http = connector.http;
         Body publisher = new Body(BodyPublishers.ofString(Objects.toString(body, "")), new AtomicBoolean());
         if (body != null) {
             request.header("Content-Type", "application/json").POST(publisher);

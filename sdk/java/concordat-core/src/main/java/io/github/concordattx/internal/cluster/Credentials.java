@@ -4,8 +4,6 @@ import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.nio.file.Files;
 import java.nio.file.Path;
-import java.nio.file.attribute.BasicFileAttributes;
-import java.nio.file.attribute.FileTime;
 import java.security.GeneralSecurityException;
 import java.security.KeyException;
 import java.security.KeyFactory;
@@ -44,38 +42,6 @@ record Credentials(String identity, String authorities) {
             authorities = identity;
         }
         return new Credentials(identity, ca != null ? Files.readString(ca) : authorities);
-    }
-
-    /** Returns a value that changes when the files of {@link #read} are renewed. That is cheaper than reading them. */
-    static List<Version> versions(Path credentials, Path ca) throws IOException {
-        List<Version> versions = new ArrayList<>();
-        if (credentials != null) {
-            BasicFileAttributes attributes = Files.readAttributes(credentials, BasicFileAttributes.class);
-            if (attributes.isDirectory()) {
-                versions.add(Version.of(credentials.resolve("tls.crt")));
-                versions.add(Version.of(credentials.resolve("tls.key")));
-                if (ca == null) {
-                    versions.add(Version.of(credentials.resolve("ca.crt")));
-                }
-            } else {
-                versions.add(Version.of(attributes));
-            }
-        }
-        if (ca != null) {
-            versions.add(Version.of(ca));
-        }
-        return versions;
-    }
-
-    /** The key tells a file from one that has replaced it, as by a rename or a new symbolic link. It may be null. */
-    record Version(Object key, FileTime modified, long size) {
-        static Version of(Path file) throws IOException {
-            return of(Files.readAttributes(file, BasicFileAttributes.class));
-        }
-
-        static Version of(BasicFileAttributes file) {
-            return new Version(file.fileKey(), file.lastModifiedTime(), file.size());
-        }
     }
 
     SSLContext toContext() throws GeneralSecurityException, IOException {
