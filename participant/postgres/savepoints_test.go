@@ -294,10 +294,11 @@ func TestLockThatIsStillHeldIsReleasedBeforeThePrepare(t *testing.T) {
 	for _, lock := range []string{"lock(1)", "lock_shared(1)", "lock(1, 2)", "lock_shared(1, 2)"} {
 		take, release := "SELECT pg_advisory_"+lock, "SELECT pg_advisory_un"+lock
 		transfer := func(releases ...string) string {
-			a.begin("k").do("SELECT concordat.exempt_locks()", take, take)
-			kept := a.text("SELECT concordat.keep_locks('')")
+			exempt := a.begin("k").text("SELECT concordat.exempt_locks()")
+			a.do(take, take)
+			kept := a.text("SELECT concordat.keep_locks('', '" + exempt + "')")
 			a.do(releases...)
-			return "CALL concordat.transfer_locks('" + kept + "')"
+			return "CALL concordat.transfer_locks('" + kept + "', '" + exempt + "')"
 		}
 
 		a.fails(transfer(), "YC004", "still held")

@@ -15,11 +15,6 @@ func sessionLockIsFreed(c *C, lock string) {
 	eventually.Within(c, *Free, "the session lock is free", func() bool { return c.B.Column(c, holders)[0] == "0" })
 }
 
-// advisoryLockIsTaken reports whether another transaction would have to wait for the lock.
-func advisoryLockIsTaken(c *C, db *Database, key string) bool {
-	return db.Column(c, "SELECT pg_try_advisory_xact_lock("+key+")")[0] == "false"
-}
-
 // lastsUntilCommit runs steps in a service. Afterwards the lock must be taken, and free after the global commit.
 func lastsUntilCommit(c *C, db *Database, key string, steps ...Step) {
 	c.Helper()

@@ -245,14 +245,13 @@ $$;
 -- A lock is named MODE:KEY or MODE:KEY1:KEY2, and lists are separated by spaces. pg_locks does not tell the session's locks
 -- from the transaction's, so these routines treat both alike.
 
--- Returns the advisory locks of this session, without those of begin_branch and those in concordat.exempt_locks.
+-- Returns the advisory locks of this session, without those of begin_branch and the exempt ones: see exempt_locks.
 -- PostgreSQL lists the locks of all sessions for this, so it is slow on a busy server.
-CREATE OR REPLACE FUNCTION concordat.advisory_locks()
+CREATE OR REPLACE FUNCTION concordat.advisory_locks(exempt text DEFAULT '')
 RETURNS text[] SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	own_key CONSTANT text := concordat.lock_key(split_part(current_setting('concordat.branch', true), ' ', 1));
 	timeout_lock CONSTANT integer := 1668247156;
-	exempt CONSTANT text[] := string_to_array(coalesce(current_setting('concordat.exempt_locks', true), ''), ' ');
 BEGIN
 	RETURN ARRAY(
 		SELECT mode || ':' || key
@@ -261,7 +260,7 @@ BEGIN
 		) AS k (key)
 		WHERE locktype = 'advisory' AND pid = pg_backend_pid()
 			AND key IS DISTINCT FROM own_key AND (classid::integer, objsubid) <> (timeout_lock, 2)
-			AND mode || ':' || key <> ALL (exempt)
+			AND mode || ':' || key <> ALL (string_to_array(exempt, ' '))
 	);
 END
 $$;
@@ -308,11 +307,11 @@ $$;
 
 -- Makes the session's advisory locks outlast the application's release. It returns the list of all that are kept, which
 -- is the argument of the next call. The library remembers that list, because a rollback would undo a setting.
-CREATE OR REPLACE FUNCTION concordat.keep_locks(kept text)
+CREATE OR REPLACE FUNCTION concordat.keep_locks(kept text, exempt text DEFAULT '')
 RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	earlier CONSTANT text[] := string_to_array(kept, ' ');
-	held CONSTANT text[] := concordat.advisory_locks();
+	held CONSTANT text[] := concordat.advisory_locks(exempt);
 	name text;
 BEGIN
 	IF NOT held @> earlier THEN
@@ -339,10 +338,10 @@ $$;
 -- Leaves the kept locks to the transaction, when no rollback to a savepoint can follow. It fails if the application has
 -- not released one. PREPARE TRANSACTION would refuse that too, but it ends the transaction, and a pooler then gives the
 -- session to another client, with the lock.
-CREATE OR REPLACE PROCEDURE concordat.transfer_locks(kept text)
+CREATE OR REPLACE PROCEDURE concordat.transfer_locks(kept text, exempt text DEFAULT '')
 SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
-	held CONSTANT text := concordat.keep_locks(kept);
+	held CONSTANT text := concordat.keep_locks(kept, exempt);
 	name text;
 	still_held boolean := false;
 BEGIN
@@ -360,11 +359,11 @@ END
 $$;
 
 -- A caller may lend the branch a connection on which it holds locks around the whole distributed transaction. Called
--- after begin_branch, this hides them from the routines above, and returns them for release_locks.
+-- before the branch's first statement that names an advisory lock, this returns them. The other routines leave them alone.
 CREATE OR REPLACE FUNCTION concordat.exempt_locks()
 RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RETURN set_config('concordat.exempt_locks', array_to_string(concordat.advisory_locks(), ' '), true);
+	RETURN array_to_string(concordat.advisory_locks(), ' ');
 END
 $$;
 
@@ -375,8 +374,8 @@ DECLARE
 	name text;
 BEGIN
 	LOOP -- a lock may have been taken several times
-		SELECT held INTO name FROM unnest(concordat.advisory_locks()) held WHERE held <> ALL (string_to_array(exempt, ' '));
-		EXIT WHEN NOT FOUND;
+		name := (concordat.advisory_locks(exempt))[1];
+		EXIT WHEN name IS NULL;
 		PERFORM concordat.unlock(name);
 	END LOOP;
 END

@@ -253,7 +253,7 @@ def test_the_prepare_tells_whether_a_statement_may_have_taken_a_lock(
 ) -> None:
     Call(service, server).send(sql).end()
     assert f"SELECT concordat.name_branch(false, {may_lock})" in server.sent
-    assert ("CALL concordat.transfer_locks('')" in server.sent) == transfers
+    assert ("CALL concordat.transfer_locks('', '')" in server.sent) == transfers
 
 
 @pytest.mark.parametrize(("sql", "unlocks"), [(WRITE, False), ("SELECT pg_advisory_lock(1)", True)])

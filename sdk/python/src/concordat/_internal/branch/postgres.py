@@ -84,7 +84,7 @@ class PostgresBranch(Branch):
     _transferred_locks = False  # the prepare has tried that, and may have ended the transaction
     _kept_locks = ""  # the last result of the routine keep_locks
     _locks_changed = False  # a statement may have taken or released one since then
-    _exempt_locks = ""  # those that a borrowed connection had before
+    _exempt_locks: str | None = None  # those that a borrowed connection had before, once they are known
 
     def admit(self, changes_rows: bool) -> None:
         # The statement would commit by itself.
@@ -106,14 +106,23 @@ class PostgresBranch(Branch):
 
     def keep_locks(self, statement: Statement) -> None:
         """Ask the database before and after each statement that takes or releases a session lock."""
-        if not statement.names_session_lock and not self._locks_changed:
-            return
-
         try:
-            self._kept_locks = self.query(f"SELECT concordat.keep_locks('{self._kept_locks}')")[0][0]
+            if statement.names_transaction_lock:  # pg_locks would not tell this lock from an older one
+                self._find_exempt_locks()
+            if statement.names_session_lock or self._locks_changed:
+                self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
         except Exception as error:
             raise self.state.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
         self._locks_changed = statement.names_session_lock
+
+    def _find_exempt_locks(self) -> str:
+        """Reading pg_locks is slow, so this waits until a statement names an advisory lock."""
+        if self._exempt_locks is None and self.lease.borrowed:
+            self._exempt_locks = self.query("SELECT concordat.exempt_locks()")[0][0]
+        return self._exempt_locks or ""
+
+    def _lock_arguments(self) -> str:
+        return f"'{self._kept_locks}', '{self._find_exempt_locks()}'"
 
     def save_settings(self, statement: Statement) -> None:
         self.tracks_settings = True
@@ -216,11 +225,7 @@ class PostgresBranch(Branch):
         statements = begin, *remember, f"CALL concordat.begin_branch({self._begin_arguments()})"
 
         self.is_open = True
-        if self.lease.borrowed:  # a batch returns only the rows of its last statement
-            self._exempt_locks = self._batch(*statements, "SELECT concordat.exempt_locks()")[0][0]
-            self.defer(*then)
-        else:
-            self._batch(*statements, *then)
+        self._batch(*statements, *then)
 
     def send_prepare(self) -> None:
         try:
@@ -252,7 +257,7 @@ class PostgresBranch(Branch):
 
     def _send_ending(self, *ending: str) -> None:
         if self._uses_session_locks:  # even if none is kept yet: the last statement may have taken one
-            self.defer(f"CALL concordat.transfer_locks('{self._kept_locks}')")
+            self.defer(f"CALL concordat.transfer_locks({self._lock_arguments()})")
             self._transferred_locks = True
 
         deferred, self._deferred = self._deferred, []
@@ -291,7 +296,9 @@ class PostgresBranch(Branch):
 
     def _roll_back(self) -> None:
         """Also release the session locks of the request, while a pooler cannot yet switch to another session."""
-        if not self._uses_session_locks:  # a lock may be older than the request, as from a connect hook, and must stay
+        # A lock may be older than the request, as from a connect hook, and must stay.
+        has_taken_none = not self._uses_session_locks or (self.lease.borrowed and self._exempt_locks is None)
+        if has_taken_none:
             self._batch("ROLLBACK")
             return
 

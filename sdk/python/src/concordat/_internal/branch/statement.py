@@ -18,6 +18,7 @@ class Statement:
     local: list[str] = field(default_factory=list)  # PostgreSQL's settings that it changes for the transaction
     session: list[str] = field(default_factory=list)  # and those that it changes for the session
     mentions_isolation: bool = False
+    names_transaction_lock: bool = False  # it takes one of PostgreSQL's advisory locks for the transaction
     is_plain_read: bool = False  # as sdk/testdata/plain-reads.json defines it, for PostgreSQL
 
     # These are set only if the text is a single statement.

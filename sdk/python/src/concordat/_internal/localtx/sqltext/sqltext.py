@@ -186,6 +186,7 @@ def _read_calls(result: Statement, tokens: list[Token]) -> None:
             result.traits.add("advisory-unlock")
         elif _TRANSACTION_LOCK.fullmatch(name):
             result.traits.add("write")
+            result.names_transaction_lock = True
         elif name == "set_config":
             _read_set_config(result, _arguments(tokens[start:]))
 

@@ -39,8 +39,25 @@ record Jdbc(Function<String, DataSource> pools) implements Access {
     public void begin(String db, Options options, String end, Action<Exception> steps) throws Exception {
         if (held(db).isEmpty()) {
             beginSeparate(db, options, end, steps);
+        } else if (held(db).peek().getAutoCommit()) {
+            beginOn(held(db).peek(), end, steps);
         } else {
             nest(held(db).peek(), end, steps);
+        }
+    }
+
+    /** Runs a local transaction on the connection of an enclosing step "connection". */
+    private static void beginOn(Connection connection, String end, Action<Exception> steps) throws Exception {
+        connection.setAutoCommit(false);
+        boolean keep = false;
+        try {
+            steps.run();
+            keep = !end.equals("rollback");
+        } finally {
+            if (!keep) {
+                connection.rollback();
+            }
+            connection.setAutoCommit(true); // This commits.
         }
     }
 

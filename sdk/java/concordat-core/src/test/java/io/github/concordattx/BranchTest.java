@@ -107,7 +107,7 @@ class BranchTest {
         serve(() -> execute(source.getConnection(), "SET LOCAL app.tenant = 'a'"));
 
         assertThat(database.trips)
-                .containsSequence("ROLLBACK", "remember_settings; begin_branch; exempt_locks")
+                .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1", "UPDATE 1")
                 .containsSequence("ROLLBACK", "remember_settings; begin_branch; SAVEPOINT s1; save_settings");
     }
 

@@ -62,7 +62,7 @@ final class Postgres extends Dialect {
     void begin(Isolation isolation, boolean independent) throws SQLException {
         connection.setAutoCommit(false);
         dueBegin = new Begin(isolation, independent);
-        exemptLocks = borrowed ? query("SELECT concordat.exempt_locks()") : "";
+        exemptLocks = borrowed ? null : "";
     }
 
     @Override
@@ -107,7 +107,7 @@ final class Postgres extends Dialect {
     /** Sends the statements that end the transaction and keep its work. */
     private void end(String... statements) throws SQLException {
         if (usedSessionLocks) { // even if none is kept yet, because the last statement may have taken one
-            pending.add("CALL concordat.transfer_locks('" + keptLocks + "')");
+            pending.add("CALL concordat.transfer_locks('" + keptLocks + "', '" + exemptLocks + "')");
         }
         pending.addAll(List.of(statements));
         forgettingReceiptsOnError(this::flush);
@@ -214,11 +214,17 @@ final class Postgres extends Dialect {
     /** Asks the database before and after each statement that takes or releases a session lock. */
     private void keepLocks(SqlText text) throws SQLException {
         boolean changes = text.changesAdvisoryLocks();
+
+        // Reading pg_locks is slow, so this waits for the first lock, which pg_locks could not tell from an older one.
+        if (exemptLocks == null && (changes || text.has(SqlText.Form.TRANSACTION_LOCK))) {
+            exemptLocks = query("SELECT concordat.exempt_locks()");
+        }
+
         usedSessionLocks |= changes;
         mayLock |= changes || text.has(SqlText.Trait.WRITE);
 
         if (changes || locksChanged) {
-            keptLocks = query("SELECT concordat.keep_locks('" + keptLocks + "')");
+            keptLocks = query("SELECT concordat.keep_locks('" + keptLocks + "', '" + exemptLocks + "')");
         }
         locksChanged = changes;
     }

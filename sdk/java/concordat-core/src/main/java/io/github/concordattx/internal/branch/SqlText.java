@@ -53,6 +53,8 @@ public record SqlText(
         CONTAINS_DML,
         READS_TABLES,
         SETS_ISOLATION,
+        /** One takes an advisory lock of PostgreSQL for the transaction. */
+        TRANSACTION_LOCK,
         /** One has the form of a plain read. */
         PLAIN,
         /** One has another form. */

@@ -187,7 +187,10 @@ public final class SqlTextScanner {
             addIf(Trait.NOTIFY, function.equals("pg_notify"));
             addIf(Trait.ADVISORY_LOCK, SESSION_LOCK.matcher(function).matches());
             addIf(Trait.ADVISORY_UNLOCK, SESSION_UNLOCK.matcher(function).matches());
-            addIf(Trait.WRITE, TRANSACTION_LOCK.matcher(function).matches());
+            if (TRANSACTION_LOCK.matcher(function).matches()) {
+                traits.add(Trait.WRITE);
+                forms.add(Form.TRANSACTION_LOCK);
+            }
         }
     }
 
