@@ -34,7 +34,7 @@ SHELL       := /bin/bash -e -o pipefail
 MAKEFLAGS += --no-print-directory
 # Suites of real processes would slow each other down, and lint rewrites generated files.
 .NOTPARALLEL:
-.PHONY: help build demo example release clean test check gate gate-parts soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-retention bench-micro
+.PHONY: help build demo example release clean test check gate gate-parts soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-branch bench-retention bench-micro
 
 help:
 	@awk -F':.*## ' '/^##@/ {print substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -206,12 +206,16 @@ screenshots: ## the pictures of the README
 	@.ci/deps test browser node fonts
 	cd test/console && $(GOTEST) -run TestScreenshots -screenshots $(CURDIR)/docs/images
 
-# BENCH has more flags (bin/bench -h). The figures stay in bin/, so `make bench BENCH='-only failover'` repeats one
-# experiment and rewrites the page. With BASE, the page is written only with BENCH='-docs FILE'.
+# BENCH has more flags (bin/bench -h). `make bench BENCH='-only cost'` renews one part of the page. The figures stay in bin/, so
+# after that `-only spring` repeats one of its experiments. With BASE, the page is written only with BENCH='-docs FILE'.
 PERFORMANCE ?= docs/reference/performance.md
 bench: bin/bench ## measure Concordat beside other systems, and write performance.md; BASE=commit,… compares with those
-	@.ci/deps test faults etcd java
+	@.ci/deps test faults etcd java python node
 	bin/bench $(if $(BASE),-base $(BASE) -duration 700ms -json bin/bench-base.json,-docs $(PERFORMANCE) -json bin/bench.json) $(BENCH)
+
+bench-branch: bin/bench ## the database's CPU for one branch, without a cluster, in under a minute; BASE=commit compares
+	@.ci/deps test
+	bin/bench -only branch-postgres,branch-mariadb $(if $(BASE),-base $(BASE)) $(BENCH)
 
 bench-retention: bin/bench ## fill the retention, and check that a node needs at most 300 MiB
 	bin/bench -only retention -docs $(PERFORMANCE) $(BENCH)

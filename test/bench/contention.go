@@ -214,7 +214,7 @@ func (c *contenders) move(ctx context.Context, source, from, to int) error {
 
 func (c *contenders) orderByHand(ctx context.Context, caller int) error {
 	rows := [2]int{caller, popularAccount}
-	return c.db.commitByHand(ctx, c.pools, rand.Uint64(), inOrder, func(i int, conn *sql.Conn) error {
+	return c.db.commitByHand(ctx, c.pools[:], rand.Uint64(), inOrder, func(i int, conn *sql.Conn) error {
 		return updateAndThink(ctx, conn, work[i], rows[i])
 	})
 }

@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
@@ -52,8 +53,8 @@ type server struct {
 	processes     func() []int
 	create        func(context.Context) (dsn string, err error)
 	connect       func(ctx context.Context, dsn string) session
-	// asAdministrator returns the administrator's DSN of a database. Only PostgreSQL has it.
-	asAdministrator func(dsn string) string
+	// listSetting adds a name to a database's table concordat.setting. Only PostgreSQL has it.
+	listSetting func(ctx context.Context, dsn string) error
 }
 
 func (b *bench) postgres() *server {
@@ -68,7 +69,10 @@ func (b *bench) postgres() *server {
 			db, err := p.NewDatabase(ctx)
 			return p.DSN(db, db), err
 		},
-		asAdministrator: func(dsn string) string { return p.AdminDSN(must(pgx.ParseConfig(dsn)).Database) },
+		listSetting: func(ctx context.Context, dsn string) error {
+			database := must(pgx.ParseConfig(dsn)).Database
+			return p.Setup(ctx, database, schema.Options{AgentUser: database, Settings: map[string]string{"app.tenant": "transaction"}})
+		},
 		connect: func(ctx context.Context, dsn string) session {
 			conn := must(pgx.Connect(ctx, dsn))
 			b.atEnd(func() error { return conn.Close(context.Background()) })
@@ -172,6 +176,9 @@ func both(f func(i int) error) error {
 	go func() { second <- f(1) }()
 	return errors.Join(f(0), <-second)
 }
+
+// onlyFirst calls f for the first database.
+func onlyFirst(f func(i int) error) error { return f(0) }
 
 // inOrder calls f for one database after the other.
 func inOrder(f func(i int) error) error {

@@ -3,11 +3,13 @@ package main
 import (
 	"context"
 	"database/sql"
+	"errors"
 	"fmt"
 	"io"
 	"net/http"
 	"net/http/httptest"
 	"strconv"
+	"sync/atomic"
 
 	_ "github.com/jackc/pgx/v5/stdlib" // the driver pgx
 
@@ -15,21 +17,115 @@ import (
 )
 
 // The systems of interactiveCost; their names begin with that of the server.
-const inSteps, ownDatabases, twoServices = "-by-hand-in-steps", "-interactive", "-interactive-services"
+const (
+	inSteps, ownDatabases, twoServices = "-by-hand-in-steps", "-interactive", "-interactive-services"
+	localOnly, onePhase, twoPhases     = "-local", "-one-database, one phase", "-one-database, two phases"
+)
 
-// interactiveCost compares interactive transactions through sdk/go with a loop that sends the same statements by hand.
+// A request of a real application reads much more than it writes. A system whose name ends in withReads reads this many
+// accounts in each database before it changes one.
+const readsOfRequest, withReads = 10, ", ten reads"
+
+// usualCallers is enough to keep a small machine busy.
+const usualCallers = 16
+
+// interactiveCost compares interactive transactions through sdk/go with the same statements without Concordat: in one
+// database with a local transaction, and in two with two-phase commit by hand. It does so for each number of callers.
 func interactiveCost(ctx context.Context, b *bench, db *server, callers ...int) {
 	c, dsns := b.newTestbed("interactive").startLedgers(ctx, db)
-	pools, own, services := c.interactive(db, dsns, c.keepLibrary())
+	client := c.keepLibrary()
+	pools, own, services := c.interactive(db, dsns, client)
 	byHand := db.byHandInSteps(pools)
+	readingByHand, reading := c.requests(db, pools, client())
+	var withdrawn atomic.Int64
+	local, inOnePhase, inTwoPhases := c.withdrawals(db, pools[0], client(), &withdrawn)
+
 	var rows []row
 	for _, n := range callers {
-		rows = append(rows, row{byHand, n, false}, row{own, n, true})
+		rows = append(rows, row{local, n, false}, row{inOnePhase, n, n == usualCallers}, row{inTwoPhases, n, false}, row{byHand, n, false}, row{own, n, true})
 	}
-	rows = append(rows, row{services, 64, false})
-
+	rows = append(rows, row{readingByHand, usualCallers, false}, row{reading, usualCallers, true},
+		row{byHand, sessions, false}, row{own, sessions, true}, row{services, sessions, false})
 	b.measureRows(ctx, rows...)
+
+	// The databases balance again only if each withdrawal has really committed.
+	must(pools[0].ExecContext(ctx, fmt.Sprintf("UPDATE acct SET balance = balance + %d WHERE id = 0", withdrawn.Load())))
 	transferred(ctx, pools)
+}
+
+// withdrawals returns systems that do only the first half of a transfer, in one database, and count their commits.
+func (c *cluster) withdrawals(db *server, pool *sql.DB, client *concordat.Client, commits *atomic.Int64) (local, inOnePhase, inTwoPhases *system) {
+	counted := func(s *system, withdraw step) *system {
+		s.do = func(ctx context.Context, _ int, number uint64) error {
+			err := withdraw(ctx, number)
+			if err == nil {
+				commits.Add(1)
+			}
+			return err
+		}
+		return s
+	}
+
+	local = counted(&system{name: db.name + localOnly, nodes: pids(), others: db.processes}, func(ctx context.Context, number uint64) error {
+		tx, err := pool.BeginTx(ctx, nil)
+		if err != nil {
+			return err
+		}
+		if err := db.update(ctx, tx, 0, number); err != nil {
+			return errors.Join(err, tx.Rollback())
+		}
+		return tx.Commit()
+	})
+
+	wrapped := concordat.WrapDB(pool)
+	inOnePhase = counted(c.system(db.name+onePhase, nil, db.processes, nil), func(ctx context.Context, number uint64) error {
+		return commitInOnePhase(ctx, client, func(ctx context.Context) error { return db.update(ctx, wrapped, 0, number) })
+	})
+	inTwoPhases = counted(c.system(db.name+twoPhases, nil, db.processes, nil), func(ctx context.Context, number uint64) error {
+		_, err := client.Transaction(ctx, func(ctx context.Context) error { return db.update(ctx, wrapped, 0, number) })
+		return err
+	})
+	return local, inOnePhase, inTwoPhases
+}
+
+// requests returns transfers with the reads of a request, by hand and through sdk/go.
+func (c *cluster) requests(db *server, pools [2]*sql.DB, client *concordat.Client) (byHand, library *system) {
+	byHand = &system{name: db.name + inSteps + withReads, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
+		return db.commitByHand(ctx, pools[:], number, both, func(i int, conn *sql.Conn) error { return db.readAndUpdate(ctx, conn, i, number) })
+	}}
+
+	wrapped := [2]*sql.DB{concordat.WrapDB(pools[0]), concordat.WrapDB(pools[1])}
+	library = c.system(db.name+ownDatabases+withReads, nil, db.processes, nil)
+	library.do = func(ctx context.Context, _ int, number uint64) error {
+		_, err := client.Transaction(ctx, func(ctx context.Context) error {
+			return inOrder(func(i int) error { return db.readAndUpdate(ctx, wrapped[i], i, number) })
+		})
+		return err
+	}
+	return byHand, library
+}
+
+// queryer is a pool, a connection or a local transaction.
+type queryer interface {
+	QueryRowContext(ctx context.Context, query string, args ...any) *sql.Row
+	ExecContext(ctx context.Context, query string, args ...any) (sql.Result, error)
+}
+
+// update is the work of a transfer in database i.
+func (db *server) update(ctx context.Context, q queryer, i int, number uint64) error {
+	_, err := q.ExecContext(ctx, work[i]+db.parameter, number%accounts)
+	return err
+}
+
+// readAndUpdate is the work of a request in database i.
+func (db *server) readAndUpdate(ctx context.Context, q queryer, i int, number uint64) error {
+	for offset := range uint64(readsOfRequest) {
+		var balance int64
+		if err := q.QueryRowContext(ctx, "SELECT balance FROM acct WHERE id = "+db.parameter, (number+offset)%accounts).Scan(&balance); err != nil {
+			return err
+		}
+	}
+	return db.update(ctx, q, i, number)
 }
 
 // keepLibrary returns a function that always returns the same client.
@@ -45,10 +141,7 @@ func (c *cluster) interactive(db *server, dsns [2]string, client func() *concord
 	var updates, calls [2]step
 	for i, pool := range pools {
 		wrapped := concordat.WrapDB(pool)
-		updates[i] = func(ctx context.Context, account uint64) error {
-			_, err := wrapped.ExecContext(ctx, work[i]+db.parameter, account)
-			return err
-		}
+		updates[i] = func(ctx context.Context, account uint64) error { return db.update(ctx, wrapped, i, account) }
 		calls[i] = b.serve(updates[i])
 	}
 	transfer := func(name string, steps [2]step) *system {
@@ -67,14 +160,16 @@ func (c *cluster) interactive(db *server, dsns [2]string, client func() *concord
 	return pools, transfer(ownDatabases, updates), transfer(twoServices, calls)
 }
 
-// openPools returns pools that keep a connection for each caller.
-func (b *bench) openPools(db *server, dsns [2]string) (pools [2]*sql.DB) {
-	for i, dsn := range dsns {
-		pools[i] = must(sql.Open(db.driver, dsn))
-		b.atEnd(pools[i].Close)
-		pools[i].SetMaxIdleConns(sessions)
-	}
-	return pools
+// openPool returns a pool that keeps a connection for each caller.
+func (b *bench) openPool(db *server, dsn string) *sql.DB {
+	pool := must(sql.Open(db.driver, dsn))
+	b.atEnd(pool.Close)
+	pool.SetMaxIdleConns(sessions)
+	return pool
+}
+
+func (b *bench) openPools(db *server, dsns [2]string) [2]*sql.DB {
+	return [2]*sql.DB{b.openPool(db, dsns[0]), b.openPool(db, dsns[1])}
 }
 
 // transferred returns the number of transfers. It checks that there are some, and that both databases have the same number.
@@ -140,15 +235,13 @@ func callService(ctx context.Context, client *http.Client, url string, id uint64
 // database after the other, and then prepares and commits in both concurrently. It has no crash recovery.
 func (db *server) byHandInSteps(pools [2]*sql.DB) *system {
 	return &system{name: db.name + inSteps, nodes: pids(), others: db.processes, do: func(ctx context.Context, _ int, number uint64) error {
-		return db.commitByHand(ctx, pools, number, both, func(i int, conn *sql.Conn) error {
-			_, err := conn.ExecContext(ctx, work[i]+db.parameter, number%accounts)
-			return err
-		})
+		return db.commitByHand(ctx, pools[:], number, both, func(i int, conn *sql.Conn) error { return db.update(ctx, conn, i, number) })
 	}}
 }
 
-// commitByHand runs one transaction with a unique number. phase, which is both or inOrder, prepares and then commits it.
-func (db *server) commitByHand(ctx context.Context, pools [2]*sql.DB, number uint64,
+// commitByHand runs one transaction with a unique number. phase prepares and then commits it: both or inOrder for two
+// pools, and onlyFirst for one.
+func (db *server) commitByHand(ctx context.Context, pools []*sql.DB, number uint64,
 	phase func(func(i int) error) error, update func(i int, conn *sql.Conn) error,
 ) (err error) {
 	var conns [2]*sql.Conn

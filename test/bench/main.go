@@ -4,6 +4,7 @@
 //	make bench
 //	make bench BASE=HEAD~1
 //	make bench BENCH='-only failover'
+//	make bench-branch BASE=HEAD
 //
 // Each experiment runs in a worker process for each tree, and the workers take turns (trees.go).
 // It is a module of its own, so that the program's go.mod does not list what only benchmarks need.
@@ -35,31 +36,57 @@ type experiment struct {
 	compared bool // a base runs it too
 }
 
-var experiments = []experiment{
-	{"submit", submit, true}, {"idle", idle, true}, {"failover", failover, true}, {"backlog", backlog, true},
-	{"postgres", postgresCost, true}, {"mariadb", mariaDBCost, true},
-	{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres(), 1, 16, 64) }, true},
-	{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), 64) }, true},
-	{"requests-postgres", func(ctx context.Context, b *bench) { requestCost(ctx, b, b.postgres) }, true},
-	{"requests-mariadb", func(ctx context.Context, b *bench) { requestCost(ctx, b, func() *server { return b.mariaDB(ctx) }) }, true},
-	{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
-	{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
-	{"holds", holds, false}, {idleDatabasesName, idleDatabases, false}, {pausesName, pauses, false},
-	{agentsName + "postgres", func(ctx context.Context, b *bench) { agents(ctx, b, b.postgres) }, false},
-	{agentsName + "mariadb", func(ctx context.Context, b *bench) { agents(ctx, b, func() *server { return b.mariaDB(ctx) }) }, false},
-	{deployedName, deployed, false}, {"narayana", narayana, false}, {"tls", tlsCost, false}, {"scale", scale, false},
-	{"retention", retention, false}, // only by name
+// part is a part of the page, with the experiments that give its figures. Each part can be renewed alone.
+type part struct {
+	name        string // of its template in page.tmpl
+	heading     string // its first line
+	experiments []experiment
+}
+
+// parts are in the order of the page.
+var parts = []part{
+	{"cost", "# Performance\n", []experiment{
+		{"interactive-postgres", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.postgres(), 1, usualCallers) }, true},
+		{"interactive-mariadb", func(ctx context.Context, b *bench) { interactiveCost(ctx, b, b.mariaDB(ctx), usualCallers) }, true},
+		{"spring", springCost, true}, {"python", pythonCost, true}, {"typescript", typeScriptCost, true},
+		{"branch-postgres", func(ctx context.Context, b *bench) { branchCost(ctx, b, b.postgres()) }, true},
+		{"branch-mariadb", func(ctx context.Context, b *bench) { branchCost(ctx, b, b.mariaDB(ctx)) }, true},
+	}},
+	{"cluster", "## The cluster\n", []experiment{
+		{"submit", submit, true}, {"idle", idle, true}, {"failover", failover, true}, {"backlog", backlog, true},
+		{"postgres", postgresCost, true}, {"mariadb", mariaDBCost, true},
+		{"contention-postgres", func(ctx context.Context, b *bench) { contention(ctx, b, b.postgres()) }, true},
+		{"contention-mariadb", func(ctx context.Context, b *bench) { contention(ctx, b, b.mariaDB(ctx)) }, true},
+		{"holds", holds, false}, {idleDatabasesName, idleDatabases, false}, {pausesName, pauses, false},
+		{agentsName + "postgres", func(ctx context.Context, b *bench) { agents(ctx, b, b.postgres) }, false},
+		{agentsName + "mariadb", func(ctx context.Context, b *bench) { agents(ctx, b, func() *server { return b.mariaDB(ctx) }) }, false},
+		{deployedName, deployed, false}, {"killed-application", killedApplication, false}, {"tls", tlsCost, false}, {"scale", scale, false},
+	}},
+	{"retention", "## Retention and restart\n", []experiment{{"retention", retention, false}}}, // only by name
+}
+
+// experimentsNamed returns the experiments of a part, or one experiment, or none.
+func experimentsNamed(name string) (list []experiment) {
+	for _, p := range parts {
+		for _, e := range p.experiments {
+			if name == p.name || name == e.name {
+				list = append(list, e)
+			}
+		}
+	}
+	return list
 }
 
 // settings are what a worker needs to know.
 type settings struct {
-	Experiment, Tree  string
-	Binary, Dir       string
-	Brief             bool // measure only what trees are compared by
-	Rounds            int
-	InDoubt, Outcomes int
-	Databases         int
-	Warmup, Duration  time.Duration
+	Experiment, Tree    string
+	Binary, Source, Dir string
+	Brief               bool // measure only what trees are compared by
+	Rounds              int
+	InDoubt, Outcomes   int
+	Databases           int
+	Warmup, Duration    time.Duration
+	CompilerWarmup      time.Duration
 }
 
 // options are those of the command line.
@@ -99,7 +126,7 @@ func run(ctx context.Context, args []string) (failed error) {
 	if o.Dir, err = os.MkdirTemp(o.Dir, "concordat-bench-"); err != nil {
 		return err
 	}
-	trees := []tree{{here, o.Binary, must(os.Executable())}}
+	trees := []tree{{here, o.Binary, must(os.Executable()), repository(ctx)}}
 	for _, base := range o.bases {
 		if err := try(func() { trees = append(trees, buildBase(ctx, base, o.Dir)) }); err != nil {
 			return errors.Join(err, os.RemoveAll(o.Dir))
@@ -132,13 +159,19 @@ func run(ctx context.Context, args []string) (failed error) {
 
 func parse(args []string) (o options, err error) {
 	var names []string
-	for _, e := range experiments {
-		names = append(names, e.name)
+	for _, p := range parts {
+		var members []string
+		for _, e := range p.experiments {
+			members = append(members, e.name)
+		}
+		names = append(names, fmt.Sprintf("%s (%s)", p.name, strings.Join(members, ", ")))
 	}
+	choices := strings.Join(names, ", ")
+
 	flags := flag.NewFlagSet("bench", flag.ContinueOnError)
 	flags.StringVar(&o.Binary, "binary", "bin/concordat", "the concordat program")
-	bases := flags.String("base", "", "commits to compare with, a,b,…, or directories with the programs concordat and bench; implies -brief without -docs")
-	only := flags.String("only", "", "the experiments to run, of "+strings.Join(names, ",")+", or none (default: all but retention)")
+	bases := flags.String("base", "", "commits to compare with, a,b,…, or directories with the programs concordat and bench, and their tree in source; implies -brief without -docs")
+	only := flags.String("only", "", "the parts of the page or the experiments to run, a,b,…, of "+choices+", or none (default: all but retention)")
 	flags.BoolVar(&o.Brief, "brief", false, "measure only what trees are compared by: no other systems, no loop by hand")
 	flags.StringVar(&o.Dir, "dir", "", "where to make the data directories (default: the system's place for temporary files)")
 	flags.StringVar(&o.json, "json", "", "a file that keeps the figures; each experiment replaces its own")
@@ -148,6 +181,7 @@ func parse(args []string) (o options, err error) {
 	flags.IntVar(&o.Outcomes, "outcomes", fsm.DefaultRetentionOutcomes, "outcomes that the nodes keep in the experiment retention")
 	flags.IntVar(&o.Databases, "databases", 50, "databases in the experiment "+idleDatabasesName)
 	flags.DurationVar(&o.Warmup, "warmup", 250*time.Millisecond, "warm-up time before each measurement")
+	flags.DurationVar(&o.CompilerWarmup, "jit-warmup", 90*time.Second, "time after which a Java application is measured even if its JIT compiler is still busy")
 	flags.DurationVar(&o.Duration, "duration", time.Second, "length of each measurement")
 	if err := flags.Parse(args); err != nil {
 		return o, err
@@ -159,13 +193,14 @@ func parse(args []string) (o options, err error) {
 		o.bases, o.Brief = strings.Split(*bases, ","), o.Brief || o.docs == ""
 	}
 	if *only == "" {
-		o.only = slices.DeleteFunc(slices.Clone(experiments), func(e experiment) bool { return e.name == "retention" || o.Brief && !e.compared })
+		o.only = slices.DeleteFunc(append(experimentsNamed("cost"), experimentsNamed("cluster")...), func(e experiment) bool { return o.Brief && !e.compared })
 	} else if *only != "none" {
 		for name := range strings.SplitSeq(*only, ",") {
-			if !slices.Contains(names, name) {
-				return o, fmt.Errorf("-only: %q is not one of %s", name, strings.Join(names, ", "))
+			named := experimentsNamed(name)
+			if len(named) == 0 {
+				return o, fmt.Errorf("-only: %q is not one of %s", name, choices)
 			}
-			o.only = append(o.only, experiments[slices.Index(names, name)])
+			o.only = append(o.only, named...)
 		}
 	}
 	o.Binary, err = filepath.Abs(o.Binary)

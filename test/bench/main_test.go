@@ -3,8 +3,10 @@ package main
 import (
 	"context"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -29,8 +31,11 @@ func TestMain(m *testing.M) {
 	m.Run()
 }
 
-// TestQuickRun briefly runs every experiment but narayana, which needs Java and takes minutes. Each figure of
-// the page must be measured. The base, for which this tree stands in, runs three experiments.
+// needOtherLanguages are the experiments that need Java, Python or Node, which take minutes to build for.
+var needOtherLanguages = []string{"spring", "killed-application", "python", "typescript"}
+
+// TestQuickRun briefly runs every other experiment. Each of their figures on the page must be measured.
+// The base, for which this tree stands in, runs four experiments.
 func TestQuickRun(t *testing.T) {
 	dir := t.TempDir()
 	base := filepath.Join(dir, "base")
@@ -38,8 +43,8 @@ func TestQuickRun(t *testing.T) {
 	var all results
 	var mu sync.Mutex
 	t.Run("experiment", func(t *testing.T) {
-		for _, e := range experiments {
-			if e.name == "narayana" {
+		for _, e := range slices.Concat(experimentsNamed("cost"), experimentsNamed("cluster"), experimentsNamed("retention")) {
+			if slices.Contains(needOtherLanguages, e.name) {
 				continue
 			}
 			t.Run(e.name, func(t *testing.T) {
@@ -49,7 +54,7 @@ func TestQuickRun(t *testing.T) {
 					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", filepath.Join(dir, e.name+".md"),
 					"-rounds", "1", "-warmup", "10ms", "-duration", "20ms", "-in-doubt", "200", "-outcomes", "500", "-databases", "2",
 				}
-				if slices.Contains([]string{"submit", "idle", "backlog"}, e.name) {
+				if slices.Contains([]string{"submit", "idle", "backlog", "branch-postgres"}, e.name) {
 					args = append(args, "-base", base)
 				}
 				var r results
@@ -62,13 +67,22 @@ func TestQuickRun(t *testing.T) {
 			})
 		}
 	})
-	for line := range strings.Lines(all.render("page") + all.render("retention") + all.comparison()) {
-		if (strings.Contains(line, "NaN") || strings.Contains(line, "Inf ")) && !strings.Contains(line, "Spring") {
+
+	otherLanguage := regexp.MustCompile(`(?i)spring|narayana|python|typescript`)
+	page, group := all.comparison(), ""
+	for _, p := range parts {
+		page += all.render(p)
+	}
+	for line := range strings.Lines(page) {
+		if !strings.HasPrefix(line, "| |") { // only the first row of a group names it
+			group = line
+		}
+		if (strings.Contains(line, "NaN") || strings.Contains(line, "Inf ")) && !otherLanguage.MatchString(group) {
 			t.Errorf("something was not measured: %s", line)
 		}
 	}
 	for _, q := range all.quotients() {
-		if len(q.values) == 0 && !strings.Contains(q.what, "Spring") {
+		if len(q.values) == 0 && !otherLanguage.MatchString(q.what) {
 			t.Errorf("not measured: %s", q.what)
 		}
 	}
@@ -132,8 +146,8 @@ func TestRatiosCompareFiguresOfOneRound(t *testing.T) {
 	var r results
 	r.addRounds(here, "baseline", clients(64), perSecond, 50, 200, 10)
 	r.addRounds(here, "concordat", clients(64), perSecond, 100, 300, 20)
-	if want := "| concordat / baseline, 64 clients | 2 (1.50–2) |"; !strings.Contains(r.render("page"), want) {
-		t.Errorf("the page lacks %q:\n%s", want, r.render("page"))
+	if want := "| concordat / baseline, 64 clients | 2 (1.50–2) |"; !strings.Contains(r.quotientTable(), want) {
+		t.Errorf("the table lacks %q:\n%s", want, r.quotientTable())
 	}
 }
 
@@ -161,16 +175,39 @@ func TestComparisonTellsDifferencesFromNoise(t *testing.T) {
 	}
 }
 
-// make bench and make bench-retention each leave the other's part of the page alone.
+// measured returns results with a figure of each experiment.
+func measured(origin string, experiments ...experiment) (all results) {
+	for _, e := range experiments {
+		all.replace(e.name, results{
+			Origins: map[string]string{e.name: origin},
+			Figures: []figure{{e.name, here, "concordat", clients(1), perSecond, 123}},
+		})
+	}
+	return all
+}
+
+// A run renews a part of the page only if it has figures for all of it, and leaves the other parts alone.
 func TestPageKeepsWhatWasNotMeasured(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "performance.md")
-	var submit, retention results
-	submit.addRounds(here, "concordat", clients(1), perSecond, 123)
-	retention.Figures = []figure{{"retention", here, "concordat", "kept", untilRestarted, 4.56}}
-	for i, r := range []results{submit, retention, submit, retention} {
-		check(r.writePage(path))
-		if got, want := string(must(os.ReadFile(path))), submit.render("page")+retention.render("retention"); i > 0 && got != want {
-			t.Fatalf("after %d runs, the page is:\n%s", i+1, got)
+	texts := make([]string, len(parts))
+	for run, i := range []int{1, 2, 0, 1, 0, 2} {
+		p := parts[i]
+		whole, incomplete := measured(fmt.Sprint("in run ", run), p.experiments...), measured("in part", p.experiments[1:]...)
+		check(errors.Join(whole.writePage(path), incomplete.writePage(path)))
+
+		texts[i] = whole.render(p)
+		if got := string(must(os.ReadFile(path))); got != strings.Join(texts, "") {
+			t.Fatalf("after run %d, the page is:\n%s", run, got)
 		}
+	}
+}
+
+func TestPageNamesTheRunOfARepeatedExperiment(t *testing.T) {
+	cluster := parts[1]
+	r := measured("at commit a", cluster.experiments...)
+	r.replace("failover", measured("at commit b", experimentsNamed("failover")...))
+
+	if page := r.render(cluster); !strings.Contains(page, "at commit a (") || !strings.Contains(page, "at commit b (failover)") {
+		t.Errorf("the page does not tell the runs apart:\n%s", page)
 	}
 }

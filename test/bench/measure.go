@@ -144,15 +144,16 @@ func (b *bench) measure(ctx context.Context, s *system, condition string, caller
 func (b *bench) measureOnce(ctx context.Context, s *system, condition string, callers int, d time.Duration) {
 	l := startLoad(ctx, s, callers, 0)
 	defer l.stop()
-	wait := func(d time.Duration) time.Duration { // and until a whole call lies within that time
+	// Many callers get their answers in waves. So a short measurement is extended until it has several for each caller.
+	wait := func(d time.Duration, answersEach int) time.Duration {
 		since := time.Since(l.began)
 		sleep(ctx, d)
-		until(ctx, "the callers get answers", func(context.Context) (bool, error) { return l.answered(since, callers+1), nil })
+		until(ctx, "the callers get answers", func(context.Context) (bool, error) { return l.answered(since, answersEach*callers+1), nil })
 		return time.Since(l.began)
 	}
-	from := wait(b.Warmup)
+	from := wait(b.Warmup, 1)
 	before := usageOf(s)
-	to := wait(d)
+	to := wait(d, 3)
 	after := usageOf(s)
 	l.stop()
 	s.drain(ctx)

@@ -2,7 +2,9 @@ package main
 
 import (
 	_ "embed"
+	"errors"
 	"fmt"
+	"maps"
 	"os"
 	"slices"
 	"strings"
@@ -38,13 +40,19 @@ func (r *results) quotients() []quotient {
 		{"concordat / baseline, 256 clients", r.rates("concordat", "baseline", 256)},
 		{"submitted to a follower / to the leader, 64 clients", r.rates("concordat-follower", "concordat", 64)},
 		{"with TLS / without TLS, 64 clients", r.rates(withTLS, withoutTLS, 64)},
-		{"Spring with Concordat / with Narayana, 1 client", r.rates(withConcordat, withNarayana, 1)},
-		{"Spring with Concordat / with Narayana, 64 clients", r.rates(withConcordat, withNarayana, 64)},
-		{"Spring with Concordat / with Narayana, ten reads", r.rates(withConcordat+withReads, withNarayana+withReads, requestCallers)},
+	}
+
+	for _, narayana := range []string{withFileStore, withJDBCStore} {
+		what := withConcordat + " / " + narayana
+		list = append(list,
+			quotient{what + ", 1 client", r.rates(withConcordat, narayana, 1)},
+			quotient{what + ", 16 clients", r.rates(withConcordat, narayana, usualCallers)},
+			quotient{what + withReads, r.rates(withConcordat+withReads, narayana+withReads, usualCallers)})
 	}
 
 	for _, db := range []string{"postgres", "mariadb"} {
 		list = append(list,
+			quotient{"one phase / two phases on " + db + ", 16 clients", r.rates(db+onePhase, db+twoPhases, usualCallers)},
 			quotient{"interactive on " + db + " / by hand, 64 clients", r.rates(db+ownDatabases, db+inSteps, 64)},
 			quotient{"submitted on " + db + " / by hand, 64 clients", r.rates(db+"-submitted", db+"-by-hand", 64)})
 
@@ -87,7 +95,7 @@ func (r *results) loops() string {
 
 // summary is what is printed after an experiment.
 func (r *results) summary() string {
-	tables := []string{r.loops(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU),
+	tables := []string{r.loops(), r.branchTable(), r.table(commitRate, p99, failedTransactions), r.table(requestsEach), r.table(idleCPU),
 		r.table(openConnections, statementRate, writeRate, nodesShare, memory), r.table(untilAnswer), r.table(untilCommit, longestCall, failedCalls), r.table(untilSettled), r.table(untilDrained),
 		r.table(commitsHeld, longestCall, failedCalls), r.table(roundTrips, syncs, p50), r.table(preparedAtKill, untilUnlocked, stillLocked), r.table(peakUnderLoad, peakAtRestart, untilRestarted), r.quotientTable(), r.comparison()}
 	return strings.Join(slices.DeleteFunc(tables, func(t string) bool { return t == "" }), "\n")
@@ -96,8 +104,46 @@ func (r *results) summary() string {
 //go:embed page.tmpl
 var pageText string
 
-// render returns a part of the page: "page" or "retention".
-func (r *results) render(part string) string {
+// within returns the results of a part's experiments.
+func (r *results) within(p part) *results {
+	own := &results{Origins: map[string]string{}, Programs: r.Programs}
+	for _, f := range r.Figures {
+		if slices.ContainsFunc(p.experiments, func(e experiment) bool { return e.name == f.Experiment }) {
+			own.Figures, own.Origins[f.Experiment] = append(own.Figures, f), r.Origins[f.Experiment]
+		}
+	}
+	return own
+}
+
+// origin says where the figures come from. If they are from several runs, it names the experiments of each.
+func (r *results) origin() string {
+	experiments := map[string][]string{} // by origin
+	for _, name := range slices.Sorted(maps.Keys(r.Origins)) {
+		experiments[r.Origins[name]] = append(experiments[r.Origins[name]], name)
+	}
+
+	var runs []string
+	for _, origin := range slices.Sorted(maps.Keys(experiments)) {
+		if len(experiments) > 1 {
+			origin += " (" + strings.Join(experiments[origin], ", ") + ")"
+		}
+		runs = append(runs, origin)
+	}
+	return strings.Join(runs, "; and ")
+}
+
+// beside shows the median of a system's figure and, unless it is the reference itself, its ratio to that of the reference.
+func (r *results) beside(system, reference string, callers int, name string) string {
+	values := r.at(system, callers, name)
+	if system == reference {
+		return number(median(values))
+	}
+	return fmt.Sprintf("%s (%.2f)", number(median(values)), median(ratio(values, r.at(reference, callers, name))))
+}
+
+// render returns a part of the page.
+func (r *results) render(p part) string {
+	r = r.within(p)
 	var text strings.Builder
 	check(template.Must(template.New("page").Funcs(template.FuncMap{
 		"at": func(system string, callers int, name string) string {
@@ -105,31 +151,39 @@ func (r *results) render(part string) string {
 		},
 		"of":    func(system, condition, name string) string { return number(median(r.values(system, condition, name))) },
 		"share": func(a, b string) string { return number(median(r.rates(a, b, 64))) },
-		"cost": func(a, b string) string { // the database's CPU for a request
-			return number(median(ratio(r.at(a, requestCallers, otherCPU), r.at(b, requestCallers, otherCPU))))
+		// These two return two cells of a row each.
+		"latency": func(system, reference string) string {
+			return r.beside(system, reference, 1, p50) + " | " + number(median(r.at(system, 1, p99)))
+		},
+		"load": func(system, reference string) string {
+			return r.beside(system, reference, usualCallers, perSecond) + " | " + r.beside(system, reference, usualCallers, otherCPU)
 		},
 		"condition": func(name string) string { return append(r.conditions(name), figure{})[0].Condition },
-		"quotients": r.quotientTable, "table": r.table, "loops": r.loops, "join": strings.Join,
-	}).Parse(pageText)).ExecuteTemplate(&text, part, r))
-	return text.String()
+		"origin":    r.origin, "quotients": r.quotientTable, "table": r.table, "loops": r.loops, "branches": r.branchTable, "join": strings.Join,
+	}).Parse(pageText)).ExecuteTemplate(&text, p.name, r))
+	return p.heading + text.String()
 }
 
-// writePage writes the parts of the page that have figures, and keeps the others.
-func (r *results) writePage(path string) error {
-	const heading = "## Retention and restart\n"
+// writePage writes each part of the page for which all experiments have figures, and keeps the others.
+func (r *results) writePage(path string) (err error) {
 	old, _ := os.ReadFile(path) // there may be none
-	page, retention, found := strings.Cut(string(old), heading)
-	if found {
-		retention = heading + retention
-	}
-	if slices.ContainsFunc(r.Figures, func(f figure) bool { return f.Experiment != "retention" }) {
-		page = r.render("page")
-		if err := os.WriteFile(strings.TrimSuffix(path, ".md")+".svg", []byte(r.chart()), 0o644); err != nil {
-			return err
+	before, page := string(old), ""
+	for _, p := range slices.Backward(parts) {
+		text := ""
+		if start := strings.Index(before, p.heading); start >= 0 {
+			before, text = before[:start], before[start:]
 		}
+
+		switch measured := len(r.within(p).Origins); {
+		case measured == len(p.experiments):
+			text = r.render(p)
+			if p.name == "cost" {
+				err = os.WriteFile(strings.TrimSuffix(path, ".md")+".svg", []byte(r.chart()), 0o644)
+			}
+		case measured > 0:
+			logf("the part %s of the page is not renewed: only %d of its %d experiments have figures", p.name, measured, len(p.experiments))
+		}
+		page = text + page
 	}
-	if len(r.conditions(untilRestarted)) > 0 {
-		retention = r.render("retention")
-	}
-	return os.WriteFile(path, []byte(page+retention), 0o644)
+	return errors.Join(err, os.WriteFile(path, []byte(page), 0o644))
 }

@@ -2,6 +2,7 @@ package main
 
 import (
 	"cmp"
+	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -24,6 +25,8 @@ const (
 	longestGap     = "longest gap ms"
 	nodeCPU        = "CPU of nodes us"
 	otherCPU       = "CPU of others us"
+	branchCPU      = "CPU of the database us"
+	timesByHand    = "times by hand"
 	idleCPU        = "% of a core, three nodes"
 	diskWritten    = "disk KiB a node"
 	memory         = "MiB of a node"
@@ -52,6 +55,7 @@ const (
 	failedTransactions = "failed"
 
 	apart                = "1 ms apart"
+	withoutCluster       = "no cluster"
 	afterPartition       = "leader cut off"
 	afterKill            = "leader killed"
 	callersWait          = "256 callers wait at the kill"
@@ -70,16 +74,19 @@ type figure struct {
 
 // results are all figures of a run, in the order in which they were measured.
 type results struct {
-	Started  string   `json:"started"`
-	Machine  string   `json:"machine"`
-	Method   string   `json:"method"`
-	Programs []string `json:"programs"`
-	Figures  []figure `json:"figures"`
+	Origins  map[string]string `json:"origins"` // by experiment: when, with which commit, where and how it was measured
+	Programs []string          `json:"programs"`
+	Figures  []figure          `json:"figures"`
 }
 
 // replace replaces the figures of an experiment.
 func (r *results) replace(experiment string, with results) {
 	with.Figures = append(slices.DeleteFunc(r.Figures, func(f figure) bool { return f.Experiment == experiment }), with.Figures...)
+	for other, origin := range r.Origins {
+		if other != experiment {
+			with.Origins[other] = origin
+		}
+	}
 	with.Programs = slices.Compact(slices.Sorted(slices.Values(append(with.Programs, r.Programs...))))
 	*r = with
 }
@@ -125,8 +132,8 @@ func (r *results) write(path string) error {
 	return os.WriteFile(path, text, 0o644)
 }
 
-// describe fills in the machine and the method.
-func (r *results) describe(s settings) {
+// describe fills in the origin of an experiment's figures.
+func (r *results) describe(ctx context.Context, experiment string, s settings) {
 	cpu, kernel := "an unknown processor", ""
 	info, _ := os.ReadFile("/proc/cpuinfo") // only shown
 	for line := range strings.Lines(string(info)) {
@@ -138,9 +145,11 @@ func (r *results) describe(s settings) {
 		version, _, _ := strings.Cut(strings.TrimSpace(string(release)), "-")
 		kernel = "Linux " + version + ", "
 	}
-	r.Started = time.Now().Format("2 January 2006")
-	r.Machine = fmt.Sprintf("%d CPUs (%s), %s%s/%s", runtime.NumCPU(), cpu, kernel, runtime.GOOS, runtime.GOARCH)
-	r.Method = fmt.Sprintf("%d rounds, each figure for %s after %s of warm-up", s.Rounds, s.Duration, s.Warmup)
+	machine := fmt.Sprintf("%d CPUs (%s), %s%s/%s", runtime.NumCPU(), cpu, kernel, runtime.GOOS, runtime.GOARCH)
+	commit := must(output(ctx, ".", "git", "describe", "--always", "--exclude=*", "--dirty= with changes"))
+	r.Origins = map[string]string{experiment: fmt.Sprintf("on %s at commit %s, on %s: %d rounds, each figure for %s after %s of warm-up",
+		time.Now().Format("2 January 2006"), commit, machine, s.Rounds, s.Duration, s.Warmup)}
+
 	r.Programs = []string{runtime.Version()}
 	for _, command := range [][]string{{"etcd", "--version"}, {"psql", "--version"}} {
 		if out, err := exec.Command(command[0], command[1:]...).Output(); err == nil {
@@ -172,7 +181,7 @@ func (r *results) table(names ...string) string {
 
 // comparison returns a table of each base beside this tree. It marks what is worse by more than 5 %, beyond noise.
 func (r *results) comparison() (table string) {
-	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, idleCPU, untilAnswer, untilSettled, untilDrained) {
+	for _, f := range r.conditions(perSecond, commitRate, p50, nodeCPU, otherCPU, timesByHand, idleCPU, untilAnswer, untilSettled, untilDrained) {
 		if f.Tree == here || f.Name == p50 && f.Condition != clients(1) {
 			continue
 		}

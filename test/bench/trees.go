@@ -24,13 +24,14 @@ const (
 	workerRole = "worker"
 )
 
-// tree is a version of the source. Its benchmark program has its clients, libraries and no-op participants.
-type tree struct{ name, concordat, bench string }
+// tree is a version of the source. Its benchmark program has its clients, its Go library, its setup of a database and
+// no-op participants. The other libraries are built from its source.
+type tree struct{ name, concordat, bench, source string }
 
 // buildBase builds the program of a commit, and this benchmark and its test support with that commit's packages.
 func buildBase(ctx context.Context, base, dir string) tree {
 	in := func(dir string) tree {
-		return tree{filepath.Base(base), filepath.Join(dir, "concordat"), filepath.Join(dir, "bench")}
+		return tree{filepath.Base(base), filepath.Join(dir, "concordat"), filepath.Join(dir, "bench"), filepath.Join(dir, "source")}
 	}
 	built := in(must(filepath.Abs(base)))
 	if _, err := os.Stat(built.bench); err == nil {
@@ -38,13 +39,19 @@ func buildBase(ctx context.Context, base, dir string) tree {
 	}
 	logf("building %s", base)
 	dir = must(filepath.Abs(must(os.MkdirTemp(dir, "base"))))
-	must(output(ctx, must(output(ctx, ".", "git", "rev-parse", "--show-toplevel")), "bash", "-ec", `set -o pipefail; mkdir "$2/source"
-		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go' --exclude test/support
+	must(output(ctx, repository(ctx), "bash", "-ec", `set -o pipefail; mkdir "$2/source"
+		git archive "$1" | tar -xC "$2/source" --exclude 'test/bench/*.go' --exclude test/bench/spring --exclude test/support
 		cp -R test/support "$2/source/test"
-		find test/bench -name '*.go' -o -name page.tmpl | xargs cp --parents -t "$2/source"
+		find test/bench -name target -prune -o -type f ! -name 'go.*' -print | xargs cp --parents -t "$2/source"
+		grep -q WithOnePhaseCommit "$2"/source/sdk/go/*.go && tags= || tags=twophasesonly
 		go build -C "$2/source" -o "$2/concordat" ./cmd/concordat
-		go build -C "$2/source/test/bench" -o "$2/bench" .`, "-", base, dir))
+		go build -C "$2/source/test/bench" -tags "$tags" -o "$2/bench" .`, "-", base, dir))
 	return in(dir)
+}
+
+// repository returns the top directory of this tree.
+func repository(ctx context.Context) string {
+	return must(output(ctx, ".", "git", "rev-parse", "--show-toplevel"))
 }
 
 // output runs a command and returns what it prints.
@@ -77,7 +84,7 @@ type worker struct {
 // runInTurn runs an experiment for each tree. One worker works at a time, for one measurement, and in each round
 // another one goes first. If one fails, the others continue.
 func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r results, failed error) {
-	r.describe(o.settings)
+	r.describe(ctx, e.name, o.settings)
 	var workers []*worker
 	for _, t := range trees {
 		if t.name != here && !e.compared {
@@ -87,7 +94,8 @@ func (o options) runInTurn(ctx context.Context, e experiment, trees []tree) (r r
 		if e.name == deployedName || strings.HasPrefix(e.name, agentsName) {
 			w.cmd = exec.CommandContext(ctx, "unshare", "--net", t.bench, workerRole)
 		}
-		w.Experiment, w.Tree, w.Binary, w.Dir, w.Brief = e.name, t.name, t.concordat, filepath.Join(o.Dir, e.name+"-"+t.name), o.Brief || t.name != here
+		w.Experiment, w.Tree, w.Binary, w.Source = e.name, t.name, t.concordat, t.source
+		w.Dir, w.Brief = filepath.Join(o.Dir, e.name+"-"+t.name), o.Brief || t.name != here
 		w.cmd.Stderr, w.cmd.Cancel = os.Stderr, func() error { return w.cmd.Process.Signal(syscall.SIGTERM) }
 		w.in, w.out = must(w.cmd.StdinPipe()), json.NewDecoder(must(w.cmd.StdoutPipe()))
 		if err := w.cmd.Start(); err != nil {
@@ -131,7 +139,7 @@ func runWorker(ctx context.Context, _ []string) error {
 		check(os.Mkdir(b.Dir, 0o700))
 		check(os.Setenv("CONCORDAT_SIGNING_KEYS", rand.Text()+rand.Text())) // for all callers and services
 		defer b.turn(0)                                                     // hands the last figures over, and stops no process while another tree is measured
-		experiments[slices.IndexFunc(experiments, func(e experiment) bool { return e.name == b.Experiment })].run(ctx, b)
+		experimentsNamed(b.Experiment)[0].run(ctx, b)
 	})
 }
 

@@ -17,6 +17,7 @@
 --
 -- Cost: every branch runs begin_branch and mark_branch, so their usual path has only one query, the marker's INSERT. A
 -- branch checks what its statements name, and the settings that setup has listed. It does not search for more.
+-- 'make bench-branch' shows what a change costs.
 --
 -- Privileges: applications can read the names of the participants and the table concordat.setting, and have no other
 -- access to the tables of the schema concordat. The routines with SECURITY DEFINER use those tables for them. Each builds

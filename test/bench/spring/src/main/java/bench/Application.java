@@ -1,5 +1,8 @@
 package bench;
 
+import com.arjuna.ats.arjuna.common.ObjectStoreEnvironmentBean;
+import com.arjuna.ats.internal.arjuna.objectstore.jdbc.JDBCStore;
+import com.arjuna.common.internal.util.propertyservice.BeanPopulator;
 import com.zaxxer.hikari.HikariDataSource;
 import io.agroal.api.AgroalDataSource;
 import io.agroal.api.configuration.supplier.AgroalDataSourceConfigurationSupplier;
@@ -26,14 +29,31 @@ import org.springframework.stereotype.Service;
 import org.springframework.transaction.annotation.Transactional;
 import org.springframework.transaction.jta.JtaTransactionManager;
 
-/** Transfers between two databases, with the profile concordat or narayana. See narayana.go. */
+/** Transfers between two databases, with the profile concordat or narayana. See spring.go and application.go. */
 @SpringBootApplication
 public class Application {
-    @Value("${bench.threads}")
+    @Value("${bench.clients}")
     private int threads;
 
     public static void main(String[] args) {
+        String store = System.getProperty("bench.store");
+        if (store != null) {
+            useJdbcStore(store);
+        }
         SpringApplication.run(Application.class, args);
+    }
+
+    /** Makes Narayana keep its log in a database, where it survives the loss of the application's machine. */
+    private static void useJdbcStore(String url) {
+        HikariDataSource pool = new HikariDataSource();
+        pool.setJdbcUrl(url);
+        pool.setMaximumPoolSize(Integer.parseInt(System.getenv("BENCH_CLIENTS")));
+        pool.setAutoCommit(false); // Narayana commits itself
+
+        // The default store has the transaction log. Narayana's other two stores stay in files, and a commit does not use them.
+        var store = BeanPopulator.getDefaultInstance(ObjectStoreEnvironmentBean.class);
+        store.setObjectStoreType(JDBCStore.class.getName());
+        store.setJdbcDataSource(pool);
     }
 
     @Service
@@ -135,7 +155,8 @@ public class Application {
         }
         try {
             String[] accountAndReads = request.split(" ");
-            bank.transfer(Integer.parseInt(accountAndReads[0]), Integer.parseInt(accountAndReads[1]));
+            int reads = accountAndReads.length > 1 ? Integer.parseInt(accountAndReads[1]) : 0;
+            bank.transfer(Integer.parseInt(accountAndReads[0]), reads);
             return "committed";
         } catch (RuntimeException e) {
             e.printStackTrace();
