@@ -47,7 +47,7 @@ func WithIsolation(level sql.IsolationLevel) Option {
 func WithHold() Option { return func(o *caller.Options) { o.Hold = true } }
 
 // WithOnePhaseCommit lets a run that has used only one wrapped pool commit there directly, without a prepare and without
-// the cluster. That is several times as fast. It does not apply to a run that has started a call, has a payload, or has
+// the cluster. That is about twice as fast. It does not apply to a run that has started a call, has a payload, or has
 // [WithID]; those commit as always. [Result.OnePhase] tells which way a run has committed.
 //
 // Such a run is a local transaction, and gives up what the cluster's record provides:

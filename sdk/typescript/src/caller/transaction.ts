@@ -44,7 +44,7 @@ export interface TransactionOptions extends SubmitOptions {
   isolation?: IsolationLevel;
   /**
    * Lets a run that has used only one wrapped pool commit there directly, without a prepare and without the cluster. That
-   * is several times as fast. It does not apply to a run that has started a call, has a payload, or has the option `id`;
+   * is about twice as fast. It does not apply to a run that has started a call, has a payload, or has the option `id`;
    * those commit as always. `Result.onePhase` tells which way a run has committed.
    *
    * Such a run is a local transaction, and gives up what the cluster's record provides:

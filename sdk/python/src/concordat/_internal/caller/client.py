@@ -98,7 +98,7 @@ class Client:
             hold: Let services keep their database transactions open between calls. The function can then call one
                 service several times, and read its own writes. Parallel calls run one after the other.
             one_phase_commit: Let a run that has used only one engine or alias commit there directly, without a prepare
-                and without the cluster. That is several times as fast. A run that has started a call, has a payload or
+                and without the cluster. That is about twice as fast. A run that has started a call, has a payload or
                 has an ``id`` commits as always, and ``Result.one_phase`` tells which way it went. Such a run is a local
                 transaction, and gives up what the cluster's record provides: ``get``, the console and the list of lost
                 commits omit it; a former primary that still runs accepts it; and if the answer to its commit is lost,

@@ -157,7 +157,7 @@ public final class Transaction {
 
     /**
      * Lets a run that has used only one wrapped pool commit there directly, without a prepare and without the cluster.
-     * That is several times as fast. It does not apply to a run that has started a call, has a payload, or has a chosen
+     * That is about twice as fast. It does not apply to a run that has started a call, has a payload, or has a chosen
      * {@link #id}; those commit as always. {@link Result#onePhase} tells which way a run has committed. It is off by
      * default, and has no effect on a function that joins a run, or in test mode.
      *
