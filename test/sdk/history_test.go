@@ -232,6 +232,10 @@ func (w *listWorkload) transact() {
 	switch verdict(r) {
 	case "ok":
 		txn.Outcome, txn.Ops = history.Committed, p.opsWith(r.Results)
+		catchesErrors := p.reads == readNotFound || p.reads == readBehindAFailure // also those of an outage
+		if len(txn.Ops) < len(p.ops) && !catchesErrors {
+			w.t.Errorf("a read has no result, so a service has not run its script: %v has yielded %q", p, r.Results)
+		}
 		w.commits.Add(1)
 		for _, trait := range p.traits {
 			w.seen.add("committed " + trait)

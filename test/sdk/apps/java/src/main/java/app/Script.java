@@ -191,6 +191,7 @@ final class Script {
             throws Exception {
         InputStream readableOnce = new ByteArrayInputStream(body.getBytes(StandardCharsets.UTF_8));
         HttpRequest.Builder request = HttpRequest.newBuilder(URI.create(url))
+                .header("Content-Type", "application/json") // Without it, Express and FastAPI do not read the script.
                 .POST(
                         Concordat.isActive() && client instanceof ConcordatHttpClient
                                 ? BodyPublishers.ofInputStream(() -> readableOnce)
