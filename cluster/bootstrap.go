@@ -17,9 +17,10 @@ import (
 	"github.com/concordat-tx/concordat/cluster/internal/transport"
 )
 
-// A node with an empty data directory waits, and only Bootstrap creates a cluster (ADR 0047). It takes effect with
-// one write at the first of the peers: a cluster id, and the incarnation of every initial member. Each other
-// member fetches these from any peer that has them.
+// A node cannot tell its first start from the loss of its disk. If empty nodes created a cluster by themselves, two
+// lost disks would give a second cluster that knows no committed transaction. So a node with an empty data directory
+// waits, and only Bootstrap creates a cluster (ADR 0027). It takes effect with one write at the first of the peers:
+// a cluster id, and the incarnation of every initial member. Each other member fetches these from any peer that has them.
 
 const (
 	// askInterval is how often a waiting node asks its peers whether they belong to a cluster.

@@ -45,7 +45,7 @@ func fill(f *fixture, n int) {
 	}
 }
 
-// BenchmarkRetained reports the total memory per retained transaction. ADR 0025 has the figure.
+// BenchmarkRetained reports the total memory per retained transaction.
 func BenchmarkRetained(b *testing.B) {
 	var per float64
 	for b.Loop() {

@@ -7,7 +7,7 @@ import (
 	"github.com/concordat-tx/concordat/fsm/fsmpb"
 )
 
-// Quarantine records a claim of lost history that started no generation (ADR 0050). It is immutable once stored.
+// Quarantine records a claim of lost history that started no generation (ADR 0028). It is immutable once stored.
 type Quarantine struct {
 	// Claim describes what the participant reported.
 	Claim string

@@ -92,7 +92,7 @@ func TestBeginTotalPayload(t *testing.T) {
 	roundTrip(t, f.m)
 }
 
-// All commands of an entry are rejected if it is logged in a different term than proposed (ADR 0004).
+// All commands of an entry are rejected if it is logged in a different term than proposed.
 func TestEntryOfAnotherTermIsRejectedWhole(t *testing.T) {
 	f := newFixture(t)
 	a := f.advance("x", Preparing)

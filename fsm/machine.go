@@ -86,7 +86,8 @@ func (m *Machine) applyCommand(index, term, proposed uint64, c *fsmpb.Command) (
 		return m.applyEstablish(index, term, e), nil
 	}
 	if proposed != term {
-		// The command was proposed by an earlier leadership and delayed (ADR 0004).
+		// A goroutine of an earlier leadership can wake up late, and propose when its node leads again. Many commands
+		// name no attempt, so no other guard would reject them.
 		return rejection(KindWrongTerm, fmt.Sprintf("proposed in term %d, logged in term %d", proposed, term)), nil
 	}
 	switch k := c.GetKind().(type) {

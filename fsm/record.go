@@ -8,7 +8,7 @@ import (
 )
 
 // encodeTxn returns t as an encoded fsmpb.Txn, the form in which a finished transaction is retained. It appends the
-// fields itself, because building the message for proto.Marshal slows Apply by a fifth (ADR 0025).
+// fields itself, because building the message for proto.Marshal slows Apply by a fifth.
 func encodeTxn(t *Txn) string {
 	w := make(wire, 0, 256).text(1, t.ID).number(2, t.BeginIndex).text(3, t.Submitter).text(4, t.Run)
 	w = w.number(5, t.DecideIndex).number(6, t.FinishIndex).attempt(7, &t.Attempt).number(8, uint64(t.State))

@@ -20,7 +20,7 @@ import (
 )
 
 // A participant may be compromised, so a connection to a named participant bounds and escapes every response and
-// error (ADR 0050). Code above it may log and show them. Results, keys and values are data and stay unchanged.
+// error. Code above it may log and show them. Results, keys and values are data and stay unchanged.
 
 // MaxParticipantAlerts is the number of alerts that one participant can have.
 const MaxParticipantAlerts = 32

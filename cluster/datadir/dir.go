@@ -52,7 +52,7 @@ type Identity struct {
 	// InitialMembers are the nodes that the bootstrap has named. It is empty if this node has joined.
 	InitialMembers []InitialMember `json:"initial_members,omitempty"`
 	// Timeline is empty in a new cluster. Each restore and each recovery starts a log with a random timeline, which
-	// the nodes that join inherit. Nodes of different timelines refuse each other (ADR 0048).
+	// the nodes that join inherit. Nodes of different timelines refuse each other (ADR 0040).
 	Timeline string `json:"timeline,omitempty"`
 	// Replaces is the node that this one has joined to replace, if that has another id.
 	Replaces string `json:"replaces,omitempty"`
@@ -74,7 +74,8 @@ type InitialMember struct {
 func (i Identity) Waits() bool { return i.Joined == 0 && !i.Bootstrapped }
 
 // MemberID returns the id of a node in Raft: "n3" for an initial member, "n3#812" for one that joined at index
-// 812. A node that joins again under its old name is thus another member (ADR 0039).
+// 812. A node that joins again under its old name is thus another member. Otherwise a node that lags could count
+// the vote of the empty node as that of its predecessor, and be elected without committed entries.
 func MemberID(node string, joined uint64) string {
 	if joined == 0 {
 		return node

@@ -23,7 +23,8 @@ import (
 )
 
 // A setting is a flag that an environment variable or the configuration file can also set. The flag definitions
-// are the only schema (ADR 0037). These annotations of a flag complete it.
+// are the only schema, because a second one would repeat each flag's name, type, default and help. Viper is not used,
+// because it does not report where a value came from. These annotations of a flag complete the schema.
 const (
 	settingKey = "setting" // "true", "false" or "node"; without it, only the flags of daemons are settings
 	secretKey  = "secret"  // a pattern that matches the values that contain a secret

@@ -8,7 +8,7 @@ import (
 )
 
 // minHeapGoal is the heap size below which a server does not collect garbage. Its live heap is small compared
-// with its allocation rate: with the default GOGC, collections used 13 to 15% of the CPU (ADR 0024).
+// with its allocation rate: with the default GOGC, collections used 13 to 15% of the CPU.
 const minHeapGoal = 64 << 20
 
 // maxGCPercent caps the setting for a nearly empty heap.

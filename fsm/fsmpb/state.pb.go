@@ -897,7 +897,7 @@ func (x *Outcomes) GetOutcomes() []byte {
 type Record struct {
 	state    protoimpl.MessageState `protogen:"open.v1"`
 	Position uint64                 `protobuf:"varint,1,opt,name=position,proto3" json:"position,omitempty"`
-	// txn is an encoded Txn, which a node keeps as it is (ADR 0025).
+	// txn is an encoded Txn, which a node keeps as it is.
 	Txn           []byte `protobuf:"bytes,2,opt,name=txn,proto3" json:"txn,omitempty"`
 	Outcome       []byte `protobuf:"bytes,3,opt,name=outcome,proto3" json:"outcome,omitempty"`
 	unknownFields protoimpl.UnknownFields

@@ -31,7 +31,8 @@ type settleCall struct {
 	confirmed chan bool
 }
 
-// batcher groups the calls that arrive while earlier batches run. ADR 0022 has measurements.
+// batcher groups the calls that arrive while earlier batches run, so that they share round trips and syncs of the
+// WAL. It never waits for a batch to fill: that gained nothing.
 type batcher struct {
 	// run settles branches, keyed by id, and returns the ones it confirmed.
 	run      func(refs map[string]resource.Ref) (confirmed map[resource.Ref]bool)

@@ -32,7 +32,7 @@ type runningBranch struct {
 }
 
 // EndExpired ends the sessions of expired branches. It counts a timeout from the call that first sees the branch, so
-// that no branch has to read the clock (ADR 0056). After a restart or an outage, it asks how long the branch has run unseen.
+// that no branch has to read the clock. After a restart or an outage, it asks how long the branch has run unseen.
 func (s *store) EndExpired(ctx context.Context) (ended []uint64, err error) {
 	err = s.withControl(ctx, func(conn *pgx.Conn) (failed error) {
 		rows, _ := conn.Query(ctx, sqlRunning) // CollectRows returns the error

@@ -115,7 +115,7 @@ func (c *Credentials) configure(raw net.Conn, dialed bool, want Identity, protoc
 
 // admit applies the limit on handshakes, if the underlying connection is a limit.Conn. A client that offers the hash
 // of a root certificate is exempt, so that a flood from its address does not delay an election. Servers never
-// send that certificate. The hash grants nothing else (ADR 0038).
+// send that certificate. The hash grants nothing else.
 func (c *conn) admit(hello *tls.ClientHelloInfo) (completed func(), err error) {
 	for _, name := range hello.SupportedProtos {
 		if strings.HasPrefix(name, hashPrefix) && len(name) == len(c.own.announced[0]) && len(c.announced) < maxAnnounced {

@@ -13,7 +13,7 @@ import (
 )
 
 // A machine that dies closes no connection, so a try at it would wait until its deadline. But a slow try alone proves
-// nothing: a Submit may be waiting for a vote. So slow tries ask the servers (ADR 0071).
+// nothing: a Submit may be waiting for a vote. So slow tries ask the servers (ADR 0017).
 const (
 	slowAfter     = 500 * time.Millisecond // the detector then watches a try
 	probeInterval = 100 * time.Millisecond // between two probes on a connection

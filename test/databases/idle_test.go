@@ -10,7 +10,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// What the three agents of an idle database may cost it together (ADR 0075).
+// What the three agents of an idle database may cost it together.
 const (
 	requestsPerIdleSecond = 5.5
 	connectionsWhileIdle  = 4

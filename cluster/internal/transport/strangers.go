@@ -10,7 +10,7 @@ import (
 )
 
 // A certificate proves only a node's name. A removed node, a restored copy and a node of another cluster may all
-// have a valid one. This file decides what such a stranger may do, and remembers the refusals for an alert (ADR 0048).
+// have a valid one. This file decides what such a stranger may do, and remembers the refusals for an alert (ADR 0040).
 
 func (l *streamLayer) isMember(id string) bool { return slices.Contains(l.Members(), id) }
 

@@ -10,7 +10,7 @@ import (
 )
 
 // No Raft connection starts or ends at a node that waits for its cluster (datadir.Identity.Waits), and no peer
-// records it. Its handshakes end in a refusal, and only tell each side who the other is (ADR 0047).
+// records it. Its handshakes end in a refusal, and only tell each side who the other is.
 
 // Answer is what a peer tells a waiting node.
 type Answer struct {

@@ -30,11 +30,11 @@ const (
 	alertEndpoint    = "stale_endpoint"    // another process has answered at an endpoint for longer than AlertAfter
 	alertLost        = "lost_decision"     // the decision of a transaction may have been lost with the history (ADR 0028)
 	alertHistory     = "history_lost"      // a participant has recorded more than the log has, and no operator has acknowledged it
-	alertQuarantined = "quarantined"       // a participant has claimed that a second time (ADR 0050)
+	alertQuarantined = "quarantined"       // a participant has claimed that a second time
 	alertSplit       = "split"             // a marker contradicts the log, and no operator has acknowledged it
 	alertLostCommits = "lost_commits"      // a database has lost commits, or the cluster cannot tell (F6)
 	alertAmbiguous   = "ambiguous_primary" // an operator must choose the server of a database (F3)
-	alertOutage      = "outage"            // most interactive transactions of a caller fail before their commit (ADR 0073)
+	alertOutage      = "outage"            // most interactive transactions of a caller fail before their commit
 )
 
 // Severities has the severity of each of a leader's alerts.

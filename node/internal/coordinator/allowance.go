@@ -24,7 +24,7 @@ const (
 	refusalEvery, refusalBurst = time.Millisecond, 10_000
 )
 
-// allowance limits how fast one participant can fill the Raft log and the log of this process (ADR 0050).
+// allowance limits how fast one participant, which may be compromised, can fill the Raft log and the log of this process.
 type allowance struct {
 	changes, lines, refusals *rate.Limiter
 	dropped                  atomic.Int64 // lines since the last one that was written

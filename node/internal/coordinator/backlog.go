@@ -18,9 +18,9 @@ import (
 // maxSettleBatch limits the decisions of one SettleBatch, as the protocol does.
 const maxSettleBatch = 1000
 
-// backlog holds the records that an earlier leader has decided (ADR 0058). They have no transaction, which would cost more
-// than their delivery. Each branch is tried once, in a batch. If all are done, the record is finished. In every other case
-// it gets a driver, which sends the decision again and handles errors, heuristic outcomes and retries.
+// backlog holds the records that an earlier leader has decided. There can be 100,000, and creating a transaction for each
+// would cost more than their delivery. So each branch is tried once, in a batch. If all are done, the record is finished.
+// In every other case it gets a driver, which sends the decision again and handles errors, heuristic outcomes and retries.
 type backlog struct {
 	branches map[string][]backlogBranch // by participant; until startResumed
 	priorAge time.Duration              // of its oldest record when the leadership began

@@ -20,7 +20,9 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-// This file handles the ids and the prepared branches whose outcome the log does not know (ADR 0049).
+// This file handles the ids and the prepared branches whose outcome the log does not know (ADR 0028). The
+// leader settles such branches for the operator, and logs the decision first. If the operator called each participant,
+// nothing would keep two of them from getting opposite decisions.
 
 // listTimeout limits one ListPrepared, so that a silent participant does not hold up an answer.
 const listTimeout = time.Second
@@ -155,7 +157,7 @@ func MayHaveCommitted(id string, rec *fsm.Txn) *rpc.Error {
 
 // lossClaimed reports whether a participant that the caller may use says that the log is incomplete: it is quarantined,
 // or follows a newer generation. These nodes have begun no generation for that, so no since shows that an id is new.
-// Other callers are not affected (ADR 0050).
+// The claim may be false, so it does not affect other callers.
 func (l *Leadership) lossClaimed(ctx context.Context) bool {
 	return slices.ContainsFunc(l.registered(), func(p *fsm.Participant) bool {
 		return (p.Quarantine != nil || l.client(p.Name).superseded.Load()) && access.CallerOf(ctx).SeesParticipant(p.Name)

@@ -13,7 +13,9 @@ import (
 )
 
 // If every interactive transaction fails before its Submit, the log shows nothing, and the cluster looks idle. So the
-// leader compares the faults in the reports with the commits, and raises an alert when the faults prevail (ADR 0073).
+// leader compares the faults in the reports with the commits, and raises an alert when the faults prevail.
+// It counts by how many the faults lead. Their share in a window of time would show an outage late, because failing
+// transactions are often slow.
 //
 // A caller can forge reports. So each source has its own count, which nobody else's reports can change, and the alert
 // names the source. A source is a caller or, for abandoned runs, the participant whose agent has found them.

@@ -37,7 +37,7 @@ const (
 	// idleStandbyRest is how long the rounds of probes skip an endpoint of an idle database that is not in use. With
 	// checkIdleEvery, it must stay below the 5 s for which an agent believes DescribeRequest.standby.
 	idleStandbyRest = 3500 * time.Millisecond
-	// busyFor is how long a participant counts as busy after a call about a branch (ADR 0075).
+	// busyFor is how long a participant counts as busy after a call about a branch.
 	busyFor = 2 * time.Second
 	// maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.
 	maxDownBytes = 1 << 10

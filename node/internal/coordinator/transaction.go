@@ -19,9 +19,10 @@ const shareDelay = 20 * time.Millisecond
 // transaction is an unfinished transaction at the leader. It feeds events to its twophase.Driver, executes the
 // resulting effects, and lets callers wait for the outcome.
 //
-// It has no goroutine of its own (ADR 0019). The goroutine that posts an event (a response, an applied command, a
-// timer, a client request) handles it too, unless another one is already handling events. That goroutine is the
-// handler. It never blocks.
+// It has no goroutine of its own: a new leader may resume 100,000 transactions, and so many goroutines would starve
+// Raft until it loses its lease. The goroutine that posts an event (a response, an applied command, a timer, a client
+// request) handles it too, unless another one is already handling events. That goroutine is the handler. It must
+// never block, because it may be the one that reads a stream or runs the proposer's callbacks.
 //
 // All that changes is in handler, shared and queue, each of which has one rule for access. The other fields are set
 // before the driver starts.

@@ -3,7 +3,7 @@ package twophase
 import "github.com/concordat-tx/concordat/fsm"
 
 // Reach is what the leader knows about a participant. A branch is prepared after those with a higher Reach have voted,
-// so that it holds no locks while the transaction waits for a participant that is down (ADR 0058).
+// so that it holds no locks while the transaction waits for a participant that is down.
 type Reach uint8
 
 // The values of Reach.

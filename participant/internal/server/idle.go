@@ -9,7 +9,7 @@ import (
 )
 
 // The background loops of an agent send its database some twenty statements a second. A server may have hundreds of
-// databases, most of them without any transaction, so the loops wait while their database is idle (ADR 0075). Then
+// databases, most of them without any transaction, so the loops wait while their database is idle. Then
 // only pingLoop runs, and wakes them when it finds a branch.
 
 const (

@@ -87,7 +87,7 @@ type Store struct {
 	mu   sync.Mutex                         // guards held and records
 	held map[string]resource.PreparedBranch // the durably prepared branches, by id
 	// records has the id of every record, with its contents or nil. A branch reads its record four times, and Pebble
-	// would search all its levels for an absent one (ADR 0033).
+	// would search all its levels for an absent one.
 	records map[string]*Record
 
 	finishedMu    sync.Mutex // guards finishedAfter

@@ -16,7 +16,7 @@ import (
 )
 
 // Field numbers from calls.proto. Frames are encoded by hand so that a message is serialized once, directly into
-// its frame, and decoded in place. The generated code would make a call a quarter more expensive (ADR 0015).
+// its frame, and decoded in place. The generated code would make a call a quarter more expensive.
 const (
 	frameItems protowire.Number = 1 // CallFrame.calls, AnswerFrame.answers
 
