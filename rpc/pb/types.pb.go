@@ -533,9 +533,7 @@ func (x *Reason) GetMessage() string {
 // Alert is a condition that needs an operator's attention. It is listed while the condition holds.
 type Alert struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The kind of alert. Nodes raise undelivered, preparing, needs_operator, stale_endpoint, lost_decision,
-	// disk_reserve, history_lost, quarantined, split, outage, lost_commits, ambiguous_primary, stranger, join and agent.
-	// Participants raise in_doubt, settle, forgotten, mismatch, generation and nodes. Both raise certificate.
+	// The kind of alert, such as "undelivered". docs/operate/runbook.md describes each.
 	Name     string         `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	Severity Alert_Severity `protobuf:"varint,2,opt,name=severity,proto3,enum=concordat.v1.Alert_Severity" json:"severity,omitempty"`
 	// The origin: "cluster", "node/ID" or "participant/NAME".
@@ -543,7 +541,7 @@ type Alert struct {
 	// The affected participant, if any.
 	Participant string                 `protobuf:"bytes,4,opt,name=participant,proto3" json:"participant,omitempty"`
 	StartsAt    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=starts_at,json=startsAt,proto3" json:"starts_at,omitempty"`
-	// A one-line description of the problem.
+	// A one-line description of the problem and its cause.
 	Summary string `protobuf:"bytes,7,opt,name=summary,proto3" json:"summary,omitempty"`
 	// The recommended action.
 	Action string `protobuf:"bytes,8,opt,name=action,proto3" json:"action,omitempty"`

@@ -156,7 +156,7 @@ func TestForgottenSubmittedBranch(t *testing.T) {
 				restore()
 				env.acceptIfAsked("bank")
 				elapse(time.Minute)
-				calledOperator := env.logs.count("error", "lost_commits")+env.logs.count("error", "forgotten") > 0
+				calledOperator := env.logs.count("error", "lost_commits")+env.logs.count("error", "lost_decision") > 0
 				if state() != want || calledOperator != (outcome == pb.Outcome_COMMIT) {
 					t.Errorf("the branch is %s; an operator was called: %t", state(), calledOperator)
 				}

@@ -305,7 +305,7 @@ func TestAnswersOfALiar(t *testing.T) {
 		}
 		l.describes(func(d *pb.DescribeResponse) {
 			d.Alerts = []*pb.Alert{{
-				Name: "forgotten", Source: "cluster", Participant: "seats", Summary: long, Action: long,
+				Name: "lost_decision", Source: "cluster", Participant: "seats", Summary: long, Action: long,
 				Transactions: []string{forgery, "t"}, StartsAt: &timestamppb.Timestamp{Seconds: math.MaxInt64},
 			}}
 			for i := range 100 {

@@ -4,6 +4,7 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -88,8 +89,8 @@ func TestNodesRestoredFromOlderCopies(t *testing.T) {
 					payments.start()
 				}
 				named := func() bool {
-					name := payments.alertAbout("doubt").GetName()
-					return name == "generation" || name == "forgotten"
+					a := payments.alertAbout("doubt")
+					return a.GetName() == "lost_decision" && strings.Contains(a.GetSummary(), "; cause ")
 				}
 				env.waitUntil("an alert names the branch", named)
 				lost := func() []string { return env.alert("lost_decision", "payments").GetTransactions() }

@@ -153,13 +153,13 @@ groups:
           action: Run 'concordat alerts list' for the participant, and follow the runbook.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quarantined
       - alert: concordat_lost_decision
-        expr: max by (cluster) (concordat_alerts{kind="lost_decision"}) > 0
+        expr: max by (cluster) (concordat_alerts{kind="lost_decision"} > 0 or concordat_participant_alerts{kind="lost_decision"} > 0)
         for: 30s
         labels: {severity: critical}
         annotations:
           summary: Cluster {{ $labels.cluster }} no longer knows the decisions of prepared branches.
           description: They keep their locks until an operator decides them.
-          action: List them with 'concordat participants census --needs-operator', find out whether each has committed, and follow the runbook.
+          action: Run 'concordat alerts list' for the cause and 'concordat participants census --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
       - alert: concordat_split
         expr: max by (cluster) (concordat_alerts{kind="split"}) > 0
@@ -221,23 +221,15 @@ groups:
           description: The leader did not decide it within --alert-after. The Raft log may not be accepting entries.
           action: Check the leader's log and the log sync latency. Use 'concordat tx abort ID' to abort a transaction that is waiting for votes.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#preparing
+      # The counter also shows a branch that was settled by hand in an attempt that has restarted, which no record keeps.
       - alert: concordat_needs_operator
-        expr: max by (cluster) (concordat_state_needs_operator) and on (cluster) concordat_alerts{kind="needs_operator"} > 0
-        for: 30s
+        expr: max by (cluster) (concordat_alerts{kind="needs_operator"}) > 0 or sum by (cluster) (increase(concordat_heuristic_total[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: Cluster {{ $labels.cluster }} has transactions that need manual resolution.
-          description: '{{ $value }} transactions have branches that were settled heuristically or given up. Their participants may be inconsistent.'
-          action: List them with 'concordat tx list --needs-operator', check and repair the data, then run 'concordat tx resolve ID --acknowledge'.
+          summary: Cluster {{ $labels.cluster }} has transactions that may be applied only in part.
+          description: A branch was given up, is missing, or was settled against the decision.
+          action: List them with 'concordat tx list --needs-operator', and see the cause with 'concordat tx explain ID'. Repair the data, then run 'concordat tx resolve ID --acknowledge'.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#needs_operator
-      - alert: concordat_heuristic
-        expr: sum by (cluster, participant) (increase(concordat_heuristic_total[10m])) > 0
-        labels: {severity: critical}
-        annotations:
-          summary: Participant {{ $labels.participant }} reported a heuristic outcome.
-          description: Cluster {{ $labels.cluster }} found a branch that is missing or was settled contrary to the decision.
-          action: Find the transaction with 'concordat tx list --needs-operator'. Determine how the branch was settled and repair the data.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#heuristic
       - alert: concordat_fault_aborts
         expr: concordat:fault_aborts:ratio_rate5m > 0.05
         for: 10m
@@ -341,33 +333,6 @@ groups:
           description: It knows their decisions, and keeps retrying. Meanwhile they keep their locks.
           action: Run 'concordat alerts list' for the error, and fix its cause.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#settle
-      - alert: concordat_generation
-        expr: max by (cluster, participant) (concordat_participant_alerts{kind="generation"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches from before a restore of the cluster.
-          description: They keep their locks until an operator decides them.
-          action: List them with 'concordat participants census --needs-operator', find out whether each has committed, and follow the runbook.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#generation
-      - alert: concordat_forgotten
-        expr: max by (cluster, participant) (concordat_participant_alerts{kind="forgotten"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches of which the cluster has no record.
-          description: They keep their locks until an operator decides them.
-          action: List them with 'concordat participants census --needs-operator', find out whether each has committed, and follow the runbook.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#forgotten
-      - alert: concordat_mismatch
-        expr: max by (cluster, participant) (concordat_participant_alerts{kind="mismatch"}) > 0
-        for: 30s
-        labels: {severity: critical}
-        annotations:
-          summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} has branches that differ from the record of the cluster.
-          description: They keep their locks until an operator decides them.
-          action: Check whether the participant was renamed, or runs on the data of another.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#mismatch
       - alert: concordat_nodes
         expr: max by (cluster, participant) (concordat_participant_alerts{kind="nodes"}) > 0
         for: 30s

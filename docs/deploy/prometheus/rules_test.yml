@@ -126,16 +126,16 @@ tests:
       - {series: 'concordat_heuristic_total{cluster="c", node="n1", participant="seats", settled="COMMITTED"}', values: '0x8 1x40'}
       - {series: 'concordat_participant_reachable{cluster="c", node="n1", participant="seats"}', values: '1x8 0x20'}
     alert_rule_test:
-      - {eval_time: 1m45s, alertname: concordat_heuristic}
+      - {eval_time: 1m45s, alertname: concordat_needs_operator}
       - eval_time: 2m30s
-        alertname: concordat_heuristic
-        exp_alerts:
-          - exp_labels: {severity: critical, cluster: c, participant: seats}
+        alertname: concordat_needs_operator
+        exp_alerts: &needs_operator
+          - exp_labels: {severity: critical, cluster: c}
             exp_annotations:
-              summary: Participant seats reported a heuristic outcome.
-              description: Cluster c found a branch that is missing or was settled contrary to the decision.
-              action: Find the transaction with 'concordat tx list --needs-operator'. Determine how the branch was settled and repair the data.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#heuristic
+              summary: Cluster c has transactions that may be applied only in part.
+              description: A branch was given up, is missing, or was settled against the decision.
+              action: List them with 'concordat tx list --needs-operator', and see the cause with 'concordat tx explain ID'. Repair the data, then run 'concordat tx resolve ID --acknowledge'.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#needs_operator
       - {eval_time: 2m, alertname: concordat_participant_unreachable}
       - eval_time: 4m
         alertname: concordat_participant_unreachable
@@ -146,6 +146,27 @@ tests:
               description: The leader has been unable to reach it for 30 s. Its new transactions time out, and decisions cannot be delivered.
               action: Start the participant or fix the network. Pending decisions are delivered as soon as it responds.
               runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
+
+  - name: several signs of one problem page once
+    interval: 1m
+    input_series:
+      - {series: 'concordat_heuristic_total{cluster="c", node="n1", participant="seats", settled="COMMITTED"}', values: '0 1x30'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="needs_operator"}', values: '0 1x30'}
+      - {series: 'concordat_participant_alerts{cluster="c", participant="seats", kind="lost_decision"}', values: '0 1x30'}
+      - {series: 'concordat_alerts{cluster="c", node="n1", kind="lost_decision"}', values: '0x10 1x20'}
+    alert_rule_test:
+      - {eval_time: 5m, alertname: concordat_needs_operator, exp_alerts: *needs_operator}
+      - {eval_time: 20m, alertname: concordat_needs_operator, exp_alerts: *needs_operator}
+      - eval_time: 5m
+        alertname: concordat_lost_decision
+        exp_alerts: &lost_decision
+          - exp_labels: {severity: critical, cluster: c}
+            exp_annotations:
+              summary: Cluster c no longer knows the decisions of prepared branches.
+              description: They keep their locks until an operator decides them.
+              action: Run 'concordat alerts list' for the cause and 'concordat participants census --needs-operator' for the branches. Find out whether each has committed, and follow the runbook.
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#lost_decision
+      - {eval_time: 20m, alertname: concordat_lost_decision, exp_alerts: *lost_decision}
 
   - name: lost commits, stranded branch and foreign prepared transaction
     interval: 1m

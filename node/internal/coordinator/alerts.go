@@ -226,7 +226,7 @@ func (c condition) alert(key alertKey, after string) *pb.Alert {
 		a.Action = "compare its data with the other participants' data, repair any difference, then run 'concordat tx resolve " +
 			a.Transactions[0] + " --acknowledge'"
 	case key.name == alertLost:
-		a.Summary = "transactions are undecided in the restored log, but the lost history may have decided them"
+		a.Summary = "the cluster does not know the decisions of transactions; cause undecided: the restored log has none, but the lost history may have had them"
 		a.Action = "for each, " + decideByHand("ID")
 	case key.participant == "":
 		a.Summary = "transactions could not be decided for over " + after + " although every vote is in"

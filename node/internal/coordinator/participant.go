@@ -309,10 +309,10 @@ func (p *participantClient) probe(ctx context.Context, e endpoint) (err error) {
 // errNoNodes is the problem of an endpoint that answers probes and nothing else.
 var errNoNodes error = rpc.Errorf(rpc.ReasonNotReady, "reaches none of its --nodes")
 
-// raised returns the participant's first alert with one of the names, or nil.
-func raised(d *pb.DescribeResponse, names ...string) *pb.Alert {
+// raised returns the participant's alert of that name, or nil.
+func raised(d *pb.DescribeResponse, name string) *pb.Alert {
 	for _, a := range d.GetAlerts() {
-		if slices.Contains(names, a.GetName()) {
+		if a.GetName() == name {
 			return a
 		}
 	}
@@ -344,7 +344,7 @@ func (p *participantClient) identify(d *pb.DescribeResponse) error {
 		return rpc.Errorf(rpc.ReasonWrongIncarnation, "has other data (incarnation %s) than the registered ones (%s): an operator must accept them",
 			d.GetIncarnation(), r.Incarnation)
 	}
-	p.lostBranches.Store(raised(d, "generation", "forgotten"))
+	p.lostBranches.Store(raised(d, alertLost))
 	return p.l.compareHistory(p.name, d)
 }
 

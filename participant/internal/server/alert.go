@@ -24,22 +24,18 @@ import (
 
 // Alert kinds, used as the gauge's label.
 const (
-	alertInDoubt     = "in_doubt"    // prepared longer than AlertAfter
-	alertSettle      = "settle"      // decided, but failing to settle for longer than AlertAfter
-	alertForgotten   = "forgotten"   // prepared, and the cluster has forgotten the transaction
-	alertMismatch    = "mismatch"    // prepared, and the cluster has a different digest
-	alertGeneration  = "generation"  // prepared under an older generation of the cluster
-	alertCertificate = "certificate" // it expires soon, or its file cannot be reloaded
-	alertNodes       = "nodes"       // a leader calls, but the participant has reached no node since its start
+	alertInDoubt     = "in_doubt"      // prepared longer than AlertAfter
+	alertSettle      = "settle"        // decided, but failing to settle for longer than AlertAfter
+	alertLost        = "lost_decision" // prepared, and the cluster does not know the decision; see lostCauses
+	alertCertificate = "certificate"   // it expires soon, or its file cannot be reloaded
+	alertNodes       = "nodes"         // a leader calls, but the participant has reached no node since its start
 )
 
 // alertTexts describe each kind and its remedy. The summary follows the participant's name.
 var alertTexts = map[string]struct{ summary, action string }{
 	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach, and no alert lost_commits for it"},
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
-	alertForgotten:   {" has prepared branches of transactions that the cluster has forgotten", settleByHand},
-	alertMismatch:    {" has prepared branches whose content differs from the cluster's record", settleByHand},
-	alertGeneration:  {" has prepared branches of an older generation of the cluster", settleByHand},
+	alertLost:        {" has prepared branches whose decision the cluster does not know", settleByHand},
 	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster members' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},
 }
@@ -47,15 +43,36 @@ var alertTexts = map[string]struct{ summary, action string }{
 const settleByHand = "they stay prepared, and may have committed at other participants: list them all with 'concordat participants census NAME --needs-operator', " +
 	"find out how each was decided, and run 'concordat tx resolve ID' with --commit or --abort"
 
-// Log messages of the alerts that both submitted branches and application branches have.
-const (
-	logInDoubt    = "a prepared branch has received no decision: check that the cluster has a leader that this process can reach"
-	logSettle     = "a decided branch cannot be settled and is being retried: fix the cause of the error"
-	logGeneration = "a prepared branch belongs to an older generation of the cluster: it stays prepared until an operator settles it"
+// A condition is what starts an alert.
+type condition struct {
+	kind    string
+	message string // for the log
+	cause   string // only for alertLost: a key of lostCauses
+}
+
+// The conditions of branches.
+var (
+	noDecision   = condition{kind: alertInDoubt, message: "a prepared branch has received no decision: check that the cluster has a leader that this process can reach"}
+	cannotSettle = condition{kind: alertSettle, message: "a decided branch cannot be settled and is being retried: fix the cause of the error"}
+
+	lostGeneration = lostDecision("generation")
+	lostForgotten  = lostDecision("forgotten")
+	lostMismatch   = lostDecision("mismatch")
 )
 
+// lostCauses says why the cluster may not know the decision of a branch. The remedy is the same, so they share an alert.
+var lostCauses = map[string]string{
+	"generation": "the cluster was restored or recovered after the prepare",
+	"forgotten":  "the cluster has no record of the transaction",
+	"mismatch":   "the cluster's record has different content, as when a participant was renamed or runs on the data of another",
+}
+
+func lostDecision(cause string) condition {
+	return condition{kind: alertLost, cause: cause, message: "a branch stays prepared until an operator settles it: " + lostCauses[cause]}
+}
+
 // branchAlerts are the kinds that resolve when the branch is settled.
-var branchAlerts = []string{alertInDoubt, alertForgotten, alertMismatch, alertGeneration}
+var branchAlerts = []string{alertInDoubt, alertLost}
 
 // alerts tracks the conditions that need an operator. It logs their start and end per transaction. The webhook
 // and Describe get one aggregated alert per kind.
@@ -71,6 +88,7 @@ type alerts struct {
 
 type alertedBranch struct {
 	ref    resource.Ref // zero for alertNodes and alertCertificate; see alertRef for an application branch
+	cause  string       // of its condition
 	since  time.Time
 	failed uint64
 	err    string // from the latest call
@@ -100,31 +118,40 @@ func newAlerts(name string, log hclog.Logger, m *metrics, doubt *inDoubtSet) *al
 	return a
 }
 
-// raise starts an alert, unless it is already active.
-func (a *alerts) raise(kind string, ref resource.Ref, message string, args ...any) {
+// raise starts an alert, unless it is already active with the same cause.
+func (a *alerts) raise(c condition, ref resource.Ref, args ...any) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.raiseLocked(kind, ref, message, args...)
+	a.raiseLocked(c, ref, args...)
 }
 
 // raiseIfPrepared is raise for the branchAlerts. If the branch has left the in-doubt set since the caller saw it,
 // nothing would resolve the alert.
-func (a *alerts) raiseIfPrepared(kind string, ref resource.Ref, message string, args ...any) {
+func (a *alerts) raiseIfPrepared(c condition, ref resource.Ref, args ...any) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if len(a.doubt.list(ref.ID, "")) > 0 {
-		a.raiseLocked(kind, ref, message, args...)
+		a.raiseLocked(c, ref, args...)
 	}
 }
 
-func (a *alerts) raiseLocked(kind string, ref resource.Ref, message string, args ...any) {
-	if a.active[kind][ref.ID] != nil {
+func (a *alerts) raiseLocked(c condition, ref resource.Ref, args ...any) {
+	switch b := a.active[c.kind][ref.ID]; {
+	case b == nil:
+		a.active[c.kind][ref.ID] = &alertedBranch{ref: ref, cause: c.cause, since: time.Now()}
+		a.gauge.WithLabelValues(c.kind).Inc()
+	case b.cause == c.cause:
 		return
+	default:
+		b.cause = c.cause
 	}
-	a.active[kind][ref.ID] = &alertedBranch{ref: ref, since: time.Now()}
-	a.gauge.WithLabelValues(kind).Inc()
+
+	named := []any{"alert", c.kind}
+	if c.cause != "" {
+		named = append(named, "cause", c.cause)
+	}
 	_, fields := transactionOf(ref)
-	a.log.Error(message, slices.Concat([]any{"alert", kind}, fields, args)...)
+	a.log.Error(c.message, slices.Concat(named, fields, args)...)
 }
 
 // recordFailures sets the number of failed calls and the latest error of an active alert.
@@ -154,7 +181,7 @@ func (a *alerts) resolve(ref resource.Ref, kinds ...string) {
 func (a *alerts) watchCredentials(ctx context.Context, c *auth.Credentials) {
 	for c != nil && retry.Sleep(ctx, time.Second) == nil {
 		if err := c.Problem(); err != nil {
-			a.raise(alertCertificate, resource.Ref{}, "the participant needs new credentials", "error", err)
+			a.raise(condition{kind: alertCertificate, message: "the participant needs new credentials"}, resource.Ref{}, "error", err)
 			a.recordFailures(alertCertificate, resource.Ref{}, 0, err)
 		} else {
 			a.resolve(resource.Ref{}, alertCertificate)
@@ -175,7 +202,7 @@ func (a *alerts) list() (list []*pb.Alert) {
 		})
 		alert := &pb.Alert{
 			Name: kind, Severity: pb.Alert_CRITICAL, Source: "participant/" + a.name, Participant: a.name, Count: uint64(len(branches)),
-			Summary: "participant " + a.name + text.summary, Action: strings.ReplaceAll(text.action, "NAME", a.name),
+			Summary: "participant " + a.name + text.summary + describeCauses(branches), Action: strings.ReplaceAll(text.action, "NAME", a.name),
 		}
 		if err := branches[0].err; err != "" {
 			alert.Summary += ": " + err
@@ -198,4 +225,14 @@ func (a *alerts) list() (list []*pb.Alert) {
 		list = append(list, alert)
 	}
 	return list
+}
+
+// describeCauses returns the end of an alert's summary: each cause that the branches have, or "" if they have none.
+func describeCauses(branches []*alertedBranch) (text string) {
+	for _, cause := range slices.Sorted(maps.Keys(lostCauses)) {
+		if slices.ContainsFunc(branches, func(b *alertedBranch) bool { return b.cause == cause }) {
+			text += "; cause " + cause + ": " + lostCauses[cause]
+		}
+	}
+	return text
 }

@@ -373,8 +373,9 @@ func TestBranchesFromBeforeARestoreWaitForAnOperator(t *testing.T) {
 		a.lost.put(lost, true)
 		advance(2 * time.Minute)
 		a.wantPrepared("without an operator", lost, kept, refused)
-		a.wantAlerts("generation", 2, 0)
-		a.wantAlerts("forgotten", 1, 0)
+		a.wantAlerts("lost_decision", 3, 0)
+		a.wantCause("generation", 2)
+		a.wantCause("forgotten", 1)
 		a.wantAlerts("in_doubt", 0, 0)
 		a.wantAlerts("settle", 0, 0)
 		a.add(branchOf("d", 1))
@@ -384,8 +385,7 @@ func TestBranchesFromBeforeARestoreWaitForAnOperator(t *testing.T) {
 		}
 		a.settle(decide(lost, pb.Outcome_COMMIT), decide(kept, pb.Outcome_ABORT), decide(refused, pb.Outcome_ABORT))
 		advance(time.Second)
-		a.wantAlerts("generation", 2, 2)
-		a.wantAlerts("forgotten", 1, 1)
+		a.wantAlerts("lost_decision", 3, 3)
 	})
 }
 

@@ -290,6 +290,12 @@ func (f *fixture) wantAlerts(kind string, started, resolved int) {
 	f.wantMetric(float64(started-resolved), "alerts", "kind="+kind)
 }
 
+// wantCause checks how many branches have started the alert lost_decision with the cause.
+func (f *fixture) wantCause(cause string, branches int) {
+	f.Helper()
+	want(f, "lost decisions with the cause "+cause, f.log.lines("ERROR", "alert=lost_decision cause="+cause), branches)
+}
+
 // logBuffer collects log output from several goroutines.
 type logBuffer struct {
 	mu  sync.Mutex

@@ -40,7 +40,7 @@ func (s *Server) inquireLoop(ctx context.Context) {
 		}
 		s.inquire(ctx)
 		for ref, age := range s.doubt.overdue(time.Now(), s.cfg.AlertAfter, s.isSettling) {
-			s.alerts.raiseIfPrepared(alertInDoubt, ref, logInDoubt, "elapsed", age)
+			s.alerts.raiseIfPrepared(noDecision, ref, "elapsed", age)
 		}
 	}
 }
@@ -94,8 +94,8 @@ func (s *Server) inquire(ctx context.Context) {
 		}
 		// The restored log may lack the transaction, so the cluster's answer would be unreliable (P14).
 		s.doubt.postpone(ref, operatorDelay, true)
-		s.alerts.resolve(ref, alertInDoubt, alertForgotten) // superseded by the alert below
-		s.alerts.raiseIfPrepared(alertGeneration, ref, logGeneration)
+		s.alerts.resolve(ref, alertInDoubt) // superseded by the alert below
+		s.alerts.raiseIfPrepared(lostGeneration, ref)
 	}
 	reached := len(refs) > 0 && !s.mayBeAtPoint(ctx)
 	for batch := range slices.Chunk(refs, maxBatch) {
@@ -132,13 +132,11 @@ func (s *Server) handleAnswer(ref resource.Ref, answer pb.BranchOutcome_Answer) 
 	case pb.BranchOutcome_FORGOTTEN:
 		delay, alerted = operatorDelay, true
 		s.alerts.resolve(ref, alertInDoubt)
-		s.alerts.raiseIfPrepared(alertForgotten, ref,
-			"a prepared branch belongs to a transaction that the cluster has forgotten: it stays prepared until an operator settles it")
+		s.alerts.raiseIfPrepared(lostForgotten, ref)
 	case pb.BranchOutcome_MISMATCH:
 		delay, alerted = operatorDelay, true
 		s.alerts.resolve(ref, alertInDoubt)
-		s.alerts.raiseIfPrepared(alertMismatch, ref,
-			"the content of a prepared branch differs from the cluster's record: it stays prepared until an operator settles it")
+		s.alerts.raiseIfPrepared(lostMismatch, ref)
 	}
 	s.doubt.postpone(ref, delay-rand.N(delay/4), alerted) // jitter only shortens the delay
 }

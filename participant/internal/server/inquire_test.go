@@ -81,19 +81,20 @@ func TestInquiryDelay(t *testing.T) {
 
 // A branch that the cluster cannot settle stays prepared and raises one alert, which a decision resolves.
 func TestKeptBranches(t *testing.T) {
-	for kind, answer := range map[string]pb.BranchOutcome_Answer{"forgotten": pb.BranchOutcome_FORGOTTEN, "mismatch": pb.BranchOutcome_MISMATCH} {
-		subtest(t, kind, func(f *fixture) {
+	for cause, answer := range map[string]pb.BranchOutcome_Answer{"forgotten": pb.BranchOutcome_FORGOTTEN, "mismatch": pb.BranchOutcome_MISMATCH} {
+		subtest(t, cause, func(f *fixture) {
 			f.open()
 			f.answer(nth(1), answer)
 			f.mustPrepare(nth(1))
 			advance(25 * time.Second)
 			wantRange(f, "inquiries", f.leader.calls.Load(), 1, 2)
 			f.wantKey(1, 0, true)
-			f.wantAlerts(kind, 1, 0)
+			f.wantAlerts("lost_decision", 1, 0)
+			f.wantCause(cause, 1)
 			advance(time.Minute)
 			f.wantAlerts("in_doubt", 0, 0) // it would blame the connection although the cluster has answered
 			f.mustSettle(f.rollback(nth(1)))
-			f.wantAlerts(kind, 1, 1)
+			f.wantAlerts("lost_decision", 1, 1)
 		})
 	}
 }
@@ -142,10 +143,11 @@ func TestOlderGeneration(t *testing.T) {
 		f.must(err)
 		f.answer(nth(1), answerAbort)
 		advance(2 * time.Second)
-		f.wantAlerts("generation", 2, 0)
+		f.wantAlerts("lost_decision", 2, 0)
+		f.wantCause("generation", 2)
 		f.wantKey(1, 0, true)
 		f.mustSettle(f.server.Commit(f.Context(), &pb.CommitRequest{Fence: req.Fence, Branch: nth(1).Proto("p")}))
-		f.wantAlerts("generation", 2, 1)
+		f.wantAlerts("lost_decision", 2, 1)
 	})
 }
 
@@ -166,12 +168,12 @@ func (l hookedLogger) Error(message string, args ...any) {
 
 // Two branches are due for an alert, and both are settled while the first alert starts. Nothing would resolve the second.
 func TestSettledBranchRaisesNoAlert(t *testing.T) {
-	for kind, answer := range map[string]pb.BranchOutcome_Answer{
+	for name, answer := range map[string]pb.BranchOutcome_Answer{
 		"in_doubt": answerWait, "generation": answerWait, "forgotten": pb.BranchOutcome_FORGOTTEN, "mismatch": pb.BranchOutcome_MISMATCH,
 	} {
-		subtest(t, kind, func(f *fixture) {
+		subtest(t, name, func(f *fixture) {
 			last := f.prepareRequest(nth(2))
-			if kind == "generation" {
+			if name == "generation" {
 				last.Fence.Generation = 2
 			}
 			f.cfg.Logger = hookedLogger{f.cfg.Logger, sync.OnceFunc(func() {
@@ -194,6 +196,10 @@ func TestSettledBranchRaisesNoAlert(t *testing.T) {
 			f.answer(nth(1), answer)
 			f.answer(nth(2), answer)
 			advance(time.Minute)
+			kind := "lost_decision"
+			if name == "in_doubt" {
+				kind = name
+			}
 			f.wantAlerts(kind, 1, 1)
 		})
 	}

@@ -105,7 +105,8 @@ func (s *Server) followOffers(ctx context.Context) {
 		if s.cfg.Guard == nil || !s.cfg.Guard.LacksPolicy() {
 			s.alerts.resolve(resource.Ref{}, alertNodes)
 		} else if !first.IsZero() && time.Since(first) >= cutOffAfter {
-			s.alerts.raise(alertNodes, resource.Ref{}, "a leader calls, but none of the configured nodes responds: correct --nodes", "nodes", s.cfg.Cluster.Nodes())
+			s.alerts.raise(condition{kind: alertNodes, message: "a leader calls, but none of the configured nodes responds: correct --nodes"},
+				resource.Ref{}, "nodes", s.cfg.Cluster.Nodes())
 		}
 	}
 }

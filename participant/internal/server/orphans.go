@@ -150,7 +150,7 @@ func (s *Server) searchOrphans(ctx context.Context, db sqldb.ApplicationDatabase
 	}
 	due, gone := s.apps.update(listed, time.Now())
 	for _, b := range gone {
-		s.alerts.resolve(alertRef(b), alertInDoubt, alertSettle, alertForgotten, alertGeneration)
+		s.alerts.resolve(alertRef(b), alertInDoubt, alertSettle, alertLost)
 	}
 	for batch := range slices.Chunk(due, maxBatch) {
 		if err := s.inquireApplications(ctx, db, batch); err != nil {
@@ -242,28 +242,28 @@ func (s *Server) alertApplications() {
 	generation := s.fence.binding.Load().Generation
 	for _, b := range s.apps.list() {
 		ref, age := alertRef(b.Branch), time.Since(b.since)
-		var kind, message string
+		var c condition
 		switch {
 		case !b.decided.IsZero() && time.Since(b.decided) >= s.cfg.AlertAfter:
-			kind, message = alertSettle, logSettle
+			c = cannotSettle
 		case b.lost && b.Generation < generation:
-			kind, message = alertGeneration, logGeneration
-		case b.lost:
-			kind, message = alertForgotten, "a prepared branch is older than a restore, and the cluster has no record of its run: it stays prepared until an operator settles it"
+			c = lostGeneration
+		case b.lost: // it is older than a restore of its database
+			c = lostForgotten
 		case !b.decided.IsZero():
 			s.alerts.resolve(ref, alertInDoubt)
 			continue
 		case age >= b.Timeout+s.cfg.AlertAfter: // until its timeout, the run may still be working
-			kind, message = alertInDoubt, logInDoubt
+			c = noDecision
 		default:
 			continue
 		}
-		s.alerts.resolve(ref, slices.DeleteFunc([]string{alertInDoubt, alertSettle, alertForgotten, alertGeneration}, func(k string) bool { return k == kind })...)
-		if b.err == nil || b.lost && kind != alertSettle {
-			s.alerts.raise(kind, ref, message, "elapsed", age)
+		s.alerts.resolve(ref, slices.DeleteFunc([]string{alertInDoubt, alertSettle, alertLost}, func(k string) bool { return k == c.kind })...)
+		if b.err == nil || b.lost && c != cannotSettle {
+			s.alerts.raise(c, ref, "elapsed", age)
 		} else {
-			s.alerts.raise(kind, ref, message, "elapsed", age, "error", b.err)
-			s.alerts.recordFailures(kind, ref, b.failures, b.err)
+			s.alerts.raise(c, ref, "elapsed", age, "error", b.err)
+			s.alerts.recordFailures(c.kind, ref, b.failures, b.err)
 		}
 	}
 }

@@ -245,7 +245,7 @@ func (s *Server) keepSettling(ref resource.Ref, d decision, delay time.Duration)
 		}
 		err = cmp.Or(errors.Unwrap(err), err) // strip the wrapper that settle adds for the leader
 		if time.Since(start) >= s.cfg.AlertAfter {
-			s.alerts.raise(alertSettle, ref, logSettle, "decision", d.String(), "elapsed", time.Since(start), "error", err)
+			s.alerts.raise(cannotSettle, ref, "decision", d.String(), "elapsed", time.Since(start), "error", err)
 			s.alerts.recordFailures(alertSettle, ref, failed, err)
 		}
 		s.metrics.retries.WithLabelValues(d.String()).Inc()
