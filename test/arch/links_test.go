@@ -20,6 +20,8 @@ var (
 	notInSlug = regexp.MustCompile(`[^\pL\pN _-]`)
 	// namedPage matches a page in a comment, a message, a path of a test, or a URL of this repository.
 	namedPage = regexp.MustCompile(`(?:^|[^\w/]/?|/concordat/blob/main/)(docs/[\w./-]+\.md(?:#[\w-]+)?)`)
+	// citedRecord matches the citation of a decision record, also if a comment wraps before its number.
+	citedRecord = regexp.MustCompile(`\bADRs?[\s/*#-]+(\d{4})\b`)
 )
 
 // links returns the relative links of a page, as paths from the root with their anchors.
@@ -90,6 +92,36 @@ func TestLinks(t *testing.T) {
 	} {
 		if found := broken(&bad); len(found) != 1 || !strings.Contains(found[0], "gone") {
 			t.Errorf("in %q the check finds %q", bad.text, found)
+		}
+	}
+}
+
+// A comment cites a decision record by its number, so TestLinks does not notice when that record is deleted.
+func TestLinksToDecisionRecords(t *testing.T) {
+	all, exists := sources(t), map[string]bool{}
+	for _, s := range all {
+		if path.Dir(s.path) == "docs/adr" {
+			number, _, _ := strings.Cut(path.Base(s.path), "-")
+			exists[number] = true
+		}
+	}
+	missing := func(text string) (numbers []string) {
+		for _, m := range citedRecord.FindAllStringSubmatch(text, -1) {
+			if !exists[m[1]] {
+				numbers = append(numbers, m[1])
+			}
+		}
+		return numbers
+	}
+	for _, s := range all {
+		for _, number := range missing(s.text) {
+			t.Errorf("%s: ADR %s does not exist: cite a record in docs/adr, or give the reason in place", s.path, number)
+		}
+	}
+	const adr = "ADR" // so that this file does not cite the missing record
+	for _, bad := range []string{adr + " 0002 and " + adr + " 0001", "// see " + adr + "\n// 0001"} {
+		if found := missing(bad); !slices.Equal(found, []string{"0001"}) {
+			t.Errorf("in %q the check finds %q", bad, found)
 		}
 	}
 }
