@@ -1,7 +1,9 @@
 // Package schema installs, upgrades and removes Concordat's tables and routines in a SQL database. It is not public:
 // its API may change in any release. It has what PostgreSQL (pgschema) and MariaDB and MySQL (myschema) share.
 //
-// Only an administrator's command changes a schema. Agents check it, and refuse one that does not fit.
+// Only an administrator's command changes a schema. Agents check it, and refuse one that does not fit. If they
+// installed it themselves, a wrong DSN would change a production database, and an old agent would put old routines back.
+// The application's migration tool must not install it either, because the application would own code that the agent runs.
 //
 // To change the schema after a release, add a file to the directory migrations, also if only a routine changes.
 // The file ends by recording its number, and the oldest version whose agents still work. A released migration is never

@@ -3,5 +3,9 @@
 //
 // Package auth verifies certificates; the grants, tokens and revocations are in the replicated state (fsm.Policy). One
 // table says which role may call each method. Nodes and participants install the interceptors of a Guard, which applies
-// it, so handlers only filter their responses. See docs/operate/security.md.
+// it, so handlers only filter their responses. A check in a handler would be easy to forget, whereas a method without
+// a row is denied. See docs/operate/security.md.
+//
+// A call may pass the HTTP gateway or a follower. Neither has a client's rights, and both name the original caller.
+// So a hop that loses the caller is denied, and cannot lend its own identity.
 package access

@@ -102,6 +102,9 @@ type Signed struct {
 }
 
 // Sign returns the header for one call with this HTTP method. There must be a key.
+//
+// The signature omits the URL and the body, because gateways rewrite them. It covers the method, so that a header
+// which a gateway has copied to a subrequest, usually a GET, is not valid there.
 func (keys Keys) Sign(method string, run Run) Signed {
 	text := fmt.Sprintf("%s:%s;timeout=%s;lock-timeout=%s;expires=%d;call=%s",
 		run.ID, run.Run, Millis(run.Timeout), Millis(run.LockTimeout), run.Expires.UnixMilli(), Random(16))
