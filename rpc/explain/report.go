@@ -3,6 +3,7 @@ package explain
 import (
 	"context"
 	"fmt"
+	"slices"
 	"strings"
 	"time"
 
@@ -25,6 +26,8 @@ type Interactive struct {
 	Retries     uint32    `json:"retries"`
 	Failure     string    `json:"failure,omitempty"`     // Why the latest failed run failed, such as DEADLOCK, or why the cluster aborted it.
 	Participant string    `json:"participant,omitempty"` // Where that happened.
+
+	Participants []string `json:"participants,omitempty"` // Its databases and other participants. After a rollback: those where it had prepared work, or failed.
 }
 
 // ListInteractive returns recent interactive transactions, newest first, and whether the limit has left some out.
@@ -42,12 +45,15 @@ func interactiveOf(t *pb.ReportedTransaction) Interactive {
 	out := Interactive{
 		ID: t.GetId(), State: Unknown, Name: r.GetName(), Caller: t.GetCaller(), Ended: t.GetEndedAt().AsTime(),
 		Seconds: r.GetDuration().AsDuration().Seconds(), Retries: r.GetRetries(),
-		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(),
+		Failure: EnumName(r.GetFailure().String(), "FAILURE_"), Participant: r.GetParticipant(), Participants: t.GetParticipants(),
 	}
 
 	switch {
 	case !t.GetLogged():
 		out.State = RolledBack
+		if failedAt := out.Participant; failedAt != "" && !slices.Contains(out.Participants, failedAt) {
+			out.Participants = slices.Sorted(slices.Values(append([]string{failedAt}, out.Participants...)))
+		}
 	case t.GetOutcome() == pb.Outcome_COMMIT:
 		out.State = StateName(pb.State_STATE_COMMITTED)
 	case t.GetOutcome() == pb.Outcome_ABORT:
@@ -70,9 +76,10 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 	},
 	pb.Report_APPLICATION_ERROR: {
 		"an error of the application",
-		"The transaction's function returned an error or threw an exception. The cluster is not told the message: look in the application's log. " +
-			"To find it there by this id, log the id inside the function, in the caller or a service: it is CurrentID in Go, " +
-			"currentId in Java and TypeScript, and current_id in Python. A traceback of Python shows it too.",
+		"The transaction's function returned an error or threw an exception, for example because a service had declined a request. " +
+			"Concordat is not told the message, which may contain personal data: look in the application's log. " +
+			"To find it there by this id, log the id in the caller or a service: it is CurrentID in Go, " +
+			"currentId in Java and TypeScript, and current_id in Python.",
 	},
 	pb.Report_DEADLOCK: {
 		"a deadlock",
@@ -159,7 +166,8 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 		e.Advice = nil
 	case isRolledBack:
 		e.State = RolledBack
-		e.Summary = "its caller reports that it rolled back because of " + cause + "."
+		e.Summary = "its caller reports that it rolled back because of " + cause + "." +
+			IfSet(" The work that it had prepared in %s is undone.", strings.Join(t.GetParticipants(), ", "))
 		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id is still free")
 		e.Advice = nil
 	case e.State == Unknown && len(e.PreparedAt) == 0:

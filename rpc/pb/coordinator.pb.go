@@ -968,7 +968,7 @@ type ListReportsRequest struct {
 	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
 	// Only transactions that rolled back or were retried.
 	Failed bool `protobuf:"varint,2,opt,name=failed,proto3" json:"failed,omitempty"`
-	// Only transactions that failed at this participant, or submitted a branch of it.
+	// Only transactions that failed at this participant, or have it in participants.
 	Participant string `protobuf:"bytes,3,opt,name=participant,proto3" json:"participant,omitempty"`
 	// 1 to 1,000; 0 means 100.
 	Limit         uint32 `protobuf:"varint,4,opt,name=limit,proto3" json:"limit,omitempty"`
@@ -1100,7 +1100,10 @@ type ReportedTransaction struct {
 	Logged bool    `protobuf:"varint,5,opt,name=logged,proto3" json:"logged,omitempty"`
 	Report *Report `protobuf:"bytes,6,opt,name=report,proto3" json:"report,omitempty"`
 	// Why the cluster aborted the transaction, if it did. The message is left out.
-	Reason        *Reason `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	Reason *Reason `protobuf:"bytes,7,opt,name=reason,proto3" json:"reason,omitempty"`
+	// The participants of its branches, sorted. For a rollback before the Submit: those whose receipts the caller has
+	// released. Work that was never prepared has no receipt, and so is not listed.
+	Participants  []string `protobuf:"bytes,8,rep,name=participants,proto3" json:"participants,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1180,6 +1183,13 @@ func (x *ReportedTransaction) GetReport() *Report {
 func (x *ReportedTransaction) GetReason() *Reason {
 	if x != nil {
 		return x.Reason
+	}
+	return nil
+}
+
+func (x *ReportedTransaction) GetParticipants() []string {
+	if x != nil {
+		return x.Participants
 	}
 	return nil
 }
@@ -4574,7 +4584,7 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\x05limit\x18\x04 \x01(\rR\x05limit\"p\n" +
 	"\x13ListReportsResponse\x12E\n" +
 	"\ftransactions\x18\x01 \x03(\v2!.concordat.v1.ReportedTransactionR\ftransactions\x12\x12\n" +
-	"\x04more\x18\x02 \x01(\bR\x04more\"\x99\x02\n" +
+	"\x04more\x18\x02 \x01(\bR\x04more\"\xbd\x02\n" +
 	"\x13ReportedTransaction\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06caller\x18\x02 \x01(\tR\x06caller\x125\n" +
@@ -4582,7 +4592,8 @@ const file_concordat_v1_coordinator_proto_rawDesc = "" +
 	"\aoutcome\x18\x04 \x01(\x0e2\x15.concordat.v1.OutcomeR\aoutcome\x12\x16\n" +
 	"\x06logged\x18\x05 \x01(\bR\x06logged\x12,\n" +
 	"\x06report\x18\x06 \x01(\v2\x14.concordat.v1.ReportR\x06report\x12,\n" +
-	"\x06reason\x18\a \x01(\v2\x14.concordat.v1.ReasonR\x06reason\"2\n" +
+	"\x06reason\x18\a \x01(\v2\x14.concordat.v1.ReasonR\x06reason\x12\"\n" +
+	"\fparticipants\x18\b \x03(\tR\fparticipants\"2\n" +
 	"\n" +
 	"GetRequest\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x14\n" +

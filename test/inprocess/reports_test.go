@@ -88,6 +88,51 @@ func TestReports(t *testing.T) {
 	})
 }
 
+// A report names no databases. The leader knows them from the receipts in the Submit or the Release.
+func TestReportsNameTheirDatabases(t *testing.T) {
+	t.Parallel()
+	inVirtualTime(t, func(t *testing.T) {
+		env := newApplicationEnv(t, options{})
+		caller, declined := env.coordinator(0), &pb.Report{Failure: pb.Report_APPLICATION_ERROR}
+		release := func(id string, participants ...string) {
+			run := env.begin(id, participants...).request()
+			_, err := caller.Release(env.ctx(), &pb.ReleaseRequest{Id: id, Run: run.GetRun(), Since: run.Since, Receipts: run.GetReceipts()})
+			env.must(err)
+		}
+		want := func(id, summary string, participants ...string) {
+			t.Helper()
+			e, err := explain.Transaction(env.ctx(), env.client, id, false)
+			env.must(err)
+			if !slices.Equal(e.Interactive.Participants, participants) || !strings.HasSuffix(e.Summary, summary) {
+				t.Errorf("%s has the participants %q and the summary %q; want %q and %q", id, e.Interactive.Participants, e.Summary, participants, summary)
+			}
+		}
+
+		env.step("a commit has those of its branches", func() {
+			req := env.begin("committed", "shop", "bank").request()
+			req.Report = &pb.Report{}
+			env.mustCommit(req)
+			want("committed", "", "bank", "shop")
+		})
+		env.step("a rollback has those of its own Release, and the one at which it failed", func() {
+			release("declined", "shop", "bank")
+			release("deadlock", "shop")
+			env.must(env.report(caller, "declined", declined))
+			env.must(env.report(caller, "deadlock", &pb.Report{Failure: pb.Report_DEADLOCK, Participant: "bank"}))
+			env.must(env.report(caller, "unprepared", declined))
+
+			want("declined", "an error of the application. The work that it had prepared in bank, shop is undone.", "bank", "shop")
+			want("deadlock", "a deadlock at bank. The work that it had prepared in shop is undone.", "bank", "shop")
+			want("unprepared", "an error of the application.")
+		})
+		env.step("the Release of another caller does not count", func() {
+			release("web-1", "bank")
+			env.must(env.report(env.tenant("web", 0), "web-1", declined))
+			want("web-1", "an error of the application.")
+		})
+	})
+}
+
 // A caller that dies sends no report.
 func TestAbandonedRunsAreListed(t *testing.T) {
 	t.Parallel()

@@ -66,6 +66,20 @@ var reportCases = []Case{
 		accepted := c.ToNode(requests[0])
 		c.Check(accepted != nil && accepted.Status == 200, "the node does not accept the report: %v", accepted)
 	}},
+	{Name: "L14/the cluster can name the databases of a rollback", Once: true, Run: func(c *C) {
+		p := proxy(c, nil)
+		spy, sent := c.Spy()
+		p.transaction(spy, c.Call(c.Row("a").Add(1)), Fail(500)).Fails("other")
+
+		var list struct {
+			Transactions []struct{ Participants []string }
+		}
+		eventually.Within(c, *Free, "the cluster has the report", func() bool {
+			response := c.ToNode(&Message{Method: "GET", Path: "/v1/reports?id=" + sent(1)[0].ID})
+			return response != nil && json.Unmarshal(response.Body, &list) == nil && len(list.Transactions) > 0
+		})
+		c.Check(slices.Equal(list.Transactions[0].Participants, c.A.Participants[:1]), "the report is listed as %+v", list)
+	}},
 	{Name: "L14/the kind and the place of a failure pass through services", Once: true, Run: func(c *C) {
 		for failure, kind := range map[string]string{
 			"conflict": "OTHER_CONFLICT", "conflict deadlock": "DEADLOCK", "conflict lock-timeout": "LOCK_TIMEOUT",

@@ -171,12 +171,15 @@ func (l *Leadership) Release(ctx context.Context, req *pb.ReleaseRequest) (pb.Ou
 		return OutcomeOf(rec.State), nil
 	}
 
+	var rolledBack []string
 	for _, a := range l.usableReceipts(ctx, req) {
 		if d, _ := l.decisionOf(a.participant, a.Branch, nil, refusal); d != nil {
 			d.Traceparent = tracing.FromContext(ctx).Traceparent()
 			l.rollBackReleased(access.CallerOf(ctx).String(), a.participant, d)
+			rolledBack = append(rolledBack, a.participant)
 		}
 	}
+	l.noteRelease(access.CallerOf(ctx), id, rolledBack)
 
 	if refusal == fsm.RefusedCertain {
 		return pb.Outcome_ABORT, nil

@@ -87,8 +87,8 @@ func (o *outages) committed(r *reported) {
 	}
 
 	sources := []string{r.caller}
-	for _, p := range r.participants {
-		sources = append(sources, sourceOfParticipant(p.name))
+	for _, name := range r.participants {
+		sources = append(sources, sourceOfParticipant(name))
 	}
 	for _, source := range sources {
 		if s := o.streaks[source]; s != nil {

@@ -76,3 +76,18 @@ func (r *recent[T]) find(limit int, match func(T) bool) (found []T) {
 	}
 	return found
 }
+
+// newest returns the newest value of one caller that matches, or the zero value.
+func (r *recent[T]) newest(caller string, match func(T) bool) (none T) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
+	if own := r.callers[caller]; own != nil {
+		for i := len(own.values) - 1; i >= 0; i-- {
+			if value := own.values[(own.oldest+i)%len(own.values)]; match(value) {
+				return value
+			}
+		}
+	}
+	return none
+}

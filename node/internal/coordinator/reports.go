@@ -34,6 +34,7 @@ const (
 // reports holds the latest reports.
 type reports struct {
 	rolledBack, retried, committed recent[*reported] // by caller
+	released                       recent[release]   // by caller
 
 	abandoned  recent[*reported] // by the participant whose agent has found the run
 	abandoning sync.Mutex        // makes it one step to look for a run in abandoned, and to add it
@@ -42,7 +43,7 @@ type reports struct {
 func newReports() *reports {
 	r := &reports{}
 	r.rolledBack.perCaller, r.retried.perCaller, r.committed.perCaller = keptRollbacks, keptRetries, keptCommits
-	r.abandoned.perCaller = keptRollbacks
+	r.abandoned.perCaller, r.released.perCaller = keptRollbacks, keptRollbacks
 	return r
 }
 
@@ -81,10 +82,29 @@ type reported struct {
 	endedAt    time.Time
 	run        string // set only if the run was abandoned; its caller is unknown then
 
+	participants []string // unsorted, and with repetitions
+
 	// The remaining fields are set only if the transaction was submitted.
-	outcome      pb.Outcome
-	reason       *pb.Reason
-	participants []*participantClient
+	outcome pb.Outcome
+	reason  *pb.Reason
+}
+
+// release says where a run had prepared work when its caller gave it up. A report does not name these databases, but
+// the Release that comes just before it has their receipts.
+type release struct {
+	id           string
+	participants []string
+}
+
+// noteRelease remembers the participants of a released run for its report. It ignores names that are not registered.
+func (l *Leadership) noteRelease(caller *access.Caller, id string, participants []string) {
+	r := release{id: id}
+	for _, name := range participants {
+		if p := l.participant(name); p != nil {
+			r.participants = append(r.participants, p.Name)
+		}
+	}
+	l.reports.released.add(caller.String(), r)
 }
 
 // cleanReport returns the valid parts of a report. The result has a bounded size, and is safe to print on a terminal.
@@ -122,6 +142,8 @@ func (l *Leadership) ReportRollback(caller *access.Caller, id string, report *pb
 	}
 
 	r := &reported{id: id, caller: caller.String(), report: l.cleanReport(caller, report), endedAt: time.Now()}
+	r.participants = l.reports.released.newest(r.caller, func(run release) bool { return run.id == id }).participants
+
 	l.noteFailureAt(caller, r.report.GetParticipant())
 	l.reports.rolledBack.add(r.caller, r)
 	l.reportCounts.addRollback(r.report.GetFailure())
@@ -153,7 +175,11 @@ func (l *Leadership) reportDecision(t *transaction, rec *fsm.Txn) {
 		return
 	}
 
-	r := &reported{id: t.id, caller: t.submitter, report: t.report, endedAt: time.Now(), outcome: OutcomeOf(rec.State), participants: t.participants}
+	r := &reported{id: t.id, caller: t.submitter, report: t.report, endedAt: time.Now(), outcome: OutcomeOf(rec.State)}
+	r.participants = make([]string, len(t.participants))
+	for i, p := range t.participants {
+		r.participants[i] = p.name
+	}
 	if rec.Reason != nil {
 		r.reason = &pb.Reason{Code: pb.Reason_Code(rec.Reason.Code), Participant: rec.Reason.Participant}
 	}
@@ -189,6 +215,7 @@ func (l *Leadership) ListReports(caller *access.Caller, req *pb.ListReportsReque
 		outcome, logged := l.outcomeOfReport(r)
 		out.Transactions = append(out.Transactions, &pb.ReportedTransaction{
 			Id: r.id, Caller: r.caller, EndedAt: timestamppb.New(r.endedAt), Outcome: outcome, Logged: logged, Report: r.report, Reason: r.reason,
+			Participants: r.participantsFor(caller),
 		})
 	}
 	return out
@@ -210,7 +237,13 @@ func (r *reported) matches(req *pb.ListReportsRequest) bool {
 		return false
 	}
 	name := req.GetParticipant()
-	return name == "" || name == r.report.GetParticipant() || slices.ContainsFunc(r.participants, func(p *participantClient) bool { return p.name == name })
+	return name == "" || name == r.report.GetParticipant() || slices.Contains(r.participants, name)
+}
+
+// participantsFor returns the participants that the caller may see, sorted, and each once.
+func (r *reported) participantsFor(caller *access.Caller) []string {
+	names := slices.Compact(slices.Sorted(slices.Values(r.participants)))
+	return slices.DeleteFunc(names, func(name string) bool { return !caller.SeesParticipant(name) })
 }
 
 // outcomeOfReport returns the outcome to show with r. A rollback leaves its id free, so the log may have the id by
