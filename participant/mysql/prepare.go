@@ -157,9 +157,9 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 	ctx, cancel := context.WithCancel(ctx) // closes rows that the Work left open
 	defer cancel()
 	stop := m.limitLockWaits(ctx, s.raw.session)
-	s.raw.startWork(m.checkStatement)
+	s.raw.guard.startWork(m.checkStatement)
 	result, err := m.options.Work(ctx, s.conn, w)
-	failed := s.raw.endWork()
+	failed := s.raw.guard.endWork()
 	if _, aborted := errors.AsType[*resource.Refusal](err); !aborted && errorNumber(err) == 0 {
 		err = errors.Join(err, failed)
 	}

@@ -103,8 +103,8 @@ func (s *session) abandon() {
 	if s.destroyed {
 		return
 	}
-	_ = s.raw.endWork()              // the Work may have panicked
-	if s.raw.unfinished.Load() > 0 { // the next statement would fail or wait
+	_ = s.raw.guard.endWork() // the Work may have panicked
+	if s.raw.guard.isBusy() { // the next statement would fail or wait
 		s.kill()
 		return
 	}
