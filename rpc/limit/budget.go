@@ -73,6 +73,9 @@ func (s *Share) Add(n int) {
 	}
 }
 
+// Touch marks s as used, so that its owner's other shares are evicted first.
+func (s *Share) Touch() { s.Add(0) }
+
 // Release returns s to its Budget. It reports false if s was already released or evicted.
 func (s *Share) Release() bool {
 	s.budget.mu.Lock()

@@ -43,7 +43,7 @@ type Conn struct {
 	share         *Share
 	authenticated bool
 	reused        bool // it has carried an HTTP request
-	charged       int  // in addition to silentBytes, while anonymous
+	estimate      int  // bytes of memory in addition to silentBytes; it counts only while the connection is anonymous
 }
 
 // Track adds an anonymous connection.
@@ -77,18 +77,21 @@ func (c *Conn) Read(p []byte) (int, error) {
 	if n > 0 {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		c.charge(max(c.charged, handshakeBytes) + 2*n)
+		c.recordUse(max(c.estimate, handshakeBytes) + 2*n)
 	}
 	return n, err
 }
 
-// charge marks c as used and, while it is anonymous, sets c.charged.
-func (c *Conn) charge(bytes int) {
-	if c.authenticated {
-		bytes = c.charged
+// recordUse makes c the last of its owner's connections to be evicted, and takes a new estimate of its memory.
+// c.mu must be held.
+func (c *Conn) recordUse(estimate int) {
+	if c.authenticated { // this budget counts connections, not bytes
+		c.share.Touch()
+		return
 	}
-	c.share.Add(bytes - c.charged)
-	c.charged = bytes
+
+	c.share.Add(estimate - c.estimate)
+	c.estimate = estimate
 }
 
 // Close closes the connection, unless it was already closed or evicted.

@@ -37,7 +37,7 @@ func HTTPServer(h http.Handler) *http.Server {
 func (c *Conn) nextRequest() (reusedAnonymous bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.charge(min(c.charged, handshakeBytes+MaxHeaderBytes)) // earlier requests no longer use memory
+	c.recordUse(min(c.estimate, handshakeBytes+MaxHeaderBytes)) // earlier requests no longer use memory
 	reusedAnonymous, c.reused = c.reused && !c.authenticated, true
 	return reusedAnonymous
 }
