@@ -100,7 +100,7 @@ type manager struct {
 	sessions     sessions
 	known        sqlbranch.PreparedSet // under their current attempts
 	transactions transactionList
-	unsafeTables unsafeTables
+	unsafe       unsafeCache
 	target       sqlbranch.Target
 	finished     sqlbranch.Cursor
 	firstSeen    firstSeen

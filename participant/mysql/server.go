@@ -103,7 +103,7 @@ func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
 		return nil, err
 	}
 	defer s.destroy()
-	if err := m.refreshUnsafeTables(ctx, s); err != nil {
+	if err := m.refreshUnsafeObjects(ctx, s); err != nil {
 		return nil, err
 	}
 	if m.allowsSQL {
@@ -111,7 +111,7 @@ func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
 			return nil, err
 		}
 	}
-	unsafe := *m.unsafeTables.names.Load()
+	unsafe := m.unsafe.objects.Load().tables
 	findings.Check(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
 		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")
 	return findings, nil

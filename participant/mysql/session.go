@@ -49,7 +49,7 @@ func (m *manager) start(ctx context.Context, branch resource.Ref) (*session, err
 	if err != nil {
 		return nil, err
 	}
-	if err := m.refreshUnsafeTables(ctx, s); err != nil { // before anything is locked
+	if err := m.refreshUnsafeObjects(ctx, s); err != nil { // before anything is locked
 		s.destroy()
 		return nil, err
 	}

@@ -35,6 +35,7 @@ func TestErrorsAreVotes(t *testing.T) {
 		"CREATE VIEW oldview AS SELECT * FROM oldlog",
 		"CREATE TABLE traced (id INT PRIMARY KEY) ENGINE=InnoDB",
 		"CREATE TRIGGER trace AFTER INSERT ON traced FOR EACH ROW INSERT INTO oldlog VALUES ('x')",
+		"CREATE PROCEDURE note() INSERT INTO oldview VALUES ('x')",
 		"CREATE PROCEDURE sneaky() BEGIN INSERT INTO acct VALUES ('eve', 1); COMMIT; END")
 	m := open(t, Options{DSN: dsn})
 	debit := plain("UPDATE acct SET balance = balance - 1 WHERE id = 'ann'")
@@ -62,6 +63,7 @@ func TestErrorsAreVotes(t *testing.T) {
 		"MyISAM":             {plain("INSERT INTO oldlog VALUES ('x')"), pb.Reason_UNSUPPORTED, "has the engine MyISAM"},
 		"MyISAM in a view":   {plain("INSERT INTO `oldview` VALUES ('x')"), pb.Reason_UNSUPPORTED, "has the engine MyISAM"},
 		"MyISAM by trigger":  {plain("INSERT INTO traced VALUES (1)"), pb.Reason_UNSUPPORTED, "has the engine MyISAM"},
+		"MyISAM in a call":   {plain("CALL note()"), pb.Reason_UNSUPPORTED, "has the engine MyISAM"},
 		"too large a result": {plain("SELECT REPEAT('x', 70000)"), pb.Reason_INVALID, "at most 65536 bytes"},
 		"another's tables":   {plain("SELECT * FROM mysql.user"), pb.Reason_FAILED, "1142"},
 	} {
@@ -76,6 +78,29 @@ func TestErrorsAreVotes(t *testing.T) {
 		t.Errorf("ann has %d, the MyISAM table %d rows, %v", ann, rows, err)
 	}
 	mustHold(t, m)
+}
+
+// Only the table is refused. A column, a string or a table of another database may have its name.
+func TestTheNameOfAMyISAMTableIsFree(t *testing.T) {
+	t.Parallel()
+	dsn, db := newDatabase(t)
+	otherDSN, other := newDatabase(t)
+	mustExec(t, other, "CREATE TABLE orders (id INT) ENGINE=MyISAM")
+	mustExec(t, mariaDB.Admin(), "GRANT INSERT ON "+databaseOf(otherDSN)+".orders TO "+databaseOf(dsn)+"@'127.0.0.1'")
+	mustExec(t, db,
+		"CREATE TABLE log (line TEXT) ENGINE=MyISAM",
+		"CREATE TABLE orders (id INT PRIMARY KEY, log TEXT) ENGINE=InnoDB",
+		"CREATE TRIGGER trimmed BEFORE INSERT ON orders FOR EACH ROW SET NEW.log = TRIM(NEW.log)",
+		"CREATE VIEW notes AS SELECT id, log FROM orders")
+	m := open(t, Options{DSN: dsn})
+
+	mustAbort(t, m, next(plain("INSERT INTO "+databaseOf(otherDSN)+".orders VALUES (1)")), pb.Reason_UNSUPPORTED, "has the engine MyISAM")
+	mustRun(t, m, next(plain("INSERT INTO orders (id, log) VALUES (1, ' see the ')"), plain("UPDATE notes SET log = CONCAT(log, ' log')")))
+
+	var text string
+	if err := db.QueryRow("SELECT log FROM orders").Scan(&text); err != nil || text != "see the log" {
+		t.Errorf("the column has %q, %v", text, err)
+	}
 }
 
 // A read-only server, as during a failover, causes a transient error instead of a vote.
