@@ -33,13 +33,27 @@ export class LocalBranch implements SharedConnection {
 
   /** Ends the local transactions that are still open, and records a failure if the branch must not commit. */
   async endWork(): Promise<void> {
-    for (const session of this.sessions) await session.abandonTransaction().catch(() => {}); // sets `lost`
+    const rollbackError = await this.#abandonTransactions();
 
-    const { lost, hasEarlierCalls } = this.branch;
+    // An earlier statement may have lost the branch too, and the application may have caught that error.
+    const lost = this.branch.lost ?? rollbackError;
     const { failures } = this.turns;
     if (!lost || failures.failure) return;
 
-    if (hasEarlierCalls) failures.failConflict("lost-hold", lost);
+    if (this.branch.hasEarlierCalls) failures.failConflict("lost-hold", lost);
     else failures.fail("rollback-only", "a branch cannot commit", { cause: lost });
+  }
+
+  /** Rolls back the open transaction of every session, also after an error. Returns the first error. */
+  async #abandonTransactions(): Promise<Error | undefined> {
+    let firstError: Error | undefined;
+    for (const session of this.sessions) {
+      try {
+        await session.abandonTransaction();
+      } catch (error) {
+        firstError ??= error as Error;
+      }
+    }
+    return firstError;
   }
 }
