@@ -175,8 +175,9 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
     const unlock = this.#usedSessionLocks ? ["SELECT pg_catalog.pg_advisory_unlock_all()"] : [];
     await this.branch.sql("ROLLBACK", ...unlock);
 
-    // A branch whose validation has failed is prepared, and other serializable ones wait for it. Nobody has its receipt, so
-    // it cannot commit, and need not wait for the agent. An error means that the prepare itself had failed.
+    // A branch whose validation has failed is prepared, and other serializable ones wait for it. Its receipt was never
+    // sent, so it cannot commit, and the library need not leave its rollback to the agent. An error means that the
+    // prepare itself had failed.
     if (this.branch.scope.serializable && this.branch.mayBePrepared) await this.settle("ROLLBACK").catch(() => {});
   }
 

@@ -159,8 +159,8 @@ final class Postgres extends Dialect {
     }
 
     /**
-     * A branch whose validation has failed is prepared, and other serializable ones wait for it. Nobody has its receipt,
-     * so it cannot commit, and need not wait for the agent.
+     * A branch whose validation has failed is prepared, and other serializable ones wait for it. Its receipt was never
+     * sent, so it cannot commit, and the library need not leave its rollback to the agent.
      */
     private void rollBackUnvalidated() {
         try {

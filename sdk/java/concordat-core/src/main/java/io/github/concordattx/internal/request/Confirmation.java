@@ -11,9 +11,9 @@ import java.util.concurrent.atomic.AtomicBoolean;
  * A serializable run may commit only if all its reads belong to branches that have a receipt (L17). But a service rolls
  * back the branches of a failed call, and its caller may still act on the answer, as in "GET gives 404, so POST".
  *
- * <p>So a service confirms the level only in a response whose reads will all be validated. Whoever gets a response
- * without that confirmation can no longer succeed, and confirms nothing itself. The same rule catches a gateway's own
- * answer, and a library that does not know the level.
+ * <p>So a service confirms the level only in a response whose reads will all be validated. A request that gets a
+ * response without that confirmation can no longer succeed, and confirms nothing itself. The same rule catches a
+ * gateway's own answer, and a library that does not know the level.
  */
 final class Confirmation {
     private final RunState run;
