@@ -9,7 +9,6 @@ import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Effects;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Json;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Names;
 import java.net.URI;
 import java.nio.file.Path;
@@ -106,8 +105,8 @@ public final class Concordat {
     public static void setRollbackOnly(String reason) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw Errors.factory()
-                    .noTransaction(null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
+            throw new ConcordatException.NoTransaction(
+                    null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
         }
         request.run.setRollbackOnly("marked as rollback-only: " + reason);
     }
@@ -187,7 +186,7 @@ public final class Concordat {
     public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw Errors.factory().noTransaction(null, "addPayload needs a transaction function; or use submit");
+            throw new ConcordatException.NoTransaction(null, "addPayload needs a transaction function; or use submit");
         }
         request.addPayload(participant, Json.parse(json).toString());
     }

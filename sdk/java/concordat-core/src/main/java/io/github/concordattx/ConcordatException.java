@@ -1,19 +1,15 @@
 package io.github.concordattx;
 
-import io.github.concordattx.internal.wire.Errors;
-
 /**
  * The exceptions of this library. After all but {@link UnknownOutcome} and {@link AlreadyCommitted}, nothing was
  * committed. JDBC methods throw them as the cause of an {@code SQLException}.
+ *
+ * <p>An application may construct them for its own tests. In each constructor, the id and the cause may be null.
  */
 @SuppressWarnings("serial")
 public abstract sealed class ConcordatException extends RuntimeException {
-    static {
-        Errors.install(new Factory());
-    }
-
     private final String id;
-    private String advice;
+    private String note;
 
     private ConcordatException(String id, String message, Throwable cause) {
         super(id == null ? message : "transaction " + id + ": " + message, cause);
@@ -25,9 +21,14 @@ public abstract sealed class ConcordatException extends RuntimeException {
         return id;
     }
 
+    /** Sets a sentence that follows the message, such as why the transaction was not retried. */
+    public void setNote(String sentence) {
+        note = sentence;
+    }
+
     @Override
     public String getMessage() {
-        return advice == null ? super.getMessage() : super.getMessage() + ". " + advice;
+        return note == null ? super.getMessage() : super.getMessage() + ". " + note;
     }
 
     /**
@@ -35,32 +36,36 @@ public abstract sealed class ConcordatException extends RuntimeException {
      * database's failover. A caller gets this when no retry is left.
      */
     public static final class Conflict extends ConcordatException {
-        /** The participant because of which the cluster has refused the run, or the empty string. */
         private final String participant;
 
-        Conflict(String id, String message, String participant, Throwable cause) {
+        public Conflict(String id, String message, String participant, Throwable cause) {
             super(id, message, cause);
             this.participant = participant;
+        }
+
+        /** Returns the participant because of which the cluster has refused the run, or the empty string. */
+        public String participant() {
+            return participant;
         }
     }
 
     /** Two requests of one run used the same database. The usual remedy is {@link Transaction#hold}. */
     public static final class SecondCall extends ConcordatException {
-        SecondCall(String id, String message, Throwable cause) {
+        public SecondCall(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
     /** A call succeeded without valid receipts, so the service may have committed its work alone. */
     public static final class MissingReceipt extends ConcordatException {
-        MissingReceipt(String id, String message, Throwable cause) {
+        public MissingReceipt(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
 
     /** Something else forbids the commit, such as the timeout. The message says what. */
     public static final class RollbackOnly extends ConcordatException {
-        RollbackOnly(String id, String message, Throwable cause) {
+        public RollbackOnly(String id, String message, Throwable cause) {
             super(id, message, cause);
         }
     }
@@ -70,7 +75,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
         private final String code;
         private final String participant;
 
-        Aborted(String id, String code, String participant, String message) {
+        public Aborted(String id, String code, String participant, String message) {
             super(
                     id,
                     "aborted" + (participant.isEmpty() ? "" : " by " + participant) + ": " + code + ": " + message,
@@ -92,7 +97,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
 
     /** Another call has committed the chosen id. This call has changed nothing. */
     public static final class AlreadyCommitted extends ConcordatException {
-        AlreadyCommitted(String id) {
+        public AlreadyCommitted(String id) {
             super(id, "another call has already committed this id", null);
         }
     }
@@ -101,7 +106,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     public static final class UnknownOutcome extends ConcordatException {
         private final String reason;
 
-        UnknownOutcome(String id, String reason, String message, Throwable cause) {
+        public UnknownOutcome(String id, String reason, String message, Throwable cause) {
             super(id, reason == null ? message : reason + ": " + message, cause);
             this.reason = reason;
         }
@@ -123,7 +128,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
 
     /** The work needs a transaction, and the thread has none or its request has ended. */
     public static final class NoTransaction extends ConcordatException {
-        NoTransaction(String id, String message) {
+        public NoTransaction(String id, String message) {
             super(id, message, null);
         }
     }
@@ -132,7 +137,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     public static final class ClusterError extends ConcordatException {
         private final String reason;
 
-        ClusterError(String id, String reason, String message, Throwable cause) {
+        public ClusterError(String id, String reason, String message, Throwable cause) {
             super(id, reason + ": " + message, cause);
             this.reason = reason;
         }
@@ -140,81 +145,6 @@ public abstract sealed class ConcordatException extends RuntimeException {
         /** Returns the node's reason or code, such as {@code NOT_FOUND}; {@code UNAVAILABLE} if no node answered. */
         public String reason() {
             return reason;
-        }
-    }
-
-    /** Lets the internal packages call the constructors, which are not part of the API. */
-    private static final class Factory extends Errors {
-        @Override
-        public ConcordatException conflict(String id, String message, String participant, Throwable cause) {
-            return new Conflict(id, message, participant, cause);
-        }
-
-        @Override
-        public ConcordatException secondCall(String id, String message, Throwable cause) {
-            return new SecondCall(id, message, cause);
-        }
-
-        @Override
-        public ConcordatException missingReceipt(String id, String message, Throwable cause) {
-            return new MissingReceipt(id, message, cause);
-        }
-
-        @Override
-        public ConcordatException rollbackOnly(String id, String message, Throwable cause) {
-            return new RollbackOnly(id, message, cause);
-        }
-
-        @Override
-        public ConcordatException aborted(String id, String code, String participant, String message) {
-            return new Aborted(id, code, participant, message);
-        }
-
-        @Override
-        public ConcordatException alreadyCommitted(String id) {
-            return new AlreadyCommitted(id);
-        }
-
-        @Override
-        public ConcordatException unknownOutcome(String id, Throwable cause) {
-            return new UnknownOutcome(id, null, "the outcome is unknown; Concordat.get(id) tells it later", cause);
-        }
-
-        @Override
-        public ConcordatException unknownOnePhaseOutcome(String id, Throwable cause) {
-            String message =
-                    "its one-phase commit has failed, but the database has not reported a rollback. The cluster"
-                            + " cannot tell whether it has committed, because it has no record of it; check the data before you"
-                            + " repeat the work";
-            return new UnknownOutcome(id, ONE_PHASE, message, cause);
-        }
-
-        @Override
-        public ConcordatException heuristic(String id, String heuristic) {
-            String message = "a branch was lost or settled by hand, so the data may not match the outcome; an operator"
-                    + " must check it";
-            return new UnknownOutcome(id, heuristic, message, null);
-        }
-
-        @Override
-        public ConcordatException noTransaction(String id, String message) {
-            return new NoTransaction(id, message);
-        }
-
-        @Override
-        public ConcordatException clusterError(String id, String reason, String message, Throwable cause) {
-            return new ClusterError(id, reason, message, cause);
-        }
-
-        @Override
-        public ConcordatException withAdvice(ConcordatException exception, String sentence) {
-            exception.advice = sentence;
-            return exception;
-        }
-
-        @Override
-        public String participantOf(Conflict conflict) {
-            return conflict.participant;
         }
     }
 }

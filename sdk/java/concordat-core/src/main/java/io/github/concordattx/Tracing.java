@@ -1,6 +1,5 @@
 package io.github.concordattx;
 
-import io.github.concordattx.internal.wire.Trace;
 import java.util.Map;
 
 /** Connects the library to a tracer, so that one trace runs from the caller through services and nodes to the agents. */
@@ -11,8 +10,13 @@ public interface Tracing {
             Class.forName("io.opentelemetry.api.OpenTelemetry", false, Tracing.class.getClassLoader());
             return OpenTelemetryTracing.global();
         } catch (ClassNotFoundException e) {
-            return Trace.NONE.tracing();
+            return none();
         }
+    }
+
+    /** Returns tracing that records nothing, and adds no headers. */
+    static Tracing none() {
+        return new NoTracing();
     }
 
     /**

@@ -7,6 +7,7 @@ import static com.tngtech.archunit.core.domain.JavaClass.Predicates.resideInAnyP
 import static com.tngtech.archunit.core.domain.JavaClass.Predicates.simpleName;
 import static com.tngtech.archunit.lang.syntax.ArchRuleDefinition.classes;
 import static com.tngtech.archunit.lang.syntax.ArchRuleDefinition.noClasses;
+import static org.assertj.core.api.Assertions.assertThat;
 import static org.assertj.core.api.Assertions.assertThatThrownBy;
 
 import com.tngtech.archunit.base.DescribedPredicate;
@@ -19,6 +20,8 @@ import io.github.concordattx.internal.branch.Syntax;
 import io.github.concordattx.internal.branch.WrongImport;
 import java.sql.DatabaseMetaData;
 import java.util.List;
+import java.util.Set;
+import java.util.stream.Collectors;
 import org.junit.jupiter.api.Test;
 
 /** The structure of ADR 0083. */
@@ -34,6 +37,7 @@ class PartsTest {
             ConcordatException.class,
             FrameworkHook.class,
             Isolation.class,
+            NoTracing.class,
             OpenTelemetryTracing.class,
             Outcome.class,
             Result.class,
@@ -77,6 +81,24 @@ class PartsTest {
         JavaClasses wrong = new ClassFileImporter().importClasses(WrongImport.class);
         assertThatThrownBy(() -> importsOnlyEarlierParts("branch").check(wrong))
                 .hasMessageContainingAll(ROOT + ".internal.request.Request", ROOT + ".Concordat");
+    }
+
+    @Test
+    void noTwoFilesOfDifferentPackagesImportEachOther() {
+        // The order of the parts does not show this, because some public types count as members of a part.
+        Set<List<String>> imports = LIBRARY.stream()
+                .flatMap(type -> type.getDirectDependenciesFromSelf().stream())
+                .filter(use -> !use.getOriginClass()
+                        .getPackageName()
+                        .equals(use.getTargetClass().getPackageName()))
+                .map(use -> List.of(fileOf(use.getOriginClass()), fileOf(use.getTargetClass())))
+                .collect(Collectors.toSet());
+
+        assertThat(imports).isNotEmpty().noneMatch(pair -> imports.contains(List.of(pair.get(1), pair.get(0))));
+    }
+
+    private static String fileOf(JavaClass type) {
+        return type.getName().replaceFirst("[$].*", "");
     }
 
     @Test

@@ -7,9 +7,9 @@ import io.github.concordattx.Work;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Trace;
+import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.util.Collections;
 import java.util.LinkedHashMap;
 import java.util.Map;
@@ -57,7 +57,7 @@ public final class ClusterCoordinator implements Coordinator {
                 cluster.submit(status, Run.submission(id, options.id() != null, status, payloads), deadline, false);
         ClusterClient.Reply reply = tries.last;
         if (reply.outcome() == Outcome.UNDECIDED && tries.unanswered) {
-            throw Errors.factory().unknownOutcome(id, reply.toException(id));
+            throw UnknownOutcomes.unanswered(id, reply.toException(id));
         } else if (reply.outcome() != Outcome.COMMIT || reply.heuristic()) {
             throw reply.toException(id);
         }

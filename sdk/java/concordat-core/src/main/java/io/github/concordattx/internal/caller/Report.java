@@ -4,9 +4,9 @@ import io.github.concordattx.ConcordatException;
 import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Trace;
+import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.math.BigDecimal;
 import java.util.HashMap;
 import java.util.Map;
@@ -57,7 +57,7 @@ final class Report {
                     aborted.participant(),
                     false);
         } else if (error instanceof ConcordatException.UnknownOutcome unknown
-                && Errors.ONE_PHASE.equals(unknown.reason())) {
+                && UnknownOutcomes.ONE_PHASE.equals(unknown.reason())) {
             set("UNAVAILABLE", "", false);
         } else if (request.run.hasTimedOut()) {
             set("RUN_TIMEOUT", "", true);
@@ -66,7 +66,7 @@ final class Report {
             boolean isOutage = kind == Failure.Kind.ROLLBACK_ONLY && request.run.wasUnavailable();
             set(isOutage ? "UNAVAILABLE" : kind.name(), request.run.failure().participant(), true);
         } else if (error instanceof ConcordatException.Conflict refused) {
-            set(Failure.Kind.OTHER_CONFLICT.name(), Errors.factory().participantOf(refused), true);
+            set(Failure.Kind.OTHER_CONFLICT.name(), refused.participant(), true);
         } else {
             boolean mayCommit = error instanceof ConcordatException.UnknownOutcome;
             set("CLUSTER_ERROR", "", !mayCommit);

@@ -8,13 +8,13 @@ import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.RunState;
 import io.github.concordattx.internal.wire.Terms;
 import io.github.concordattx.internal.wire.Trace;
+import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.lang.System.Logger.Level;
 import java.util.Optional;
 import java.util.Set;
@@ -106,10 +106,11 @@ final class Retry {
             if (last instanceof ConcordatException.SecondCall) {
                 throw last; // It usually happens in every run, and has advice of its own.
             }
-            String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
-            throw mayRetry
-                    ? last
-                    : Errors.factory().withAdvice(last, "It was not retried, because " + obstacle.orElse(limit));
+            if (!mayRetry) {
+                String limit = "maxRetries is " + maxRetries + "; raise it if the function can safely run again";
+                last.setNote("It was not retried, because " + obstacle.orElse(limit));
+            }
+            throw last;
         }
     }
 
@@ -142,7 +143,7 @@ final class Retry {
             } catch (ConcordatException.ClusterError e) {
                 // A cluster error promises that nothing was committed, which would be a guess in these two cases.
                 boolean mayCommit = seenUndecided || e.reason().equals("MAY_HAVE_COMMITTED");
-                throw mayCommit ? Errors.factory().unknownOutcome(chosenId, e) : e;
+                throw mayCommit ? UnknownOutcomes.unanswered(chosenId, e) : e;
             }
             if (reply.isTrue("/free")) {
                 return;
@@ -152,9 +153,9 @@ final class Retry {
             if (transaction.heuristic() || transaction.outcome() == Outcome.ABORT) {
                 throw transaction.toException(chosenId);
             } else if (transaction.outcome() == Outcome.COMMIT) {
-                throw Errors.factory().alreadyCommitted(chosenId);
+                throw new ConcordatException.AlreadyCommitted(chosenId);
             } else if (Timers.now() + pause >= deadline) {
-                throw Errors.factory().unknownOutcome(chosenId, null);
+                throw UnknownOutcomes.unanswered(chosenId, null);
             }
             seenUndecided = true;
             Timers.sleep(pause);

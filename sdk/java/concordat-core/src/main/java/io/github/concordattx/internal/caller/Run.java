@@ -9,10 +9,10 @@ import io.github.concordattx.internal.cluster.ClusterClient;
 import io.github.concordattx.internal.request.Request;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Failure;
 import io.github.concordattx.internal.wire.Receipt;
 import io.github.concordattx.internal.wire.Receipts;
+import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
@@ -114,7 +114,7 @@ final class Run {
         outcome = Outcome.UNDECIDED;
         OnePhase.Outcome ofBranch = request.commitOnePhase();
         if (ofBranch.unknown() != null) {
-            throw new Failed(Errors.factory().unknownOnePhaseOutcome(request.run.id, ofBranch.unknown()), false);
+            throw new Failed(UnknownOutcomes.ofOnePhase(request.run.id, ofBranch.unknown()), false);
         }
 
         // The timeout or another thread may have failed the run during the commit. That came too late.
@@ -235,7 +235,7 @@ final class Run {
         } else if (released == Outcome.ABORT) {
             settle(false);
         } else if (tries.unanswered) {
-            throw new Failed(Errors.factory().unknownOutcome(request.run.id, error), false);
+            throw new Failed(UnknownOutcomes.unanswered(request.run.id, error), false);
         }
 
         // Without an ABORT, the outcome for the callbacks stays undecided, as it does for the branches.

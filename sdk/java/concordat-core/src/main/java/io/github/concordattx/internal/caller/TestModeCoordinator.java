@@ -1,11 +1,11 @@
 package io.github.concordattx.internal.caller;
 
+import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Outcome;
 import io.github.concordattx.Result;
 import io.github.concordattx.Work;
 import io.github.concordattx.internal.hold.Tickets;
 import io.github.concordattx.internal.request.Request;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.Holding;
 import io.github.concordattx.internal.wire.Keys;
 import io.github.concordattx.internal.wire.Names;
@@ -42,7 +42,7 @@ public final class TestModeCoordinator implements Coordinator {
     @Override
     public <T, E extends Throwable> Result<T> call(Options options, Work<T, E> function) throws E {
         if (options.id() != null && committed.contains(options.id())) {
-            throw Errors.factory().alreadyCommitted(options.id());
+            throw new ConcordatException.AlreadyCommitted(options.id());
         }
         if (forceRetry
                 && options.maxRetries() > 0
@@ -111,7 +111,7 @@ public final class TestModeCoordinator implements Coordinator {
     @Override
     public Outcome get(String id) {
         if (!committed.contains(id)) {
-            throw Errors.factory().clusterError(id, "NOT_FOUND", "this test has not committed it", null);
+            throw new ConcordatException.ClusterError(id, "NOT_FOUND", "this test has not committed it", null);
         }
         return Outcome.COMMIT;
     }

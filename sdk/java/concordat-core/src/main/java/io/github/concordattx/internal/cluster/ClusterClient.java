@@ -6,7 +6,7 @@ import io.github.concordattx.Tracing;
 import io.github.concordattx.internal.support.Json;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
-import io.github.concordattx.internal.wire.Errors;
+import io.github.concordattx.internal.wire.UnknownOutcomes;
 import java.io.IOException;
 import java.lang.System.Logger.Level;
 import java.net.URI;
@@ -158,18 +158,18 @@ public final class ClusterClient {
 
         public ConcordatException toException(String id) {
             if (heuristic()) {
-                return Errors.factory().heuristic(id, text("/heuristic"));
+                return UnknownOutcomes.heuristic(id, text("/heuristic"));
             }
             return status == 200 && outcome() == Outcome.ABORT
-                    ? Errors.factory()
-                            .aborted(id, text("/reason/code"), text("/reason/participant"), text("/reason/message"))
-                    : Errors.factory().clusterError(id, reason(), text("/message"), cause);
+                    ? new ConcordatException.Aborted(
+                            id, text("/reason/code"), text("/reason/participant"), text("/reason/message"))
+                    : new ConcordatException.ClusterError(id, reason(), text("/message"), cause);
         }
 
         /** Returns the exception for a Submit that the cluster has refused with the action RETRY. */
         public ConcordatException toConflict(String id) {
-            return Errors.factory()
-                    .conflict(id, reason() + ": " + text("/message"), text("/details/participant"), null);
+            return new ConcordatException.Conflict(
+                    id, reason() + ": " + text("/message"), text("/details/participant"), null);
         }
     }
 
@@ -233,8 +233,8 @@ public final class ClusterClient {
             if (error != null && (isFinal(error) || Timers.now() >= deadline)) {
                 throw error.toException(id);
             } else if (Timers.now() >= deadline) {
-                throw Errors.factory()
-                        .clusterError(id, "UNAVAILABLE", "no leader answers, so nothing was started", null);
+                throw new ConcordatException.ClusterError(
+                        id, "UNAVAILABLE", "no leader answers, so nothing was started", null);
             }
             Timers.sleep(Math.min(pause, deadline - Timers.now()));
         }
@@ -357,7 +357,7 @@ public final class ClusterClient {
         } catch (IOException | GeneralSecurityException | IllegalArgumentException e) {
             String message = "cannot use the credentials " + credentialsPath + " and the CAs " + caPath + ": " + e;
             if (last == null) {
-                throw Errors.factory().clusterError(id, "UNAUTHENTICATED", message, e);
+                throw new ConcordatException.ClusterError(id, "UNAUTHENTICATED", message, e);
             }
             Log.LOG.log(Level.WARNING, message);
         }

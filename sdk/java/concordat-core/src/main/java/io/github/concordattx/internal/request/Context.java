@@ -1,8 +1,8 @@
 package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Action;
+import io.github.concordattx.ConcordatException;
 import io.github.concordattx.Work;
-import io.github.concordattx.internal.wire.Errors;
 import java.util.Map;
 
 /**
@@ -41,13 +41,12 @@ public record Context(Request request, boolean joined, Map<Thread, Integer> pare
             return null;
         }
         if (!context.joined) {
-            throw Errors.factory()
-                    .noTransaction(
-                            context.request.run.id,
-                            "this task runs on another thread, where its work would commit alone. Make it a job, as"
-                                    + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
-                                    + " if it may commit alone, wrap its work in Concordat.local."
-                                    + " To take part, submit Concordat.propagate(task) and wait for it");
+            throw new ConcordatException.NoTransaction(
+                    context.request.run.id,
+                    "this task runs on another thread, where its work would commit alone. Make it a job, as"
+                            + " docs/guides/job-queues.md shows. If it may be lost, start it from Concordat.afterCommit;"
+                            + " if it may commit alone, wrap its work in Concordat.local."
+                            + " To take part, submit Concordat.propagate(task) and wait for it");
         }
         return context.request;
     }

@@ -140,10 +140,10 @@ public record Failure(Kind kind, String participant, String message, Throwable c
     public ConcordatException toException(String id, Throwable thrown) {
         Throwable because = thrown != null ? thrown : cause;
         return switch (kind) {
-            case SECOND_CALL -> Errors.factory().secondCall(id, message, because);
-            case MISSING_RECEIPT -> Errors.factory().missingReceipt(id, message, because);
-            case ROLLBACK_ONLY -> Errors.factory().rollbackOnly(id, message, because);
-            default -> Errors.factory().conflict(id, message, "", because);
+            case SECOND_CALL -> new ConcordatException.SecondCall(id, message, because);
+            case MISSING_RECEIPT -> new ConcordatException.MissingReceipt(id, message, because);
+            case ROLLBACK_ONLY -> new ConcordatException.RollbackOnly(id, message, because);
+            default -> new ConcordatException.Conflict(id, message, "", because);
         };
     }
 }

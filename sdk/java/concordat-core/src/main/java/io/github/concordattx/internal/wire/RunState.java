@@ -158,11 +158,10 @@ public final class RunState {
 
     public void checkOpen() {
         if (ended) {
-            throw Errors.factory()
-                    .noTransaction(
-                            id,
-                            "the request has ended or its response has begun. Finish the work before that. Work for after the"
-                                    + " commit belongs in a job queue: see docs/guides/job-queues.md");
+            throw new ConcordatException.NoTransaction(
+                    id,
+                    "the request has ended or its response has begun. Finish the work before that. Work for after the"
+                            + " commit belongs in a job queue: see docs/guides/job-queues.md");
         }
     }
 

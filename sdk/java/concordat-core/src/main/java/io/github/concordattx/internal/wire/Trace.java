@@ -2,12 +2,11 @@ package io.github.concordattx.internal.wire;
 
 import io.github.concordattx.Tracing;
 import io.github.concordattx.Transport;
-import io.github.concordattx.Work;
 import java.util.Map;
 
 /** The span of a transaction or request, and the headers that name it as the parent. */
 public record Trace(Tracing tracing, Tracing.Span span, Map<String, String> ownHeaders) {
-    public static final Trace NONE = start(new Off(), "", null);
+    public static final Trace NONE = start(Tracing.none(), "", null);
 
     public static Trace start(Tracing tracing, String name, Transport.Headers incoming) {
         Tracing.Span span = tracing.start(name, incoming);
@@ -26,28 +25,5 @@ public record Trace(Tracing tracing, Tracing.Span span, Map<String, String> ownH
             span.attribute("concordat.failure", failure);
         }
         span.end(failed);
-    }
-
-    private static final class Off implements Tracing, Tracing.Span {
-        @Override
-        public Span start(String name, Transport.Headers incoming) {
-            return this;
-        }
-
-        @Override
-        public Map<String, String> headers() {
-            return Map.of();
-        }
-
-        @Override
-        public <T, E extends Throwable> T call(Work<T, E> work) throws E {
-            return work.call();
-        }
-
-        @Override
-        public void attribute(String key, Object value) {}
-
-        @Override
-        public void end(boolean failed) {}
     }
 }

@@ -1,56 +1,31 @@
 package io.github.concordattx.internal.wire;
 
-import io.github.concordattx.ConcordatException;
-import java.lang.invoke.MethodHandles;
+import io.github.concordattx.ConcordatException.UnknownOutcome;
 
-/**
- * Creates the library's exceptions. Their constructors are not public, and Java has no access level for the packages of
- * one library. So {@link ConcordatException} installs a factory here, as the JDK does for its own packages.
- */
-public abstract class Errors {
+/** The three ways in which a caller can be left without an outcome. */
+public final class UnknownOutcomes {
     /** The reason of an unknown outcome that the cluster cannot resolve. */
     public static final String ONE_PHASE = "ONE_PHASE";
 
-    private static volatile Errors factory;
+    private UnknownOutcomes() {}
 
-    public static Errors factory() {
-        try {
-            MethodHandles.lookup().ensureInitialized(ConcordatException.class);
-        } catch (IllegalAccessException e) {
-            throw new LinkageError("ConcordatException is public", e);
-        }
-        return factory;
+    /** The cluster has not told the outcome yet, and will. */
+    public static UnknownOutcome unanswered(String id, Throwable cause) {
+        return new UnknownOutcome(id, null, "the outcome is unknown; Concordat.get(id) tells it later", cause);
     }
 
-    public static void install(Errors implementation) {
-        factory = implementation;
+    /** The database has not told the outcome of a one-phase commit. */
+    public static UnknownOutcome ofOnePhase(String id, Throwable cause) {
+        String message = "its one-phase commit has failed, but the database has not reported a rollback. The cluster"
+                + " cannot tell whether it has committed, because it has no record of it; check the data before you"
+                + " repeat the work";
+        return new UnknownOutcome(id, ONE_PHASE, message, cause);
     }
 
-    public abstract ConcordatException conflict(String id, String message, String participant, Throwable cause);
-
-    public abstract ConcordatException secondCall(String id, String message, Throwable cause);
-
-    public abstract ConcordatException missingReceipt(String id, String message, Throwable cause);
-
-    public abstract ConcordatException rollbackOnly(String id, String message, Throwable cause);
-
-    public abstract ConcordatException aborted(String id, String code, String participant, String message);
-
-    public abstract ConcordatException alreadyCommitted(String id);
-
-    public abstract ConcordatException unknownOutcome(String id, Throwable cause);
-
-    public abstract ConcordatException unknownOnePhaseOutcome(String id, Throwable cause);
-
-    public abstract ConcordatException heuristic(String id, String heuristic);
-
-    public abstract ConcordatException noTransaction(String id, String message);
-
-    public abstract ConcordatException clusterError(String id, String reason, String message, Throwable cause);
-
-    /** Appends a sentence to the message, and returns the same exception. */
-    public abstract ConcordatException withAdvice(ConcordatException exception, String sentence);
-
-    /** Returns the participant because of which the cluster has refused the run, or the empty string. */
-    public abstract String participantOf(ConcordatException.Conflict conflict);
+    /** The cluster has decided, but a branch may not have followed. */
+    public static UnknownOutcome heuristic(String id, String heuristic) {
+        String message = "a branch was lost or settled by hand, so the data may not match the outcome; an operator"
+                + " must check it";
+        return new UnknownOutcome(id, heuristic, message, null);
+    }
 }

@@ -10,7 +10,6 @@ import io.github.concordattx.internal.localtx.Session;
 import io.github.concordattx.internal.localtx.SqlTextScanner;
 import io.github.concordattx.internal.request.Context;
 import io.github.concordattx.internal.request.Request;
-import io.github.concordattx.internal.wire.Errors;
 import io.github.concordattx.internal.wire.RunState;
 import java.lang.reflect.InvocationHandler;
 import java.lang.reflect.Method;
@@ -212,11 +211,10 @@ public final class ConnectionHandle implements InvocationHandler {
 
     private void checkUseOutsideRun() {
         if (strict && !Context.isLocal()) {
-            throw Errors.factory()
-                    .noTransaction(
-                            null,
-                            "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
-                                    + " a task on another thread, or Concordat.local for work that should commit alone");
+            throw new ConcordatException.NoTransaction(
+                    null,
+                    "this data source is strict, and the thread has no transaction. Use Concordat.propagate for"
+                            + " a task on another thread, or Concordat.local for work that should commit alone");
         }
     }
 }
