@@ -34,31 +34,47 @@ func TestEveryMethodHasARow(t *testing.T) {
 	}
 }
 
+// markdownTable returns the table for the documents. Methods with the same rules share a line.
+func markdownTable() string {
+	var lines []string // the cells after the first, in the order of their first method
+	methods := map[string][]string{}
+	for _, r := range table {
+		line := ""
+		for _, role := range auth.Roles {
+			switch cell := r.cell(role); {
+			case r.Open:
+				line += " open |"
+			case cell == nil:
+				line += " - |"
+			default:
+				line += " " + cell.text + " |"
+			}
+		}
+		if r.Audited {
+			line += " yes |\n"
+		} else {
+			line += " - |\n"
+		}
+		if methods[line] == nil {
+			lines = append(lines, line)
+		}
+		methods[line] = append(methods[line], "`"+r.name()+"`")
+	}
+
+	text := "| methods | node | participant | client | viewer | operator | backup | audited |\n|---|---|---|---|---|---|---|---|\n"
+	for _, line := range lines {
+		text += "| " + strings.Join(methods[line], ", ") + " |" + line
+	}
+	return text
+}
+
 func TestTableInDocs(t *testing.T) {
 	const (
 		path  = "../../docs/operate/security.md"
 		begin = "<!-- generated from rpc/access/table.go: go test ./rpc/access -update -->\n"
 		end   = "<!-- end of the generated table -->\n"
 	)
-	want := "| method | node | participant | client | viewer | operator | backup | audited |\n|---|---|---|---|---|---|---|---|\n"
-	for _, r := range table {
-		want += "| `" + r.name() + "` |"
-		for _, role := range auth.Roles {
-			switch cell := r.cell(role); {
-			case r.Open:
-				want += " open |"
-			case cell == nil:
-				want += " - |"
-			default:
-				want += " " + cell.text + " |"
-			}
-		}
-		if r.Audited {
-			want += " yes |\n"
-		} else {
-			want += " - |\n"
-		}
-	}
+	want := markdownTable()
 	text, err := os.ReadFile(path)
 	before, rest, _ := strings.Cut(string(text), begin)
 	got, after, found := strings.Cut(rest, end)

@@ -46,7 +46,9 @@ var guideCommand = regexp.MustCompile("(?m)(?:`|^    )concordat ([^`\n]+)")
 // The commands in the operations guide exist, with their flags.
 func TestGuideCommands(t *testing.T) {
 	t.Parallel()
-	for _, page := range []string{"runbook.md", "backup.md", "deploy.md", "kubernetes.md", "upgrade.md", "monitoring.md"} {
+	for _, page := range []string{
+		"runbook.md", "backup.md", "consistent-backups.md", "membership.md", "failover.md", "deploy.md", "kubernetes.md", "upgrade.md", "monitoring.md",
+	} {
 		commands := set{}
 		for _, m := range guideCommand.FindAllStringSubmatch(readFile(t, "docs/operate/"+page), -1) {
 			commands[m[1]] = true

@@ -19,7 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
-// TestSeveralMachines runs the commands of docs/operate/security.md. Each server gets only the files that the text names.
+// TestSeveralMachines runs "Without systemd" of docs/operate/deploy.md. Each server gets only the files that the text names.
 func TestSeveralMachines(t *testing.T) {
 	t.Parallel()
 	output := runShell(t, t.TempDir(), []string{
@@ -27,7 +27,7 @@ func TestSeveralMachines(t *testing.T) {
 		"concordat init", "cd; PATH=" + cluster.Program("") + ":$PATH; concordat init",
 		"concordat server --config node-n1", "cp concordat-cluster/node-* .; concordat server --config node-n1",
 		"concordat agent kv", "cp concordat-cluster/participant-seats.pem .; CONCORDAT_CONFIG= concordat agent kv",
-	}, "docs/operate/security.md")
+	}, "docs/operate/deploy.md")
 	expectAll(t, output, `"cluster_id"`)
 }
 

@@ -92,7 +92,9 @@ func TestAccessMatrix(t *testing.T) {
 	m.must(text, err)
 	for line := range strings.Lines(string(text)) {
 		if cells := strings.Split(line, " | "); len(cells) == len(auth.Roles)+2 {
-			m.table[strings.Trim(cells[0], "| `")] = cells[1:]
+			for method := range strings.SplitSeq(cells[0], ", ") {
+				m.table[strings.Trim(method, "| `")] = cells[1:]
+			}
 		}
 	}
 	m.addCallers()

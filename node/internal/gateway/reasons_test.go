@@ -59,7 +59,7 @@ var advice = map[rpc.ErrorReason]string{
 	rpc.ReasonUnreachable:            retryAtNode + " If it lasts, check the addresses.",
 	rpc.ReasonWrongCluster:           "Correct the addresses of the nodes or of the participant.",
 	rpc.ReasonWrongGeneration:        "The cluster was restored or has lost history. If an earlier try got no answer, the outcome is unknown; see [what clients are told](../operate/backup.md#what-clients-are-told).",
-	rpc.ReasonWrongIncarnation:       "Start the participant with its own data, or [accept the restored ones](../operate/backup.md#combining-it-with-database-backups).",
+	rpc.ReasonWrongIncarnation:       "Start the participant with its own data, or [accept the restored ones](../operate/backup.md#restoring-a-store-or-an-http-agent).",
 	rpc.ReasonWrongParticipant:       "[Register the current addresses](../operate/runbook.md#stale_endpoint) of the participant.",
 }
 
