@@ -12,6 +12,6 @@
 // The Store opens its own connections. With a Work and the default Options, the server needs max_connections of at least 73.
 //
 // The journal, the participant's record of each transaction, is in a second database, which it uses through a role. If
-// these are missing, the error of Open has the statements that an administrator must run. docs/guides/mysql.md in the
+// these are missing, the error of Open has the statements that an administrator must run. docs/operate/databases.md in the
 // repository covers server settings, failover and backups.
 package mysql

@@ -36,7 +36,7 @@ func charge(ctx context.Context, conn *sql.Conn, w participant.Work) ([]byte, er
 	return fmt.Appendf(nil, "%d left", balance-c.Amount), nil
 }
 
-// This is a complete participant service. First set up the database as in docs/guides/mysql.md, and set
+// This is a complete participant service. First set up the database as in docs/operate/databases.md, and set
 // CONCORDAT_CREDENTIALS to the file that 'concordat cert issue participant payments' writes.
 func Example() {
 	ctx := context.Background()

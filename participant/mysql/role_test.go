@@ -126,16 +126,15 @@ func TestWorkKeepsDefaultRoles(t *testing.T) {
 // The guide's statements limit callers to a stored procedure.
 func TestGuideLimitsCallersToProcedures(t *testing.T) {
 	t.Parallel()
-	guide, err := os.ReadFile("../../docs/guides/mysql.md")
+	guide, err := os.ReadFile("../../docs/guides/sql-payloads.md")
 	must(t, err)
+	recipe := regexp.MustCompile("(?s)### In MariaDB and MySQL.*?```sql\n(.*?)```").FindSubmatch(guide)[1]
 	mustExec(t, mariaDB.Admin(), "CREATE DATABASE bank")
 	must(t, mariaDB.Setup(t.Context(), "bank", schema.Options{AgentUser: "checkout", AgentPassword: mariaDB.Password()}))
-	for _, block := range regexp.MustCompile("(?s)```sql\n(.*?)```").FindAllSubmatch(guide, -1) {
-		script := strings.NewReplacer("DELIMITER //\n", "", "//\nDELIMITER ;", ";").Replace(string(block[1]))
-		for statement := range strings.SplitSeq(strings.ReplaceAll(script, ";\n ", "; "), ";\n") { // only bodies are indented
-			if statement != "" {
-				mustExec(t, mariaDB.Admin(), statement)
-			}
+	script := strings.NewReplacer("DELIMITER //\n", "", "//\nDELIMITER ;", ";").Replace(string(recipe))
+	for statement := range strings.SplitSeq(strings.ReplaceAll(script, ";\n ", "; "), ";\n") { // only bodies are indented
+		if statement != "" {
+			mustExec(t, mariaDB.Admin(), statement)
 		}
 	}
 	mustExec(t, mariaDB.Admin(), "INSERT INTO bank.account VALUES ('ann', 100)")

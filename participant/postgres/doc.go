@@ -9,6 +9,6 @@
 // The Store prepares the transaction with PREPARE TRANSACTION, and commits it when the cluster has decided. Several
 // processes may serve the same participant.
 //
-// Open creates the schema concordat for the participant's own tables. If its role may not, an administrator runs
-// [Schema] first. docs/guides/postgres.md in the repository covers server settings, failover and backups.
+// The participant's own tables are in the schema concordat, which 'concordat database setup' installs.
+// docs/operate/databases.md in the repository covers server settings, failover and backups.
 package postgres

@@ -253,7 +253,7 @@ func TestStalePreparedStatements(t *testing.T) {
 	mustAbort(t, s, next(all), pb.Reason_INVALID)
 }
 
-// The examples in docs/guides/postgres.md work on every execution path, and the tenant setting does not leak.
+// The examples in docs/guides/sql-payloads.md work on every execution path, and the tenant setting does not leak.
 func TestDocumentedStatements(t *testing.T) {
 	b, s := openStore(t, Options{MaxBranches: 1})
 	b.do("CREATE TABLE item (id int, price numeric(10,2), about jsonb, tags text[], at timestamptz)",

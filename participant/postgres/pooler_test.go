@@ -19,7 +19,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// pgbouncer starts pgbouncer, configured as in docs/guides/postgres.md, for a new database and returns its DSN.
+// pgbouncer starts pgbouncer, configured as in docs/operate/databases.md, for a new database and returns its DSN.
 func pgbouncer(t *testing.T, mode string, settings ...string) string {
 	t.Helper()
 	name, _ := newDatabase(t, server)

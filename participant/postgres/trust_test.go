@@ -62,9 +62,9 @@ func TestAgentIgnoresTheSearchPath(t *testing.T) {
 
 // The recipe of the guide lets a caller use the procedure, and nothing else of the application.
 func TestRoleLimitedToProcedures(t *testing.T) {
-	guide, err := os.ReadFile("../../docs/guides/postgres.md")
+	guide, err := os.ReadFile("../../docs/guides/sql-payloads.md")
 	must(t, err)
-	recipe := regexp.MustCompile("(?s)## Limiting callers to stored procedures.*?```sql(.*?)```").FindSubmatch(guide)[1]
+	recipe := regexp.MustCompile("(?s)### In PostgreSQL.*?```sql(.*?)```").FindSubmatch(guide)[1]
 	do(t, connect(t, server.AdminDSN("postgres")), "DROP DATABASE IF EXISTS bank WITH (FORCE)", "DROP ROLE IF EXISTS bank_owner, checkout",
 		"CREATE ROLE bank_owner", "CREATE DATABASE bank OWNER bank_owner")
 	t.Cleanup(func() { rollBackAll(t, server, "bank") })

@@ -19,5 +19,5 @@
 //	return v.Vote(), nil
 //
 // Commit and Rollback follow [JournalEntry.OnCommit] and [JournalEntry.OnRollback] in the same way.
-// docs/guides/participants.md in the repository links to the rules, and to a small, complete Manager.
+// docs/guides/participants.md in the repository links to a small, complete Manager.
 package resource
