@@ -172,7 +172,7 @@ const (
 	calm     = " MAXATT=2 MAXELEC=1 MAXCRASH=0 MAXLATE=0"
 )
 
-// broken has the checks that disable one rule each. docs/design/protocol.md describes the first one of each rule.
+// broken has the checks that disable one rule each. Each says what then goes wrong.
 var broken = []check{
 	without("twophase", "P1_EARLY_SEND"+alone,
 		"The leader sends Commit when it proposes COMMIT. An ABORT (the budget ended) precedes it in the log and is applied first: "+

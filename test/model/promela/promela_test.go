@@ -7,6 +7,7 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 
@@ -100,25 +101,32 @@ func TestEverySwitchIsUsed(t *testing.T) {
 	}
 }
 
-// The specification must name every BUG_ switch, and every subtest that it names must exist.
+// Each BUG_ switch begins with the rule that it breaks, and the design must state that rule.
 func TestRulesInDocs(t *testing.T) {
-	text, tests := "", map[string]bool{}
-	for _, name := range []string{"protocol.md", "interactive-protocol.md", "failover.md", "pause.md"} {
-		raw, err := os.ReadFile("../../../docs/design/" + name)
-		if err != nil {
-			t.Fatal(err)
-		}
-		text += string(raw)
+	design := ""
+	for _, name := range []string{"protocol.md", "interactive-protocol.md", "failover.md", "pause.md", "libraries/hold.md"} {
+		design += readFile(t, "../../../docs/design/"+name)
 	}
 	for _, c := range broken {
-		tests[c.name()] = true
-		if !strings.Contains(text, "`"+c.bug()+"`") {
-			t.Errorf("the specification does not name %s: %s", c.bug(), c.scenario)
+		if rule, _, _ := strings.Cut(c.bug(), "_"); !strings.Contains(design, "# "+rule+" ") {
+			t.Errorf("%s breaks the rule %s, which has no heading in docs/design", c.bug(), rule)
 		}
 	}
-	for _, named := range regexp.MustCompile(`TestModels/([^$]*)\$`).FindAllStringSubmatch(text, -1) {
-		if !tests[named[1]] {
-			t.Errorf("the specification names the test %s, which does not exist", named[1])
-		}
+}
+
+// The README's example of a counter-example names a test that exists.
+func TestExampleInReadme(t *testing.T) {
+	named := regexp.MustCompile(`TestModels/([^$]*)\$`).FindStringSubmatch(readFile(t, "README.md"))
+	if named == nil || !slices.ContainsFunc(broken, func(c check) bool { return c.name() == named[1] }) {
+		t.Errorf("README.md names the test %q, which does not exist", named)
 	}
+}
+
+func readFile(t *testing.T, path string) string {
+	t.Helper()
+	text, err := os.ReadFile(path)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return string(text)
 }
