@@ -16,7 +16,7 @@ const (
 	adviceIndependent = ": declare both independent, with the route's option independent (in Go: Route.Independent; in a caller, call concordat.Independent first). " +
 		"They then do not see each other's writes, wait for each other's locks, and " + riskOfIndependence + "; so if they share rows, or the transaction is serializable, let one of them do the work"
 
-	riskOfIndependence = "can lose updates" // the specification requires these words in the advice of every library
+	riskOfIndependence = "can lose updates" // the suite in test/sdk requires these words in the advice of every library
 )
 
 // SecondCall returns a failure of that kind. advice is the one of the constants above that fits the request.

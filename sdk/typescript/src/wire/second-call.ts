@@ -1,4 +1,4 @@
-/** The specification requires these words wherever a library offers independent calls. */
+/** The suite in test/sdk requires these words wherever a library offers independent calls. */
 export const RISK_OF_INDEPENDENCE = "can lose updates";
 const INDEPENDENT =
   "declare both independent, with the route's option independent (independent: true; in a caller, call independent() first). " +
