@@ -14,7 +14,7 @@ func (t *lockTable) lock(key string) *lock {
 	return l
 }
 
-// processQueue grants the compatible requests for key and aborts those that may not wait (L1). It must be
+// processQueue grants the compatible requests for key and aborts those that may not wait (I3). It must be
 // called after every change of the key's holders or queue.
 func (t *lockTable) processQueue(key string) {
 	l := t.keys[key]
@@ -49,7 +49,7 @@ func (t *lockTable) grantHeads(l *lock) {
 	}
 }
 
-// abortYounger aborts the requests that wait for an older, undecided holder (L1), and reports whether there were any.
+// abortYounger aborts the requests that wait for an older, undecided holder (I3), and reports whether there were any.
 func (l *lock) abortYounger() bool {
 	aborted := false
 	for _, r := range slices.Clone(l.queue) {

@@ -46,17 +46,17 @@ func (o *lockOwner) olderThan(p *lockOwner) bool {
 
 // lockTable manages the locks of one store. It does no I/O under its mutex.
 //
-// It implements wait-die with rule L1: a branch may wait for a key only if it is older than every undecided
+// It implements wait-die with invariant I3: a branch may wait for a key only if it is older than every undecided
 // holder of that key, whatever their modes. Otherwise it aborts. Any branch may wait for a decided holder,
-// which needs no further locks. processQueue enforces L1 after every change of holders or queue.
+// which needs no further locks. processQueue enforces I3 after every change of holders or queue.
 //
-// L1 prevents deadlock, even across stores: the youngest transaction that holds a lock has no younger holder to
+// I3 prevents deadlock, even across stores: the youngest transaction that holds a lock has no younger holder to
 // wait for, so it finishes, and the next youngest follows. Queues add no cycles, because the head of a queue
-// waits only for holders. L1 also prevents starvation: it never aborts the oldest transaction, and a retry
+// waits only for holders. I3 also prevents starvation: it never aborts the oldest transaction, and a retry
 // keeps its age, so every transaction eventually becomes the oldest.
 //
 // An upgrade from Shared to Exclusive goes to the front of the queue, or it would deadlock with an older waiter. Of
-// two upgrades of one key, L1 aborts the younger. Plain reads (read.go) hold nothing while they wait.
+// two upgrades of one key, I3 aborts the younger. Plain reads (read.go) hold nothing while they wait.
 type lockTable struct {
 	mu           sync.Mutex
 	keys         map[string]*lock
@@ -121,7 +121,7 @@ func (t *lockTable) observe(a resource.Attempt) {
 	t.newest = resource.Newer(t.newest, a)
 }
 
-// acquire locks key for o. It returns a conflictError if L1 or L2 aborts o or o.waitUntil passes, a lockTimeoutError
+// acquire locks key for o. It returns a conflictError if I3 or I4 aborts o or o.waitUntil passes, a lockTimeoutError
 // if ctx ends, or ErrClosed. Calls for one owner must not overlap. After an error, call release.
 func (t *lockTable) acquire(ctx context.Context, o *lockOwner, key string, m lockMode) error {
 	r := t.request(o, key, m)
@@ -188,7 +188,7 @@ func (t *lockTable) keep(o *lockOwner, locks ...*journalpb.KVBranch_Lock) {
 	}
 }
 
-// takeOver gives the prepared branch of ref.ID to a newer attempt, and aborts the waiters that are now younger (L1).
+// takeOver gives the prepared branch of ref.ID to a newer attempt, and aborts the waiters that are now younger (I3).
 func (t *lockTable) takeOver(ref resource.Ref, priority resource.Attempt) {
 	t.mu.Lock()
 	defer t.mu.Unlock()

@@ -222,7 +222,7 @@ func TestReadsAreServedBeforeTheNextLock(t *testing.T) {
 	b.wantEmpty()
 }
 
-// A multi-key read claims its keys once all writers that block it are younger (L2).
+// A multi-key read claims its keys once all writers that block it are younger (I4).
 func TestClaims(t *testing.T) {
 	b := newLockFixture(t)
 	old, late := b.owner("old", 1), b.owner("late", 12)

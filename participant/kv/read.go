@@ -16,7 +16,7 @@ import (
 // a read needs no locks, no branch ever waits for a read, and reads cannot cause a deadlock.
 //
 // A single-key read cannot starve, because release serves reads before it grants the next lock. A multi-key
-// read could, if writers alternate between its keys. Rule L2 prevents this. A read's age is the newest attempt
+// read could, if writers alternate between its keys. Invariant I4 prevents this. A read's age is the newest attempt
 // seen when it arrived. While all writers that block it are younger, the read claims its keys: a younger branch
 // that would get an exclusive lock on one of them aborts instead. Older branches pass, but their number is
 // finite. While an older writer blocks it, the read claims nothing, since aborting others would not help yet.
@@ -95,7 +95,7 @@ func (t *lockTable) endRead(r *read, s store.Snapshot) {
 	r.served <- s
 }
 
-// claimed returns nil unless the claim of an older read rejects r (L2). Then it returns a writer that blocks that read.
+// claimed returns nil unless the claim of an older read rejects r (I4). Then it returns a writer that blocks that read.
 func (t *lockTable) claimed(l *lock, r *lockRequest) *lockOwner {
 	for _, q := range l.reads {
 		olderWriter := func(key string) bool {
