@@ -65,7 +65,7 @@ func checkCommand(t *testing.T, words []string) error {
 	t.Helper()
 	path := "concordat"
 	for _, w := range words {
-		if strings.HasPrefix(w, "-") || w != strings.ToLower(w) || strings.ContainsAny(w, ".0123456789") { // a flag or an argument
+		if strings.HasPrefix(w, "-") || w != strings.ToLower(w) || strings.ContainsAny(w, "./0123456789") { // a flag or an argument
 			break
 		}
 		if path += " " + w; path == "concordat cert issue" { // its arguments look like subcommands
