@@ -118,7 +118,7 @@ lint: ## gofmt, vet, staticcheck, go.mod, generated code, GitHub workflows
 # The race detector needs cgo. The tag keeps Pebble on the zstd library that it uses without cgo.
 # TestAddressesChange triggers a race within hashicorp/raft: see cluster/doc.go.
 RACE := -race -tags pebblegozstd
-RACY := ./participant/kv ./participant/internal/{server,store} ./cluster/... ./node/internal/{coordinator,api} ./rpc/...
+RACY := ./participant/kv ./participant/internal/{server,store} ./cluster/... ./node/internal/coordinator/... ./node/internal/api ./rpc/...
 race: ## the race detector, on the packages whose goroutines share memory
 	@.ci/deps cc
 	CGO_ENABLED=1 $(PRECOMPILE) $(RACE) $(RACY) ./test/inprocess

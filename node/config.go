@@ -12,6 +12,8 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/retention"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/alerting"
@@ -57,7 +59,7 @@ type Config struct {
 }
 
 // Retention sets how long the ids of finished transactions are recognized.
-type Retention = coordinator.Retention
+type Retention = retention.Config
 
 // DefaultConfig returns the default configuration.
 func DefaultConfig() Config {
@@ -69,7 +71,7 @@ func DefaultConfig() Config {
 	return Config{
 		Cluster: c,
 		Config: coordinator.Config{
-			Limits: coordinator.Limits{
+			Limits: transactions.Limits{
 				InFlight: 10_000, InFlightBytes: 256 << 20, Active: 3_000, ActiveAtOne: 1_500, Undelivered: 2_000,
 				Branches: fsm.MaxBranches, PayloadBytes: fsm.MaxPayloadBytes, TransactionBytes: fsm.MaxTransactionBytes,
 			},

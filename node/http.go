@@ -14,7 +14,7 @@ import (
 	healthpb "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/concordat-tx/concordat/node/internal/console"
-	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/gateway"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -90,7 +90,7 @@ func (n *Node) readyz(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintln(w, "ok: leader")
 	case r.URL.Query().Get("leader") == "1":
 		http.Error(w, "not the leader", http.StatusServiceUnavailable)
-	case leader == "" || leader == n.cfg.Cluster.NodeID || coordinator.AddressOf(n.replica, leader) == "":
+	case leader == "" || leader == n.cfg.Cluster.NodeID || replicated.AddressOf(n.replica, leader) == "":
 		http.Error(w, "no leader is ready", http.StatusServiceUnavailable)
 	default:
 		fmt.Fprintln(w, "ok: follower of "+leader)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 )
 
 // collect reads the metrics of the replica and its state at scrape time.
@@ -25,7 +26,7 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(n.replica.Status().SnapshotInstalls))
 
 	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0, alertAgent: 0}
-	for name := range coordinator.Severities {
+	for name := range alert.Severities {
 		alerts[name] = 0
 	}
 	for _, a := range append(n.alerts.List(), n.coordinator.Alerts()...) {

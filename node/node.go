@@ -26,6 +26,7 @@ import (
 	"github.com/concordat-tx/concordat/node/internal/api"
 	"github.com/concordat-tx/concordat/node/internal/console"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
 	"github.com/concordat-tx/concordat/node/internal/gateway"
 	"github.com/concordat-tx/concordat/participant/agent"
 	"github.com/concordat-tx/concordat/rpc"
@@ -51,7 +52,7 @@ type Node struct {
 
 	draining atomic.Bool
 	diskLow  atomic.Bool
-	alerts   coordinator.AlertSet // node alerts; the coordinator holds the cluster alerts
+	alerts   alert.Set // node alerts; the coordinator holds the cluster alerts
 
 	rpcServer  *rpc.Server
 	httpServer *http.Server
@@ -94,7 +95,7 @@ func Start(cfg Config) (*Node, error) {
 	cfg.Agents = cmp.Or(cfg.Agents, &agent.Host{})
 	n := &Node{
 		cfg: cfg, log: cfg.Logger, metrics: prometheus.NewRegistry(), health: health.NewServer(),
-		exit: make(chan error, 1), alerts: coordinator.AlertSet{Log: cfg.Logger},
+		exit: make(chan error, 1), alerts: alert.Set{Log: cfg.Logger},
 	}
 	n.closeOnce = sync.OnceValue(n.close)
 	n.setLeading(false)

@@ -53,6 +53,20 @@ func FieldErrorf(field, limit, format string, args ...any) *Error {
 	return fieldError(&fsm.FieldError{Field: field, Limit: limit, Got: fmt.Sprintf(format, args...)})
 }
 
+// TxnErrorf is Errorf for an error about one transaction.
+func TxnErrorf(id string, reason ErrorReason, format string, args ...any) *Error {
+	e := Errorf(reason, format, args...)
+	e.Txn = id
+	return e
+}
+
+// ParticipantErrorf is Errorf for an error about one participant.
+func ParticipantErrorf(name string, reason ErrorReason, format string, args ...any) *Error {
+	e := Errorf(reason, format, args...)
+	e.Participant = name
+	return e
+}
+
 // QuotaError returns the OVERLOADED error for the refusal of a limit.Quota.
 func QuotaError(refusal error) *Error {
 	e := Errorf(ReasonOverloaded, "%w; try again later, with fewer at a time", refusal)

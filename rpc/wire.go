@@ -1,6 +1,7 @@
 package rpc
 
 import (
+	"context"
 	"time"
 
 	"github.com/concordat-tx/concordat/fsm"
@@ -9,6 +10,18 @@ import (
 
 // DefaultDeadline is the timeout of a call whose context has no deadline.
 const DefaultDeadline = 30 * time.Second
+
+// ResponseMargin is how long before the deadline of a call its server stops waiting, to leave time to respond.
+const ResponseMargin = 250 * time.Millisecond
+
+// BeforeDeadline returns a context that expires shortly before ctx, leaving time to send a response.
+func BeforeDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return context.WithCancel(ctx)
+	}
+	return context.WithDeadline(ctx, deadline.Add(-min(ResponseMargin, time.Until(deadline)/4)))
+}
 
 // ClusterKey is the metadata key under which a client sends its cluster's id, or better its ClusterValue. A node of
 // another cluster or timeline rejects the call. The key also signals that the caller knows several nodes and

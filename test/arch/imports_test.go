@@ -21,6 +21,31 @@ var below = map[string][]string{
 // kinds are the kinds of participants.
 var kinds = []string{"postgres", "mysql", "kv", "tcc"}
 
+const leader = "node/internal/coordinator"
+
+// leaderParts are the packages in the folder leader, in the order of docs/design/architecture.md. Each may import only
+// those before it.
+var leaderParts = []string{
+	"alert", "metrics", "recent", "replicated", "retention", "participants", "history", "reports", "interactive", "census", "pause",
+	"dbwatch", "transactions", "registry", "operator",
+}
+
+// forbiddenToPart is forbidden for a part of the leader that imports another package of the node.
+func forbiddenToPart(from, to string) string {
+	position := func(path string) int { return slices.Index(leaderParts, strings.TrimPrefix(path, leader+"/")) }
+	switch {
+	case position(from) < 0:
+		return "give the new part a place in leaderParts"
+	case to == "node/internal/twophase":
+		return ""
+	case position(to) < 0:
+		return "a part of the leader knows neither the Leadership nor the rest of the node"
+	case position(to) > position(from):
+		return "a part of the leader imports only those before it: " + strings.Join(leaderParts, ", ")
+	}
+	return ""
+}
+
 // forbidden says why package from may not import package to, both relative to
 // the module; it is empty if it may.
 func forbidden(from, to string) string {
@@ -40,6 +65,8 @@ func forbidden(from, to string) string {
 		return ""
 	case from == "node" && to == "participant/agent": // a node runs agents, and knows none of their kinds
 		return ""
+	case strings.HasPrefix(from, leader+"/") && target == "node":
+		return forbiddenToPart(from, to)
 	case layer == "participant" && target == "participant" && kind(from) != kind(to) && slices.Contains(kinds, kind(to)):
 		return "neither the runtime nor another kind knows a kind of participant"
 	case layer != target && !slices.Contains(below[layer], target):
@@ -83,6 +110,28 @@ func TestImportRules(t *testing.T) {
 		from, to, _ := strings.Cut(line, " ")
 		if why := forbidden(from, to); (why == "") != allowed {
 			t.Errorf("%s imports %s: allowed should be %v, says %q", from, to, allowed, why)
+		}
+	}
+}
+
+func TestOrderOfTheLeadersParts(t *testing.T) {
+	for _, c := range []struct {
+		from, to string
+		allowed  bool
+	}{
+		{leader + "/transactions", leader + "/pause", true},
+		{leader + "/participants", "node/internal/twophase", true},
+		{leader, leader + "/operator", true},
+		{"node/internal/api", leader + "/replicated", true},
+		{leader + "/pause", leader + "/transactions", false},
+		{leader + "/reports", leader + "/dbwatch", false},
+		{leader + "/operator", leader, false},
+		{leader + "/operator", "node/internal/api", false},
+		{leader + "/other", leader + "/alert", false},
+		{leader + "/dbwatch", "participant/postgres", false},
+	} {
+		if why := forbidden(c.from, c.to); (why == "") != c.allowed {
+			t.Errorf("%s imports %s: allowed should be %v, says %q", c.from, c.to, c.allowed, why)
 		}
 	}
 }

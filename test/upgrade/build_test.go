@@ -33,8 +33,8 @@ func buildNextVersion(t *testing.T) release {
 			"if s.version >= MaxVersion { header.ProtoReflect().SetUnknown(binary.AppendUvarint([]byte{15 << 3}, s.ticks)) }"),
 		overlay.Before("fsm/snapshot.go", "m.policy = policyFrom(h.GetPolicy())",
 			"if m.version >= MaxVersion { m.ticks, _ = binary.Uvarint(h.ProtoReflect().GetUnknown()[1:]) }"),
-		overlay.Before("node/internal/coordinator/housekeeping.go", "l.forget(&r, &warned)", fmt.Sprintf(`if l.Replica.Version() >= fsm.MaxVersion {
-			if _, err := l.Replica.Propose(l.ctx, &fsmpb.Command{}); err == nil { l.Log.Info(%q) }
+		overlay.Before("node/internal/coordinator/retention/retention.go", "keep := k.Config", fmt.Sprintf(`if k.State.Replica.Version() >= fsm.MaxVersion {
+			if _, err := k.State.Replica.Propose(k.State.Ctx, &fsmpb.Command{}); err == nil { k.Log.Info(%q) }
 		}`, featureUsed)),
 	})
 	must(t, err)

@@ -4,6 +4,7 @@ import (
 	"cmp"
 	"context"
 	"fmt"
+	"maps"
 	"math/big"
 	"slices"
 	"strings"
@@ -13,7 +14,9 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -37,7 +40,7 @@ func (s *Server) GetPolicy(ctx context.Context, req *pb.GetPolicyRequest) (*pb.P
 		}
 		out := access.PolicyProto(p)
 		out.Members = s.Replica.MemberNodes()
-		return out, l.Verify(ctx) // the policy of a deposed leader could undo a revocation
+		return out, l.State.Verify(ctx) // the policy of a deposed leader could undo a revocation
 	})
 }
 
@@ -47,12 +50,35 @@ func changePolicy[T any](ctx context.Context, s *Server, method string, req prot
 		return nil, rpc.Errorf(rpc.ReasonConflictingState, "node %s runs with --insecure, so it has no access control to change", s.Cluster.NodeID)
 	}
 	return atLeader(ctx, s, method, req, func(l *coordinator.Leadership) (resp *T, err error) {
-		err = l.ChangePolicy(ctx, s.Cluster.Wall().UnixMilli(), func(p *fsm.Policy) (err error) {
+		err = logPolicy(ctx, l.State, s.Cluster.Wall().UnixMilli(), func(p *fsm.Policy) (err error) {
 			resp, err = change(p)
 			return err
 		})
 		return resp, err
 	})
+}
+
+// revocationReserve is the part of fsm.MaxPolicyBytes that only revocations may use.
+const revocationReserve = fsm.MaxPolicyBytes / 8
+
+// logPolicy logs the policy that results from change, without the tokens that expired before nowMS. It returns
+// NOT_READY if another change was logged first.
+func logPolicy(ctx context.Context, state *replicated.State, nowMS int64, change func(*fsm.Policy) error) error {
+	old := replicated.Read(state, (*fsm.Machine).Policy)
+	p := old.Clone()
+	if err := change(p); err != nil {
+		return err
+	}
+	maps.DeleteFunc(p.Tokens, func(_ string, t *fsm.Token) bool { return t.ExpiresMS < nowMS })
+	size, limit := p.Size(), fsm.MaxPolicyBytes
+	if len(p.Revoked) == len(old.Revoked) {
+		limit = max(limit-revocationReserve, old.Size())
+	}
+	if size > limit {
+		return rpc.Errorf(rpc.ReasonConflictingState, "grants, tokens and revocations would take %d bytes, and the limit is %d; remove some that are unused", size, limit)
+	}
+	_, err := state.Propose(ctx, "", p.Command())
+	return err
 }
 
 // SetGrant replaces or removes the grant of an identity. It returns the grant with its id prefix.
@@ -229,8 +255,18 @@ func (s *Server) RecordAudit(ctx context.Context, req *pb.AuditRecord) (*pb.Reco
 		}
 	}
 	return atLeader(ctx, s, pb.Access_RecordAudit_FullMethodName, req, func(l *coordinator.Leadership) (*pb.RecordAuditResponse, error) {
-		return &pb.RecordAuditResponse{}, l.RecordAudit(ctx, req)
+		return &pb.RecordAuditResponse{}, logAudit(ctx, l.State, req)
 	})
+}
+
+// logAudit logs a record of the audit log, or its result.
+func logAudit(ctx context.Context, state *replicated.State, r *pb.AuditRecord) error {
+	c := &fsmpb.Audit{
+		Id: r.GetId(), Recorder: r.GetRecorder(), Caller: r.GetCaller(), Credential: r.GetCredential(),
+		Method: r.GetMethod(), Request: r.GetRequest(), Reason: r.GetReason(), Result: r.GetResult(),
+	}
+	_, err := state.Propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_Audit{Audit: c}})
+	return err
 }
 
 // ListAudit returns one page of the leader's audit log.
@@ -250,6 +286,6 @@ func (s *Server) ListAudit(ctx context.Context, req *pb.ListAuditRequest) (*pb.L
 				Credential: r.Credential, Method: r.Method, Request: r.Request, Reason: r.Reason, Result: r.Result,
 			})
 		}
-		return out, l.Verify(ctx)
+		return out, l.State.Verify(ctx)
 	})
 }

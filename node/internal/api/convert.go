@@ -10,6 +10,9 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -25,13 +28,13 @@ func reasonProto(r *fsm.Reason) *pb.Reason {
 
 // outcomeResponse is leaderResponse for Submit, Get and Abort. Their callers act on the outcome, so a transaction
 // that may have committed is an error, which says where it is prepared (P10).
-func (s *Server) outcomeResponse(ctx context.Context, l *coordinator.Leadership, a coordinator.TransactionView, err error) (*pb.TransactionResponse, error) {
+func (s *Server) outcomeResponse(ctx context.Context, l *coordinator.Leadership, a transactions.View, err error) (*pb.TransactionResponse, error) {
 	switch {
 	case rpc.ReasonOf(err) == rpc.ReasonExpired:
 		e := *rpc.FromError(err) // several callers may share the error
-		return nil, l.Locate(ctx, &e)
+		return nil, l.Census.Locate(ctx, &e)
 	case err == nil && a.Record.MayHaveCommitted():
-		return nil, l.Locate(ctx, coordinator.MayHaveCommitted(a.Record.ID, a.Record))
+		return nil, l.Census.Locate(ctx, history.MayHaveCommitted(a.Record.ID, a.Record))
 	}
 	return s.leaderResponse(a, err)
 }
@@ -45,7 +48,7 @@ func shownState(t *fsm.Txn, state fsm.State) pb.State {
 }
 
 // leaderResponse converts the leader's view of a transaction, with its complete results, to a response.
-func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.TransactionResponse, error) {
+func (s *Server) leaderResponse(a transactions.View, err error) (*pb.TransactionResponse, error) {
 	if err != nil {
 		return nil, err
 	}
@@ -66,7 +69,7 @@ func (s *Server) leaderResponse(a coordinator.TransactionView, err error) (*pb.T
 func (s *Server) response(t *fsm.Txn, index uint64) *pb.TransactionResponse {
 	s.Replica.View(func(m *fsm.Machine) { t = m.WithLosses(t) })
 	r := &pb.TransactionResponse{
-		Id: t.ID, Run: t.Run, State: shownState(t, t.State), Outcome: coordinator.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
+		Id: t.ID, Run: t.Run, State: shownState(t, t.State), Outcome: replicated.OutcomeOf(t.State), Index: index, Node: s.Cluster.NodeID,
 		Results: pb.Results_RESULTS_COMPLETE, NeedsOperator: t.NeedsOperator(),
 		Heuristic:  pb.Heuristic(t.Heuristic()),
 		Branches:   make([]*pb.BranchStatus, len(t.Branches)),
@@ -127,7 +130,7 @@ func (s *Server) addProgress(r *pb.TransactionResponse) {
 	if l == nil {
 		return
 	}
-	progress := l.Progress(r.GetId())
+	progress := l.Transactions.Progress(r.GetId())
 	if len(progress) != len(r.GetBranches()) {
 		return // finished, or the id now belongs to another transaction
 	}

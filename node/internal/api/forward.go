@@ -13,6 +13,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/retry"
@@ -98,7 +99,7 @@ func atLeaderOnce[T any](ctx context.Context, s *Server, method string, req prot
 	case id == s.Cluster.NodeID:
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has just become the leader and is still applying the log; retry shortly", id)
 	case isForwarded(ctx):
-		return nil, coordinator.NotLeader(s.Replica)
+		return nil, replicated.NotLeader(s.Replica)
 	}
 
 	conn, err := s.peer(id)

@@ -10,7 +10,9 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/fsm/fsmpb"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
@@ -41,7 +43,7 @@ func (s *Server) AddMember(ctx context.Context, req *pb.AddMemberRequest) (*pb.A
 		}
 		joined, err := s.Replica.AddLearner(ctx, node, req.GetRequestId(), old == node.ID)
 		return &pb.AddMemberResponse{
-			ClusterId: l.ClusterID, Joined: joined, Timeline: s.Replica.Timeline(), Revoked: s.Replica.RevokedNodes(),
+			ClusterId: l.State.ClusterID, Joined: joined, Timeline: s.Replica.Timeline(), Revoked: s.Replica.RevokedNodes(),
 		}, membershipError(err)
 	})
 }
@@ -59,7 +61,7 @@ func (s *Server) RemoveMember(ctx context.Context, req *pb.RemoveMemberRequest) 
 			if _, err := s.HandOver(ctx, ""); err != nil {
 				return nil, err
 			}
-			return nil, coordinator.NotLeader(s.Replica) // atLeader continues at the new leader
+			return nil, replicated.NotLeader(s.Replica) // atLeader continues at the new leader
 		default:
 			return &pb.RemoveMemberResponse{}, membershipError(err)
 		}
@@ -82,9 +84,24 @@ func membershipError(err error) error {
 func (s *Server) Announce(ctx context.Context, req *pb.AnnounceRequest) (*pb.AnnounceResponse, error) {
 	l := s.Coordinator.Leadership()
 	if l == nil {
-		return nil, coordinator.NotLeader(s.Replica)
+		return nil, replicated.NotLeader(s.Replica)
 	}
-	return &pb.AnnounceResponse{}, l.Announce(ctx, req)
+	return &pb.AnnounceResponse{}, logAddresses(ctx, l.State, req)
+}
+
+// logAddresses logs the addresses of another node.
+func logAddresses(ctx context.Context, state *replicated.State, req *pb.AnnounceRequest) error {
+	node := req.GetNode()
+	switch {
+	case req.GetClusterId() != state.ClusterID:
+		return rpc.Errorf(rpc.ReasonWrongCluster, "this is cluster %s", state.ClusterID)
+	case !slices.ContainsFunc(state.Replica.Status().Members, func(p cluster.Member) bool { return p.ID == node.GetId() }):
+		return rpc.FieldErrorf("node.id", "a node of this cluster", "%q", node.GetId())
+	}
+	_, err := state.Propose(ctx, "", &fsmpb.Command{Kind: &fsmpb.Command_AnnounceNode{AnnounceNode: &fsmpb.AnnounceNode{
+		Node: &fsmpb.NodeAddress{Id: node.GetId(), RpcAddress: node.GetRpcAddress(), HttpAddress: node.GetHttpAddress()},
+	}}})
+	return err
 }
 
 // announce sends this node's addresses to the leader whenever the replicated state lacks them.

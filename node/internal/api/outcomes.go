@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/node/internal/twophase"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -29,8 +30,8 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	// to be in the state.
 	out, views := &pb.OutcomesResponse{}, make([]twophase.LeaderView, len(req.GetBranches()))
 	if l := s.Coordinator.Leadership(); l != nil {
-		if seen, floor, ok := l.Inquire(ctx, req.GetParticipant(), req.GetBranches()); ok {
-			out.Leader, out.Term, out.Floor, views = true, l.Term, rpc.AttemptProto(floor), seen
+		if seen, floor, ok := l.History.Inquire(ctx, req.GetParticipant(), req.GetBranches()); ok {
+			out.Leader, out.Term, out.Floor, views = true, l.State.Term, rpc.AttemptProto(floor), seen
 		}
 	}
 	var clusterID string
@@ -45,7 +46,7 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	}
 	known := func(o *pb.BranchOutcome) bool { return o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED }
 	if !out.GetLeader() && len(out.GetOutcomes()) > 0 && !slices.ContainsFunc(out.GetOutcomes(), known) {
-		return nil, coordinator.NotLeader(s.Replica) // only the leader can answer
+		return nil, replicated.NotLeader(s.Replica) // only the leader can answer
 	}
 	for _, o := range out.GetOutcomes() {
 		s.inquiries.WithLabelValues(o.GetAnswer().String()).Inc()
@@ -67,6 +68,6 @@ func (s *Server) ApplicationOutcomes(ctx context.Context, req *pb.ApplicationOut
 	}
 	return atLeaderOnce(ctx, s, pb.Coordinator_ApplicationOutcomes_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.ApplicationOutcomesResponse, error) {
-			return l.ApplicationOutcomes(ctx, req)
+			return l.Runs.ApplicationOutcomes(ctx, req)
 		})
 }

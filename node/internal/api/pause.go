@@ -31,7 +31,7 @@ func (s *Server) Pause(ctx context.Context, req *pb.PauseRequest) (*pb.PauseResp
 	}
 	return atLeader(ctx, s, pb.Cluster_Pause_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.PauseResponse, error) {
-			return l.Pause(ctx, req.GetParticipants(), limit)
+			return l.Pauses.Pause(ctx, req.GetParticipants(), limit)
 		})
 }
 
@@ -42,7 +42,7 @@ func (s *Server) Resume(ctx context.Context, req *pb.ResumeRequest) (*pb.ResumeR
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_Resume_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ResumeResponse, error) { return l.Resume(ctx, token) })
+		func(l *coordinator.Leadership) (*pb.ResumeResponse, error) { return l.Pauses.Resume(ctx, token) })
 }
 
 // CreatePoint creates a restore point.
@@ -53,7 +53,7 @@ func (s *Server) CreatePoint(ctx context.Context, req *pb.CreatePointRequest) (*
 	}
 	return atLeader(ctx, s, pb.Backups_CreatePoint_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.RestorePoint, error) {
-			return l.CreatePoint(ctx, req.GetExclude(), limit)
+			return l.Pauses.CreatePoint(ctx, req.GetExclude(), limit)
 		})
 }
 

@@ -7,7 +7,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/concordat-tx/concordat/fsm"
-	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -84,7 +84,7 @@ func (s *Server) proxy(ctx context.Context, participant, method string, req, r p
 			continue
 		}
 		err = conn.Invoke(access.Forward(ctx), method, req, r)
-		if !coordinator.IsUnreachable(err) {
+		if !participants.IsUnreachable(err) {
 			return err
 		}
 	}

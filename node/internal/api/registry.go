@@ -17,7 +17,7 @@ import (
 func (s *Server) ListParticipants(ctx context.Context, req *pb.ListParticipantsRequest) (*pb.ListParticipantsResponse, error) {
 	return atLeader(ctx, s, pb.Cluster_ListParticipants_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListParticipantsResponse, error) {
 		hidden := func(p *pb.ParticipantInfo) bool { return !access.CallerOf(ctx).SeesParticipant(p.GetName()) }
-		return &pb.ListParticipantsResponse{Participants: slices.DeleteFunc(l.Participants(ctx), hidden)}, nil
+		return &pb.ListParticipantsResponse{Participants: slices.DeleteFunc(l.Registry.List(ctx), hidden)}, nil
 	})
 }
 
@@ -28,7 +28,9 @@ func (s *Server) ListPrepared(ctx context.Context, req *pb.ListPreparedRequest) 
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_ListPrepared_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ListPreparedResponse, error) { return l.ListPrepared(ctx, req) })
+		func(l *coordinator.Leadership) (*pb.ListPreparedResponse, error) {
+			return l.Census.ListPrepared(ctx, req)
+		})
 }
 
 // AddParticipant registers a participant, or changes its endpoints.
@@ -37,7 +39,7 @@ func (s *Server) AddParticipant(ctx context.Context, req *pb.AddParticipantReque
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_AddParticipant_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AddParticipant(ctx, req) })
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.Registry.Add(ctx, req) })
 }
 
 func checkEndpoints(endpoints []string, least int) error {
@@ -60,7 +62,7 @@ func (s *Server) RemoveParticipant(ctx context.Context, req *pb.RemoveParticipan
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_RemoveParticipant_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.RemoveParticipant(ctx, req) })
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.Registry.Remove(ctx, req) })
 }
 
 // AcknowledgeClaim clears a participant's claims of lost history.
@@ -69,7 +71,9 @@ func (s *Server) AcknowledgeClaim(ctx context.Context, req *pb.AcknowledgeClaimR
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_AcknowledgeClaim_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AcknowledgeClaim(ctx, req) })
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) {
+			return l.History.AcknowledgeClaim(ctx, req)
+		})
 }
 
 // ListLostCommits returns one page of the commits that a database has lost.
@@ -82,7 +86,7 @@ func (s *Server) ListLostCommits(ctx context.Context, req *pb.ListLostCommitsReq
 		return nil, rpc.FieldErrorf("after", "the next of the previous page", "%.100q", req.GetAfter())
 	}
 	return atLeader(ctx, s, pb.Cluster_ListLostCommits_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ListLostCommitsResponse, error) {
-		return l.ListLostCommits(ctx, req.GetParticipant(), after)
+		return l.Databases.ListLostCommits(ctx, req.GetParticipant(), after)
 	})
 }
 
@@ -92,7 +96,9 @@ func (s *Server) AcceptInstance(ctx context.Context, req *pb.AcceptInstanceReque
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Cluster_AcceptInstance_FullMethodName, req,
-		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) { return l.AcceptInstance(ctx, req) })
+		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) {
+			return l.Databases.AcceptInstance(ctx, req)
+		})
 }
 
 // AcknowledgeLostCommits empties the list of a database's losses.
@@ -102,7 +108,7 @@ func (s *Server) AcknowledgeLostCommits(ctx context.Context, req *pb.Acknowledge
 	}
 	return atLeader(ctx, s, pb.Cluster_AcknowledgeLostCommits_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.ParticipantInfo, error) {
-			return l.AcknowledgeLostCommits(ctx, req)
+			return l.Databases.AcknowledgeLostCommits(ctx, req)
 		})
 }
 

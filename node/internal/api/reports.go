@@ -18,7 +18,7 @@ func (s *Server) Report(ctx context.Context, req *pb.ReportRequest) (*pb.ReportR
 	}
 
 	return atLeaderOnce(ctx, s, pb.Coordinator_Report_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ReportResponse, error) {
-		l.ReportRollback(access.CallerOf(ctx), req.GetId(), req.GetReport())
+		l.Reports.NoteRollback(access.CallerOf(ctx), req.GetId(), req.GetReport())
 		return &pb.ReportResponse{}, nil
 	})
 }
@@ -37,7 +37,7 @@ func (s *Server) ListReports(ctx context.Context, req *pb.ListReportsRequest) (*
 
 	return atLeaderOnce(ctx, s, pb.Coordinator_ListReports_FullMethodName, req, func(l *coordinator.Leadership) (out *pb.ListReportsResponse, err error) {
 		err = s.scan(ctx, func() error {
-			out = l.ListReports(access.CallerOf(ctx), req)
+			out = l.Reports.List(access.CallerOf(ctx), req)
 			return nil
 		})
 		return out, err

@@ -17,6 +17,8 @@ import (
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/limit"
@@ -28,7 +30,7 @@ type Deps struct {
 	Replica     *cluster.Replica
 	Coordinator *coordinator.Coordinator
 	Cluster     cluster.Config // of Replica
-	Limits      coordinator.Limits
+	Limits      transactions.Limits
 	// Dial connects to participants and to other nodes.
 	Dial    rpc.DialFunc
 	Metrics prometheus.Registerer
@@ -121,7 +123,7 @@ func (s *Server) Close() { _ = s.peers.Close() }
 
 // peer returns the connection to another node. Calls on it need the context of toPeer.
 func (s *Server) peer(id string) (*rpc.Conn, error) {
-	address := coordinator.AddressOf(s.Replica, id)
+	address := replicated.AddressOf(s.Replica, id)
 	if address == "" {
 		return nil, rpc.Errorf(rpc.ReasonNotReady, "node %s has not announced its address yet; try again", id)
 	}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/auth"
@@ -91,7 +92,7 @@ func (s *Server) relayStatistics(ctx context.Context, node string) (*pb.Statisti
 		return nil, rpc.Errorf(rpc.ReasonNotFound, "%.64q is not a member: see 'concordat cluster members'", node)
 	}
 	// Followers rarely call each other, so their connection may still remember a failure of long ago.
-	conn, err := s.peers.Redial(coordinator.AddressOf(s.Replica, node), auth.Node.Named(node))
+	conn, err := s.peers.Redial(replicated.AddressOf(s.Replica, node), auth.Node.Named(node))
 	if err != nil {
 		return nil, err
 	}

@@ -35,7 +35,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	if !hasID {
 		// The client must learn the generated id even if the outcome stays unknown, so answer before it gives up.
 		var cancel context.CancelFunc
-		ctx, cancel = coordinator.BeforeDeadline(ctx)
+		ctx, cancel = rpc.BeforeDeadline(ctx)
 		defer cancel()
 		req.Id = new(access.CallerOf(ctx).IDPrefix() + uuid.Must(uuid.NewV7()).String())
 		req.Since = cmp.Or(req.Since, new(s.Since()))
@@ -46,7 +46,7 @@ func (s *Server) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.Transac
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "submit", req.GetId())
 	resp, err := retryAtLeader(tracing.Outgoing(ctx), s, hasID && knowsPeers, pb.Coordinator_Submit_FullMethodName, req,
 		func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-			a, err := l.Submit(ctx, req)
+			a, err := l.Transactions.Submit(ctx, req)
 			return s.outcomeResponse(ctx, l, a, err)
 		})
 	if span.Recording() && err == nil {
@@ -133,7 +133,7 @@ func (s *Server) Release(ctx context.Context, req *pb.ReleaseRequest) (*pb.Relea
 	}
 	ctx, span := tracing.Start(tracing.Incoming(ctx), "release", req.GetId())
 	resp, err := atLeader(tracing.Outgoing(ctx), s, pb.Coordinator_Release_FullMethodName, req, func(l *coordinator.Leadership) (*pb.ReleaseResponse, error) {
-		outcome, err := l.Release(ctx, req)
+		outcome, err := l.Runs.Release(ctx, req)
 		return &pb.ReleaseResponse{Outcome: outcome}, err
 	})
 	span.End(err)

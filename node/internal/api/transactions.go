@@ -11,6 +11,7 @@ import (
 
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/history"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/access"
 	"github.com/concordat-tx/concordat/rpc/pb"
@@ -36,7 +37,7 @@ func (s *Server) Get(ctx context.Context, req *pb.GetRequest) (*pb.TransactionRe
 	return atLeader(ctx, s, pb.Coordinator_Get_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
 		txn, err := s.getVerified(ctx, l, req.GetId())
 		if txn == nil && err == nil {
-			return nil, cmp.Or(l.CheckUnknown(ctx, req.GetId()), notFound(req.GetId()))
+			return nil, cmp.Or(l.Census.CheckUnknown(ctx, req.GetId()), notFound(req.GetId()))
 		}
 		return txn, err
 	})
@@ -50,7 +51,7 @@ func (s *Server) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResp
 	}
 
 	return atLeader(ctx, s, pb.Coordinator_Check_FullMethodName, req, func(l *coordinator.Leadership) (*pb.CheckResponse, error) {
-		l.AwaitDecision(ctx, id)
+		l.Transactions.AwaitDecision(ctx, id)
 		txn, err := s.getVerified(ctx, l, id)
 		if err != nil {
 			return nil, err
@@ -61,7 +62,7 @@ func (s *Server) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResp
 
 		// After a restore, any unknown id may have committed. Refusing them all would stop the application, so only
 		// evidence counts: a branch of this id that is still prepared.
-		if e := l.Locate(ctx, coordinator.MayHaveCommitted(id, nil)); e.Details[rpc.DetailPreparedAt] != "" {
+		if e := l.Census.Locate(ctx, history.MayHaveCommitted(id, nil)); e.Details[rpc.DetailPreparedAt] != "" {
 			return nil, e
 		}
 		return &pb.CheckResponse{Free: true}, nil
@@ -70,11 +71,11 @@ func (s *Server) Check(ctx context.Context, req *pb.CheckRequest) (*pb.CheckResp
 
 // getVerified confirms that this node still leads, and returns the transaction with the id, or nil if there is none.
 func (s *Server) getVerified(ctx context.Context, l *coordinator.Leadership, id string) (*pb.TransactionResponse, error) {
-	if err := l.Verify(ctx); err != nil {
+	if err := l.State.Verify(ctx); err != nil {
 		return nil, err
 	}
 
-	a, err := l.Get(ctx, id)
+	a, err := l.Transactions.Get(ctx, id)
 	if err == nil && a.Record == nil {
 		s.Replica.View(func(m *fsm.Machine) { a.Record = m.TxnOrOutcome(id) })
 	}
@@ -99,7 +100,7 @@ func (s *Server) getLocal(id string) (*pb.TransactionResponse, error) {
 	s.Replica.View(func(m *fsm.Machine) { rec, idsLost = m.TxnOrOutcome(id), m.IDsLost() })
 	switch {
 	case rec == nil && idsLost, rec.MayHaveCommitted():
-		return nil, coordinator.MayHaveCommitted(id, rec)
+		return nil, history.MayHaveCommitted(id, rec)
 	case rec == nil:
 		return nil, notFound(id)
 	}
@@ -233,7 +234,7 @@ func (s *Server) Abort(ctx context.Context, req *pb.AbortRequest) (*pb.Transacti
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Coordinator_Abort_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-		a, err := l.Abort(ctx, req)
+		a, err := l.Transactions.Abort(ctx, req)
 		return s.outcomeResponse(ctx, l, a, err)
 	})
 }
@@ -248,7 +249,7 @@ func (s *Server) Retry(ctx context.Context, req *pb.RetryRequest) (*pb.RetryResp
 		return nil, err
 	}
 	return atLeader(ctx, s, pb.Coordinator_Retry_FullMethodName, req, func(l *coordinator.Leadership) (*pb.RetryResponse, error) {
-		n, err := l.Retry(id, participant)
+		n, err := l.Transactions.Retry(id, participant)
 		if err == nil && n == 0 && id != "" { // finished, or not known
 			_, err = s.getLocal(id)
 		}
@@ -273,7 +274,7 @@ func (s *Server) Resolve(ctx context.Context, req *pb.ResolveRequest) (*pb.Trans
 		return nil, rpc.FieldErrorf("run", "8 to 15 of [A-Za-z0-9], and only with the decision COMMIT", "%.32q", run)
 	}
 	return atLeader(ctx, s, pb.Coordinator_Resolve_FullMethodName, req, func(l *coordinator.Leadership) (*pb.TransactionResponse, error) {
-		return s.leaderResponse(l.Resolve(ctx, req))
+		return s.leaderResponse(l.Operator.Resolve(ctx, req))
 	})
 }
 
@@ -284,7 +285,7 @@ func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.Detai
 	}
 	return atLeader(ctx, s, pb.Inspection_Details_FullMethodName, req, func(l *coordinator.Leadership) (*pb.DetailsResponse, error) {
 		out := &pb.DetailsResponse{Splits: view(s, func(m *fsm.Machine) []string { return m.Splits(req.GetId()) })}
-		out.UnlistedAt = l.UnlistedAt(req.GetId())
+		out.UnlistedAt = l.Reports.UnlistedAt(req.GetId())
 		if t := view(s, func(m *fsm.Machine) *fsm.Txn { return m.Txn(req.GetId()) }); t != nil && t.DecideIndex != 0 {
 			out.DecisionIndex = t.DecideIndex
 			// Terms never decrease. So if a later entry has the term of the attempt, the decision has it too.
@@ -294,7 +295,7 @@ func (s *Server) Details(ctx context.Context, req *pb.DetailsRequest) (*pb.Detai
 			}
 		}
 		return out, s.scan(ctx, func() error {
-			out.BlockedBy, out.Blocks = l.Conflicts(req.GetId())
+			out.BlockedBy, out.Blocks = l.Transactions.Conflicts(req.GetId())
 			return nil
 		})
 	})

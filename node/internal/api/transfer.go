@@ -7,6 +7,7 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/node/internal/coordinator"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
@@ -45,7 +46,7 @@ func (s *Server) HandOver(ctx context.Context, to string) (*pb.TransferLeadershi
 	err = s.Replica.TransferLeadershipTo(ctx, to)
 	switch {
 	case errors.Is(err, cluster.ErrNotLeading):
-		return nil, coordinator.NotLeader(s.Replica)
+		return nil, replicated.NotLeader(s.Replica)
 	case errors.Is(err, cluster.ErrNotMember):
 		return nil, rpc.FieldErrorf("node", "another node of this cluster", "%q", to)
 	case err != nil:

@@ -2,7 +2,6 @@ package coordinator
 
 import (
 	"context"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -11,43 +10,29 @@ import (
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/metrics"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/participants"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/reports"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/retention"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/transactions"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
 
+// compareTimeout is how long a new leader waits for the first probe of each participant.
+const compareTimeout = 250 * time.Millisecond
+
 // Config configures a Coordinator.
 type Config struct {
-	Limits    Limits
-	Retention Retention
+	Limits    transactions.Limits
+	Retention retention.Config
 	// AlertAfter is how long a transaction may stay unfinished before an alert fires (P11).
 	AlertAfter time.Duration
 	// RetryMin and RetryMax bound the backoff between calls to one branch.
 	RetryMin, RetryMax time.Duration
 	// CallTimeout bounds one Commit or Rollback call. For a slow database it grows.
 	CallTimeout time.Duration
-}
-
-// Limits bounds the load that a leader admits. Each identity gets a share of the first five; see limit.Quota.
-type Limits struct {
-	// InFlight limits the number of unfinished transactions, InFlightBytes their payloads and results.
-	InFlight      int
-	InFlightBytes int
-	// Active limits the unfinished transactions whose participants respond; more would only delay the leader's
-	// heartbeats. ActiveAtOne is the same limit per participant, so that a slow participant cannot use all
-	// capacity. It must be below rpc.DefaultMaxStreams.
-	Active, ActiveAtOne int
-	// Undelivered bounds the branches of one participant whose last call failed.
-	Undelivered int
-	// Branches, PayloadBytes and TransactionBytes may lower fsm's hard limits.
-	Branches, PayloadBytes, TransactionBytes int
-}
-
-// Retention sets how long the id of a finished transaction is recognized (P8): for Age, unless Count + Outcomes
-// is exceeded. Then the identity with the most outcomes loses its oldest.
-type Retention struct {
-	Age time.Duration
-	// The newest Count transactions keep their full record; the next Outcomes keep only their outcome.
-	Count, Outcomes int
 }
 
 // Deps holds the dependencies of a Coordinator. All are required.
@@ -69,18 +54,18 @@ type Deps struct {
 // Coordinator runs a Leadership each time its node is elected.
 type Coordinator struct {
 	Deps
-	metrics *metrics
+	metrics *metrics.Leader
 	current atomic.Pointer[Leadership]
 	// newest is the last attempt that this process allocated. A second leadership in the same term continues from
 	// it (P3). Only Lead uses it.
 	newest       fsm.Attempt
-	allowances   sync.Map // *allowance by participant
-	reportCounts reportCounts
+	allowances   participants.Allowances
+	reportCounts reports.Counts
 }
 
 // New returns a Coordinator. Pass its Lead method to cluster.Replica.RunLeadership.
 func New(d Deps) *Coordinator {
-	return &Coordinator{Deps: d, metrics: newMetrics(d.Metrics)}
+	return &Coordinator{Deps: d, metrics: metrics.New(d.Metrics)}
 }
 
 // Leadership returns the current leadership, or nil if this node is not ready to serve as leader.
@@ -104,29 +89,39 @@ func (c *Coordinator) Lead(ctx context.Context, won cluster.Leadership) {
 
 // leadGeneration runs one Leadership, until ctx is done or a new generation starts.
 func (c *Coordinator) leadGeneration(ctx context.Context, won cluster.Leadership) {
-	l := c.newLeadership(ctx, won)
-	defer l.end()
-	l.Log.Info("leading", "term", l.Term, "generation", l.generation, "index", won.Index)
-	resumed := l.resume()
+	ctx, end := context.WithCancel(ctx)
+	defer end()
+	state, unfinished := replicated.New(ctx, c.Replica, won, c.newest)
+	l := c.newLeadership(state, end)
+	c.Log.Info("leading", "term", state.Term, "generation", state.Generation, "index", won.Index)
+	startResumed := l.Transactions.Resume(unfinished)
+
 	// If all nodes were restored from older copies, only the participants' fences reveal it (P14). A participant
 	// receives no calls until it has answered a probe.
-	l.awaitProbes(l.ctx, compareTimeout, l.registered())
-	if l.ctx.Err() == nil {
+	l.clients.AwaitProbes(ctx, compareTimeout, state.Registered())
+
+	if ctx.Err() == nil {
 		l.previousHeard, l.serving = won.PreviousHeard, time.Now()
+		l.clients.SetServing(true)
 		c.current.Store(l)
-		c.metrics.leaderships.Inc()
-		c.metrics.establishedAt.SetToCurrentTime()
-		c.metrics.leading.Set(1)
+		c.metrics.Leaderships.Inc()
+		c.metrics.EstablishedAt.SetToCurrentTime()
+		c.metrics.Leading.Set(1)
 		c.Leading(true)
-		l.wg.Go(func() { l.startResumed(resumed) })
-		l.wg.Go(l.inheritRuns)
+
+		l.wg.Go(startResumed)
+		l.wg.Go(l.Runs.InheritRuns)
+		l.wg.Go(func() { c.Notify(ctx, l.alerts.List) })
 		l.housekeep()
+
 		c.Leading(false)
 		c.current.Store(nil)
+		l.clients.SetServing(false)
 	}
+
 	l.close()
-	c.newest = l.attempts.Last()
-	c.metrics.leading.Set(0)
-	c.metrics.idsShort.Set(0)
-	l.Log.Info("no longer leading", "term", l.Term)
+	c.newest = state.Attempts.Last()
+	c.metrics.Leading.Set(0)
+	c.metrics.IDsShort.Set(0)
+	c.Log.Info("no longer leading", "term", state.Term)
 }

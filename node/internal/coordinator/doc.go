@@ -1,7 +1,9 @@
-// Package coordinator does the work of the leader: it admits transactions, calls their participants, and resumes
-// the transactions of earlier leaders. Package twophase decides each step; this package does the I/O.
+// Package coordinator does the work of the leader. That work is in the packages below this folder, its parts. This
+// package only creates them, starts them and stops them.
 //
-// A Coordinator lives as long as its node. Each time the node is elected, it creates a Leadership, which holds
-// one transaction per unfinished record and one participantClient per participant. All of these are in memory
-// only: the next leader rebuilds them from the replicated state. Start reading at Leadership.Submit.
+// A Coordinator lives as long as its node. Each time the node is elected, it creates a Leadership with a new set of
+// parts. All that they hold is in memory only: the next leader rebuilds it from the replicated state.
+//
+// A part never gets the Leadership, and imports only the parts that come before it in docs/design/architecture.md.
+// Start reading at Runner.Submit in package transactions.
 package coordinator

@@ -1,0 +1,4 @@
+// Package alert has the names and severities of the leader's alerts, and keeps the set of those that fire.
+//
+// It evaluates none: each part of the leader has a method Alerts for its own.
+package alert

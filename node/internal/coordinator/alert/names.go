@@ -1,0 +1,35 @@
+package alert
+
+import "github.com/concordat-tx/concordat/rpc/pb"
+
+// The names of the alerts that a leader evaluates.
+const (
+	Undelivered      = "undelivered"       // a participant has not applied decisions for longer than AlertAfter
+	Preparing        = "preparing"         // a transaction is undecided for longer than AlertAfter
+	NeedsOperator    = "needs_operator"    // heuristic or given-up branches are not acknowledged
+	StaleEndpoint    = "stale_endpoint"    // another process has answered at an endpoint for longer than AlertAfter
+	LostDecision     = "lost_decision"     // the decision of a transaction may have been lost with the history (ADR 0028)
+	HistoryLost      = "history_lost"      // a participant has recorded more than the log has, and no operator has acknowledged it
+	Quarantined      = "quarantined"       // a participant has claimed that a second time
+	Split            = "split"             // a marker contradicts the log, and no operator has acknowledged it
+	LostCommits      = "lost_commits"      // a database has lost commits, or the cluster cannot tell (F6)
+	AmbiguousPrimary = "ambiguous_primary" // an operator must choose the server of a database (F3)
+	Outage           = "outage"            // most interactive transactions of a caller fail before their commit
+)
+
+// Severities has the severity of each of a leader's alerts.
+var Severities = map[string]pb.Alert_Severity{
+	Undelivered: pb.Alert_WARNING, Preparing: pb.Alert_WARNING, StaleEndpoint: pb.Alert_WARNING,
+	NeedsOperator: pb.Alert_CRITICAL, LostDecision: pb.Alert_CRITICAL, HistoryLost: pb.Alert_CRITICAL, Quarantined: pb.Alert_CRITICAL,
+	Split: pb.Alert_CRITICAL, Outage: pb.Alert_CRITICAL, LostCommits: pb.Alert_CRITICAL, AmbiguousPrimary: pb.Alert_CRITICAL,
+}
+
+// New returns an alert of the cluster. participant may be empty.
+func New(name, participant, summary, action string) *pb.Alert {
+	return &pb.Alert{Name: name, Severity: Severities[name], Source: "cluster", Participant: participant, Summary: summary, Action: action}
+}
+
+// DecideByHand returns the advice for a transaction whose decision the cluster has lost.
+func DecideByHand(id string) string {
+	return "look for its effects in the participants' data, then run 'concordat tx resolve " + id + "' with --commit if any has them or its client was told COMMIT, or else with --abort"
+}

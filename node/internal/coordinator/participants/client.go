@@ -1,0 +1,234 @@
+package participants
+
+import (
+	"cmp"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
+	"github.com/concordat-tx/concordat/node/internal/twophase"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+	"github.com/concordat-tx/concordat/rpc/limit"
+	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/retry"
+)
+
+// Client is the leader's connection to one participant. All endpoints of a participant serve the same data, and the
+// client uses one at a time. It sends no call until a probe has checked the participant's identity and fence (P14).
+type Client struct {
+	Name string
+
+	// The next fields say whether the participant can take a new transaction. Other parts of the leader write them. They
+	// are here so that a Submit finds them all in one place, without a lock.
+
+	// Compared means that Hooks.Compare has succeeded, and Superseded that it has last found a newer generation.
+	Compared, Superseded atomic.Bool
+	// Database is what the watcher of its database has found.
+	Database DatabaseStatus
+	// Active counts the active transactions with a branch here, and Undelivered the branches whose last call failed.
+	Active, Undelivered limit.Quota
+	// Unacknowledged has its heuristic and given-up branches, as of the last evaluation of the alerts, or is nil. A
+	// submitter can cause them by forging receipts (A2), so each gets a share.
+	Unacknowledged atomic.Pointer[limit.Quota]
+
+	owner              *Clients
+	state              *replicated.State
+	createdBeforeReady bool                     // the participant was already registered when this leadership started
+	sent               atomic.Bool              // this leadership has sent it a Prepare, Commit or Rollback
+	lostBranches       atomic.Pointer[pb.Alert] // its alert about prepared branches that the log does not know, as last probed
+
+	mu        sync.Mutex // guards the fields below
+	endpoints []Endpoint // from the registry, as of the last Refresh
+	inUse     string     // address of a healthy endpoint; empty if there is none
+	conn      *rpc.Conn  // connection to inUse; nil until first needed
+	problem   error      // why inUse is empty
+	// spare holds the connections of earlier probes, by address. If each probe dialed again, a slow link or a busy
+	// machine would never finish a TLS handshake within probeTimeout.
+	spare map[string]*rpc.Conn
+
+	probeNow chan struct{} // holds at most one probe request
+	probed   chan struct{} // see Probed
+	failure  chan struct{} // see Failures
+
+	lastResponse  atomic.Int64  // State.Now at the last successful call, or 0
+	hasDatabase   atomic.Bool   // by the record that Refresh has last read, which precedes any call
+	busyUntil     atomic.Int64  // in State.Now; see Busy
+	settleTimeout retry.Timeout // of a database's Commits and Rollbacks; it doubles when it expires
+	calls         callQueue     // Commits and Rollbacks; see maxSettling
+	batches       callQueue     // decisions of application branches; see MaxBatches
+	delayed       delayedCalls
+	releasing     limit.Quota // see maxReleasing
+}
+
+func (cs *Clients) newClient(name string) *Client {
+	cs.Metrics.AddParticipant(name)
+	return &Client{
+		Name: name, owner: cs, state: cs.State, createdBeforeReady: !cs.serving.Load(), problem: errNotProbed,
+		Active:      limit.Quota{Capacity: cs.MaxActive, Of: "active transactions at participant " + name + " (--max-active-at-one)"},
+		Undelivered: limit.Quota{Capacity: cs.MaxUndelivered},
+		releasing:   limit.Quota{Capacity: maxReleasing},
+		probeNow:    make(chan struct{}, 1), probed: make(chan struct{}), failure: make(chan struct{}, 1), spare: map[string]*rpc.Conn{},
+	}
+}
+
+// Down returns why the participant gets no calls about branches now, or nil.
+func (p *Client) Down() error { return cmp.Or(p.unreachable(), p.Pending()) }
+
+// unreachable returns why no endpoint of the participant answers, or nil.
+func (p *Client) unreachable() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.problem
+}
+
+// Connection returns the connection to the endpoint in use, dialing it if necessary.
+func (p *Client) Connection() (*rpc.Conn, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.conn != nil || p.problem != nil {
+		return p.conn, p.problem
+	}
+	var err error
+	p.conn, err = p.dial(p.inUse)
+	return p.conn, err
+}
+
+// dial takes the spare connection to address, or creates one. The caller holds p.mu.
+func (p *Client) dial(address string) (*rpc.Conn, error) {
+	if conn := p.spare[address]; conn != nil {
+		delete(p.spare, address)
+		return conn, nil
+	}
+	return p.owner.Dial(address, auth.Participant.Named(p.Name))
+}
+
+// release makes the connection of a probe the spare one if keep is set and there is none, and otherwise closes it.
+func (p *Client) release(address string, conn *rpc.Conn, keep bool) {
+	p.mu.Lock()
+	if keep && p.spare[address] == nil && p.endpoint(address) != nil && p.state.Ctx.Err() == nil {
+		p.spare[address], conn = conn, nil
+	}
+	p.mu.Unlock()
+	closeConn(conn)
+}
+
+func closeConn(conn *rpc.Conn) {
+	if conn != nil {
+		_ = conn.Close()
+	}
+}
+
+// Refresh reloads the endpoints from the registry, keeping their probe results.
+func (p *Client) Refresh() {
+	var addresses []string
+	if r := p.state.Participant(p.Name); Callable(r) {
+		addresses = r.Endpoints
+		p.hasDatabase.Store(IsSQL(r) || r.Database != nil)
+	}
+	p.update(func() {
+		var list []Endpoint
+		for _, address := range addresses {
+			added := &Endpoint{Address: address, Problem: errNotProbed, since: time.Now(), timeout: probeTimeout}
+			list = append(list, *cmp.Or(p.endpoint(address), added))
+		}
+		p.endpoints = list
+	})
+}
+
+// update runs change with p.mu held, then switches to a healthy endpoint if the one in use is not. If the
+// participant has become reachable, it wakes the waiting transactions.
+func (p *Client) update(change func()) {
+	p.mu.Lock()
+	change()
+	for address, conn := range p.spare {
+		if p.endpoint(address) == nil {
+			delete(p.spare, address)
+			defer closeConn(conn)
+		}
+	}
+	var old *rpc.Conn
+	if best := p.bestEndpoint(); best != p.inUse {
+		old, p.conn, p.inUse = p.conn, nil, best
+	}
+	before, now := p.problem, error(nil)
+	if p.inUse == "" {
+		now = describeDown(p.endpoints)
+	}
+	switch p.problem = now; cmp.Or(now, p.Pending()) {
+	case nil:
+		p.owner.reach.Store(p.Name, twophase.Up)
+	case errNotProbed:
+		p.owner.reach.Delete(p.Name)
+	default:
+		p.owner.reach.Store(p.Name, twophase.Down)
+	}
+	if now != errNotProbed && !p.HasBeenProbed() {
+		close(p.probed)
+	}
+	p.mu.Unlock()
+	closeConn(old) // without p.mu, because this fails the calls in flight
+	switch {
+	case p.state.Ctx.Err() != nil:
+	case now == nil && before != nil:
+		if before != errNotProbed {
+			p.owner.LogAbout(p.Name, hclog.Info, "participant answers again")
+		}
+		p.owner.Hooks.Wake(p.Name)
+	case now != nil && now != errNotProbed && now != twophase.ErrDown && (before == nil || before == errNotProbed):
+		p.owner.LogAbout(p.Name, hclog.Warn, "participant does not answer; its branches wait", "error", now)
+		p.RequestProbe() // run may be in its long wait
+	}
+}
+
+// bestEndpoint returns the address to call, or "" if there is none. Among equals it keeps the one in use, because a
+// switch fails the calls in flight. The caller holds p.mu.
+func (p *Client) bestEndpoint() string {
+	mayReachServer := func(e Endpoint) bool { return e.Usable() && !e.otherServer }
+	for _, good := range []func(Endpoint) bool{Endpoint.healthy, mayReachServer, Endpoint.Usable} {
+		if e := p.endpoint(p.inUse); e != nil && good(*e) {
+			return p.inUse
+		}
+		if i := slices.IndexFunc(p.endpoints, good); i >= 0 {
+			return p.endpoints[i].Address
+		}
+	}
+	return ""
+}
+
+// endpoint returns the registered endpoint with the address, or nil. The caller holds p.mu.
+func (p *Client) endpoint(address string) *Endpoint {
+	if i := slices.IndexFunc(p.endpoints, func(e Endpoint) bool { return e.Address == address }); i >= 0 {
+		return &p.endpoints[i]
+	}
+	return nil
+}
+
+// Endpoints returns a copy of the endpoints.
+func (p *Client) Endpoints() []Endpoint {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return slices.Clone(p.endpoints)
+}
+
+// EndpointsInUseFirst is Endpoints with the endpoint in use at the front.
+func (p *Client) EndpointsInUseFirst() []Endpoint {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	endpoints := slices.Clone(p.endpoints)
+	if i := slices.IndexFunc(endpoints, func(e Endpoint) bool { return e.Address == p.inUse }); i > 0 {
+		endpoints[0], endpoints[i] = endpoints[i], endpoints[0]
+	}
+	return endpoints
+}
+
+// InUse returns the address of the endpoint in use, or "".
+func (p *Client) InUse() string {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.inUse
+}

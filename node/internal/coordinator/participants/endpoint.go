@@ -1,0 +1,107 @@
+package participants
+
+import (
+	"errors"
+	"strings"
+	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/twophase"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/auth"
+)
+
+// Endpoint is a registered address of a participant and the result of its last probe.
+type Endpoint struct {
+	Address  string
+	Problem  error         // nil if the endpoint may be called
+	since    time.Time     // when the problem was first found
+	timedOut bool          // the last probe timed out
+	timeout  time.Duration // of the next probe
+	// noDatabase means that the process answers, but does not reach its database. The leader still calls it if no
+	// endpoint is better: the database may only be slow, and then all its agents say this.
+	noDatabase bool
+	// otherServer means that the process reaches only another server than the cluster uses, as of the last survey.
+	otherServer bool
+	// toldStandby is when the last probe began that said that another endpoint is in use.
+	toldStandby time.Time
+}
+
+// Usable reports whether the endpoint may be called.
+func (e Endpoint) Usable() bool { return e.Problem == nil }
+
+func (e Endpoint) healthy() bool { return e.Usable() && !e.noDatabase && !e.otherServer }
+
+// InNode reports whether the endpoint is an agent inside a node.
+func (e Endpoint) InNode() bool {
+	node, _ := rpc.SplitEndpoint(e.Address)
+	return node != ""
+}
+
+var errNotProbed error = rpc.Errorf(rpc.ReasonUnreachable, "%w yet", twophase.ErrDown)
+
+// errNoNodes is the problem of an endpoint that answers probes and nothing else.
+var errNoNodes error = rpc.Errorf(rpc.ReasonNotReady, "reaches none of its --nodes")
+
+// IsUnreachable reports whether err means that the participant could not be reached.
+func IsUnreachable(err error) bool {
+	switch rpc.ReasonOf(err) {
+	case rpc.ReasonConnectionLost, rpc.ReasonUnreachable, rpc.ReasonDeadline, rpc.ReasonShuttingDown, rpc.ReasonUnimplemented, rpc.ReasonUnauthenticated:
+		return true
+	}
+	return IsWrongEndpoint(err)
+}
+
+// IsWrongEndpoint reports whether err means that an address serves a different participant, cluster or incarnation
+// than registered. This happens when the address of a stopped process is reused.
+func IsWrongEndpoint(err error) bool {
+	switch rpc.ReasonOf(err) {
+	case rpc.ReasonWrongParticipant, rpc.ReasonWrongCluster, rpc.ReasonWrongGeneration, rpc.ReasonWrongIncarnation:
+		return true
+	}
+	return false
+}
+
+// describeProblem returns a short description of the endpoint's problem, or "".
+func (e *Endpoint) describeProblem() string {
+	switch {
+	case e.healthy():
+		return ""
+	case e.Usable() && e.otherServer:
+		return "reaches another server than the one in use"
+	case e.Usable():
+		return rpc.ProblemNoDatabase
+	case IsWrongEndpoint(e.Problem), e.Problem == errNoNodes, errors.As(e.Problem, new(*auth.CertificateError)):
+		return rpc.FromError(e.Problem).Message
+	case rpc.ReasonOf(e.Problem) == rpc.ReasonUnimplemented:
+		return "is not a participant"
+	case e.timedOut:
+		return "does not answer"
+	case !IsUnreachable(e.Problem):
+		return "fails the probe: " + rpc.FromError(e.Problem).Message
+	}
+	return "cannot be reached"
+}
+
+// maxDownBytes bounds why a participant is down. A list of transactions repeats that for each of its branches.
+const maxDownBytes = 1 << 10
+
+// describeDown wraps ErrDown with the problem of each endpoint. If all endpoints serve a different incarnation,
+// the reason is WRONG_INCARNATION, which is permanent until an operator accepts the new data.
+func describeDown(endpoints []Endpoint) error {
+	reason := rpc.ReasonWrongIncarnation
+	var found []string
+	for _, e := range endpoints {
+		if e.Problem == errNotProbed {
+			return errNotProbed
+		}
+		if rpc.ReasonOf(e.Problem) != rpc.ReasonWrongIncarnation {
+			reason = rpc.ReasonUnreachable
+		}
+		found = append(found, e.Address+" "+e.describeProblem())
+	}
+	if len(found) == 0 {
+		return twophase.ErrDown
+	}
+	return rpc.Errorf(reason, "%w: %s", twophase.ErrDown, fsm.Truncate(strings.Join(found, "; "), maxDownBytes))
+}

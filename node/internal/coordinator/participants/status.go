@@ -1,0 +1,72 @@
+package participants
+
+import (
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/alert"
+	"github.com/concordat-tx/concordat/node/internal/coordinator/replicated"
+	"github.com/concordat-tx/concordat/rpc"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Info returns a participant's record with its health, as an operator sees it.
+func (cs *Clients) Info(r *fsm.Participant) *pb.ParticipantInfo {
+	info := &pb.ParticipantInfo{
+		Name: r.Name, Endpoints: r.Endpoints, Kind: r.Kind, Incarnation: r.Incarnation,
+		State: r.State.String(), PendingIncarnation: r.PendingIncarnation,
+	}
+	if r.Open() && r.Quarantine != nil {
+		info.State = "quarantined"
+	}
+	cs.State.Replica.View(func(m *fsm.Machine) {
+		info.Unfinished, info.Database = uint32(m.UnsettledBranches(r.Name)), replicated.DatabaseInfo(m, r.Name)
+	})
+	if r.State == fsm.ParticipantRemoved {
+		return info
+	}
+	p := cs.Get(r.Name)
+	info.Reachable, info.Undelivered = p.Down() == nil, uint32(p.Undelivered.Used())
+	for _, e := range p.Endpoints() {
+		state := &pb.EndpointState{Address: e.Address, Problem: e.describeProblem()}
+		if !e.healthy() {
+			state.ProblemSeconds = time.Since(e.since).Seconds()
+		}
+		info.EndpointStates = append(info.EndpointStates, state)
+	}
+	return info
+}
+
+// Alerts returns the alerts that follow from the probes.
+func (cs *Clients) Alerts() (alerts []*pb.Alert) {
+	for _, r := range cs.State.Registered() {
+		if Callable(r) {
+			alerts = append(alerts, cs.Get(r.Name).alerts()...)
+		}
+	}
+	return alerts
+}
+
+// alerts returns the alerts that follow from the participant's probes. Their source is the cluster, so they contain
+// the participant's words only as a quotation.
+func (p *Client) alerts() (alerts []*pb.Alert) {
+	if reported := p.lostBranches.Load(); reported != nil {
+		a := alert.New(alert.LostDecision, p.Name, "participant "+p.Name+" reports prepared branches whose decision is not in the log",
+			"list them with 'concordat participants census "+p.Name+" --needs-operator'; for each, "+alert.DecideByHand("ID"))
+		a.Count, a.Transactions = reported.GetCount(), reported.GetTransactions()
+		alerts = append(alerts, a)
+	}
+	for _, e := range p.Endpoints() {
+		if superseded, ok := errors.AsType[SupersededError](e.Problem); ok {
+			return append(alerts, alert.New(alert.HistoryLost, p.Name, "participant "+p.Name+" "+superseded.Error(), superseded.Advice()))
+		}
+		if IsWrongEndpoint(e.Problem) && time.Since(e.since) > p.owner.AlertAfter {
+			return append(alerts, alert.New(alert.StaleEndpoint, p.Name,
+				fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.Address, p.Name, rpc.FromError(e.Problem).Message),
+				"if the participant has moved, replace its endpoints with 'concordat participants add "+p.Name+" --endpoint HOST:PORT'"))
+		}
+	}
+	return alerts
+}

@@ -1,0 +1,2 @@
+// Package recent keeps the latest values of each caller in bounded memory.
+package recent

@@ -1,0 +1,3 @@
+// Package registry adds participants and their endpoints to the replicated state, and removes them (P18). It first checks
+// that each endpoint serves the participant and the data that it claims to.
+package registry

@@ -1,0 +1,37 @@
+package reports
+
+import (
+	"maps"
+	"sync"
+
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
+
+// Counts counts reports for the console's charts, over all leaderships of this process.
+type Counts struct {
+	mu        sync.Mutex        // guards the fields below
+	rollbacks map[string]uint64 // by the name of the failure
+	retried   uint64
+}
+
+func (c *Counts) addRollback(failure pb.Report_Failure) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.rollbacks == nil {
+		c.rollbacks = map[string]uint64{}
+	}
+	c.rollbacks[failure.String()]++
+}
+
+func (c *Counts) addRetried() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.retried++
+}
+
+// Get returns the rollbacks by the name of their failure, and the commits after a retry.
+func (c *Counts) Get() (rollbacks map[string]uint64, retried uint64) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	return maps.Clone(c.rollbacks), c.retried
+}
