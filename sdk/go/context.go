@@ -30,7 +30,7 @@ func CurrentID(ctx context.Context) string {
 func SetRollbackOnly(ctx context.Context) error {
 	r := request.From(ctx)
 	if r == nil {
-		return fmt.Errorf("%w: SetRollbackOnly has nothing to roll back", ErrNoTransaction)
+		return fmt.Errorf("%w: there is no transaction to roll back; ask InTransaction before you call SetRollbackOnly", ErrNoTransaction)
 	}
 	return r.SetRollbackOnly("the application has called SetRollbackOnly", nil)
 }
@@ -101,7 +101,7 @@ func bindCallback(ctx context.Context, f func(context.Context)) func() {
 func AddBranch(ctx context.Context, branch Branch) error {
 	r := request.From(ctx)
 	if r == nil {
-		return fmt.Errorf("%w: call AddBranch in the function of Client.Transaction, or use Client.Submit", ErrNoTransaction)
+		return fmt.Errorf("%w: a payload needs a transaction function; call AddBranch in the function of Client.Transaction, or use Client.Submit", ErrNoTransaction)
 	}
 	payload, err := json.Marshal(branch.Payload)
 	if err != nil {

@@ -151,10 +151,10 @@ func isPostgres(version string) bool { return strings.HasPrefix(version, "Postgr
 // probeDriver provokes an error. With a driver that hides its SQLSTATE, a conflict or a second call would pass as the
 // application's own error.
 func probeDriver(ctx context.Context, conn Conn, postgres bool) error {
-	const message = "'concordat: this harmless error tests the driver'"
-	probe := "SIGNAL SQLSTATE '" + stateProbe + "' SET MESSAGE_TEXT = " + message
+	const message = "concordat: this harmless error tests the driver"
+	probe := "SIGNAL SQLSTATE '" + stateProbe + "' SET MESSAGE_TEXT = '" + message + "'"
 	if postgres {
-		probe = "DO $$ BEGIN RAISE " + message + " USING ERRCODE = '" + stateProbe + "'; END $$"
+		probe = "DO $$ BEGIN RAISE '" + message + "' USING ERRCODE = '" + stateProbe + "'; END $$"
 	}
 
 	switch err := conn.Exec(ctx, probe); {

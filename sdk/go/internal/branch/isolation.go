@@ -89,7 +89,7 @@ func (b *Branch) RequireIsolation(level string) error {
 		if b.HasEarlierCalls {
 			advice = "the first call decides, so set the level for the whole service, with ServiceConfig.Default.Isolation"
 		}
-		return b.Fail(wire.RollbackOnly(fmt.Sprintf("the request runs at isolation level %s already, and cannot change to %s; %s", b.isolation, level, advice), nil))
+		return b.Fail(wire.RollbackOnly(fmt.Sprintf("the isolation level comes too late: the request runs at %s already, and cannot change to %s; %s", b.isolation, level, advice), nil))
 	}
 	return nil
 }

@@ -21,7 +21,7 @@ var mysqlDialect = Dialect{
 	CountsWrites:   true,
 
 	SelectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */",
-	SessionLockAdvice:     "a session lock would be released before the global commit; use a row lock (SELECT … FOR UPDATE)",
+	SessionLockAdvice:     "this session lock would be released before the global commit; use a row lock (SELECT … FOR UPDATE)",
 
 	selectIsolation:         selectMySQLIsolation,
 	selectDefaultIsolation:  selectMySQLIsolation,
@@ -221,7 +221,7 @@ func mysqlFailure(number int, err error) *wire.Failure {
 	case numberXATimeout:
 		return wire.Conflict("", err)
 	case numberNotInXA:
-		return wire.RollbackOnly("the statement would end the branch's transaction, as DDL does; run it with concordat.Local", err)
+		return wire.RollbackOnly("a statement has tried to commit, as DDL does; run it with concordat.Local", err)
 	}
 	return nil
 }

@@ -111,7 +111,7 @@ func (b *Branch) FailureOf(err error) *wire.Failure {
 		}
 		return wire.SecondCall(participant, "already has work of this transaction, which this call could not see", advice)
 	case state == stateBranchEnded:
-		return wire.RollbackOnly("the application has ended the branch's transaction itself; use the pool's BeginTx", err)
+		return wire.RollbackOnly("the application has ended the transaction of the branch; use the pool's BeginTx", err)
 	case state == stateSessionLock:
 		return wire.RollbackOnly("the database refuses a session lock", err)
 	case state == stateSettingChanged:
@@ -180,7 +180,7 @@ func canFollowCommit(state string, number int) bool {
 
 // LostConnection is the failure of a held branch that has lost its connection.
 func LostConnection(cause error) *wire.Failure {
-	return wire.HoldLost("the database connection with the work of this transaction's earlier calls was lost", cause)
+	return wire.HoldLost("a service has lost its hold on the transaction's earlier calls, because its connection to the database has ended", cause)
 }
 
 // IsBadConn reports whether database/sql would repeat a statement after err.

@@ -58,7 +58,7 @@ func (t *transaction) runInTestMode(ctx context.Context, f func(context.Context)
 	}
 	if t.test.forceRetry && t.retries == 0 && t.mayRetry() {
 		rollback()
-		return result, true, &wire.Error{ID: t.ID, Message: "ForceRetry has rolled the run back", Kind: wire.ErrConflict}
+		return result, true, &wire.Error{ID: t.ID, Message: "test mode has forced a retry (ForceRetry)", Kind: wire.ErrConflict}
 	}
 	if err := r.Settle(true); err != nil {
 		return result, false, (&wire.Error{ID: t.ID}).Because(err)

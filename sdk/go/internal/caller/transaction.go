@@ -44,18 +44,18 @@ func (t *transaction) join(ctx context.Context, r *request.Request, f func(conte
 	err = errors.New("it panicked")
 	defer func() {
 		if err != nil {
-			_ = r.SetRollbackOnly("the function of a nested Transaction failed", err)
+			_ = r.SetRollbackOnly("the function of a nested transaction failed", err)
 		}
 	}()
 
 	if t.ChosenID && t.ID != r.ID {
-		return &wire.Error{ID: r.ID, Message: "a nested Transaction joins the run, so it cannot have the id " + t.ID + "; remove WithID, or use a context of concordat.Local"}
+		return &wire.Error{ID: r.ID, Message: "a nested transaction joins the run, so it cannot choose the id " + t.ID + "; remove WithID, or use a context of concordat.Local"}
 	}
 	if t.Hold && !r.AskedToHold() && t.test == nil {
-		return r.Failures.Fail(wire.RollbackOnly("a nested Transaction has the option hold, but joins a transaction without it; set WithHold on the outermost one", nil))
+		return r.Failures.Fail(wire.RollbackOnly("a nested transaction has the option hold, but joins a transaction without it; set WithHold on the outermost one", nil))
 	}
 	if t.isSerializable() && !r.IsSerializable() {
-		return r.Failures.Fail(wire.RollbackOnly("a nested Transaction asks for SERIALIZABLE, but joins a transaction that is not serializable; set WithIsolation on the outermost one. "+
+		return r.Failures.Fail(wire.RollbackOnly("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable; set WithIsolation on the outermost one. "+
 			"For that level in one database only, ask for it in BeginTx or with Route.Isolation", nil))
 	}
 	if err := r.Branches.RaiseIsolation(t.Isolation); err != nil {

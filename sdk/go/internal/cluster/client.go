@@ -56,7 +56,7 @@ func NewClient(config Config) (*Client, error) {
 	}
 	config.CA = cmp.Or(config.CA, os.Getenv("CONCORDAT_CA"))
 	if len(config.Nodes) == 0 {
-		return nil, errors.New("concordat: no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
+		return nil, errors.New("concordat: the client has no nodes; set Config.Nodes or CONCORDAT_HTTP_NODES, which 'concordat dev' prints")
 	}
 
 	c := &Client{token: config.Token, tracer: config.Tracer}

@@ -67,7 +67,7 @@ func workOf(steps []step) (all Work) {
 }
 
 func hasEnded() *wire.Failure {
-	return wire.HoldLost("the service no longer has the work of this transaction's earlier calls; it has timed out, lost its connection or stopped, "+
+	return wire.HoldLost("a service has lost its hold on the transaction's earlier calls; it has timed out, lost its connection or stopped, "+
 		"or a proxy has repeated a call", nil)
 }
 

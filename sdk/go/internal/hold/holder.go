@@ -90,7 +90,7 @@ func (h *Holder) Admit(run wire.Run) (Admission, *wire.Failure) {
 	case h.maxHolds == 0:
 		return Admission{SecondCallAdvice: wire.AdviceMaxHolds}, nil
 	case h.name == "":
-		return Admission{}, wire.RollbackOnly("this service cannot hold work between calls, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
+		return Admission{}, wire.RollbackOnly("this service cannot hold, because it has no name; set ServiceConfig.Name for concordat.NewService", nil)
 	case ticket.State == wire.Busy: // the hold is waiting for this request, which must not wait for the hold
 		return Admission{SecondCallAdvice: wire.AdviceCallBack}, nil
 	case len(tickets) > maxTickets:

@@ -19,7 +19,7 @@ func tooManyTickets() *wire.Failure {
 }
 
 func tooManySteps() *wire.Failure {
-	return wire.RollbackOnly(fmt.Sprintf("the transaction has called this service more than %d times; do more in each call", maxSteps), nil)
+	return wire.RollbackOnly(fmt.Sprintf("a transaction can call one service at most %d times; do more in each call", maxSteps), nil)
 }
 
 // takePlace waits until the pool may have one more held branch. limit is negative for the default, which leaves some
@@ -32,7 +32,7 @@ func takePlace(ctx context.Context, p *branch.Pool, limit int) (free func(), err
 		}
 	}
 	if limit == 0 {
-		return nil, wire.RollbackOnly("this service cannot hold work between calls, because that would take the only connection of its pool; "+
+		return nil, wire.RollbackOnly("this service cannot hold, because its pool has only one connection; "+
 			"raise the size of the pool with SetMaxOpenConns or pool_max_conns", nil)
 	}
 
@@ -41,6 +41,6 @@ func takePlace(ctx context.Context, p *branch.Pool, limit int) (free func(), err
 	case places <- struct{}{}:
 		return func() { <-places }, nil
 	case <-ctx.Done():
-		return nil, fmt.Errorf("it has reached its max holds of %d (ServiceConfig.MaxHolds): %w", limit, ctx.Err())
+		return nil, fmt.Errorf("the pool was at its limit of max holds (%d); raise ServiceConfig.MaxHolds or the pool's size: %w", limit, ctx.Err())
 	}
 }

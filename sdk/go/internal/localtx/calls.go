@@ -23,7 +23,7 @@ func (b *Branch) PassTo(scope *Scope) {
 // CheckRestored fails the run if a further call would inherit the session of an earlier one.
 func (b *Branch) CheckRestored() error {
 	if b.session.unrestorable {
-		return b.scope.Failures.Fail(wire.RollbackOnly("an earlier call has changed the state of the database session in a way that the library cannot restore, "+
+		return b.scope.Failures.Fail(wire.RollbackOnly("an earlier call has changed the database session in a way that the library cannot restore, "+
 			"and this call would inherit it. In PostgreSQL, use SET or set_config with a literal name and scope. "+
 			"In MariaDB and MySQL, set session variables when the pool connects, or pass the values as arguments. "+
 			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the last call", nil))

@@ -22,8 +22,8 @@ const besideSavepoint = "concordat_read"
 
 // Overlap returns the failure for local transactions that one connection cannot keep apart.
 func Overlap(what string) *wire.Failure {
-	return wire.RollbackOnly("local transactions overlap on the request's one connection to this database: "+what+
-		"; run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
+	return wire.RollbackOnly("local transactions of one request overlap: "+what+
+		". They share one connection, so run them one after the other, or use one transaction. A statement on the pool is a transaction too", nil)
 }
 
 // hasWritten reports whether the transaction has anything to roll back. Only the database can say no.
@@ -77,7 +77,7 @@ func (s *Statement) awaitWriter() (*Tx, error) {
 
 		writer.overdue = b.current == writer
 		if writer.overdue && !s.canRunBeside() {
-			return nil, b.Fail(wire.Conflict(wire.LockTimeout, fmt.Errorf("local transactions overlap: one has written and did not end within %v, while "+
+			return nil, b.Fail(wire.Conflict(wire.LockTimeout, fmt.Errorf("local transactions of one request overlap: one has written and did not end within %v, while "+
 				"another goroutine waited to write. If the first waits for the second, run them one after the other, or use one transaction",
 				b.scope.ConnectionTimeout().Round(time.Millisecond))))
 		}

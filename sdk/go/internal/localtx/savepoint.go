@@ -164,7 +164,8 @@ func (tx *Tx) checkReadOnly() error {
 	if wrote, err := b.HasWritten(&tx.Writes); err != nil || !wrote {
 		return err
 	}
-	return b.scope.Failures.Fail(wire.RollbackOnly("a stored routine has written in a read-only transaction; remove the write, or make the transaction and its session read-write", nil))
+	return b.scope.Failures.Fail(wire.RollbackOnly("a read-only local transaction has written, through a stored routine; remove the write, or make the transaction and its session "+
+		"read-write", nil))
 }
 
 func (tx *Tx) rollback() error {

@@ -67,7 +67,7 @@ func (s *sessionState) use(h *Handle, tx *Tx, traits sqltext.Traits) *wire.Failu
 		return Overlap("one has changed the state of the session, which the other would inherit")
 	}
 	if s.unknownSetter != nil && s.unknownSetter != tx {
-		return wire.RollbackOnly("an earlier local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
+		return wire.RollbackOnly("another local transaction has changed a setting that the library cannot restore, and this one would inherit it; "+
 			"use a literal or a positional parameter for the name and scope of set_config, and give each setting one scope. "+
 			"Tx.Conn of pgx and concordat.Raw count as such a change, so use them in the request's last transaction", nil)
 	}

@@ -27,10 +27,10 @@ func (s *Statement) checkSnapshot() error {
 	if level, err := b.Isolation(); err != nil || level != "REPEATABLE READ" {
 		return err
 	}
-	option := "with Route.Isolation in a service or WithIsolation in a caller"
+	advice := "with Route.Isolation in a service or WithIsolation in a caller"
 	if b.HasEarlierCalls {
-		option = "for the whole service, with ServiceConfig.Default.Isolation"
+		advice = "for the whole service, with ServiceConfig.Default.Isolation"
 	}
 	return b.scope.Failures.Fail(wire.RollbackOnly("at REPEATABLE READ, this local transaction would use the snapshot of an earlier read, and miss what was committed since; "+
-		"declare the isolation level READ COMMITTED, or REPEATABLE READ to share that snapshot, "+option, nil))
+		"declare the isolation level READ COMMITTED, or REPEATABLE READ to share that snapshot, "+advice, nil))
 }

@@ -123,7 +123,7 @@ func (bs *Branches) Independent() error {
 		defer bs.mu.Unlock()
 
 		if bs.usedPool && !bs.independent {
-			return errors.New("concordat: call Independent before the first statement of the request")
+			return errors.New("concordat: the request has used a database already; call Independent before the first statement")
 		}
 		bs.independent = true
 		return nil

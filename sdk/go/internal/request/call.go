@@ -111,7 +111,7 @@ func (cs *Calls) do(ctx context.Context, c Call) error {
 func (cs *Calls) checkCall(c Call) *wire.Failure {
 	switch {
 	case len(cs.sender.Keys) == 0:
-		return wire.RollbackOnly("a call needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
+		return wire.RollbackOnly("a call in a transaction needs a signing key; set Config.SigningKeys or "+wire.KeysVariable+", which 'concordat dev' prints", nil)
 	case c.CrossOrigin: // the signed header is a credential: every service of the installation would accept it from that host
 		return wire.RollbackOnly("a redirect leads to another origin, which must not get the transaction's signed header; "+
 			"call that URL directly, with concordat.Local if it takes no part", nil)

@@ -113,7 +113,7 @@ func watch(id string, b *localtx.Branch, callbacks []hold.Callback) {
 		if committed, known := b.AwaitOutcome(); known {
 			RunCallbacks(callbacks, committed)
 		} else {
-			log.Printf("concordat: dropped the callbacks of transaction %s, because its database has not told the outcome in time", id)
+			log.Printf("concordat: transaction %s: the outcome is still unknown, so its callbacks are dropped", id)
 		}
 	})
 }

@@ -77,7 +77,7 @@ func (es *Effects) add(e *effect, note func(*Summary)) error {
 // AddPayload adds a branch to the Submit.
 func (r *Request) AddPayload(p wire.Payload) error {
 	if r.config.inService() {
-		return errors.New("concordat: a service cannot add a payload; call AddBranch in the function of Client.Transaction")
+		return errors.New("concordat: only the caller can add a payload; call AddBranch in the function of Client.Transaction")
 	}
 	if r.IsSerializable() {
 		return r.Failures.Fail(payloadInSerializable())

@@ -64,7 +64,8 @@ func (r *Request) check() error {
 		f = wire.RollbackOnly("a call has returned an error after its service had succeeded, so its writes would commit; "+
 			"return that error instead of going on or repeating the call", unnoticed)
 	case r.config.inService() && r.Effects.hasCallbacks() && r.Branches.isEmpty():
-		f = wire.RollbackOnly("AfterCommit and AfterRollback need a statement on a wrapped pool, because a service learns the outcome from its database", nil)
+		f = wire.RollbackOnly("a service learns the outcome from its database, and this request used none; AfterCommit and AfterRollback need a statement on a "+
+			"wrapped pool", nil)
 	default:
 		return r.checkBranchCount()
 	}

@@ -50,7 +50,7 @@ func NewService(config ServiceConfig) (_ *Service, err error) {
 		return nil, err
 	}
 	if len(s.keys) == 0 && config.takesPart() && !TestMode.Load() {
-		return nil, errors.New("concordat: a route accepts or requires transactions, but the service has no signing key; set ServiceConfig.SigningKeys or " +
+		return nil, errors.New("concordat: this service has no signing key, but a route takes part in transactions; set ServiceConfig.SigningKeys or " +
 			wire.KeysVariable + ", which 'concordat dev' prints. A test needs none if it calls concordat.NewTestClient first")
 	}
 	if s.holder, err = hold.NewHolder(config.Name, config.MaxHolds, rolledBack); err != nil {
@@ -98,7 +98,7 @@ func (s *Service) Join(ctx context.Context, method, path string, headers http.He
 	route := s.router.route(method, path, len(transaction) > 0)
 	if len(transaction) == 0 || route.Incoming == Ignore {
 		if route.Incoming == Require {
-			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this request must be part of one, and has no header %s", wire.ErrNoTransaction, wire.TransactionName))
+			return ctx, nil, newAnswer(0, "", fmt.Errorf("%w: this route requires a transaction, and the request has no header %s", wire.ErrNoTransaction, wire.TransactionName))
 		}
 		return Ordinary(ctx), nil, nil
 	}
@@ -156,7 +156,7 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 		_, _, err = s.keys.Verify(signed.Method, []string{signed.Value}, time.Now())
 	}
 	if err != nil {
-		_ = r.SetRollbackOnly("the request has reached a route that does not join", err)
+		_ = r.SetRollbackOnly("the request has reached a second middleware, which refuses the transaction", err)
 		return refusal(err)
 	}
 
@@ -167,5 +167,5 @@ func (s *Service) joinAgain(r *Request, method, path string) *Answer {
 }
 
 func refusal(why error) *Answer {
-	return &Answer{http.StatusForbidden, wire.Refusal(why.Error()), fmt.Errorf("concordat: transaction refused: %w", why)}
+	return &Answer{http.StatusForbidden, wire.Refusal(why.Error()), fmt.Errorf("concordat: the transaction is refused: %w", why)}
 }

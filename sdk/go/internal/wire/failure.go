@@ -23,7 +23,7 @@ var conflictMessages = map[string]string{
 	LockTimeout:   "a branch waited longer than its lock timeout",
 	Deadlock:      "a branch had a deadlock",
 	Serialization: "a branch had a serialization failure",
-	LostHold:      "a service has lost the hold with the work of earlier calls",
+	LostHold:      "a service has lost its hold on the transaction's earlier calls",
 }
 
 // Failure is why a run cannot commit.
@@ -68,7 +68,7 @@ func RollbackOnly(message string, cause error) *Failure {
 func Conflict(kind string, cause error) *Failure {
 	message, known := conflictMessages[kind]
 	if !known {
-		kind, message = "", "a branch had a temporary failure"
+		kind, message = "", "the transaction had a conflict"
 	}
 	return &Failure{Kind: ErrConflict, Conflict: kind, Message: message, Cause: cause}
 }

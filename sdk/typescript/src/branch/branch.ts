@@ -166,7 +166,7 @@ export class Branch implements BranchState {
 
   /** Closes the connection, which rolls back a running branch. */
   readonly sever = (cause: unknown): void => {
-    this.lost ??= new Error(`the connection of the branch was lost: ${messageOf(cause)}`, { cause });
+    this.lost ??= new Error(`the branch was lost with its connection: ${messageOf(cause)}`, { cause });
     this.#rejectQuery?.(cause);
     this.release(true);
   };
@@ -326,8 +326,8 @@ export class Branch implements BranchState {
       : ["the request's first statement", "the route or the transaction function"];
     throw scope.failures.fail(
       "rollback-only",
-      `this work needs the isolation level ${level}, but ${fixedBy} has fixed it at ${this.knownIsolation}; ` +
-        `give ${owner} the option isolation: "${level}"`,
+      `the isolation level comes too late: this work needs ${level}, but ${fixedBy} has fixed it at ` +
+        `${this.knownIsolation}; give ${owner} the option isolation: "${level}"`,
     );
   }
 

@@ -18,7 +18,7 @@ export async function noteProtectedReads(branch: Branch): Promise<void> {
     for (const participant of list.split("+").filter(isParticipant)) protectedReads.add(participant);
   } catch (cause) {
     if (branch.lost) failures.failConflict("other", branch.lost);
-    else failures.fail("rollback-only", "cannot learn the isolation level of the request's reads", { cause });
+    else failures.fail("rollback-only", "the isolation level of the request's reads is unknown", { cause });
     branch.sever(cause);
   }
 }

@@ -141,7 +141,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
     const participant = /participant ([a-z0-9-]+):/.exec(messageOf(cause))?.[1] ?? "";
     return failures.failSecondCall(participant, undefined, scope.inCaller ? "holding" : failures.holdMode);
   }
-  if (state === "YC005") return failures.fail("rollback-only", "a setting cannot be restored", { cause });
+  if (state === "YC005")
+    return failures.fail("rollback-only", "a setting was changed in a way that no statement's text shows", { cause });
   if (isRefusedLock(cause)) return failures.fail("rollback-only", messageOf(cause), { cause });
 
   // A standby refuses the begin, and a read-only session the prepare. PostgreSQL's own hint would name a weaker level.
@@ -168,9 +169,9 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   }
 
   const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;
-  const advice =
+  const problem =
     isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
       ? "the database is not set up for this user; run 'concordat database setup' with --app-user"
       : `cannot ${step} the branch`;
-  return new Error(`${advice}: ${messageOf(cause)}`, { cause });
+  return new Error(`${problem}: ${messageOf(cause)}`, { cause });
 }

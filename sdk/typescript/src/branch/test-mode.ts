@@ -46,7 +46,7 @@ class TestProtocol implements Protocol {
   }
 
   async commitOnePhase(): Promise<void> {
-    throw new Error("test mode has no one-phase commit");
+    throw new Error("the test mode ignores one-phase commit");
   }
 
   rollBack(): Promise<void> {

@@ -92,12 +92,15 @@ export class Client {
     const { id, signal } = request;
     try {
       if ((options.id ?? id) !== id) {
-        throw new TypeError("a nested transaction joins the run, so it cannot have an id; remove it, or use local()");
+        throw new TypeError(
+          "a nested transaction joins the run, so it cannot choose the id; remove it, or use local()",
+        );
       }
       if (options.hold && request.failures.holdMode === "not asked" && request.role !== "test") {
         throw request.failures.fail(
           "rollback-only",
-          "this transaction has the option hold, but joins one without it; give the outermost transaction that option",
+          "a nested transaction has the option hold, but joins one without it; give the outermost transaction that " +
+            "option",
         );
       }
       if (isolation === "serializable" && !request.serializable) {
@@ -121,8 +124,8 @@ export class Client {
    * @throws {ConcordatError} `aborted` if a participant rejects its payload
    */
   async submit(branches: Payload[], options: SubmitOptions = {}): Promise<Result> {
-    if (current()) throw new Error("submit() inside a run would commit alone; use addBranch(), or local()");
-    if (branches.length === 0) throw new RangeError("submit() needs 1 to 64 branches, got none");
+    if (current()) throw new Error("Submit inside a run would commit alone; use addBranch(), or local()");
+    if (branches.length === 0) throw new RangeError("Submit needs 1 to 64 branches, got none");
 
     const addAll = () => branches.forEach(addBranch);
     const { id, pending, results } = await this.#execute(addAll, { ...options, label: "submit", onlyPayloads: true });

@@ -212,7 +212,7 @@ function onePhaseResult(id: string, { outcome, cause }: OnePhase): Result {
   if (outcome === "committed") return { ...resultOf(id, {}), onePhase: true };
 
   const message =
-    `the one-phase commit of transaction ${id} has failed, but the database has not reported a rollback. ` +
+    `transaction ${id}: its one-phase commit has failed, but the database has not reported a rollback. ` +
     "The cluster cannot tell whether it has committed, because it has no record of it; check the data before you repeat the work";
   throw new ConcordatError("unknown-outcome", `${message}: ${messageOf(cause)}`, { id, reason: "ONE_PHASE", cause });
 }

@@ -33,7 +33,7 @@ export class Transaction<T> {
     const { id, timeout = DEFAULT_TIMEOUT, maxRetries = Number.POSITIVE_INFINITY } = options;
     const { deadline = Math.max(DEFAULT_DEADLINE, timeout + COMMIT_ALLOWANCE) } = options;
     if (id !== undefined) checkId(id);
-    if (!(maxRetries >= 0)) throw new RangeError(`maxRetries must be 0 or more, got ${maxRetries}`);
+    if (!(maxRetries >= 0)) throw new RangeError(`maxRetries must be at least 0, got ${maxRetries}`);
 
     this.#timeout = duration("timeout", timeout, MAX_TIMEOUT);
     this.#deadline = duration("deadline", deadline, MAX_DEADLINE);

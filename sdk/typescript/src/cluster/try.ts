@@ -58,7 +58,8 @@ export class Transport {
   constructor(options: ClusterOptions) {
     if (!options.nodes?.length) {
       throw new TypeError(
-        "no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the option nodes; in a test, first call enableTestMode() of concordat/testing",
+        "the client has no nodes; set CONCORDAT_HTTP_NODES, which 'concordat dev' prints, or pass the option " +
+          "nodes; in a test, first call enableTestMode() of concordat/testing",
       );
     }
     for (const node of options.nodes) {

@@ -68,7 +68,10 @@ export class Exchange<T> {
 
       if (isBusy) {
         if (sender.remaining < giveUpAt) {
-          throw this.#giveUp("other", "the service is stopping, or is busy because all its threads are reserved");
+          throw this.#giveUp(
+            "other",
+            "the service is busy: it is stopping, or has no free thread for this transaction",
+          );
         }
         await delay(Math.min(2 * 2 ** busy++, 50) * (0.5 + Math.random()));
       } else {
@@ -76,8 +79,8 @@ export class Exchange<T> {
         if (++misses === MAX_MISSES) {
           throw this.#giveUp(
             "lost-hold",
-            `${misses} tries have not reached the replica that has it. Its process has ended, ` +
-              "or the load balancer must hash the header Concordat-Run, or two services have the same name",
+            `${misses} tries have not reached the replica that holds this transaction's work. Its process has ` +
+              "ended, or the load balancer must hash the header Concordat-Run, or two services have the same name",
           );
         }
         if (misses >= MISSES_WITHOUT_PAUSE) await delay(2 * Math.random());

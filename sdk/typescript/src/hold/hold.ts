@@ -112,7 +112,7 @@ export class Hold<Callback> {
 
     await within(scope.poolTimeout, scope.signal, (signal) => pool.slots.take(this, limit, signal)).catch(() => {
       scope.signal.throwIfAborted();
-      const cause = `other transactions hold ${limit} connections, which is the limit max holds; raise maxHolds or the pool's size`;
+      const cause = `the pool was at its limit of max holds (${limit}); raise maxHolds or the pool's size`;
       throw scope.failures.failConflict("lock-timeout", cause);
     });
 
@@ -141,7 +141,7 @@ export class Hold<Callback> {
     if (this.#steps.length === MAX_STEPS) {
       throw work.turns.failures.fail(
         "rollback-only",
-        `a transaction can call one service ${MAX_STEPS} times; use fewer calls`,
+        `a transaction can call one service at most ${MAX_STEPS} times; use fewer calls`,
       );
     }
 

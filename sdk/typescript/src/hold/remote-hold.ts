@@ -46,8 +46,9 @@ export class RemoteHold {
     if (!receipts || !listed || response.status >= 400) {
       throw sender.failures.fail(
         "rollback-only",
-        `the service ${this.firstTicket[0]} has not prepared its hold; a gateway, a router, or a CORS or authentication handler around ` +
-          `the middleware has answered instead. Let that pass OPTIONS requests with the header Concordat-Transaction (${what})`,
+        `the request to prepare has not reached the library in the service ${this.firstTicket[0]}; a gateway, a ` +
+          "router, or a CORS or authentication handler around the middleware has answered instead. Let that pass " +
+          `OPTIONS requests with the header Concordat-Transaction (${what})`,
         { cause: body },
       );
     }
@@ -103,7 +104,8 @@ export class RemoteHolds {
     if (open) {
       throw sender.failures.fail(
         "rollback-only",
-        `the service ${open} has not prepared its hold; check that gateways send OPTIONS requests to the same service as other requests`,
+        `the service ${open} has not prepared the work that it holds; check that gateways send OPTIONS requests to ` +
+          "the same service as other requests",
       );
     }
   }

@@ -61,6 +61,9 @@ export class Sender {
 
   checkTickets(): void {
     if ((this.tickets?.size ?? 0) <= MAX_TICKETS) return;
-    throw this.failures.fail("rollback-only", `at most ${MAX_TICKETS} services can hold in one transaction; split it`);
+    throw this.failures.fail(
+      "rollback-only",
+      `more than ${MAX_TICKETS} services would hold work for this transaction; split it`,
+    );
   }
 }

@@ -138,7 +138,7 @@ export class Session {
   #failControl(text: string): Error {
     return this.#failures.fail(
       "rollback-only",
-      `"${text.slice(0, 60)}" was not sent, because it would begin or end a transaction inside the branch, or remove its guards; ` +
+      `"${text.slice(0, 60)}" would begin, end or reset a transaction inside the branch, and was not sent; ` +
         "take a connection, and send BEGIN and then COMMIT or ROLLBACK on it, each as a statement of its own; reset settings and close cursors by name",
     );
   }
@@ -246,7 +246,7 @@ export class Session {
 
     if (transaction.written || (await savepoints.hasWritten(transaction))) {
       this.#failures.forbidSuccess(
-        "a transaction of the application was still open when the request ended, so its work would be lost; " +
+        "a local transaction was still open when the request ended, so its work would be lost; " +
           "commit it or roll it back before you release its connection, send the response or return from the transaction function",
       );
     }

@@ -65,7 +65,7 @@ export class Statements {
       }
 
       if (isRefusedCommit(cause)) {
-        const message = "a statement would have committed the branch; run it outside the transaction, or in local()";
+        const message = "a statement has tried to commit, as DDL does; run it outside the transaction, or in local()";
         branch.lost = branch.scope.failures.fail("rollback-only", message, { cause });
       }
       throw cause;

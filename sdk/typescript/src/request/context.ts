@@ -40,7 +40,7 @@ export function setRollbackOnly(): void {
   if (!request || request.ended) {
     throw new ConcordatError(
       "no-transaction",
-      "setRollbackOnly() has no transaction to roll back; ask isActive() first",
+      "there is no transaction to roll back; ask isActive() before you call setRollbackOnly()",
     );
   }
 
@@ -112,7 +112,8 @@ export function independent(): void {
   const request = current();
   if (request?.serializable) throw request.failures.fail("rollback-only", REFUSALS.independent);
   if (!request || request.independent) return;
-  if (request.usedPool) throw new Error("call independent() before the first statement of the request");
+  if (request.usedPool)
+    throw new Error("the request has used a database already; call independent() before the first statement");
   request.independent = true;
 }
 
@@ -123,7 +124,10 @@ export function independent(): void {
 export function addBranch({ participant, payload }: Payload): void {
   const request = current();
   if (!request || request.role === "service") {
-    throw new ConcordatError("no-transaction", "call addBranch() in the function of transaction(), or use submit()");
+    throw new ConcordatError(
+      "no-transaction",
+      "a payload needs a transaction function; call addBranch() in the function of transaction(), or use submit()",
+    );
   }
   request.turns.check();
   if (request.serializable) throw request.failures.fail("rollback-only", REFUSALS.payload);

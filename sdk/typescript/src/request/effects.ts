@@ -72,7 +72,8 @@ export class Effects {
     const watch = async () => {
       const ending = await awaitOutcome(watched);
       if (ending) await runCallbacks(callbacks, ending, owner);
-      else process.emitWarning(`the outcome of ${owner} is unknown, so its callbacks are dropped`, "ConcordatWarning");
+      else
+        process.emitWarning(`${owner}: the outcome is still unknown, so its callbacks are dropped`, "ConcordatWarning");
     };
     trackCallbacks(outside(watch));
   }

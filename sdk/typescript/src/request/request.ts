@@ -177,7 +177,7 @@ export class Request {
       this.role === "service"
         ? "the caller's option timeout, and maxTimeout if this service sets it"
         : "the option timeout, to at most 60000, and the option deadline";
-    const message = `the run took longer than ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
+    const message = `the run took longer than its timeout of ${millis(this.#timeout)} ms and was rolled back; raise ${advice}`;
     return new ConcordatError("timeout", message, { id: this.id });
   }
 
@@ -194,8 +194,9 @@ export class Request {
     } else if (!this.isolation || isStricter(level, this.isolation)) {
       throw this.failures.fail(
         "rollback-only",
-        `the option isolation: "${level}" comes after the request's first statement; ` +
-          "set it on the outermost transaction function, or on the route before any middleware that uses the database",
+        `the isolation level comes too late: the option isolation: "${level}" follows the request's first ` +
+          "statement; set it on the outermost transaction function, or on the route before any middleware that uses " +
+          "the database",
       );
     }
   }
@@ -246,7 +247,8 @@ export class Request {
     const hasNoBranch = (this.hold ?? this).branches.size === 0;
     if (this.role === "service" && this.effects.callbacks.length > 0 && hasNoBranch) {
       this.failures.forbidSuccess(
-        "afterCommit() and afterRollback() need a statement on a wrapped pool, because a service learns the outcome from its database",
+        "a service learns the outcome from its database, and this request used none; afterCommit() and " +
+          "afterRollback() need a statement on a wrapped pool",
       );
     }
     if (this.failures.veto) throw this.failures.fail("rollback-only", this.failures.veto);

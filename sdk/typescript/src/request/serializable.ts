@@ -57,6 +57,7 @@ export const REFUSALS = {
     "Remove the declaration (the route's option independent, or independent()), and let one service do all the work in that database, " +
     "with the option hold if it takes several calls",
   nested:
-    'a nested transaction has the option isolation: "serializable", but joins one that is not serializable; give the outermost transaction that option. ' +
-    "For that level in one database only, ask for it in a local transaction, or in the options of the route",
+    "a nested transaction asks for SERIALIZABLE, but joins one that is not serializable; give the outermost " +
+    "transaction that level. For that level in one database only, ask for it in a local transaction, or in the " +
+    "options of the route",
 };

@@ -74,7 +74,7 @@ export class Service {
     this.#keys = loadSigningKeys(options.signingKeys);
     if (this.#routes.anyTakesPart && this.#keys.length === 0 && !application.isInTestMode) {
       throw new TypeError(
-        "a route takes part in transactions, but this service has no signing key; set CONCORDAT_SIGNING_KEYS or the option signingKeys " +
+        "this service has no signing key, but a route takes part in transactions; set CONCORDAT_SIGNING_KEYS or the option signingKeys " +
           "to the value that its callers have. In a test, or a script that serves nothing, first call enableTestMode() of concordat/testing",
       );
     }
@@ -139,7 +139,7 @@ export class Service {
     if ("refusal" in verified) return verified;
 
     const { end, tickets } = verified.parameters;
-    if (end && head.method !== "OPTIONS") return { refusal: "it ends a hold, which needs the method OPTIONS" };
+    if (end && head.method !== "OPTIONS") return { refusal: "only an OPTIONS request can end a hold" };
     return { ...verified, head, route, ticket: this.#holder && tickets?.get(this.#holder.name) };
   }
 
@@ -159,7 +159,7 @@ export class Service {
     if (isElsewhere) {
       const headers = signed(call, `elsewhere ${this.#holder?.id}`);
       return Promise.resolve({
-        ...reply(421, "another replica has this hold; send the request again", headers),
+        ...reply(421, "another replica holds the work of this transaction; send the request again", headers),
         holder,
       });
     }

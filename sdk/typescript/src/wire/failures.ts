@@ -3,9 +3,9 @@ import { type HoldMode, RISK_OF_INDEPENDENCE, SECOND_CALL_ADVICE } from "./secon
 
 /** The failures that a retry may cure, by their word in the header Concordat-Receipts. `other` has no word there. */
 export const CONFLICTS = {
-  "lock-timeout": "a conflict with another transaction ended in a lock timeout",
-  deadlock: "a conflict with another transaction ended in a deadlock",
-  serialization: "a conflict with another transaction ended in a serialization failure",
+  "lock-timeout": "a branch waited longer than its lock timeout",
+  deadlock: "a branch had a deadlock",
+  serialization: "a branch had a serialization failure",
   "lost-hold": "a service has lost its hold on the transaction's earlier calls, as after a restart or its maxTimeout",
   other: "the transaction had a conflict",
 };

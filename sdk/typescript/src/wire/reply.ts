@@ -26,6 +26,6 @@ export function reply(status: number, text: string, headers: Reply["headers"] = 
 }
 
 export function refusal(reason: string): Reply {
-  const text = `the header Concordat-Transaction is refused: ${reason}`;
+  const text = `the transaction is refused: ${reason}`;
   return reply(403, text, transactionHeaders(formatReason("refused", text)));
 }

@@ -13,7 +13,7 @@ export const SECOND_CALL_ADVICE = {
     "if both calls go to one service, give the caller's transaction the option hold, as in { hold: true }; every service on the way must allow holds. " +
     `If two services, or a service and the caller, use the same database, a hold does not help: ${INDEPENDENT}`,
   "turned off":
-    "this service has holding turned off; raise its max holds (the option maxHolds) above 0. " +
+    "this service has max holds 0; raise its option maxHolds. " +
     `If another service or the caller uses the same database, that does not help: ${INDEPENDENT}`,
   "call-back": `this is a call-back to a service that is waiting for its own call; pass the data with that call, or call after its response. Otherwise: ${INDEPENDENT}`,
   holding: `two services, a service and the caller, or two pools use the same database, and a hold cannot join them: ${INDEPENDENT}`,

@@ -46,7 +46,7 @@ export function loadSigningKeys(option?: readonly string[]): readonly string[] {
 
   if (!keys.every((key) => /^[ -~]{32,}$/.test(key))) {
     throw new TypeError(
-      `each key in ${option ? "signingKeys" : "CONCORDAT_SIGNING_KEYS"} must have at least 32 printable ASCII characters; ` +
+      `each key in ${option ? "signingKeys" : "CONCORDAT_SIGNING_KEYS"} must be at least 32 printable ASCII characters; ` +
         "create one with 'openssl rand -hex 32'",
     );
   }
@@ -100,20 +100,22 @@ export function verifyRequest(
   if (!key) {
     return {
       refusal:
-        "it is repeated or has no valid signature; send it once, let no gateway or redirect change the method, " +
-        "and give caller and service the same CONCORDAT_SIGNING_KEYS. " +
-        'If a gateway has copied it to a subrequest, give this route incoming: "ignore"',
+        "the header Concordat-Transaction has no valid signature, or is repeated; send it once, let no gateway or " +
+        "redirect change the method, and give caller and service the same CONCORDAT_SIGNING_KEYS. If a gateway has " +
+        'copied it to a subrequest, give this route incoming: "ignore"',
     };
   }
 
   const parameters = parseRequest(value);
-  if (!parameters) return { refusal: "it is malformed; send it with one of Concordat's libraries" };
+  if (!parameters)
+    return { refusal: "the header Concordat-Transaction is malformed; send it with one of Concordat's libraries" };
 
   const validFor = parameters.expires + CLOCK_SKEW - now;
   if (validFor <= 0 || validFor > MAX_TIMEOUT + 2 * CLOCK_SKEW) {
     return {
       refusal:
-        "it has expired or is not valid yet; check that the clocks of caller and service differ by less than 30 s",
+        "the header Concordat-Transaction has expired or is not valid yet; check that the clocks of caller and " +
+        "service differ by less than 30 s",
     };
   }
   return { parameters: { ...parameters, timeout: Math.min(parameters.timeout, validFor) }, call: { key, signature } };

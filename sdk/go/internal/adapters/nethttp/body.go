@@ -42,7 +42,7 @@ func watchBody(ctx context.Context, call request.Call, resp *http.Response) {
 func (b *watchedBody) Read(p []byte) (int, error) {
 	n, err := b.ReadCloser.Read(p)
 	if err != nil && err != io.EOF && !b.closed.Load() {
-		b.undelivered(fmt.Errorf("the body of the response broke off: %w", err))
+		b.undelivered(fmt.Errorf("the body of a response broke off: %w", err))
 	}
 	return n, err
 }

@@ -44,12 +44,12 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 	}
 
 	// A sql.Conn promises one session, but work inside and outside a run uses two.
-	const advice = "a sql.Conn was used both inside and outside the transaction, and would lose the state of its session, such as a schema or role; " +
+	const problem = "a sql.Conn was used both inside and outside the transaction, and would lose the state of its session, such as a schema or role; " +
 		"take one connection inside the transaction, and another for other work"
 
 	if c.request != nil && c.handle.ChangedSession() {
 		if request.IsLocal(ctx) {
-			return nil, c.request.Failures.Fail(wire.RollbackOnly(advice, nil))
+			return nil, c.request.Failures.Fail(wire.RollbackOnly(problem, nil))
 		}
 		return c.request, nil // a deferred reset often has another context, and must still reach this session
 	}
@@ -66,7 +66,7 @@ func (c *conn) route(ctx context.Context) (*request.Request, error) {
 
 	r, err := request.ForPool(ctx, &c.pool)
 	if r != nil && c.usedOutside {
-		return nil, r.Failures.Fail(wire.RollbackOnly(advice, nil))
+		return nil, r.Failures.Fail(wire.RollbackOnly(problem, nil))
 	}
 	return r, err
 }

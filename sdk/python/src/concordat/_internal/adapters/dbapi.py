@@ -29,7 +29,7 @@ _UNSEEN = Statement({"write"})  # what the application sends through a method of
 
 _REFUSALS: dict[Trait, str] = {
     "control": (
-        "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would end or unguard the transaction's branch, so "
+        "a statement such as BEGIN, COMMIT, ROLLBACK or RESET ALL would split the transaction, so "
         "the text was not sent: begin and end local transactions through the ORM, and reset settings by name"
     ),
     "notify": (

@@ -126,7 +126,7 @@ class Branch(ABC):
                 if holds_nothing:
                     state.unavailable = True
                     raise error.__cause__ or error from None
-                message = f"no connection of the pool became free within {wait:.1f} s"
+                message = f"the pool had no free connection for {wait:.1f} s"
                 raise state.fail(Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)) from error.__cause__
             except Exception as error:
                 state.unavailable |= not isinstance(error, Error)
@@ -351,14 +351,14 @@ class Branch(ABC):
         """Record what an error of the database means for the run, because the application may hide it."""
         code = error_code(error)
         if code in CONFLICTS:
-            self.fail(Failure(ConflictError, f"the run has lost a lock conflict: {error}", error, CONFLICTS[code]))
+            self.fail(Failure(ConflictError, f"the transaction had a conflict: {error}", error, CONFLICTS[code]))
         elif code == COMMITTED_BY_APPLICATION:  # the transaction is gone, so a further statement would commit by itself
             self.state.forbid(str(error), error)
         elif (
             code == IMPLICIT_COMMIT
         ):  # without a transaction it would have succeeded, so no application expects this error
             advice = "run DDL, TRUNCATE and procedures that commit outside the transaction, or in concordat.local()"
-            self.state.forbid(f"a statement has tried to commit: {advice} ({error})", error)
+            self.state.forbid(f"a statement has tried to commit, as DDL does: {advice} ({error})", error)
 
     def defer(self, *statements: str) -> None:
         """Send statements before the next one, and in one round trip if the driver can."""
@@ -531,7 +531,7 @@ class Branch(ABC):
         )
 
     def _lost(self) -> Error:
-        message = f"the branch has lost its connection or its transaction: {self._broken!r}"
+        message = f"the branch was lost with its connection or its transaction: {self._broken!r}"
         if self.step is not None or self.held:
             return self.state.fail(self.state.failure or lost_hold(message, self._broken))
         return Error(message) if self.state.ended else self.state.forbid(message, self._broken)
@@ -549,7 +549,7 @@ class Branch(ABC):
             with self.fragile():
                 participants = self.query(self._question("protected_reads", argument))[0][0]
         except Exception as error:
-            raise state.forbid(f"the database has not told whether its reads are protected: {error}") from error
+            raise state.forbid(f"the isolation level of the request's reads is unknown: {error}") from error
         state.protected_reads.update(filter(None, participants.split("+")))
 
     def _begin_arguments(self) -> str:
@@ -586,8 +586,8 @@ class Branch(ABC):
         if strictest(actual, wanted) != actual:
             owner = "the whole service" if self.held else "its route or transaction"
             raise self.state.forbid(
-                f"the database transaction has begun with the isolation level {actual}, which cannot change: "
-                f'give {owner} the option isolation="{wanted}"'
+                f"the isolation level comes too late: the database transaction has begun with {actual}, which cannot "
+                f'change: give {owner} the option isolation="{wanted}"'
             )
 
     def _abort(self) -> None:

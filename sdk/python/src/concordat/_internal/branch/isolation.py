@@ -11,7 +11,7 @@ LEVELS: tuple[Isolation, ...] = get_args(Isolation)  # the strictest is last
 
 def check_level(option: object) -> None:
     if option is not None and option not in LEVELS:
-        raise ValueError(f"isolation is {option!r}, and must be one of {LEVELS}")
+        raise ValueError(f"isolation must be one of {LEVELS}, not {option!r}")
 
 
 def parse_level(value: object) -> Isolation | None:

@@ -28,7 +28,7 @@ class Database:
     def __init__(self, dialect: Dialect, participant: str | None, refusal: str) -> None:
         """The refusal is the error at the first use in a transaction, if the dialect is UNSUPPORTED."""
         if participant is not None and not re.fullmatch(PARTICIPANT, participant):
-            raise ValueError(f"participant {participant!r} is not 1 to 64 of [a-z0-9-]")
+            raise ValueError(f"participant must be 1 to 64 of [a-z0-9-], not {participant!r}")
         self.dialect = dialect
         self.participant = participant
         self.refusal = refusal

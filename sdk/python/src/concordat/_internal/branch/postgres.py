@@ -112,7 +112,7 @@ class PostgresBranch(Branch):
             if statement.names_session_lock or self._locks_changed:
                 self._kept_locks = self.query(f"SELECT concordat.keep_locks({self._lock_arguments()})")[0][0]
         except Exception as error:
-            raise self.state.forbid(f"a session lock cannot last until the global commit: {error}", error) from error
+            raise self.state.forbid(f"the database refuses a session lock: {error}", error) from error
         self._locks_changed = statement.names_session_lock
 
     def _find_exempt_locks(self) -> str:
@@ -278,7 +278,9 @@ class PostgresBranch(Branch):
 
     def _explain(self, error: Exception) -> None:
         if error_code(error) == "53200":
-            self.fail(Failure(ConflictError, f"max_prepared_transactions is reached: {error}", error))
+            self.fail(
+                Failure(ConflictError, f"the database has no room for another prepared transaction: {error}", error)
+            )
         elif error_code(error) == NOT_SUPPORTED and "NOTIFY" in str(error):
             self.state.forbid(
                 "a trigger or function has sent NOTIFY, which PostgreSQL cannot prepare: let the receiver poll a "

@@ -22,7 +22,7 @@ class RunState:
     def __init__(
         self, runtime: Runtime, header: TransactionHeader, keys: Sequence[str], isolation: Isolation | None, limit: str
     ) -> None:
-        """``limit`` completes the message "the run has exceeded"."""
+        """``limit`` completes the message "the run took longer than"."""
         self.runtime = runtime
         self.header = header
         self.id = header.id
@@ -34,7 +34,7 @@ class RunState:
         self.in_caller = False  # no hold can join its branches with those of a service
         self.reports_reads = False  # the run may go on after this request, and must know its protected reads (L3)
         self.expires = time.monotonic() + header.timeout_ms / 1000
-        self.timeout = Failure(RunTimeoutError, f"the run has exceeded {limit}")
+        self.timeout = Failure(RunTimeoutError, f"the run took longer than {limit}")
         self.mutex = threading.RLock()  # never held while waiting
 
         self.has_begun_branch = False

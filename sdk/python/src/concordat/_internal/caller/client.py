@@ -250,12 +250,12 @@ async def _run(client: Client | None, runtime: Runtime, options: Options, functi
 
 async def _join(request: Request, runtime: Runtime, options: Options, function: Callable[[], Any]) -> Any:
     if options.id:
-        raise Error("a transaction inside a run joins it, and cannot choose the id", request.id)
+        raise Error("a nested transaction joins the run, so it cannot choose the id", request.id)
     request.state.check()
 
     if options.hold and request.header.tickets is None and not request.in_test_mode:
         raise request.state.forbid(
-            "this function needs the option hold, but joins a transaction without it: set it on the outermost one"
+            "a nested transaction has the option hold, but joins a transaction without it: set it on the outermost one"
         )
     if options.serializable and not request.header.serializable:
         raise request.state.forbid(NESTED_REFUSAL)
@@ -265,5 +265,5 @@ async def _join(request: Request, runtime: Runtime, options: Options, function: 
     try:
         return await runtime.call(function, request.state.remaining())
     except BaseException as error:
-        request.state.forbid(f"a transaction function inside the run has failed: {error!r}", error)
+        request.state.forbid(f"the function of a nested transaction failed: {error!r}", error)
         raise

@@ -66,7 +66,7 @@ class Committer:
             other = answer.get("transaction") or {}
             outcome = _outcome(id, other)
             if outcome is Outcome.COMMIT:
-                raise AlreadyCommittedError(f"transaction {id} has been committed before", id)
+                raise AlreadyCommittedError(f"another call has committed {id}", id)
             if outcome is Outcome.ABORT:
                 raise _aborted(id, other)
 
@@ -127,8 +127,8 @@ class Committer:
         self.report.note_failure("UNAVAILABLE")
         cause = run.branches[0].commit_error
         message = (
-            f"transaction {run.id} may have committed: its one-phase commit has failed, but the database has not "
-            "reported a rollback. The cluster cannot tell, because it has no record of it: check the data before you "
+            f"transaction {run.id}: its one-phase commit has failed, but the database has not reported a rollback. The "
+            "cluster cannot tell whether it has committed, because it has no record of it: check the data before you "
             f"repeat the work ({cause})"
         )
         error = UnknownOutcomeError(message, run.id, "ONE_PHASE")
@@ -205,7 +205,7 @@ class Committer:
         answer = await self._cluster.submit(self._attempts.runtime, body, deadline, tries)
         if answer.get("outcome") not in ("COMMIT", "ABORT"):
             tries.sent = tries.unanswered = True
-            raise ClusterError("the response to the Submit has no outcome", id)
+            raise ClusterError("the response has no outcome", id)
         return answer
 
     async def _release(self, run: Run) -> str | None:
@@ -239,5 +239,5 @@ class Committer:
         return Result(None, id, tuple(answer.get("pending", ())), results)
 
     def _unknown(self, error: ClusterError) -> UnknownOutcomeError:
-        message = f"transaction {error.id} may have committed: ask for its outcome with Client.get ({error})"
+        message = f"the outcome of transaction {error.id} is unknown: ask for it with Client.get ({error})"
         return UnknownOutcomeError(message, error.id)

@@ -67,7 +67,7 @@ class Node:
         if self._address.scheme not in ("http", "https") or not self._address.hostname:
             raise ValueError(f"the node {url!r} is not a URL such as https://HOST:PORT")
         if token and self._address.scheme == "http":
-            raise ValueError(f"a token would be readable on its way to {url}: use https://, or no token")
+            raise ValueError(f"{url} would get the token without encryption: use https://, or no token")
         self._credentials = credentials
         self._token = token
         self._ca = ca
@@ -167,7 +167,7 @@ def _verify_role(sock: socket.socket) -> None:
     for kind, name in certificate.get("subjectAltName", ()):
         parts = name.split("/")
         if kind == "URI" and parts[0] == "spiffe:" and len(parts) == 5 and parts[3] != "node":
-            raise ssl.SSLCertVerificationError(f"the certificate is that of {name}, which is not a node")
+            raise ssl.SSLCertVerificationError(f"the server is not a node: its certificate names {name}")
 
 
 def in_background(send: Callable[[], T]) -> Future[T]:

@@ -137,9 +137,9 @@ class Exchange:
     async def _after_miss(self, misses: int, deadline: float) -> None:
         if misses >= _MAX_MISSES or time.monotonic() >= deadline:
             message = (
-                f"{misses} requests to {self.target} have not reached the process that holds the transaction. Either "
-                f"that process has ended, or the load balancer must hash the header {RUN_HEADER}, or two services "
-                "have the same name"
+                f"{misses} tries have not reached the replica that holds this transaction's work at {self.target}. Its "
+                f"process has ended, or the load balancer must hash the header {RUN_HEADER}, or two services have the "
+                "same name"
             )
             raise UndeliverableError(lost_hold(message))
         if misses >= 32:
@@ -147,7 +147,7 @@ class Exchange:
 
     async def _after_rejection(self, rejections: int, patience: float) -> None:
         if not self.repeatable or time.monotonic() >= patience:
-            message = f"{self.target} is busy: it is stopping, or needs more threads or replicas for its transactions"
+            message = f"the service is busy: it is stopping, or has no free thread for this transaction ({self.target})"
             raise UndeliverableError(Failure(ConflictError, message))
         await self.runtime.sleep(min(0.001 * 2 ** min(rejections, 6), 0.05) * random.uniform(0.5, 1.5))
 

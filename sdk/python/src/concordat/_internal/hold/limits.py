@@ -62,7 +62,7 @@ def lease_for_hold(
     size = database.pool_size()
     if size == 1:
         raise state.forbid(
-            "this service cannot hold, because its pool has one connection, which ordinary requests need too: "
+            "this service cannot hold, because its pool has only one connection, which ordinary requests need too: "
             "raise the pool's size (pool_size in SQLAlchemy, max_size in Django)"
         )
 
@@ -73,7 +73,9 @@ def lease_for_hold(
             database.wait(place, seconds)
         if not place.done():
             state.check()
-            message = f"the pool has had its max holds of {limit} for {seconds:.1f} s: raise its size or max_holds"
+            message = (
+                f"the pool was at its limit of max holds ({limit}) for {seconds:.1f} s: raise its size or max_holds"
+            )
             raise state.fail(Failure(ConflictError, message, None, LOCK_TIMEOUT))
         taken = lease(max(0.001, deadline - time.monotonic()))
     except BaseException:

@@ -57,7 +57,10 @@ class RemoteHold:
         receipts = outcome.receipts(header) if outcome else None
         if outcome and receipts is not None and answer.status < 400:
             if header.serializable and not outcome.serializable:
-                problem = f"{self._exchange.target} has prepared its work without confirming that it is serializable"
+                problem = (
+                    f"the service {self._exchange.target} has prepared its work without confirming that it is "
+                    "serializable"
+                )
                 return Failure(RollbackOnlyError, f"{problem}: upgrade its library")
             keep(receipts, outcome.tickets)
             return None
@@ -69,7 +72,7 @@ class RemoteHold:
             "a gateway, a router, or a CORS or authentication handler around the middleware has answered it. Let that "
             "pass OPTIONS requests with the header Concordat-Transaction"
         )
-        return Failure(RollbackOnlyError, f"{problem} but without receipts: {advice}")
+        return Failure(RollbackOnlyError, f"the request to prepare has not reached the library ({problem}): {advice}")
 
     async def drop(self, state: RunState, runtime: Runtime, deadline: float) -> set[str] | None:
         """Ask the service to roll back. Return where that has ended protected reads, or None if it has not told."""

@@ -78,7 +78,7 @@ class Scheduler:
 
             is_current = transaction is self.savepoints.current
             if transaction.aborted and not is_current:  # its read beside a writer has failed
-                raise Error("the current transaction is aborted: roll it back first", self._state.id)
+                raise Error("current transaction is aborted: roll it back first", self._state.id)
 
             if not transaction.aborted:
                 self.savepoints.begin_branch(transaction)
@@ -86,8 +86,8 @@ class Scheduler:
 
             writer = None if is_current else self.savepoints.current
             if writer and (writer.aborted or not _can_run_beside(statement)):
-                problem = "has failed and is not yet rolled back" if writer.aborted else "has written and is still open"
-                raise forbid_overlap(self._state, f"one {problem}, and cannot end while the other waits")
+                problem = "one has failed and is still open" if writer.aborted else "one has written and is still open"
+                raise forbid_overlap(self._state, f"{problem}, and cannot end while the other waits")
 
             if "advisory-lock" in statement.traits:
                 self._note_session_lock(transaction.checkout)
@@ -149,7 +149,7 @@ class Scheduler:
 
                 writer.overdue = not self._await_end(writer)
                 if writer.overdue and not _can_run_beside(statement):
-                    problem = f"one has written, and did not end within {self._state.connection_timeout:.1f} s"
+                    problem = f"one has written and did not end within {self._state.connection_timeout:.1f} s"
                     raise self._state.fail(Failure(ConflictError, describe_overlap(problem), None, LOCK_TIMEOUT))
         finally:
             self._sending.discard(transaction)

@@ -188,11 +188,11 @@ class Savepoints:
         if transaction.stale and self.has_written(transaction) and self._branch.prevents_lost_updates():
             raise forbid_overlap(
                 self._state,
-                "one has read, the other has written since, and the first could now lose that update, which the "
+                "one has read, another has written since, and the first could now lose that update, which the "
                 "isolation level forbids",
             )
         if transaction.read_only and not self._dialect.read_only and self.has_written(transaction):
-            raise self._state.forbid("a read-only transaction has written: make it and its session read-write")
+            raise self._state.forbid("a read-only local transaction has written: make it and its session read-write")
 
         readers = [other for other in self.open if 0 < other.first_read < transaction.last_statement]
         if not all(reader.stale for reader in readers) and self.has_written(transaction):
@@ -222,7 +222,7 @@ class Savepoints:
         if transaction.read_beside:
             # A request that fails anyway keeps its own error.
             self._state.before_vote.append(
-                lambda: forbid_overlap(self._state, "one has read what the other then rolled back")
+                lambda: forbid_overlap(self._state, "one was rolled back after another could read its writes")
             )
 
         self._branch.defer(f"ROLLBACK TO SAVEPOINT concordat_{depth}")

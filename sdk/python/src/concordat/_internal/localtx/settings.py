@@ -31,7 +31,7 @@ class Settings:
 
         if self._unknown_settings or any(other.unknown_settings for other in open_transactions - {transaction}):
             raise self._state.forbid(
-                "an earlier local transaction has changed a setting whose name or scope is not clear from its text, so "
+                "another local transaction has changed a setting whose name or scope is not clear from its text, so "
                 "it cannot be restored: give set_config a literal name and scope, and use one scope in each text"
             )
 

@@ -12,7 +12,7 @@ from ..wire.errors import Error
 from .scope import Scope
 
 LEFT_OPEN: Final = (
-    "a transaction of the application was still open when the request ended, so its work would be lost: commit it or "
+    "a local transaction was still open when the request ended, so its work would be lost: commit it or "
     "roll it back before the handler or the transaction function returns, and before a response begins to stream"
 )
 LOST_WRITES: Final = (
@@ -78,7 +78,7 @@ class LocalTransaction:
 
 def describe_overlap(problem: str) -> str:
     return (
-        f"two local transactions or connections of this request overlap: {problem}. They share one connection to "
+        f"local transactions of one request overlap: {problem}. They share one connection to "
         "the database, so run them one after the other, or use one for both"
     )
 

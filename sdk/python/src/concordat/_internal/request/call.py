@@ -211,7 +211,10 @@ class OutgoingCall:
     def _check_sendable(self, exchange: Exchange) -> None:
         forbid = self._request.state.forbid
         if not self._request.state.keys:
-            raise forbid(f"a call must be signed: give the caller and its services the same {KEYS_VARIABLE}")
+            raise forbid(
+                "a call in a transaction needs a signing key: give the caller and its services the same "
+                f"{KEYS_VARIABLE}"
+            )
 
         if self.holding and not exchange.repeatable:
             raise forbid(
@@ -222,8 +225,8 @@ class OutgoingCall:
         # With the signed header, a stranger could make our services lock rows and undo held work.
         if self._redirected_by and not _keeps_credentials(self._redirected_by, exchange.url):
             raise forbid(
-                f"a redirect leads to {exchange.target}, but the transaction is not passed on to another origin: "
-                "call that URL directly, or in concordat.local() if it takes no part"
+                f"a redirect leads to another origin, {exchange.target}, which must not get the transaction's signed "
+                "header: call that URL directly, or in concordat.local() if it takes no part"
             )
 
     async def _take_tickets(self, exchange: Exchange) -> Tickets | None:
@@ -273,9 +276,10 @@ class OutgoingCall:
         if not outcome or receipts is None or (outcome.tickets and sent is None):
             return Failure(
                 MissingReceiptError,
-                f"{exchange.target} has answered with status {answer.status} but without valid receipts, so its work "
-                "may have committed outside the transaction: add the middleware to that service, let a cache in front "
-                "of it pass requests with the header Concordat-Transaction, or make the call in concordat.local()",
+                "the response has no valid Concordat-Receipts, so its work may have been committed alone "
+                f"({exchange.target} has answered with status {answer.status}): add the middleware to that service, "
+                "let a cache in front of it pass requests with the header Concordat-Transaction, or make the call in "
+                "concordat.local()",
             )
 
         self._work.receipts += receipts

@@ -86,7 +86,10 @@ def independent() -> None:
         if request.header.serializable:
             raise request.state.forbid(INDEPENDENT_REFUSAL)
         if request.state.has_begun_branch and not request.state.independent:
-            raise Error("call concordat.independent() before the first statement of the request", request.id)
+            raise Error(
+                "the request has used a database already: call concordat.independent() before the first statement",
+                request.id,
+            )
         request.state.independent = True
 
 

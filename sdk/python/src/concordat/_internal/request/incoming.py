@@ -119,9 +119,9 @@ class IncomingRequest:
             with self._span.current():
                 if succeeded and self._exception and not await request.end_and_ask_if_read_only():
                     request.state.forbid(
-                        f"the handler has raised {type(self._exception).__name__} after a write or a callback, but an "
-                        f"exception handler has answered with status {status}: answer with 400 or more, or catch the "
-                        "exception in the handler if it is harmless"
+                        "the handler has failed after a write or a callback: it has raised "
+                        f"{type(self._exception).__name__}, but an exception handler has answered with status "
+                        f"{status}: answer with 400 or more, or catch the exception in the handler if it is harmless"
                     )
                 watched = self._check_success(status) if succeeded else None
 
@@ -230,8 +230,8 @@ class IncomingRequest:
             return None
         if not used:
             request.state.forbid(
-                "a service learns the outcome from its database: use one, or move the callback or the "
-                "background task to the caller"
+                "a service learns the outcome from its database, and this request used none: use one, or move the "
+                "callback or the background task to the caller"
             )
             return None
 

@@ -125,7 +125,9 @@ class Request:
                 self.tickets |= tickets
                 self.changed_tickets |= tickets
                 if len(self.tickets) > MAX_TICKETS:
-                    self.state.forbid(f"a transaction can hold at most {MAX_TICKETS} services: split it")
+                    self.state.forbid(
+                        f"more than {MAX_TICKETS} services would hold work for this transaction: split it"
+                    )
 
     def check_protected_reads(self) -> Failure | None:
         """Fail a run that reads in one database transaction and writes in another: it could lose an update (L3)."""
@@ -249,7 +251,7 @@ class Request:
             self.state.ended = True
             self.has_unvalidated_reads |= self.calls_in_progress > 0  # it may have had an answer, such as a redirect
             if succeeded and self.calls_in_progress:  # its receipts would come too late
-                self.state.forbid("the request has ended while one of its calls was in progress: wait for every call")
+                self.state.forbid("a call is still in progress: wait for all calls before you return")
 
     async def _prepare(self) -> None:
         self._check_obstacles()
@@ -271,8 +273,8 @@ class Request:
         unprepared = [name for name, ticket in (self.tickets or {}).items() if ticket != DONE]
         if self.is_caller and unprepared:
             self.state.forbid(
-                f"the service {unprepared[0]} has not prepared its held work: every service on the way must use a "
-                "library that can hold, and have a name of its own"
+                f"the service {unprepared[0]} has not prepared the work that it holds: every service on the way must "
+                "use a library that can hold, and have a name of its own"
             )
 
     async def _conclude(self, succeeded: bool) -> bool:
@@ -299,11 +301,12 @@ class Request:
 
         if any(scope.rolled_back for scope in list(self._scopes_with_branches)):
             self.state.forbid(
-                "a local transaction was rolled back, but a call or payload inside it cannot be undone alone: let the "
-                "whole request fail, or make the call while no local transaction that may roll back is open"
+                "a local transaction or savepoint was rolled back, but a call or payload inside it cannot be undone "
+                "alone: let the whole request fail, or make the call while no local transaction that may roll back is "
+                "open"
             )
         if len(self.all_receipts()) > MAX_RECEIPTS:
-            self.state.forbid(f"a transaction can have at most {MAX_RECEIPTS} branches: merge some calls")
+            self.state.forbid(f"the request has more than {MAX_RECEIPTS} branches: merge some calls")
         self.check_protected_reads()
 
     async def close(self, commit: bool | None = None) -> bool:

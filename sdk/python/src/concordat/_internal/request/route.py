@@ -63,9 +63,9 @@ def check_options(options: Route, known: Iterable[str]) -> None:
     if unknown := options.keys() - set(known):
         raise TypeError(f"the options {sorted(unknown)} are unknown: use {sorted(known)}")
     if options.get("incoming", "accept") not in ("accept", "require", "ignore"):
-        raise ValueError(f"incoming is {options['incoming']!r}, and must be 'accept', 'require' or 'ignore'")
+        raise ValueError(f"incoming must be 'accept', 'require' or 'ignore', not {options['incoming']!r}")
     if not isinstance(options.get("independent", False), bool):
-        raise TypeError(f"independent is {options['independent']!r}, and must be True or False")
+        raise TypeError(f"independent must be True or False, not {options['independent']!r}")
     check_level(options.get("isolation"))
 
 

@@ -23,7 +23,7 @@ INDEPENDENT_REFUSAL: Final = (
     "do all the work in that database, with the option hold if it takes several calls"
 )
 NESTED_REFUSAL: Final = (
-    'this function has the option isolation="SERIALIZABLE", but joins a transaction that is not serializable: set it '
+    "a nested transaction asks for SERIALIZABLE, but joins a transaction that is not serializable: set it "
     "on the outermost one. For that level in one database only, ask for it in a local transaction or for the route"
 )
 
@@ -54,7 +54,7 @@ def check_confirmation(request: Request, target: str, status: int, outcome: Rece
             "if the call is a call-back, or if its own calls have written"
         )
 
-    problem = f"{target} has answered with status {status}, and does not confirm that its reads will be validated"
+    problem = f"the response does not confirm that the service's reads will be validated ({target}: {status})"
     forbid_success(request, f"{problem}. {advice}")
 
 

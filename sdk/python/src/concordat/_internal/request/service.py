@@ -44,7 +44,7 @@ def _outer_request() -> IncomingRequest | None:
 
 
 def _installed_twice(outer: IncomingRequest) -> Reply:
-    problem = "the middleware is installed twice: remove the inner one, and name its routes in the outer one"
+    problem = "the Concordat middleware is installed twice: remove the inner one, and name its routes in the outer one"
     return text_reply(500, str(outer._request.state.forbid(problem)))
 
 
@@ -65,12 +65,14 @@ class Service:
 
         self._name = options.get("service_name")
         if self._name is not None and not re.fullmatch(SERVICE_NAME, self._name):
-            raise ValueError(f"service_name {self._name!r} is not 1 to 64 of [A-Za-z0-9._-]")
+            raise ValueError(f"service_name must be 1 to 64 of [A-Za-z0-9._-], not {self._name!r}")
         self._max_holds, self._threads = options.get("max_holds"), options.get("threads")
         if options.get("max_holds", 0) < 0 or options.get("threads", 1) < 1:
             raise ValueError("max_holds must be at least 0, and threads at least 1")
         if self._max_holds and self._threads == 1:
-            raise ValueError("this service cannot hold with a single thread: raise threads, or remove max_holds")
+            raise ValueError(
+                "this service cannot hold, because it has a single thread: raise threads, or remove max_holds"
+            )
 
         self._ordinal = next(_ordinals)
         self._mutex = threading.Lock()
@@ -98,7 +100,7 @@ class Service:
         takes_part = any(route.incoming in ("accept", "require") for route in routes)
         if takes_part and not self._keys and not testmode.active:
             raise ValueError(
-                "this service has routes that take part in transactions, but no key to verify one: set "
+                "this service has no signing key, but a route takes part in transactions: set "
                 f"{KEYS_VARIABLE} or the option signing_keys. In a test, turn on concordat.testing before the "
                 "application starts"
             )
@@ -114,7 +116,7 @@ class Service:
             raise ValueError(f"this service cannot hold, because {obstacle}; or remove max_holds")
         if self._max_holds and not (self._name or default_name):
             raise ValueError(
-                "this service cannot hold without a name: set the option service_name, or remove max_holds"
+                "this service cannot hold, because it has no name: set the option service_name, or remove max_holds"
             )
 
     def begin(self, method: str, path: str, arrival: Arrival | None) -> IncomingRequest | Reply | None:
@@ -193,7 +195,7 @@ class Service:
         header, signature = verify_request(method, arrival.headers.get(TRANSACTION_HEADER.lower(), ""), self._keys, now)
 
         if header.end and method != "OPTIONS":
-            raise ValueError("a request that ends a hold must have the method OPTIONS")
+            raise ValueError("only an OPTIONS request can end a hold")
         if has_dot_segment(path):
             raise ValueError(
                 f"routers disagree about the path {normalize(path)}, so its route is unknown: send it without the "
@@ -296,7 +298,7 @@ class _Admission:
     async def _begin_hold(self) -> IncomingRequest | Reply:
         if obstacle := self._obstacle():
             request = self._new_request(holding=False)
-            request.state.forbid(f"this service cannot hold a transaction between calls, because {obstacle}")
+            request.state.forbid(f"this service cannot hold, because {obstacle}")
             return await self._answer(request)
 
         # Workers that all spent their threads on new holds could not pass on the calls of the hold that they wait for.
@@ -316,7 +318,7 @@ class _Admission:
             return "it has no name: give the middleware the option service_name"
         if 1 in (self._threads, self.arrival.threads):
             return (
-                "its server has one thread, which a request could block by waiting for a held row: start gunicorn or "
+                "it has a single thread, which a request could block by waiting for a held row: start gunicorn or "
                 "waitress with --threads 4 or more, and give the middleware that number as the option threads"
             )
         if not (self.service._threads or self.arrival.threads):
@@ -325,7 +327,7 @@ class _Admission:
                 "with the value of the server's --threads"
             )
         if len(self.header.tickets or ()) >= MAX_TICKETS:
-            return f"a transaction can hold at most {MAX_TICKETS} services: split it"
+            return f"more than {MAX_TICKETS} services would hold work for this transaction: split it"
         return self.arrival.obstacle
 
     async def _continue_hold(self, step: str) -> IncomingRequest | Reply:
@@ -375,7 +377,9 @@ class _Admission:
         if not worker or not relay.reaches(worker, holder):
             await self._read_body()
             elsewhere = self.signature.sign_response(f"elsewhere {self.holder.name}")
-            return text_reply(421, "another process holds this transaction: send the request again", elsewhere)
+            return text_reply(
+                421, "another replica holds the work of this transaction: send the request again", elsewhere
+            )
 
         # This thread waits as long as the holder's handler waits for a lock. But the end of a hold frees locks.
         may_starve_holds = worker.blocks and not self.header.end
@@ -395,7 +399,7 @@ class _Admission:
 
     async def _busy(self) -> Reply:
         await self._read_body()
-        problem = "this process is stopping, or keeps its last thread for held transactions: send the request again"
+        problem = "this replica is stopping, or keeps its last thread for held transactions: send the request again"
         return text_reply(429, problem, self.signature.sign_response("busy"))
 
     async def _read_body(self) -> bytes:

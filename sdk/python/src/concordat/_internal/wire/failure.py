@@ -82,4 +82,6 @@ class Failure:
 
 
 def lost_hold(message: str, cause: BaseException | None = None) -> Failure:
-    return Failure(ConflictError, f"a hold is lost: {message}", cause, "lost-hold")
+    return Failure(
+        ConflictError, f"a service has lost its hold on the transaction's earlier calls: {message}", cause, "lost-hold"
+    )

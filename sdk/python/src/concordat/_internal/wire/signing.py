@@ -104,7 +104,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     """Parse a transaction header, or raise a ValueError that tells its sender what to do."""
     advice = f"give the caller and this service the same {KEYS_VARIABLE}"
     if not keys:
-        raise ValueError(f"this service has no key with which to verify a transaction: {advice}")
+        raise ValueError(f"this service has no signing key: {advice}")
 
     parts = _split(value)
     if not parts:
@@ -116,7 +116,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     key = next((key for key in keys if hmac.compare_digest(_sign(key, *message), digest)), None)
     if key is None:
         raise ValueError(
-            f"the header {TRANSACTION_HEADER} has a wrong signature: send it once and unchanged, let no gateway or "
+            f"the header {TRANSACTION_HEADER} has no valid signature: send it once and unchanged, let no gateway or "
             f"redirect change the method, and {advice}. If a gateway has copied it to a subrequest, "
             "give this route the option incoming='ignore'"
         )
@@ -124,7 +124,7 @@ def verify_request(method: str, value: str, keys: Sequence[str], now_ms: int) ->
     header = _parse(signed)
     if not 0 < header.valid_for(now_ms) <= MAX_TIMEOUT + 2 * CLOCK_SKEW:
         raise ValueError(
-            f"the header {TRANSACTION_HEADER} has expired or is from the future: "
+            f"the header {TRANSACTION_HEADER} has expired or is not valid yet: "
             f"the clocks of the caller and this service must agree within {CLOCK_SKEW:g} s"
         )
     return header, Signature(key, digest)
@@ -154,7 +154,7 @@ def _parse(signed: str) -> TransactionHeader:
 
     tickets = parse_tickets(values["hold"]) if "hold" in values else None
     if "hold" in values and (tickets is None or len(tickets) > MAX_TICKETS):
-        raise ValueError(f"the header {TRANSACTION_HEADER} has malformed tickets: pass them on unchanged")
+        raise ValueError(f"the header {TRANSACTION_HEADER} is malformed: pass its tickets on unchanged")
     if "end" in values and (values["end"] not in ("prepare", "drop") or tickets is None):
         raise ValueError(f"the header {TRANSACTION_HEADER} is malformed: send end=prepare or end=drop, with tickets")
     return TransactionHeader(

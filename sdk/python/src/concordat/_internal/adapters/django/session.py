@@ -89,7 +89,7 @@ class FirstSession:
         try:
             wrapper._connect_within(request.state.connection_timeout)
         except PoolTimeoutError as error:
-            message = "no connection of the pool became free, from which this call could take its settings"
+            message = "the pool had no free connection from which this call could take its settings"
             raise request.state.fail(
                 Failure(ConflictError, message, error.__cause__, LOCK_TIMEOUT)
             ) from error.__cause__

@@ -106,7 +106,7 @@ public final class Concordat {
         Request request = Context.currentRequest();
         if (request == null) {
             throw new ConcordatException.NoTransaction(
-                    null, "setRollbackOnly needs a transaction; check Concordat.isActive() first");
+                    null, "there is no transaction to roll back; ask Concordat.isActive() before" + " setRollbackOnly");
         }
         request.run.setRollbackOnly("marked as rollback-only: " + reason);
     }
@@ -186,7 +186,8 @@ public final class Concordat {
     public static void addPayload(String participant, String json) {
         Request request = Context.currentRequest();
         if (request == null) {
-            throw new ConcordatException.NoTransaction(null, "addPayload needs a transaction function; or use submit");
+            throw new ConcordatException.NoTransaction(
+                    null, "a payload needs a transaction function; call addPayload in one, or use submit");
         }
         request.addPayload(participant, Json.parse(json).toString());
     }

@@ -4,6 +4,9 @@ package io.github.concordattx;
  * The exceptions of this library. After all but {@link UnknownOutcome} and {@link AlreadyCommitted}, nothing was
  * committed. JDBC methods throw them as the cause of an {@code SQLException}.
  *
+ * <p>The <a href="https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md">page of errors</a>
+ * has the cause and remedy of each message.
+ *
  * <p>An application may construct them for its own tests. In each constructor, the id and the cause may be null.
  */
 @SuppressWarnings("serial")
@@ -98,7 +101,7 @@ public abstract sealed class ConcordatException extends RuntimeException {
     /** Another call has committed the chosen id. This call has changed nothing. */
     public static final class AlreadyCommitted extends ConcordatException {
         public AlreadyCommitted(String id) {
-            super(id, "another call has already committed this id", null);
+            super(id, "another call has committed this id", null);
         }
     }
 

@@ -318,8 +318,8 @@ public final class Branch {
                             + " (in Spring, concordat.service.isolation)"
                     : "a request has one transaction in each database. Set the option isolation of the route or of"
                             + " the transaction";
-            throw run.refuse(
-                    "the isolation level " + IsolationLevels.sql(needed) + " comes too late, because " + reason);
+            throw run.refuse("the isolation level comes too late: it cannot become " + IsolationLevels.sql(needed)
+                    + ", because " + reason);
         }
     }
 
@@ -525,7 +525,7 @@ public final class Branch {
             Log.LOG.log(Level.DEBUG, "the rollback failed, so the connection is closed", e);
             kill = dialect.killStatement();
             if (mayHaveProtectedRead()) {
-                run.failUnlessFailed("cannot tell whether the request's reads were protected: " + e.getMessage(), e);
+                run.failUnlessFailed("the isolation level of the request's reads is unknown: " + e.getMessage(), e);
             }
         } finally {
             dialect = null;

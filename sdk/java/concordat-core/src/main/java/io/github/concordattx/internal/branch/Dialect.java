@@ -305,7 +305,7 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
                     // The database has refused a COMMIT, or a statement that implies one.
                     case "YC003", "1399" ->
                         Failure.rollbackOnly(
-                                "a statement tried to end the transaction; run it in Concordat.local: "
+                                "a statement has tried to commit, as DDL does; run DDL in Concordat.local: "
                                         + e.getMessage(),
                                 error);
                     default -> null;

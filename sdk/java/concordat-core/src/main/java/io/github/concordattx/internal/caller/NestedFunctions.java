@@ -15,27 +15,26 @@ public final class NestedFunctions {
         request.run.check();
         if (options.id() != null && !options.id().equals(request.run.id)) {
             throw request.run.refuse(
-                    "a function with the chosen id " + options.id()
-                            + " cannot join this transaction, because it could then"
+                    "a nested transaction joins the run, so it cannot choose the id " + options.id() + ": it could then"
                             + " commit twice. Let the outermost caller choose the id, or wrap this function in Concordat.local");
         }
         if (options.hold() && !request.sender.tickets.areUsed() && request.run.role != RunState.Role.TEST) {
             throw request.run.refuse(
-                    "a function with the option hold cannot join a transaction that does not hold here. Set the"
-                            + " option on the outermost transaction; every service on the way must allow holds");
+                    "a nested transaction has the option hold, but joins a transaction that does not hold"
+                            + " here. Set the option on the outermost transaction; every service on the way must allow"
+                            + " holds");
         }
         if (options.isSerializable() && !request.run.terms.serializable()) {
-            throw request.run.refuse(
-                    "a function that asks for SERIALIZABLE cannot join a transaction that is not serializable. Set the"
-                            + " option isolation on the outermost transaction. For that level in one database only, set it"
-                            + " on the route or on the local transaction");
+            throw request.run.refuse("a nested transaction asks for SERIALIZABLE, but joins a transaction that is not"
+                    + " serializable. Set the option isolation on the outermost transaction. For that level in"
+                    + " one database only, set it on the route or on the local transaction");
         }
 
         request.branches.options.requireIsolation(options.isolation());
         try {
             return new Result<>(function.call(), request.run.id, List.of(), false);
         } catch (Throwable e) {
-            request.run.failUnlessFailed("a transaction function inside this run failed: " + e, e);
+            request.run.failUnlessFailed("the function of a nested transaction failed: " + e, e);
             throw e;
         }
     }

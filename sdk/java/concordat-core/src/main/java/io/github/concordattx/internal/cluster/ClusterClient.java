@@ -220,7 +220,7 @@ public final class ClusterClient {
     public Status status(String id, long deadline, boolean beforeRun) {
         if (nodes.isEmpty()) {
             throw new IllegalStateException(
-                    "no nodes are configured: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
+                    "the client has no nodes: set CONCORDAT_HTTP_NODES to the URLs of their HTTP interfaces."
                             + " A test can use TestMode instead, or @ConcordatTestMode in Spring");
         }
         for (long pause = 10; ; pause = Math.min(2 * pause, MAX_PAUSE)) {
@@ -234,7 +234,7 @@ public final class ClusterClient {
                 throw error.toException(id);
             } else if (Timers.now() >= deadline) {
                 throw new ConcordatException.ClusterError(
-                        id, "UNAVAILABLE", "no leader answers, so nothing was started", null);
+                        id, "UNAVAILABLE", "no run was started, because no leader answers", null);
             }
             Timers.sleep(Math.min(pause, deadline - Timers.now()));
         }

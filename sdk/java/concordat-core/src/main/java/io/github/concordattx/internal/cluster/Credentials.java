@@ -119,7 +119,7 @@ record Credentials(String identity, String authorities) {
             for (List<?> name : Objects.requireNonNullElse(chain[0].getSubjectAlternativeNames(), List.<List<?>>of())) {
                 String uri = name.get(0).equals(URI_NAME) ? (String) name.get(1) : "";
                 if (uri.startsWith("spiffe://") && !uri.matches("spiffe://[^/]+/node/[^/]+")) {
-                    throw new CertificateException("the server is " + uri + ", which is not a node");
+                    throw new CertificateException("the server is not a node: its certificate names " + uri);
                 }
             }
         }

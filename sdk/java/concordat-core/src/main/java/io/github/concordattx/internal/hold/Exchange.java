@@ -189,9 +189,8 @@ public final class Exchange<R> {
         misses++;
         if (misses >= MAX_MISSES || Timers.now() >= deadline) {
             throw new NotAccepted(Failure.lostHold(
-                    misses + " requests to " + target
-                            + " did not reach the replica that has it. That process has ended,"
-                            + " or the load balancer must hash the header " + RUN
+                    misses + " tries have not reached the replica that holds this transaction's work at " + target
+                            + ". Its process has ended, or the load balancer must hash the header " + RUN
                             + ", or two services have the same name",
                     null));
         }
@@ -209,7 +208,7 @@ public final class Exchange<R> {
         if (Timers.now() >= busyDeadline) {
             throw new NotAccepted(Failure.conflict(
                     Failure.Kind.OTHER_CONFLICT,
-                    target + " stayed busy: it has no thread for another transaction, or is stopping",
+                    "the service is busy: it is stopping, or has no free thread for this transaction (" + target + ")",
                     null));
         }
 

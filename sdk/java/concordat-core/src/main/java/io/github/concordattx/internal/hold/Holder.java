@@ -46,8 +46,7 @@ public final class Holder {
     /** Returns why this service cannot hold, and what to change. */
     public Optional<String> obstacle() {
         if (name == null) {
-            return Optional.of(
-                    "it has no service name. Set spring.application.name, or without Spring, Service.Builder.name");
+            return Optional.of("it has no name. Set spring.application.name, or without Spring, Service.Builder.name");
         }
         if (threads == 1) {
             return Optional.of("it has a single thread, which could wait for a lock that only the next call frees."
@@ -57,7 +56,7 @@ public final class Holder {
     }
 
     public static String cannotHold(String reason) {
-        return "this service cannot hold its transaction open between calls, because " + reason;
+        return "this service cannot hold, because " + reason;
     }
 
     Ticket newTicket() {

@@ -35,7 +35,7 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
             sender.run.fail(e.failure);
         } catch (Exception e) {
             sender.run.checkTimeout();
-            sender.run.fail(Failure.lostHold(target + " did not answer the request to prepare", e));
+            sender.run.fail(Failure.lostHold(target + " has not answered the request to prepare", e));
         }
     }
 
@@ -57,11 +57,11 @@ public record RemoteHold(Ticket ticket, Target target, Transport<?> transport) {
         } else if (status >= 500) {
             sender.run.fail(Failure.lostHold(answer.source() + " to the request to prepare", null));
         } else {
-            sender.run.refuse(
-                    answer.source() + " to the OPTIONS request that prepares a held transaction, without valid"
-                            + " receipts. A gateway, a router, or a CORS or authentication handler around the middleware has"
-                            + " answered it. Let that pass OPTIONS requests with the header Concordat-Transaction."
-                            + " Over gRPC, the server needs ConcordatGrpc.holdsService(), or in Go concordatgrpc.Register");
+            sender.run.refuse("the request to prepare has not reached the library (" + answer.source()
+                    + "). A gateway, a router, or a CORS or authentication handler around the"
+                    + " middleware has answered it. Let that pass OPTIONS requests with the header"
+                    + " Concordat-Transaction. Over gRPC, the server needs"
+                    + " ConcordatGrpc.holdsService(), or in Go concordatgrpc.Register");
         }
     }
 

@@ -25,7 +25,8 @@ public final class Sender {
 
     public void checkKey() {
         if (keys.isEmpty()) {
-            throw run.refuse("a call in a transaction must be signed; set " + Keys.VARIABLE + " as in the services");
+            throw run.refuse(
+                    "a call in a transaction needs a signing key; set " + Keys.VARIABLE + " as in the services");
         }
     }
 
@@ -50,8 +51,9 @@ public final class Sender {
     void requireDone(String service) {
         if (!tickets.isDone(service)) {
             run.failUnlessFailed(
-                    "the service " + service + " has not prepared the transaction that it holds, so the commit would"
-                            + " lose its work. Check that all services have different names",
+                    "the service " + service
+                            + " has not prepared the work that it holds, so the commit would lose it. Check"
+                            + " that all services have different names",
                     null);
         }
     }
@@ -68,7 +70,8 @@ public final class Sender {
 
     public void checkTicketCount(int count) {
         if (count > Ticket.MAX_IN_RUN) {
-            throw run.refuse("at most " + Ticket.MAX_IN_RUN + " services can hold one transaction");
+            throw run.refuse(
+                    "more than " + Ticket.MAX_IN_RUN + " services would hold work for this transaction; split it");
         }
     }
 }

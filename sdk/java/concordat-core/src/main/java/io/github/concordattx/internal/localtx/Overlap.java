@@ -105,8 +105,8 @@ final class Overlap {
         boolean hasTurn = awaitTurn(transaction, text);
         if (unknownSetter != null && !unknownSetter.equals(transaction)) {
             throw branch.run.refuse(
-                    "another local transaction has called set_config with a computed name or scope, so its"
-                            + " setting would leak into this one. Use a literal or a parameter for both");
+                    "another local transaction has changed a setting by set_config with a computed name or"
+                            + " scope, so it would leak into this one. Use a literal or a parameter for both");
         }
         checkSnapshot(transaction, text);
         sharedReads.beforeStatement(text, transaction.kind != SavepointTransaction.Kind.STATEMENT);
@@ -257,12 +257,12 @@ final class Overlap {
             Statement statement,
             Work<T, SQLException> method)
             throws SQLException {
-        String twoWriters = "one would write, lock or change a setting while another has written and is still open";
+        String twoWriters = "one has written and is still open, and another would write, lock or change a setting";
         if (!reader.canRunBeside(text)) {
             throw forbid(twoWriters);
         }
         if (current.isAborted()) {
-            throw forbid("one sent a statement while another has failed and is not rolled back yet");
+            throw forbid("one has failed and is still open, and another has sent a statement");
         }
         current.wasReadBeside = true;
 
@@ -365,7 +365,7 @@ final class Overlap {
 
     private void checkDirtyRead(SavepointTransaction writer) {
         if (writer.wasReadBeside) {
-            branch.run.forbidSuccess(describe("one has rolled back after another may have read its writes"));
+            branch.run.forbidSuccess(describe("one was rolled back after another could read its writes"));
         }
     }
 
@@ -386,10 +386,9 @@ final class Overlap {
         boolean mayStillWrite =
                 early && open.stream().anyMatch(transaction -> transaction.kind == SavepointTransaction.Kind.EXPLICIT);
         if (mayStillWrite || (current != null && current.hasWritten())) {
-            throw branch.run.refuse(
-                    "a transaction of the application was still open when the request ended, so its work would"
-                            + " be lost; commit it or roll it back before the handler or the transaction function returns,"
-                            + " and before you flush or redirect");
+            throw branch.run.refuse("a local transaction was still open when the request ended, so its work would"
+                    + " be lost; commit it or roll it back before the handler or the transaction function returns,"
+                    + " and before you flush or redirect");
         }
         if (current != null) {
             rollback(current);
@@ -401,7 +400,8 @@ final class Overlap {
     }
 
     static String describe(String how) {
-        return "two local transactions overlap: " + how + ". All connections of a request share one session in each"
+        return "local transactions of one request overlap: " + how
+                + ". All connections of a request share one session in each"
                 + " database, so run the transactions one after the other, or use one";
     }
 }

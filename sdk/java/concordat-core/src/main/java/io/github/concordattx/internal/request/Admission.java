@@ -72,9 +72,9 @@ public final class Admission {
         if (!hasHeader || ignores(route)) {
             checkNotNested();
             if (route != null && route.incoming() == Route.Incoming.REQUIRE) {
-                String advice = "this route requires a transaction: call it from a transaction function, with a"
+                String problem = "this route requires a transaction: call it from a transaction function, with a"
                         + " client that sends the header " + SignedHeader.HEADER;
-                throw new Answered(new ServiceReply(null, 400, advice));
+                throw new Answered(new ServiceReply(null, 400, problem));
             }
             return null;
         }
@@ -110,7 +110,7 @@ public final class Admission {
 
         SignedHeader header = verify(method, headers);
         if (!method.equals("OPTIONS")) {
-            throw refuse("only an OPTIONS request can end a held transaction");
+            throw refuse("only an OPTIONS request can end a hold");
         }
 
         if (header.end() == SignedHeader.End.PREPARE) {
@@ -209,7 +209,11 @@ public final class Admission {
     private Optional<Hold> findHold(SignedHeader header) throws Answered {
         Ticket ticket = ownTicket(header);
         if (ticket != null && ticket.namesStep() && !ticket.isFrom(holder.id)) {
-            throw answer(header, ResponseHeader.ELSEWHERE + holder.id, 421, "another replica holds this transaction");
+            throw answer(
+                    header,
+                    ResponseHeader.ELSEWHERE + holder.id,
+                    421,
+                    "another replica holds the work of this transaction");
         }
         return holder.find(header.terms(), ticket);
     }
@@ -267,7 +271,7 @@ public final class Admission {
 
     private static Answered busy(SignedHeader header) {
         return answer(
-                header, ResponseHeader.BUSY, 429, "this replica has no thread for another transaction, or is stopping");
+                header, ResponseHeader.BUSY, 429, "this replica is stopping, or has no thread for another transaction");
     }
 
     private static Answered fail(SignedHeader header, Failure failure) {

@@ -177,8 +177,8 @@ public final class Call {
     }
 
     private ConcordatException missingReceipt(Exchange.Answer<?> answer) {
-        String message = answer.source()
-                + " without valid receipts, so its work may have committed alone. Add Concordat"
+        String message = "the response has no valid Concordat-Receipts, so its work may have been committed alone ("
+                + answer.source() + "). Add Concordat"
                 + " to that service, let a cache in front of it pass requests with the header " + SignedHeader.HEADER
                 + ", or wrap the call in Concordat.local if it should take no part"
                 + " (in Spring, concordat.excluded-clients excludes a whole client)";

@@ -125,8 +125,9 @@ public final class Incoming {
     private void checkSuccess(int status) {
         if (handlerError != null && request.run.failure() == null && !isReadOnly()) {
             request.run.failUnlessFailed(
-                    "the handler threw " + handlerError.getClass().getName() + " after a write or a callback, so its"
-                            + " work is rolled back, but the response has status " + status
+                    "the handler has failed after a write or a callback: it threw "
+                            + handlerError.getClass().getName()
+                            + ", so its work is rolled back, but the response has status " + status
                             + ". Let the exception handler answer with 400 or more",
                     handlerError);
         }

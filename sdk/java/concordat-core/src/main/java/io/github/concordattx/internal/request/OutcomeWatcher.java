@@ -70,7 +70,10 @@ public final class OutcomeWatcher {
             if (outcome.equals("committed")) {
                 complete(Outcome.COMMIT);
             } else if (Timers.now() >= markerEnds) { // By now, "absent" could also be a commit that is forgotten.
-                Log.LOG.log(Level.WARNING, "transaction {0}: no outcome, so its callbacks are dropped", request.run.id);
+                Log.LOG.log(
+                        Level.WARNING,
+                        "transaction {0}: the outcome is still unknown, so its callbacks are dropped",
+                        request.run.id);
                 complete(Outcome.UNDECIDED);
             } else if (outcome.equals("absent")) {
                 complete(Outcome.ABORT);

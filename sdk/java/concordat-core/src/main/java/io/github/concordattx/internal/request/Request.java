@@ -177,7 +177,9 @@ public final class Request {
                 throw run.fail(Failure.independentInSerializable());
             }
             if (!branches.options.isIndependent() && branches.all().stream().anyMatch(Branch::beganInThisRequest)) {
-                throw new IllegalStateException("call Concordat.independentCalls() before the first statement");
+                throw new IllegalStateException(
+                        "the request has used a database already; call Concordat.independentCalls() before"
+                                + " the first statement");
             }
             branches.options.declareIndependent();
         }
@@ -190,7 +192,7 @@ public final class Request {
 
             if (callsInProgress > 0) {
                 run.failUnlessFailed(
-                        "the request ended while one of its calls was in progress; wait for all calls. In Spring,"
+                        "a call is still in progress; wait for all calls before you return. In Spring,"
                                 + " a call also stays open if it fails before it is sent, or if its client has a request factory"
                                 + " of your own. Turn off redirects in that client's factory, and add"
                                 + " ConcordatInterceptor.forFactoryWithoutRedirects() as its last interceptor. A body that cannot"
@@ -199,8 +201,9 @@ public final class Request {
             }
             if (effects.wouldCommitRolledBackWork()) {
                 run.failUnlessFailed(
-                        "a local transaction was rolled back, but a call or payload inside it would still commit."
-                                + " Let the whole request fail, or make the call outside that local transaction",
+                        "a local transaction or savepoint was rolled back, but a call or payload inside it"
+                                + " would still commit. Let the whole request fail, or make the call outside that local"
+                                + " transaction",
                         null);
             }
             run.failIfSuccessIsForbidden();
@@ -249,7 +252,7 @@ public final class Request {
     void checkReceipts(List<Receipt> own) {
         run.throwFailure();
         if (own.size() + run.receipts.all().size() > Receipts.MAX) {
-            throw run.refuse("the run has more than " + Receipts.MAX + " branches; merge some calls");
+            throw run.refuse("the request has more than " + Receipts.MAX + " branches; merge some calls");
         }
         checkProtectedReads(own);
     }

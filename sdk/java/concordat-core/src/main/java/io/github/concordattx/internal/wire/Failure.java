@@ -50,11 +50,11 @@ public record Failure(Kind kind, String participant, String message, Throwable c
 
     public static Failure conflict(Kind kind, String message, Throwable cause) {
         String what = switch (kind) {
-            case DEADLOCK -> "deadlock";
-            case SERIALIZATION_FAILURE -> "serialization failure";
-            case LOST_HOLD -> "a service has lost the transaction that it held open";
-            case LOCK_TIMEOUT -> "lock timeout, perhaps from a deadlock across databases";
-            default -> "conflict";
+            case DEADLOCK -> "a branch had a deadlock";
+            case SERIALIZATION_FAILURE -> "a branch had a serialization failure";
+            case LOST_HOLD -> "a service has lost its hold on the transaction's earlier calls";
+            case LOCK_TIMEOUT -> "a branch waited longer than its lock timeout, perhaps in a deadlock across databases";
+            default -> "the transaction had a conflict";
         };
         return new Failure(kind, "", what + ": " + message, cause);
     }

@@ -9,7 +9,7 @@ public enum Holding {
     TURNED_OFF("This service has max holds 0, so it cannot keep its transaction open. Raise maxHolds (in Spring,"
             + " concordat.service.max-holds). If another service or the caller uses the same database, that does"
             + " not help"),
-    CALL_BACK("This request is a call-back to a service that is still waiting for its own call. Pass the data with"
+    CALL_BACK("This is a call-back to a service that is waiting for its own call. Pass the data with"
             + " that call, or call this service after it has responded. Otherwise"),
     ON("Two services, a service and the caller, or two pools use the same database, and a hold cannot join them");
 

@@ -96,7 +96,7 @@ public final class RunState {
             String advice = role == Role.SERVICE
                     ? "raise the caller's timeout, and the route's maxTimeout if that is lower"
                     : "raise the transaction's timeout (at most 60 s), and its deadline if that is sooner";
-            refuse("exceeded its timeout of " + terms.timeout() + " ms; " + advice);
+            refuse("the run took longer than its timeout of " + terms.timeout() + " ms; " + advice);
         }
     }
 
@@ -190,7 +190,7 @@ public final class RunState {
             }
         } catch (InterruptedException e) {
             Thread.currentThread().interrupt();
-            failUnlessFailed("interrupted while it waited for a statement of another thread", e);
+            failUnlessFailed("interrupted while waiting for a statement of another thread", e);
         }
         ended = true;
     }

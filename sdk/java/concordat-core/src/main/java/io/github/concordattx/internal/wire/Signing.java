@@ -45,8 +45,10 @@ public final class Signing {
 
     /** Throws IllegalArgumentException, with advice for the sender, unless the header is valid at this time. */
     public static SignedHeader verify(String method, String value, Keys keys, long now) {
-        require(!keys.isEmpty(), "this service has no key; set " + Keys.VARIABLE + " as in its callers");
-        require(!value.contains(","), "its header is repeated; check the proxies in front of this service");
+        require(!keys.isEmpty(), "this service has no signing key; set " + Keys.VARIABLE + " as in its callers");
+        require(
+                !value.contains(","),
+                "the header Concordat-Transaction must appear once; check the proxies in front of this service");
 
         String[] parts = value.split(SignedHeader.SEPARATOR, 2);
         for (Keys.Key key : keys.all()) {
@@ -55,7 +57,8 @@ public final class Signing {
             }
         }
         throw new IllegalArgumentException(
-                "its header has no valid signature. The first key in the sender's " + Keys.VARIABLE
+                "the header Concordat-Transaction has no valid signature. The first key in the sender's "
+                        + Keys.VARIABLE
                         + " must be one of this service's keys, and "
                         + "no gateway or redirect may change the method. If a gateway has copied the header to a subrequest,"
                         + " set this route's incoming to ignore");
@@ -72,7 +75,9 @@ public final class Signing {
         End end = parts.containsKey("end")
                 ? End.valueOf(parameter(parts, "end", END).toUpperCase(Locale.ROOT))
                 : null;
-        require(end == null || tickets != null, "its header has end without hold");
+        require(
+                end == null || tickets != null,
+                "the header Concordat-Transaction is malformed: it has end without hold");
         return new SignedHeader(terms(content.split(";", 2)[0], parts, now), tickets, end, content, signature, key);
     }
 
@@ -85,13 +90,13 @@ public final class Signing {
                 .filter(pair -> KNOWN_PARAMETERS.contains(pair[0]))
                 .forEach(pair -> require(
                         parameters.put(pair[0], pair.length == 2 ? pair[1] : "") == null,
-                        "its header repeats " + pair[0]));
+                        "the header Concordat-Transaction is malformed: it repeats " + pair[0]));
         return parameters;
     }
 
     private static Terms terms(String run, Map<String, String> parts, long now) {
         Matcher name = NAME.matcher(run);
-        require(name.matches(), "its header must start with ID:RUN");
+        require(name.matches(), "the header Concordat-Transaction is malformed: it must start with ID:RUN");
         parameter(parts, "call", CALL);
 
         long expires = Long.parseLong(parameter(parts, "expires", NUMBER));
@@ -99,7 +104,8 @@ public final class Signing {
         long validUntil = expires + CLOCK_SKEW;
         require(
                 validFrom <= now && now < validUntil,
-                "its header has expired or is not valid yet. The clocks of caller and service may differ by 30 s");
+                "the header Concordat-Transaction has expired or is not valid yet. The clocks of caller and"
+                        + " service may differ by 30 s");
 
         return new Terms(
                         name.group(1),
@@ -113,13 +119,17 @@ public final class Signing {
 
     private static long millis(Map<String, String> parts, String name) {
         long millis = Long.parseLong(parameter(parts, name, NUMBER));
-        require(millis >= 1 && millis <= Terms.MAX_TIMEOUT, "its " + name + " must be 1 to 60000 ms");
+        require(
+                millis >= 1 && millis <= Terms.MAX_TIMEOUT,
+                "the header Concordat-Transaction is malformed: its " + name + " must be 1 to 60000 ms");
         return millis;
     }
 
     private static String parameter(Map<String, String> parts, String name, Pattern form) {
         String value = parts.getOrDefault(name, "");
-        require(form.matcher(value).matches(), "its header needs one valid " + name);
+        require(
+                form.matcher(value).matches(),
+                "the header Concordat-Transaction is malformed: it needs one valid " + name);
         return value;
     }
 

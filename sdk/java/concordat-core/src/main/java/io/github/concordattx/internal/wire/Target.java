@@ -42,8 +42,9 @@ public record Target(URI uri, String method, Map<String, List<String>> headers, 
     public Target redirect(Transport.Response<?> response) throws IOException {
         URI next = uri.resolve(response.headers().values("Location").get(0));
         if (!uri.resolve("/").equals(next.resolve("/"))) {
-            throw new IOException("a call in a transaction follows no redirect to another origin; call "
-                    + describe(next) + " directly");
+            throw new IOException(
+                    "a redirect leads to another origin, which must not get the transaction's signed header; call "
+                            + describe(next) + " directly");
         }
 
         int status = response.status();
