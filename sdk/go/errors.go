@@ -4,6 +4,9 @@ import "github.com/concordat-tx/concordat/sdk/go/internal/wire"
 
 // The kinds of errors, for [errors.Is]. Except after ErrAlreadyCommitted and ErrUnknownOutcome, a transaction that
 // returns an error has committed nothing.
+//
+// The cause and remedy of each message are in
+// https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
 var (
 	// ErrConflict means a lock timeout, a deadlock, a serialization failure, a service that has lost the work that it held,
 	// or a run that the cluster has refused, as after a database's failover. [Client.Transaction] retries, and returns it

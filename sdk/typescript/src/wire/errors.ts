@@ -31,7 +31,12 @@ export interface Details {
   cause?: unknown;
 }
 
-/** An error of this library. An ORM may wrap it, but `Client.transaction` throws it unwrapped. */
+/**
+ * An error of this library. An ORM may wrap it, but `Client.transaction` throws it unwrapped.
+ *
+ * The cause and remedy of each message are in
+ * https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
+ */
 export class ConcordatError<Kind extends ErrorKind = ErrorKind> extends Error {
   override readonly name = "ConcordatError";
   readonly kind: Kind;

@@ -4,7 +4,11 @@ from __future__ import annotations
 
 
 class Error(Exception):
-    """The base class of this library's errors. ``id`` is that of the transaction, if there is one."""
+    """The base class of this library's errors. ``id`` is that of the transaction, if there is one.
+
+    The cause and remedy of each message are in
+    https://github.com/concordat-tx/concordat/blob/main/docs/reference/errors.md.
+    """
 
     def __init__(self, message: str, id: str | None = None) -> None:
         super().__init__(message)
