@@ -11,7 +11,6 @@ import (
 
 	"github.com/hashicorp/go-hclog"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/bench"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/client"
@@ -140,30 +139,5 @@ func TestStatusOfTwoTimelines(t *testing.T) {
 	})
 	if problem := s.problem(); err != nil || !strings.Contains(fmt.Sprint(problem), "n1 at a:1 to cluster c as restored or recovered") {
 		t.Errorf("got %v, %v", problem, err)
-	}
-}
-
-func TestBenchStatus(t *testing.T) {
-	fine, ok := bench.Counts{Commits: 5}, bench.Check{OK: true}
-	for name, tc := range map[string]struct {
-		report bench.Report
-		status int
-		stderr string
-	}{
-		"done":             {bench.Report{Counts: fine, Check: ok}, exitDone, ""},
-		"reads alone":      {bench.Report{Counts: bench.Counts{Reads: 1}, Check: ok}, exitDone, ""},
-		"interrupted":      {bench.Report{Interrupted: true, Check: ok}, exitDone, ""},
-		"lost commit":      {bench.Report{Counts: fine}, exitError, "a commit is lost"},
-		"not checked":      {bench.Report{Counts: fine, Check: bench.Check{Error: "a\x1b: UNREACHABLE"}}, exitUnavailable, "a : UNREACHABLE"},
-		"nothing answered": {bench.Report{Check: ok}, exitUnavailable, "all operations failed"},
-		"stays unknown": {
-			bench.Report{Counts: fine, Check: ok, UnknownOutcomes: bench.UnknownOutcomes{Total: 3, Unresolved: 2}},
-			exitUnavailable, "2 outcomes are still unknown",
-		},
-	} {
-		out := benchOutput(&tc.report)
-		if exitStatus(out.err) != tc.status || !strings.Contains(fmt.Sprint(out.err), tc.stderr) || !strings.Contains(out.text.String(), "throughput") {
-			t.Errorf("%s: %v, want exit status %d with %q\n%s", name, out.err, tc.status, tc.stderr, out.text)
-		}
 	}
 }

@@ -10,7 +10,6 @@ import (
 
 	"google.golang.org/protobuf/proto"
 
-	"github.com/concordat-tx/concordat/cmd/concordat/bench"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/jsonform"
@@ -58,23 +57,6 @@ func FuzzSubmitFile(f *testing.F) {
 		want.Id, want.Since = proto.String("b"), proto.Uint64(7)
 		if err != nil || !proto.Equal(over, want) {
 			t.Errorf("%q: with flags read %v, %v, want %v", text, over, err, want)
-		}
-	})
-}
-
-// A file for --compare is untrusted. Any report that parses can be compared and printed.
-func FuzzBenchText(f *testing.F) {
-	const format = `{"format":"` + bench.Format + `"`
-	f.Add([]byte(format + `,"throughput":{"commits_per_second":1e308},"latency":{"commit":{"count":1,"mean_us":1e-320,"histogram":[{"count":-9}]}}}`))
-	f.Add([]byte(format + `,"check":{"participants":[{"participant":"\u001b[2J"}]},"notes":["\n"],"comparison":{"ratios":[{}]}}`))
-	f.Fuzz(func(t *testing.T, file []byte) {
-		r, err := bench.ParseReport(file)
-		if err != nil {
-			return
-		}
-		r.Comparison = bench.Compare(r, r)
-		if benchText(r).String() == "" {
-			t.Errorf("no text for %q", file)
 		}
 	})
 }

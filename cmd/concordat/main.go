@@ -90,7 +90,7 @@ Exit status: 0 success or committed; 1 error; 2 bad usage; 3 the transaction abo
 		}
 		group(root, commands...)
 	}
-	section("Try and develop", newDemoCommand(a), newDevCommand(a), newKVCommand(a), newBenchCommand(a))
+	section("Try and develop", newDemoCommand(a), newDevCommand(a), newKVCommand(a))
 	section("Inspect and troubleshoot", newTxCommand(a), newUICommand(a), newDoctorCommand(a), newAlertsCommand(a))
 	section("Set up and run", newInitCommand(a), newServerCommand(a), newAgentCommand(a), newDatabaseCommand(a), newConfigCommand(a))
 	section("Operate", newClusterCommand(a), newParticipantsCommand(a))

@@ -22,7 +22,6 @@ import (
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/concordat-tx/concordat/cluster/backup"
-	"github.com/concordat-tx/concordat/cmd/concordat/bench"
 	"github.com/concordat-tx/concordat/cmd/concordat/internal/dump"
 	"github.com/concordat-tx/concordat/participant/conformance/suite"
 	"github.com/concordat-tx/concordat/rpc/explain"
@@ -74,7 +73,6 @@ var outputs = map[string]outputShape{
 	"kv get":                   {"Items", "Item"},
 	"version":                  {"Version", ""},
 	"alerts list":              {"Alerts", "Alert"},
-	"bench":                    {"BenchReport", ""},
 
 	"participants conform": {"ConformReport", ""},
 	"participants census":  {"Censuses", "Census"},
@@ -203,7 +201,6 @@ var shapes = sync.OnceValue(func() []shape {
 		}},
 		{"Alerts", "The active alerts.", &pb.ListAlertsResponse{}},
 		{"Alert", "A problem that needs attention.", &pb.Alert{}},
-		{"BenchReport", "The results of a benchmark run.", &bench.Report{}},
 		{"ConformReport", "The results of a conformance test.", &suite.Report{}},
 	}
 	for _, s := range all {
@@ -294,7 +291,7 @@ func (d *describer) kind(t reflect.Type) string {
 			return `string, seconds such as "1.5s"`
 		}
 		if d.names[t] == "" {
-			d.names[t] = map[string]string{"bench": "Bench", "conformance": "Conform"}[filepath.Base(t.PkgPath())] + t.Name()
+			d.names[t] = t.Name()
 			d.add(t, d.comment(t, ""))
 		}
 		return d.names[t]

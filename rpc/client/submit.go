@@ -4,7 +4,6 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
-	"slices"
 
 	"github.com/google/uuid"
 	"google.golang.org/protobuf/proto"
@@ -14,12 +13,6 @@ import (
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
-
-// SubmitOption changes one Submit.
-type SubmitOption int
-
-// ReturnOverloaded makes Submit return OVERLOADED immediately, instead of retrying it until the deadline.
-const ReturnOverloaded SubmitOption = 1
 
 // Submit runs a transaction. It returns one of three things:
 //
@@ -33,7 +26,7 @@ const ReturnOverloaded SubmitOption = 1
 // If req has no id or since, Submit generates them and sends the same values on every try (P10). It does not
 // modify req. The deadline of ctx (by default rpc.DefaultDeadline) limits only the caller's wait. The transaction
 // continues without the caller, and req.Timeout limits its prepare phase.
-func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...SubmitOption) (*pb.TransactionResponse, error) {
+func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest) (*pb.TransactionResponse, error) {
 	ctx, cancel := withDefaultDeadline(ctx)
 	defer cancel()
 	sent, err := c.completeRequest(ctx, req)
@@ -71,9 +64,6 @@ func (c *Client) Submit(ctx context.Context, req *pb.SubmitRequest, opts ...Subm
 				sent.Since = since(index, newID)
 				continue
 			}
-		}
-		if e.Reason == rpc.ReasonOverloaded && !mayHaveBegun && slices.Contains(opts, ReturnOverloaded) {
-			return nil, e
 		}
 		if final := r.next(ctx, e, redirected); final != nil && mayHaveBegun {
 			return nil, &rpc.UnknownOutcome{ID: sent.GetId(), Since: sent.GetSince(), Err: final}

@@ -29,9 +29,9 @@ func mustCommit(t *testing.T, c *Client, times int) {
 }
 
 // mustRefuse checks that a request fails for a reason that shows that it had no effect.
-func mustRefuse(t *testing.T, c *Client, req *pb.SubmitRequest, want rpc.ErrorReason, opts ...SubmitOption) *rpc.Error {
+func mustRefuse(t *testing.T, c *Client, req *pb.SubmitRequest, want rpc.ErrorReason) *rpc.Error {
 	t.Helper()
-	_, err := c.Submit(within(t, time.Second), req, opts...)
+	_, err := c.Submit(within(t, time.Second), req)
 	e, ok := err.(*rpc.Error)
 	if !ok || e.Reason != want || !e.Definite() {
 		t.Fatalf("got %v, want %s", err, want)
@@ -197,7 +197,7 @@ func TestSubmitUnknownOutcome(t *testing.T) {
 	} {
 		synctest.Test(t, func(t *testing.T) {
 			n := startNode(t, tc.replies...)
-			_, err := clientOf(t, n.addr).Submit(within(t, 2*time.Second), booking(), ReturnOverloaded)
+			_, err := clientOf(t, n.addr).Submit(within(t, 2*time.Second), booking())
 			u, ok := errors.AsType[*rpc.UnknownOutcome](err)
 			if !ok || rpc.ReasonOf(err) != rpc.ReasonOutcomeUnknown || rpc.ReasonOf(u.Err) != tc.cause {
 				t.Fatalf("%s: got %v, want an unknown outcome because of %s", name, err, tc.cause)
@@ -281,12 +281,9 @@ func TestSubmitOverloaded(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const hint = 150 * time.Millisecond
 		busy := fail(&rpc.Error{Reason: rpc.ReasonOverloaded, RetryAfter: hint})
-		c, start := clientOf(t, startNode(t, busy, commit, busy, commit).addr), time.Now()
+		c, start := clientOf(t, startNode(t, busy, commit).addr), time.Now()
 		if mustCommit(t, c, 1); time.Since(start) < hint {
 			t.Errorf("tried again after %s, the hint was %s", time.Since(start), hint)
-		}
-		if e := mustRefuse(t, c, booking(), rpc.ReasonOverloaded, ReturnOverloaded); e.RetryAfter != hint {
-			t.Errorf("the hint is %s, want %s", e.RetryAfter, hint)
 		}
 	})
 }

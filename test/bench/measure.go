@@ -13,8 +13,6 @@ import (
 
 	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
-
-	nodebench "github.com/concordat-tx/concordat/cmd/concordat/bench"
 )
 
 // answer is one operation that succeeded, in time since the load began.
@@ -36,15 +34,21 @@ func startLoad(ctx context.Context, s *system, callers int, rate float64) *load 
 	l := &load{began: time.Now()}
 	ctx, cancel := context.WithCancel(ctx)
 	first := uint64(l.began.UnixNano()) // numbers of earlier loads are smaller
-	generator := &nodebench.Load{Concurrency: callers, Rate: rate, Arrivals: nodebench.Even, Backlog: 50_000}
-	generator.Do = func(op nodebench.Operation) time.Duration {
+	do := func(op operation) (pause time.Duration) {
 		call, cancel := context.WithTimeout(context.WithoutCancel(ctx), callTimeout)
 		defer cancel()
-		return l.record(op.Due, s.do(call, op.Caller, first+op.Number))
+		return l.record(op.due, s.do(call, op.caller, first+op.number))
 	}
-	generator.Overflow = func(op nodebench.Operation) { l.record(op.Due, errors.New("the backlog is full")) }
+	overflow := func(op operation) { l.record(op.due, errors.New("the queue of due operations is full")) }
+
 	var running sync.WaitGroup
-	running.Go(func() { generator.Run(ctx) })
+	running.Go(func() {
+		if rate == 0 {
+			closedLoop(ctx, callers, do)
+		} else {
+			openLoop(ctx, callers, rate, func(op operation) { do(op) }, overflow)
+		}
+	})
 	l.stop = func() {
 		cancel()
 		running.Wait()
