@@ -179,7 +179,7 @@ func TestMetrics(t *testing.T) {
 	metrics := runScenario(t)
 	for name, check := range map[string]func(*testing.T, catalog){
 		"contract": checkContract, "table": checkTable, "scrape config": checkScrapeConfig, "rules": checkRules, "dashboard": checkDashboard,
-		"runbook": checkRunbook, "alerts": checkAlertKinds,
+		"alert rules": checkAlertRules, "alerts": checkAlertKinds,
 	} {
 		t.Run(name, func(t *testing.T) { check(t, metrics) })
 	}

@@ -6,37 +6,51 @@ import (
 	"testing"
 )
 
-var runbookEntry = regexp.MustCompile(`(?m)^### (\w+)\n\n[^#]`)
+// runbookEntry matches the name of an entry and its first paragraph.
+var runbookEntry = regexp.MustCompile(`(?m)^### (\w+)\n\n((?:.+\n)+)`)
 
-// checkRunbook requires that each alert has one name: every alert of nodes and participants has a Prometheus rule of
-// that name, and the runbook has an entry for every rule and no others.
-func checkRunbook(t *testing.T, c catalog) {
-	alerts, entries := set{}, set{}
-	for _, r := range readRules(t, newLinter(c)) {
+// The runbook has one entry for each remedy. An entry is named after one alert and begins with that alert's severity.
+// Its first paragraph names the other alerts that link to it.
+func TestRunbook(t *testing.T) {
+	t.Parallel()
+	entries, unused := map[string]string{}, set{}
+	for _, m := range runbookEntry.FindAllStringSubmatch(readFile(t, "docs/operate/runbook.md"), -1) {
+		entries[m[1]], unused[m[1]] = m[2], true
+	}
+
+	for _, r := range readRules(t, newLinter(catalog{})) {
 		if r.Alert == "" {
 			continue
 		}
-		name := strings.TrimPrefix(r.Alert, "concordat_")
-		alerts[name] = true
-		if url := r.Annotations["runbook_url"]; !strings.HasSuffix(url, "/docs/operate/runbook.md#"+name) {
-			t.Errorf("runbook_url of %s is %q", r.Alert, url)
+		name, severity := strings.TrimPrefix(r.Alert, "concordat_"), r.Labels["severity"]
+		_, entry, _ := strings.Cut(r.Annotations["runbook_url"], "/docs/operate/runbook.md#")
+		delete(unused, name)
+
+		switch {
+		case entry != name && !strings.Contains(entries[entry], "`"+name+"`"):
+			t.Errorf("%s links to the entry %q of the runbook, which does not name it", r.Alert, entry)
+		case entry == name && !strings.HasPrefix(strings.ToLower(entries[entry]), "**"+severity):
+			t.Errorf("the runbook has no entry %s that begins with the severity %s", name, severity)
 		}
 	}
+
+	if len(unused) > 0 {
+		t.Errorf("the runbook describes %s, which no rule raises", unused)
+	}
+}
+
+// checkAlertRules requires that every alert of nodes and participants has a Prometheus rule of the same name.
+func checkAlertRules(t *testing.T, c catalog) {
+	rules := set{}
+	for _, r := range readRules(t, newLinter(c)) {
+		rules[r.Alert] = true
+	}
+
 	for _, gauge := range []string{"concordat_alerts", "concordat_participant_alerts"} {
 		for name := range c[gauge].labels["kind"] {
-			if !alerts[name] {
+			if !rules["concordat_"+name] {
 				t.Errorf("docs/deploy/prometheus/rules.yml has no rule concordat_%s", name)
 			}
-		}
-	}
-	for _, m := range runbookEntry.FindAllStringSubmatch(readFile(t, "docs/operate/runbook.md"), -1) {
-		if entries[m[1]] = true; !alerts[m[1]] {
-			t.Errorf("the runbook describes %s, which is not an alert", m[1])
-		}
-	}
-	for name := range alerts {
-		if !entries[name] {
-			t.Errorf("docs/operate/runbook.md has no entry for the alert %s", name)
 		}
 	}
 }

@@ -297,7 +297,9 @@ func TestForgottenBranchIsKept(t *testing.T) {
 		})
 		env.waitUntil("it is forgotten", func() bool { return env.state(0, "b1") == nil })
 		doubtful.setLinks(pass)
-		env.waitUntil("the participant alerts", func() bool { return env.logs.count("error", `"alert":"lost_decision"`, `"cause":"forgotten"`, `"txn":"b1"`) == 1 })
+		env.waitUntil("the participant alerts", func() bool {
+			return env.logs.count("error", `"alert":"lost_decision"`, `"cause":"forgotten"`, `"txn":"b1"`) == 1
+		})
 		if doubtful.held() != 1 {
 			t.Errorf("%d branches held", doubtful.held())
 		}

@@ -34,7 +34,7 @@ groups:
           summary: Cluster {{ $labels.cluster }} has lost its quorum.
           description: Only {{ $value | humanizePercentage }} of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
           action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quorum_lost
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
       - alert: concordat_node_down
         expr: up{job="concordat-node"} == 0
         for: 1m
@@ -88,7 +88,7 @@ groups:
           summary: Node {{ $labels.node }} of cluster {{ $labels.cluster }} is low on disk space.
           description: Only {{ $value | humanizePercentage }} of the disk is free, less than twice the reserve.
           action: Free up space or enlarge the disk before it reaches the reserve.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#disk_near_reserve
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#disk_reserve
       - alert: concordat_disk_reserve
         expr: concordat_disk_free_ratio and on (cluster, node) concordat_alerts{kind="disk_reserve"} > 0
         for: 30s
@@ -199,7 +199,7 @@ groups:
           summary: The certificate of {{ $labels.instance }} in cluster {{ $labels.cluster }} is about to expire.
           description: It or its CA expires in {{ $value | humanizeDuration }}. All peers then refuse the process.
           action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate_expiring
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate
       - alert: concordat_certificate
         expr: max by (cluster, instance) (concordat_alerts{kind="certificate"} > 0 or concordat_participant_alerts{kind="certificate"} > 0)
         for: 30s
@@ -296,7 +296,7 @@ groups:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is down.
           description: Scrapes of {{ $labels.instance }} have failed for one minute.
           action: Check its log and restart it with the same data. It recovers its prepared branches automatically.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_down
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#participant_unreachable
       - alert: concordat_undelivered
         expr: max by (cluster, participant) (concordat_participant_undelivered) > 0 and on (cluster) concordat_alerts{kind="undelivered"} > 0
         for: 2m
@@ -314,7 +314,7 @@ groups:
           summary: Participant {{ $labels.participant }} of cluster {{ $labels.cluster }} is nearing the limit of undelivered branches.
           description: '{{ $value }} branches are waiting for it. At --max-undelivered (default 2,000), its new transactions are rejected.'
           action: Start the participant now.
-          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered_many
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#undelivered
       - alert: concordat_in_doubt
         expr: max by (cluster, participant) (concordat_participant_alerts{kind="in_doubt"}) > 0
         for: 30s

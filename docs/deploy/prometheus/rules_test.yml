@@ -47,7 +47,7 @@ tests:
               summary: Cluster c has lost its quorum.
               description: Only 33.33% of the nodes can be scraped. No new decisions can be made, but existing decisions are safe.
               action: Start the stopped nodes with their original data directories. Do not start a majority with empty directories.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#quorum_lost
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#no_leader
       - eval_time: 2m30s
         alertname: concordat_node_down
         exp_alerts:
@@ -237,7 +237,7 @@ tests:
               summary: The certificate of a in cluster c is about to expire.
               description: It or its CA expires in 2d 0h 0m 0s. All peers then refuse the process.
               action: Run 'concordat doctor', which says whether to renew the certificate or to replace the CA.
-              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate_expiring
+              runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#certificate
 
   - name: several agents report one database, and one of them is cut off from it
     interval: 15s
