@@ -73,7 +73,8 @@ type CoordinatorClient interface {
 	// Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
 	// is always safe.
 	Retry(ctx context.Context, in *RetryRequest, opts ...grpc.CallOption) (*RetryResponse, error)
-	// Outcomes returns the outcomes of a participant's in-doubt branches (P7).
+	// Outcomes returns the outcomes of a participant's in-doubt branches (P7). This method and the next belong to the
+	// participant protocol, which is unstable.
 	Outcomes(ctx context.Context, in *OutcomesRequest, opts ...grpc.CallOption) (*OutcomesResponse, error)
 	// ApplicationOutcomes does the same for application branches (A4). Any node forwards it to the leader, which may
 	// log refusals.
@@ -264,7 +265,8 @@ type CoordinatorServer interface {
 	// Retry makes the leader send pending branch calls now instead of after their backoff. It changes no state and
 	// is always safe.
 	Retry(context.Context, *RetryRequest) (*RetryResponse, error)
-	// Outcomes returns the outcomes of a participant's in-doubt branches (P7).
+	// Outcomes returns the outcomes of a participant's in-doubt branches (P7). This method and the next belong to the
+	// participant protocol, which is unstable.
 	Outcomes(context.Context, *OutcomesRequest) (*OutcomesResponse, error)
 	// ApplicationOutcomes does the same for application branches (A4). Any node forwards it to the leader, which may
 	// log refusals.

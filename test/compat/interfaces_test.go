@@ -3,6 +3,7 @@ package compat
 import (
 	"encoding/json"
 	"fmt"
+	"os"
 	"slices"
 	"strings"
 	"testing"
@@ -19,8 +20,7 @@ import (
 // A later version may add facts, but must keep all that were released.
 func keepsFacts(t *testing.T, name string, facts []string) {
 	t.Helper()
-	slices.Sort(facts)
-	create := func() []byte { return []byte(strings.Join(facts, "\n") + "\n") }
+	create := func() []byte { return encodeFacts(facts) }
 
 	eachRelease(t, name, create, func(t *testing.T, fixture []byte) {
 		for _, fact := range lost(lines(fixture), facts) {
@@ -29,28 +29,102 @@ func keepsFacts(t *testing.T, name string, facts []string) {
 	})
 }
 
+func encodeFacts(facts []string) []byte {
+	return []byte(strings.Join(slices.Sorted(slices.Values(facts)), "\n") + "\n")
+}
+
 func lost(released, current []string) []string {
 	return slices.DeleteFunc(slices.Clone(released), func(fact string) bool { return slices.Contains(current, fact) })
 }
 
 func lines(text []byte) []string { return strings.Split(strings.TrimSpace(string(text)), "\n") }
 
+// The participant protocol is unstable, so its facts are no promise.
 func TestGRPC(t *testing.T) {
-	var facts []string
-	protoregistry.GlobalFiles.RangeFilesByPackage("concordat.v1", func(descriptor protoreflect.FileDescriptor) bool {
-		file := protodesc.ToFileDescriptorProto(descriptor)
-		facts = append(facts, typeFacts("", file.GetMessageType(), file.GetEnumType())...)
+	stable, _ := grpcFacts()
+	keepsFacts(t, "grpc.txt", stable)
+}
 
-		stream := map[bool]string{true: "stream "}
-		for _, service := range file.GetService() {
-			for _, m := range service.GetMethod() {
-				facts = append(facts, fmt.Sprintf("rpc %s.%s(%s%s) returns (%s%s)", service.GetName(), m.GetName(),
-					stream[m.GetClientStreaming()], m.GetInputType(), stream[m.GetServerStreaming()], m.GetOutputType()))
-			}
-		}
+// During a rolling upgrade, nodes and agents of two successive releases speak the participant protocol to each other.
+// So its fixture is that of the latest release only, and -record replaces it. To remove a field, first release
+// a version that does not need it. Then delete its line.
+func TestAgentsOfTheLatestRelease(t *testing.T) {
+	const path = "testdata/agents.txt"
+	_, facts := grpcFacts()
+	if *record != "" {
+		must(t, os.WriteFile(path, encodeFacts(facts), 0o644))
+	}
+
+	for _, fact := range lost(lines(read(t, path)), facts) {
+		t.Errorf("a rolling upgrade from the latest release may need this, which is now changed or gone: %s", fact)
+	}
+}
+
+func inParticipantProtocol(m protoreflect.MethodDescriptor) bool {
+	return m.Parent().Name() == "Participant" || m.Name() == "Outcomes" || m.Name() == "ApplicationOutcomes"
+}
+
+// grpcFacts describes the gRPC API in two parts. A type belongs to the participant protocol if no other method uses it.
+func grpcFacts() (stable, participant []string) {
+	var files []protoreflect.FileDescriptor
+	protoregistry.GlobalFiles.RangeFilesByPackage("concordat.v1", func(file protoreflect.FileDescriptor) bool {
+		files = append(files, file)
 		return true
 	})
-	keepsFacts(t, "grpc.txt", facts)
+
+	stableTypes, participantTypes := typeSet{}, typeSet{}
+	for _, file := range files {
+		for i := range file.Services().Len() {
+			methods := file.Services().Get(i).Methods()
+			for j := range methods.Len() {
+				m, facts, types := methods.Get(j), &stable, stableTypes
+				if inParticipantProtocol(m) {
+					facts, types = &participant, participantTypes
+				}
+				*facts = append(*facts, methodFact(m))
+				types.add(m.Input())
+				types.add(m.Output())
+			}
+		}
+	}
+
+	for _, descriptor := range files {
+		file := protodesc.ToFileDescriptorProto(descriptor)
+		for _, fact := range typeFacts("", file.GetMessageType(), file.GetEnumType()) {
+			owner := descriptor.Package() + "." + protoreflect.FullName(strings.Fields(fact)[1]).Parent()
+			if participantTypes[owner] && !stableTypes[owner] {
+				participant = append(participant, fact)
+			} else {
+				stable = append(stable, fact)
+			}
+		}
+	}
+	return stable, participant
+}
+
+// typeSet holds the names of messages and enums.
+type typeSet map[protoreflect.FullName]bool
+
+// add adds a message and all types that its fields use.
+func (s typeSet) add(message protoreflect.MessageDescriptor) {
+	if message == nil || s[message.FullName()] {
+		return
+	}
+
+	s[message.FullName()] = true
+	for i := range message.Fields().Len() {
+		field := message.Fields().Get(i)
+		s.add(field.Message())
+		if field.Enum() != nil {
+			s[field.Enum().FullName()] = true
+		}
+	}
+}
+
+func methodFact(m protoreflect.MethodDescriptor) string {
+	stream := map[bool]string{true: "stream "}
+	return fmt.Sprintf("rpc %s.%s(%s.%s) returns (%s.%s)", m.Parent().Name(), m.Name(),
+		stream[m.IsStreamingClient()], m.Input().FullName(), stream[m.IsStreamingServer()], m.Output().FullName())
 }
 
 func typeFacts(scope string, messages []*descriptorpb.DescriptorProto, enums []*descriptorpb.EnumDescriptorProto) (facts []string) {

@@ -1,4 +1,4 @@
-"""A Concordat participant that stores integer counters in a SQLite file."""
+"""A Concordat participant that stores integer counters in a SQLite file. Its gRPC protocol is unstable."""
 import argparse, base64, concurrent.futures, contextlib, hashlib, json, logging, os, re, sqlite3, struct
 import threading, time
 import grpc, grpc_status.rpc_status
