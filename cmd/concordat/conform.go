@@ -29,10 +29,12 @@ type conformFlags struct {
 func newParticipantsConformCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "conform --endpoint host:port [-- COMMAND ARG…]",
-		Short: "Test whether a participant, written in any language, follows the protocol",
-		Long: `Test whether a participant follows the protocol in docs/reference/participant-protocol.md. The command
-acts as the cluster: it sends Prepare, Commit and Rollback to --endpoint, and answers
-inquiries about in-doubt branches at --serve. Configure the participant to use that
+		Short: "Test whether a participant follows the gRPC protocol, which is unstable",
+		Long: `Test whether a participant follows the protocol in docs/reference/participant-protocol.md.
+That protocol is unstable: any release may change it, so repeat the test with each release.
+
+The command acts as the cluster: it sends Prepare, Commit and Rollback to --endpoint, and
+answers inquiries about in-doubt branches at --serve. Configure the participant to use that
 address as its cluster; a COMMAND receives it in CONCORDAT_NODES.
 
 The test has the identity node/conform, from the CA in --credentials. A COMMAND receives
@@ -48,7 +50,6 @@ test binds the data to a fake cluster.
 By default the participant must understand {"ops":[{"op":"add","key":K,"delta":1},
 {"op":"get","key":K}]}. For another format, pass --payload with a file that has {key}
 in place of a key. The effects of such a payload are not checked.
-
 
 Exit status: 0 no check failed; 1 a check failed; 2 bad usage; 4 the participant does
 not respond.`,

@@ -36,12 +36,11 @@ func TestReference(t *testing.T) {
 
 const referenceHead = `# The command line
 
-Generated from the commands; do not edit. ` + "`concordat COMMAND --help`" + ` prints the same text.
+This page lists the commands, their flags and the fields of their JSON. It is generated; do not edit.
+**For what a command does in detail, and for examples, run ` + "`concordat COMMAND --help`" + `.**
 
-Every command that talks to a cluster reads node addresses from ` + "`--nodes`" + `, or from the
-environment variable ` + "`CONCORDAT_NODES`" + `, and defaults to 127.0.0.1:7001. Results go to stdout, everything else to stderr.
-The table of ` + "`-o table`" + ` is for people and may change; the fields of ` + "`-o json`" + ` and ` + "`-o jsonl`" + ` are
-[stable](#fields). A flag with a variable can also be set in a [configuration file](../operate/configuration.md).
+Results go to stdout, everything else to stderr. Tables are for people and may change; the [fields](#fields) of JSON are stable.
+A flag that has an environment variable can also be set in a [configuration file](../operate/configuration.md).
 
 | exit status | meaning |
 |---|---|
@@ -59,38 +58,52 @@ func reference(t *testing.T) string {
 	b.WriteString(referenceHead)
 	commands := slices.DeleteFunc(everyCommand(newRootCommand(quietApp())), (*cobra.Command).HasSubCommands)
 
-	b.WriteString("## Commands\n\n| command | what it does |\n|---|---|\n")
+	b.WriteString("## Commands\n\nThe last column names what `-o json` prints. A second name is that of each line of `-o jsonl`.\n\n")
+	b.WriteString("| command | what it does | JSON |\n|---|---|---|\n")
+	shared := sharedFlags(commands)
 	for _, cmd := range commands {
-		fmt.Fprintf(&b, "| [`%s`](#%s) | %s |\n", cmd.CommandPath(), anchor(cmd.CommandPath()), cmd.Short)
+		name := "`" + synopsis(cmd) + "`"
+		if len(ownFlags(cmd, shared)) > 0 {
+			name = "[" + name + "](#" + anchor(cmd.CommandPath()) + ")"
+		} else if g := groupOf(cmd, shared); g != nil {
+			name = "[" + name + "](#" + anchor(g.title) + ")"
+		}
+		fmt.Fprintf(&b, "| %s | %s | %s |\n", name, cmd.Short, outputLinks(t, cmd))
 	}
 
-	common := commonFlags(commands)
-	b.WriteString("\n## Common flags\n\nEach command names those that it takes.\n")
-	writeFlags(&b, common)
-
-	families := []*family{
-		{title: "Flags of nodes", members: []string{"server", "cluster join", "cluster replace"}},
-		{title: "Flags of agents", members: []string{"agent postgres", "agent mysql", "agent kv", "agent http"}},
-	}
-	for _, f := range families {
-		f.findFlags(commands, common)
-		fmt.Fprintf(&b, "\n## %s\n\nEach of `%s` takes all of these.\n", f.title, strings.Join(f.members, "`, `"))
-		writeFlags(&b, f.flags)
+	for _, g := range shared {
+		fmt.Fprintf(&b, "\n## %s\n\n%s\n", g.title, g.about())
+		writeFlags(&b, g.flags)
 	}
 
+	b.WriteString("\n## Flags of single commands\n")
 	for _, cmd := range commands {
-		writeCommand(&b, cmd, common, families)
-		writeOutput(t, &b, cmd)
+		if own := ownFlags(cmd, shared); len(own) > 0 {
+			fmt.Fprintf(&b, "\n### %s\n", cmd.CommandPath())
+			if g := groupOf(cmd, shared); g != nil {
+				fmt.Fprintf(&b, "\nIt also takes the [%s](#%s).\n", strings.ToLower(g.title[:1])+g.title[1:], anchor(g.title))
+			}
+			writeFlags(&b, own)
+		}
 	}
 
 	b.WriteString("\n## Fields\n\nFields that can be absent are marked optional. Integers that may need more than 53 bits are decimal strings.\n")
 	for _, s := range shapes() {
-		fmt.Fprintf(&b, "\n### %s\n\n%s\n\n| field | type | |\n|---|---|---|\n", s.name, s.about)
-		for _, f := range s.fields {
-			fmt.Fprintf(&b, "| `%s` | %s | %s |\n", f.name, f.kind, strings.TrimSpace(f.about))
-		}
+		writeShape(&b, s)
 	}
 	return b.String()
+}
+
+// synopsis returns a command with its positional arguments.
+func synopsis(cmd *cobra.Command) string {
+	text := shortPath(cmd)
+	for _, word := range strings.Fields(cmd.Use)[1:] {
+		if word == "|" || strings.HasPrefix(strings.TrimPrefix(word, "["), "-") {
+			break
+		}
+		text += " " + word
+	}
+	return inCell(text)
 }
 
 // flagRow is a row of a table of flags. Two commands share a flag only if their rows are equal.
@@ -102,124 +115,135 @@ func flagsOf(cmd *cobra.Command) (rows []flagRow) {
 			return
 		}
 
-		name := "--" + f.Name
+		kind, usage := pflag.UnquoteUsage(f)
+		name := strings.TrimSpace("--" + f.Name + " " + kind)
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
 		}
-		kind, usage := pflag.UnquoteUsage(f)
-		value := strings.TrimPrefix(f.DefValue, "[]")
-		variable := ""
+		name = "`" + name + "`"
 		if slices.Contains(settingsOf(cmd), f) {
-			variable = "`" + variableOf(f.Name) + "`"
+			name += "<br>`" + variableOf(f.Name) + "`"
+		}
+		if isZero := slices.Contains([]string{"", "[]", "false", "0", "0s"}, f.DefValue); !isZero {
+			usage += " (default: " + f.DefValue + ")"
 		}
 
-		text := fmt.Sprintf("| `%s` | %s | %s | %s |\n", strings.TrimSpace(name+" "+kind), variable, value, strings.ReplaceAll(usage, "|", "\\|"))
+		text := fmt.Sprintf("| %s | %s |\n", name, inCell(usage))
 		rows = append(rows, flagRow{f.Name, text})
 	})
 	return rows
 }
 
-// commonFlags returns the flags that at least five commands share.
-func commonFlags(commands []*cobra.Command) (rows []flagRow) {
-	uses := map[flagRow]int{}
-	for _, cmd := range commands {
-		for _, row := range flagsOf(cmd) {
-			if uses[row]++; uses[row] == 5 {
-				rows = append(rows, row)
-			}
-		}
-	}
-	slices.SortStableFunc(rows, func(a, b flagRow) int { return strings.Compare(a.name, b.name) })
-	return rows
-}
-
-// family is a few commands that run the same kind of process, and so share most of their flags.
-type family struct {
+// flagGroup is flags that several commands share. The page lists them once.
+type flagGroup struct {
 	title   string
-	members []string
-	flags   []flagRow // those that all members have, except the common ones
+	members []string // the commands that all have the flags; none for the common flags
+	flags   []flagRow
 }
 
-func (f *family) has(cmd *cobra.Command) bool { return slices.Contains(f.members, shortPath(cmd)) }
+func (g *flagGroup) about() string {
+	if g.members == nil {
+		return "Many commands take these. The help of a command lists those that it takes."
+	}
+	return "These are for `" + strings.Join(g.members, "`, `") + "`."
+}
 
-func (f *family) findFlags(commands []*cobra.Command, common []flagRow) {
-	uses := map[flagRow]int{}
-	for _, cmd := range commands {
-		if !f.has(cmd) {
-			continue
-		}
-		for _, row := range flagsOf(cmd) {
-			if uses[row]++; uses[row] == len(f.members) && !slices.Contains(common, row) {
-				f.flags = append(f.flags, row)
+// sharedFlags returns the groups of flags. A flag is common if at least five commands have it.
+func sharedFlags(commands []*cobra.Command) []*flagGroup {
+	groups := []*flagGroup{
+		{title: "Common flags"},
+		{title: "Flags of nodes", members: []string{"server", "cluster join", "cluster replace"}},
+		{title: "Flags of agents", members: []string{"agent postgres", "agent mysql", "agent kv", "agent http"}},
+	}
+	for _, g := range groups {
+		uses := map[flagRow]int{}
+		var found []flagRow
+		for _, cmd := range commands {
+			if g.members != nil && !slices.Contains(g.members, shortPath(cmd)) {
+				continue
+			}
+			for _, row := range ownFlags(cmd, groups) {
+				if uses[row]++; uses[row] == cmp.Or(len(g.members), 5) {
+					found = append(found, row)
+				}
 			}
 		}
+		g.flags = slices.SortedStableFunc(slices.Values(found), func(a, b flagRow) int { return strings.Compare(a.name, b.name) })
 	}
+	return groups
+}
+
+// groupOf returns the group that has the command as a member, or nil.
+func groupOf(cmd *cobra.Command, groups []*flagGroup) *flagGroup {
+	for _, g := range groups {
+		if slices.Contains(g.members, shortPath(cmd)) {
+			return g
+		}
+	}
+	return nil
+}
+
+// ownFlags returns the flags of a command that are neither common nor those of its group.
+func ownFlags(cmd *cobra.Command, groups []*flagGroup) []flagRow {
+	shared := groups[0].flags
+	if g := groupOf(cmd, groups); g != nil {
+		shared = slices.Concat(shared, g.flags)
+	}
+	return slices.DeleteFunc(flagsOf(cmd), func(row flagRow) bool { return slices.Contains(shared, row) })
 }
 
 func writeFlags(b *strings.Builder, rows []flagRow) {
-	if len(rows) > 0 {
-		b.WriteString("\n| flag | variable | default | |\n|---|---|---|---|\n")
-	}
+	b.WriteString("\n| flag | meaning |\n|---|---|\n")
 	for _, row := range rows {
 		b.WriteString(row.text)
 	}
 }
 
-// writeCommand writes a command's help and its own flags, and refers to those that it shares.
-func writeCommand(b *strings.Builder, cmd *cobra.Command, common []flagRow, families []*family) {
-	fmt.Fprintf(b, "\n## %s\n\n", cmd.CommandPath())
-	about := cmp.Or(cmd.Long, cmd.Short+".")
-	fmt.Fprintf(b, "    %s\n\n```text\n%s\n```\n\n```sh\n%s\n```\n", cmd.UseLine(), about, unindent(cmd.Example))
-
-	var ownFamily family
-	for _, f := range families {
-		if f.has(cmd) {
-			ownFamily = *f
-		}
-	}
-
-	var own []flagRow
-	var commonNames []string
-	for _, row := range flagsOf(cmd) {
-		switch {
-		case slices.Contains(common, row):
-			commonNames = append(commonNames, "`--"+row.name+"`")
-		case !slices.Contains(ownFamily.flags, row):
-			own = append(own, row)
-		}
-	}
-
-	writeFlags(b, own)
-	if ownFamily.title != "" {
-		fmt.Fprintf(b, "\nIt takes all [%s](#%s).\n", strings.ToLower(ownFamily.title), anchor(ownFamily.title))
-	}
-	if len(commonNames) > 0 {
-		fmt.Fprintf(b, "\n[Common flags](#common-flags): %s.\n", strings.Join(commonNames, ", "))
-	}
-}
-
-// writeOutput names the shapes of a command's JSON, if it prints any.
-func writeOutput(t *testing.T, b *strings.Builder, cmd *cobra.Command) {
-	if cmd.Flags().Lookup("output") == nil {
-		return
-	}
-	p, ok := outputs[shortPath(cmd)]
-	if !ok {
+// outputLinks names the shapes of a command's JSON, if it prints any.
+func outputLinks(t *testing.T, cmd *cobra.Command) string {
+	p, documented := outputs[shortPath(cmd)]
+	switch {
+	case cmd.Flags().Lookup("output") == nil:
+		return ""
+	case !documented:
 		t.Errorf("%s prints JSON that is not documented: add it to outputs and shapes", cmd.CommandPath())
-		return
+		return ""
+	case p.lines == "":
+		return link(p.shape)
 	}
-	fmt.Fprintf(b, "\n`-o json`: %s. ", link(p.shape))
-	if p.lines != "" {
-		fmt.Fprintf(b, "`-o jsonl`: a line for each %s.\n", link(p.lines))
-	} else {
-		fmt.Fprintf(b, "`-o jsonl`: the same on one line.\n")
+	return link(p.shape) + ", " + link(p.lines)
+}
+
+// writeShape lists the fields of a shape. Fields without a description share a line if they have the same type.
+func writeShape(b *strings.Builder, s shape) {
+	fmt.Fprintf(b, "\n### %s\n\n%s\n\n", s.name, s.about)
+	var lines []field
+	for _, f := range s.fields {
+		f.name = "`" + f.name + "`"
+		undescribed := strings.TrimSuffix(f.about, optional) == ""
+		if i := slices.IndexFunc(lines, func(l field) bool { return l.kind == f.kind && l.about == f.about }); undescribed && i >= 0 {
+			lines[i].name += ", " + f.name
+		} else {
+			lines = append(lines, f)
+		}
+	}
+
+	for _, l := range lines {
+		about, isOptional := strings.CutSuffix(l.about, optional)
+		if isOptional {
+			l.kind += "; optional"
+		}
+		if about != "" {
+			about = ": " + about
+		}
+		fmt.Fprintf(b, "- %s (%s)%s\n", l.name, l.kind, about)
 	}
 }
+
+func inCell(text string) string { return strings.ReplaceAll(text, "|", "\\|") }
 
 func link(name string) string { return "[" + name + "](#" + anchor(name) + ")" }
 
 func anchor(heading string) string { return strings.ReplaceAll(strings.ToLower(heading), " ", "-") }
 
 func shortPath(cmd *cobra.Command) string { return strings.TrimPrefix(cmd.CommandPath(), "concordat ") }
-
-func unindent(s string) string { return strings.ReplaceAll(strings.TrimPrefix(s, "  "), "\n  ", "\n") }

@@ -244,8 +244,8 @@ func (d *describer) add(t reflect.Type, about string) {
 			s.fields = append(s.fields, field{name + "_base64", "string, base64", d.comment(t, "."+f.Name)})
 			continue
 		case isMessage && f.Type == reflect.TypeFor[[]byte]():
-			s.fields = append(s.fields, field{name, "any JSON", "What the branch read, if that is JSON." + optional},
-				field{name + "_base64", "string, base64", "What the branch read, if that is not JSON." + optional})
+			s.fields = append(s.fields, field{name, "any JSON", d.comment(t, "."+f.Name) + optional},
+				field{name + "_base64", "string, base64", "Instead of `" + name + "`, if that is not JSON." + optional})
 			continue
 		}
 		kind, about := d.kind(f.Type), d.comment(t, "."+f.Name)
