@@ -49,6 +49,9 @@ access control are on; the application is client/dev, which may use all particip
 With these variables, commands such as 'concordat tx list' need no flags. They run as
 operator/admin, through CONCORDAT_OPERATOR_CREDENTIALS, which the libraries do not read.
 
+It also prints a link to the console, which works until dev ends. Keep the output to
+yourself: it has the signing key, and the link makes any user of this machine an operator.
+
 The data directory keeps the log, the certificates and the signing key, so a restart
 settles what was prepared, and applications keep their variables.
 
@@ -110,7 +113,7 @@ type dev struct {
 // devReady is what dev prints when it is ready.
 type devReady struct {
 	Env                 map[string]string `json:"env"`                  // The variables of an application: CONCORDAT_HTTP_NODES, CONCORDAT_CREDENTIALS and CONCORDAT_SIGNING_KEYS.
-	Console             string            `json:"console"`              // A link that signs one browser in. If it has expired, opening it prints a new one on stderr.
+	Console             string            `json:"console"`              // A link that signs a browser in as operator/admin, any number of times, until this process ends.
 	Nodes               string            `json:"nodes"`                // The gRPC address, for --nodes or CONCORDAT_NODES.
 	OperatorCredentials string            `json:"operator_credentials"` // The file of operator/admin, for --credentials or CONCORDAT_OPERATOR_CREDENTIALS.
 	CA                  string            `json:"ca"`                   // The file of the CA's certificate, for clients that have a token.
@@ -382,16 +385,12 @@ func (d *dev) register(ctx context.Context, name, endpoint string) error {
 	}))
 }
 
-// serveConsole prints ready with the first link to the console, and serves the console until ctx is done.
+// serveConsole prints ready with the link to the console, and serves the console until ctx is done.
 func (d *dev) serveConsole(ctx context.Context, l net.Listener, ready devReady) error {
 	_ = l.Close() // it has reserved the port
-	server, err := node.ServeConsole(node.ConsoleConfig{Client: d.operator, Port: portOf(l), PrintLink: func(link string) {
-		if ready.Console == "" {
-			ready.Console = link
-		} else {
-			fmt.Fprintln(d.stderr, "Console:", link)
-		}
-	}})
+	server, err := node.ServeConsole(node.ConsoleConfig{
+		Client: d.operator, Port: portOf(l), LastingLink: true, PrintLink: func(link string) { ready.Console = link },
+	})
 	if err != nil {
 		return err
 	}
@@ -402,7 +401,7 @@ func (d *dev) serveConsole(ctx context.Context, l net.Listener, ready devReady) 
 		line("export %s=%s", nodesVariable, ready.Nodes).
 		line("export %s=%s", operatorVariable, shellQuote(ready.OperatorCredentials)).
 		line("# Console: %s", ready.Console).
-		line("# HTTP: curl -K %s %s/v1/participants", shellQuote(d.certificates.CurlFile()), ready.Env[httpNodesVariable])
+		line("# HTTP: curl -K %s %s/v1/cluster", shellQuote(d.certificates.CurlFile()), ready.Env[httpNodesVariable])
 	if d.format == formatJSON {
 		d.format = formatLines // a reader cannot wait for the end of the output
 	}

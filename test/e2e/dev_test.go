@@ -260,7 +260,7 @@ func TestDevPrintsLinesForAShell(t *testing.T) {
 	out := d.shell(regexp.MustCompile(`(?m)^# HTTP: `).ReplaceAllString(d.output(), "")+"concordat tx list; concordat audit;"+
 		`curl -sS --cacert "$CONCORDAT_CREDENTIALS" --cert "$CONCORDAT_CREDENTIALS" $CONCORDAT_HTTP_NODES/v1/transactions`, "CONCORDAT_TOKEN=t", "CONCORDAT_CA=c")
 	expectAll(t, d.output(), "export CONCORDAT_SIGNING_KEYS=")
-	expectAll(t, out, "STATE", `"name":"store"`, `"transactions":[]`)
+	expectAll(t, out, "STATE", `"leader":"dev"`, `"transactions":[]`)
 	if strings.Contains(out, "warning") {
 		t.Error(out)
 	}

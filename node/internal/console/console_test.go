@@ -108,6 +108,37 @@ func TestLocal(t *testing.T) {
 	})
 }
 
+// The link of 'concordat dev' lasts as long as its process, and admits nobody who lacks it.
+func TestLastingLink(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var codes []string
+		start := func() browser {
+			return browser{T: t, origin: "http://127.0.0.1:7402", server: newLocal(LocalConfig{Port: 7402, LastingLink: true, PrintLink: func(link string) {
+				_, code, _ := strings.Cut(link, "#code=")
+				codes = append(codes, code)
+			}})}
+		}
+
+		stranger := start()
+		first, second := stranger.signIn(200, codes[0]), stranger.signIn(200, codes[0])
+		first.expect(200, "POST", "sign-out", "{}")
+		first.read(401)
+		second.checkSession()
+
+		time.Sleep(30 * 24 * time.Hour)
+		stranger.signIn(401, "").signIn(401, "guess").read(401)
+		stranger.signIn(200, codes[0]).read(admitted)
+		if about := stranger.expect(200, "GET", "about", "").Body.String(); len(codes) != 1 || strings.Contains(about, codes[0]) {
+			t.Errorf("%d links were printed, and a stranger reads %s", len(codes), about)
+		}
+
+		rebound := stranger
+		rebound.origin = "http://attacker.example:7402"
+		rebound.signIn(421, codes[0])
+		start().signIn(401, codes[0]) // after a restart
+	})
+}
+
 func TestNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ca, err := auth.NewCA()

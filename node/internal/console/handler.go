@@ -43,7 +43,7 @@ const (
 
 // host is what differs between a Node and a local console.
 type host interface {
-	// signIn checks a token or a one-time code, and returns the cookie value of a session with the given key.
+	// signIn checks a token or the code of a link, and returns the cookie value of a session with the given key.
 	signIn(r *http.Request, secret, key string) (session string, err error)
 	signOut(session, key string)
 	// admit authenticates a request. It returns the client and the context for calls on behalf of the user.
@@ -57,17 +57,18 @@ type endpoint func(ctx context.Context, c *client.Client, r *http.Request) (any,
 type handler struct {
 	host   host
 	cookie string // the prefix of its name
+	about  object // what the page may know before it signs in
 	mux    http.ServeMux
 }
 
 // newHandler takes the id of the node that serves the page, if any. demo is nil outside the demo.
 func newHandler(host host, cookie, node string, demo Demo) *handler {
-	h := &handler{host: host, cookie: cookie}
+	h := &handler{host: host, cookie: cookie, about: object{"node": node, "demo": demo != nil}}
 	web, _ := fs.Sub(files, "web") // the name is valid
 	h.mux.Handle("GET /{$}", http.RedirectHandler(gateway.ConsolePath, http.StatusFound))
 	h.mux.Handle("GET "+gateway.ConsolePath, http.StripPrefix(gateway.ConsolePath, http.FileServerFS(web)))
 	h.mux.HandleFunc("GET "+gateway.ConsolePath+"about", func(w http.ResponseWriter, r *http.Request) {
-		respond(w, r, object{"node": node, "demo": demo != nil}, nil)
+		respond(w, r, h.about, nil)
 	})
 	h.mux.HandleFunc("POST "+gateway.ConsolePath+"sign-in", h.signIn)
 	h.mux.HandleFunc("POST "+gateway.ConsolePath+"sign-out", h.signOut)

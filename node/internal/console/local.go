@@ -18,6 +18,8 @@ import (
 	"github.com/concordat-tx/concordat/rpc/limit"
 )
 
+// codeLifetime limits the code in a link, which also works only once. A link stays in the terminal, in the browser's
+// history and perhaps in its command line, and must not give a later reader the role of a production certificate.
 const codeLifetime = time.Minute
 
 // LocalConfig configures ServeLocal.
@@ -29,6 +31,9 @@ type LocalConfig struct {
 	// PrintLink shows a link that signs one browser in within 60 s. Only the owner of the credentials may see it.
 	// It is called at the start, and after a failed sign-in if the previous link is used or has expired.
 	PrintLink func(link string)
+	// LastingLink makes the first link sign in any number of browsers until Close, and no other link is printed.
+	// The link is then a secret like a password, so this is only for a development cluster in the same process.
+	LastingLink bool
 	// Demo is nil outside the demo.
 	Demo Demo
 }
@@ -48,7 +53,7 @@ type local struct {
 
 	mu          sync.Mutex // guards what follows
 	code        string
-	codeExpires time.Time
+	codeExpires time.Time                       // ignored with LastingLink
 	sessions    map[[sha256.Size]byte]time.Time // when each expires, by sessionHash
 }
 
@@ -67,6 +72,7 @@ func ServeLocal(cfg LocalConfig) (io.Closer, error) {
 func newLocal(cfg LocalConfig) *local {
 	l := &local{cfg: cfg, sessions: map[[sha256.Size]byte]time.Time{}}
 	l.handler = newHandler(l, "concordat-", "", cfg.Demo)
+	l.handler.about["lasting_link"] = cfg.LastingLink
 	l.newCode()
 	return l
 }
@@ -90,12 +96,18 @@ func (l *local) newCode() {
 func (l *local) signIn(_ *http.Request, code, key string) (string, error) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if time.Now().After(l.codeExpires) {
-		l.newCode()
+
+	advice := "This link is not valid. Each start of the command prints a new one: open the last one in your terminal."
+	if !l.cfg.LastingLink {
+		advice = "A valid link is in your terminal now. Open the last one there."
+		if time.Now().After(l.codeExpires) {
+			l.newCode()
+		}
 	}
 	if subtle.ConstantTimeCompare([]byte(code), []byte(l.code)) != 1 {
-		return "", rpc.Errorf(rpc.ReasonUnauthenticated, "A valid link is in your terminal now. Open the last one there.")
+		return "", rpc.Errorf(rpc.ReasonUnauthenticated, "%s", advice)
 	}
+
 	session := rand.Text()
 	l.codeExpires, l.sessions[sessionHash(session, key)] = time.Time{}, time.Now().Add(sessionLifetime)
 	return session, nil

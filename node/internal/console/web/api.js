@@ -2,7 +2,7 @@
 
 import { redraw } from './dom.js';
 
-// Who serves the page: {node, demo}. node is empty for 'concordat ui' and the demo.
+// Who serves the page: {node, demo, lasting_link}. node is empty for 'concordat ui', 'concordat dev' and the demo.
 export const about = await (await fetch('about')).json();
 
 const readTimeout = 7000; // ms; longer than the server's

@@ -25,7 +25,7 @@ export async function signOut() {
   }
 }
 
-// Uses the one-time code in a link, and removes it from the address bar.
+// Uses the code in a link, and removes it from the address bar.
 export async function acceptLink() {
   const [, secret] = location.hash.match(/^#code=([A-Z2-7]{26})$/) ?? [];
   if (!secret) return;
@@ -41,8 +41,9 @@ export function signInPage(error) {
     h('button.primary', 'Sign in'),
   ];
   const withLink = [
-    h('p', 'Open the link that the command has printed in your terminal. A link works once, within 60 seconds.'),
-    h('button.primary', 'Print a new link'),
+    h('p', 'Open the link that the command has printed in your terminal. ',
+      about.lasting_link ? 'It works for as long as the command runs.' : 'A link works once, within 60 seconds.'),
+    !about.lasting_link && h('button.primary', 'Print a new link'),
   ];
   // The cluster may also refuse the certificate of 'concordat ui', and then another link does not help.
   const refused = error.status === 403 || (!about.node && localStorage.sessionKey);
