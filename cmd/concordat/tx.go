@@ -250,6 +250,7 @@ func explanationText(e *explain.Explanation) *text {
 	if i := e.Interactive; i != nil {
 		t.line("\nWhat its caller reports")
 		t.row("  name", i.Name)
+		t.row("  participants", strings.Join(i.Participants, ", "))
 		t.row("  caller", i.Caller)
 		t.row("  duration", explain.SecondsText(i.Seconds))
 		t.row("  retries", i.Retries)

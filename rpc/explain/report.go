@@ -162,13 +162,13 @@ func (e *Explanation) describeReport(t *pb.ReportedTransaction) {
 		if agentsRemember := len(e.Timeline) > 0; !agentsRemember { // otherwise the summary names the branches
 			e.Summary = "its caller did not submit it in time, so it was rolled back."
 		}
-		e.addEvent("finish", t.GetEndedAt(), "the agent of %s found a branch that had outlived its timeout; the id is still free", report.GetParticipant())
+		e.addEvent("finish", t.GetEndedAt(), "the agent of %s found a branch that had outlived its timeout; the id can be used again", report.GetParticipant())
 		e.Advice = nil
 	case isRolledBack:
 		e.State = RolledBack
 		e.Summary = "its caller reports that it rolled back because of " + cause + "." +
 			IfSet(" The work that it had prepared in %s is undone.", strings.Join(t.GetParticipants(), ", "))
-		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id is still free")
+		e.addEvent("finish", t.GetEndedAt(), "the caller reported the rollback; the id can be used again")
 		e.Advice = nil
 	case e.State == Unknown && len(e.PreparedAt) == 0:
 		e.Summary = fmt.Sprintf("an earlier transaction with this id was %s, and its record has expired.", strings.ToLower(e.Interactive.State))

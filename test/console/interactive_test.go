@@ -55,7 +55,7 @@ func TestInteractive(t *testing.T) {
 	p.visit("transaction?id=trip-3", "Rolled back", "add luggage", "option 'hold'")
 	p.inspect("rolled-back")
 
-	p.visit("overview", "Rolled back or retried")
+	p.visit("overview", "book tripCommittedpayments, seats", "upgradeRolled backpaymentsLock timeout at payments")
 	eventually.True(t, "a chart counts the rollbacks", func() bool {
 		f.reportRollback("again", &pb.Report{Failure: pb.Report_DEADLOCK})
 		f.reportRollback("again", &pb.Report{Failure: pb.Report_SERIALIZATION_FAILURE}) // the longest label

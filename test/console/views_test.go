@@ -38,7 +38,8 @@ func TestViews(t *testing.T) {
 	p.inspect("sign-in")
 	f.signIn(p, "operator/ann")
 	for _, view := range [][]string{
-		{"overview", "No response from payments", "Leader", "Disk used", "In doubt1", "undelivered", "booking-42"},
+		{"overview", "No response from payments", "Leader", "Disk used", "In doubt1", "undelivered",
+			"booking-42Committingpayments, seats", "sold-outAbortedseatsCONDITION at seats"},
 		{"transactions", "Waits for payments", "CONDITION at seats"},
 		{"participants", "Unreachable", "Healthy"},
 		{"members", "Failures tolerated now1", f.Nodes[0].Raft},

@@ -25,6 +25,7 @@ const (
 var reads = map[string]endpoint{
 	"nodes":        readNodes,
 	"alerts":       readAlerts,
+	"latest":       readLatest,
 	"transactions": readTransactions,
 	"interactive":  readInteractive,
 	"transaction":  readTransaction,

@@ -106,6 +106,11 @@ export function table(columns, rows, textIfEmpty) {
     h('tbody', rows.map((row) => h('tr', columns.map(([title, style, cell]) => h('td', { class: style, 'data-title': title }, cell(row)))))));
 }
 
+// A list holds still while this is true, so that a row does not change just before the user opens it.
+export function pointsAtRow() {
+  return Boolean(document.querySelector('tbody a:is(:hover, :focus-visible)'));
+}
+
 // Links to the first and the next page. cursor names the parameter that selects a page.
 export function pager(view, parameters, cursor, next) {
   const link = (text, enabled, value) => h('a.button', {

@@ -4,27 +4,31 @@
 import { query } from '../api.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { card, heading, href, loaded, stateBadge, table } from '../widgets.js';
+import { card, heading, href, loaded, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
 
-const failureText = ({ failure, participant }) => failure ? format.words(failure) + (participant ? ` at ${participant}` : '') : format.dash;
+export const failureText = ({ failure, participant }) => failure ? format.words(failure) + (participant ? ` at ${participant}` : '') : format.dash;
+
+export const databasesText = ({ participants }) => participants?.join(', ') ?? format.dash;
+
+// Links to a transaction under its name in the application, if it has one.
+export const namedLink = ({ id, name }) => name ? h('a', { href: href('transaction', { id }), title: id }, name) : transactionLink(id);
 
 // Nobody has reported an abandoned run, so its caller, duration and retries are unknown.
 const ifReported = (t, value) => t.caller ? value : format.dash;
 
 const columns = [
-  ['Name', 'wrap', ({ id, name }) => h('a', { href: href('transaction', { id }), title: id }, name || id)],
+  ['Name', 'wrap', namedLink],
   ['State', 'state', (t) => stateBadge(`STATE_${t.state}`)],
+  ['Databases', 'wrap dim', databasesText],
   ['Last failure', 'wrap', failureText],
   ['Retries', 'tiny dim', (t) => ifReported(t, t.retries)],
   ['Duration', 'narrow dim', (t) => ifReported(t, format.duration(t.seconds))],
-  ['Caller', 'medium dim optional', (t) => ifReported(t, t.caller)],
+  ['Caller', 'dim optional', (t) => ifReported(t, t.caller)],
   ['Ended', 'narrow dim optional', (t) => format.time(t.ended)],
 ];
 
-// A row must not change just before the user opens it.
 function recent(parameters) {
-  const pointedAt = document.querySelector('tbody a:is(:hover, :focus-visible)');
-  return query('interactive', parameters, pointedAt ? Infinity : 2);
+  return query('interactive', parameters, pointsAtRow() ? Infinity : 2);
 }
 
 export function interactive(parameters) {
@@ -39,7 +43,7 @@ export function interactive(parameters) {
   ];
 }
 
-// A card for other views, or nothing if no transaction has failed.
+// A card for the list of the log, which lacks rollbacks, or nothing if no transaction has failed.
 export function latestFailures() {
   const rows = recent({ failed: true, limit: 3 }).data?.rows ?? [];
   return rows.length > 0 && card('Rolled back or retried', h('a', { href: href('interactive', { failed: true }) }, 'Show all'), table(columns, rows));
@@ -47,6 +51,14 @@ export function latestFailures() {
 
 // The card for the view of one transaction.
 export function reportCard(t) {
-  const values = { 'Name': t.name, 'Caller': t.caller, 'Duration': format.duration(t.seconds), 'Retries': t.retries, 'Last failure': failureText(t) };
-  return t.caller !== '' && card('What its caller reports', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
+  if (t.caller === '') return undefined;
+  const databases = [
+    databasesText(t),
+    t.state === 'ROLLED_BACK' && h('p.note', 'Only those with prepared work or a conflict. A service that declines a request rolls back by itself.'),
+  ];
+  const values = {
+    'Name': t.name, 'Databases': databases, 'Last failure': failureText(t),
+    'Duration': format.duration(t.seconds), 'Retries': t.retries, 'Caller': t.caller,
+  };
+  return card('What its caller reports', '', h('dl.report', Object.entries(values).map(([label, value]) => [h('dt', label), h('dd', value)])));
 }

@@ -1,12 +1,12 @@
-// The health of the cluster: nodes, charts, alerts and the transactions that have waited longest.
+// The first page: the latest transactions, the health of the cluster, and the transactions that have waited longest.
 
 import { about, query } from '../api.js';
 import { chart } from '../chart.js';
 import { age, cluster, lag } from '../cluster.js';
 import { h } from '../dom.js';
 import * as format from '../format.js';
-import { card, empty, figures, href, loaded, mark, roleBadge, table, transactionLink } from '../widgets.js';
-import { latestFailures } from './interactive.js';
+import { card, empty, figures, href, loaded, mark, pointsAtRow, roleBadge, table, transactionLink } from '../widgets.js';
+import { databasesText, failureText, namedLink } from './interactive.js';
 import { orphans } from './participants.js';
 import { columns } from './transactions.js';
 
@@ -16,15 +16,28 @@ export function overview() {
   const [tone, title] = health(alerts);
   return [
     h('div.heading.health', mark(tone), h('div', h('h1', title), h('p', summary()))),
+    latest(),
     h('details.card.alerts', alertSummary(alerts), loaded(alerts, alertList)),
     h('div', orphans()),
     h('div.nodes', cluster.members.map(nodeCard)),
     h('div.halves', charts()),
-    h('div', latestFailures()),
     card('Waiting longest', h('a', { href: href('transactions', slow) }, 'Show all'),
       loaded(query('transactions', slow, 3), ({ rows }) =>
         table([columns.id, columns.waiting, columns.duration], rows.slice(0, 5), 'No transaction has waited for more than a second.'))),
   ];
+}
+
+const latestColumns = [
+  ['Transaction', '', ({ id, report }) => namedLink({ id, name: report?.name })],
+  columns.state,
+  ['Databases', 'dim', databasesText],
+  ['Last failure', '', ({ report, reason }) => report ? failureText(report) : reason ?? format.dash],
+  ['Time', 'narrow dim optional', (t) => format.time(t.time)],
+];
+
+function latest() {
+  return card('Latest transactions', h('a', { href: href('transactions') }, 'Show more'),
+    loaded(query('latest', {}, pointsAtRow() ? Infinity : 2), ({ rows }) => table(latestColumns, rows, 'There is no recent transaction.')));
 }
 
 // Returns the tone and the text of the worst problem.
@@ -49,7 +62,7 @@ function summary() {
   if (!leader) return responding;
   const { node, term } = leader.status;
   const election = cluster.elections.find((one) => one.term === term);
-  if (!election) return `${node} leads in term ${term} · ${responding}`;
+  if (!election) return `Node ${node} is the leader · ${responding}`;
   return [h('strong', { title: pauseHelp }, `${node} took over at ${format.time(election.time)}${format.afterPause(election)}`), ` · ${responding}`];
 }
 

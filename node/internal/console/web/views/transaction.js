@@ -11,6 +11,7 @@ import { reportCard } from './interactive.js';
 export function transaction({ id = '' }) {
   const state = query('transaction', { id, census: cluster.newest.operator }, 2);
   const current = state.data?.explanation;
+  const rolledBack = current?.state === 'ROLLED_BACK'; // it has no branches that could wait or block
   return [
     current ? title(current) : heading(h('span.mono', id || 'Transaction')),
     loaded(state, ({ explanation, branches, outcome }) => h('div.split',
@@ -18,10 +19,10 @@ export function transaction({ id = '' }) {
         explanation.interactive && reportCard(explanation.interactive),
         branches.length > 0 && card('Two-phase commit', '', diagram(explanation, branches, outcome)),
         card('Timeline', format.dateTime(explanation.timeline[0]?.time), timeline(explanation)),
-        card('What it blocks', '', blocks(explanation)),
+        !rolledBack && card('What it blocks', '', blocks(explanation)),
         results(branches)),
       h('div.stack',
-        card('What it waits for', '', waitsFor(explanation)),
+        !rolledBack && card('What it waits for', '', waitsFor(explanation)),
         card('What you can do', !cluster.newest.operator && explanation.advice.some(({ action }) => action) && 'Only an operator can act', advice(explanation))))),
   ];
 }

@@ -4,7 +4,7 @@ import { query, refresh } from '../api.js';
 import { age, cluster } from '../cluster.js';
 import { h, redraw } from '../dom.js';
 import * as format from '../format.js';
-import { badge, heading, href, loaded, pager, stateBadge, table, transactionLink } from '../widgets.js';
+import { badge, heading, href, loaded, pager, pointsAtRow, stateBadge, table, transactionLink } from '../widgets.js';
 import { latestFailures } from './interactive.js';
 
 export const columns = {
@@ -30,13 +30,12 @@ let paused = false;
 
 export function transactions(parameters) {
   const list = query('transactions', { order: 'newest', ...parameters });
-  // A row must not change just before the user opens it.
-  const held = paused || document.querySelector('tbody a:is(:hover, :focus-visible)');
+  const held = paused || pointsAtRow();
   list.seconds = held ? Infinity : interval(parameters, list.took);
   const { finished, preparing, deciding } = cluster.newest.status;
   const { id, state, detail, begun, duration } = columns;
   return [
-    heading('Transactions', `${format.number(Number(preparing) + Number(deciding))} unfinished, ${format.number(finished)} finished`,
+    heading('Transactions', `In the cluster's log: ${format.number(Number(preparing) + Number(deciding))} unfinished, ${format.number(finished)} finished`,
       h('span.note.pace', held ? 'Paused' : `Updates every ${list.seconds} s`),
       h('button', { onclick: refresh }, 'Refresh'),
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
