@@ -23,7 +23,7 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// demoRun is a running 'concordat demo'. Its temporary directory identifies all of its processes. The demo cannot
+// demoRun is a running 'concordat demo' or quickstart. Its temporary directory identifies all of its processes. The demo cannot
 // run ahead of the test: its output is a pipe that holds one write, so it blocks at the second unread line.
 type demoRun struct {
 	t      *testing.T
@@ -39,14 +39,19 @@ func startDemo(t *testing.T, args ...string) *demoRun {
 	if slices.Contains(args, "--databases") {
 		skip.IfMissing(t, dbserver.Installed())
 	}
+	return startDemoCommand(t, exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...))
+}
+
+func startDemoCommand(t *testing.T, cmd *exec.Cmd) *demoRun {
+	t.Helper()
 	pipe, out, err := os.Pipe()
 	must(t, err)
 	defer out.Close()
 	_, errPackets := unix.FcntlInt(out.Fd(), unix.F_SETFL, unix.O_DIRECT) // each write takes a page
 	_, errSize := unix.FcntlInt(out.Fd(), unix.F_SETPIPE_SZ, os.Getpagesize())
 	must(t, errors.Join(errPackets, errSize, pipe.SetReadDeadline(time.Now().Add(4*cluster.Patience))))
-	r := &demoRun{t: t, cmd: exec.Command(cluster.Program("concordat"), append([]string{"demo"}, args...)...), temp: dbserver.OpenTemp(t), pipe: pipe}
-	r.cmd.Stdout, r.cmd.Stderr, r.cmd.Env = out, out, append(os.Environ(), "TMPDIR="+r.temp)
+	r := &demoRun{t: t, cmd: cmd, temp: dbserver.OpenTemp(t), pipe: pipe}
+	r.cmd.Stdout, r.cmd.Stderr, r.cmd.Env = out, out, append(cmd.Environ(), "TMPDIR="+r.temp)
 	must(t, r.cmd.Start())
 	t.Cleanup(func() {
 		_, _ = r.cmd.Process.Kill(), pipe.Close() // already exited unless the test failed
@@ -111,7 +116,7 @@ func TestDemo(t *testing.T) {
 	eventually.True(t, "three nodes and three participants run", func() bool { return r.processes() == 6 })
 	r.expectExit(0, 0)
 	for _, pattern := range []string{
-		`(?m)^ +0 ms  n\d is killed$`, `n\d is elected leader in term \d+`, `For [1-9]\d* ms no booking could commit`,
+		`(?m)^ +0 ms  n\d is killed$`, `n\d is elected leader`, `For [1-9]\d* ms no booking could commit`,
 		`Each of the [1-9]\d+ bookings is in seats, payments and profiles`, `\nNo booking is half done\. The failover lost nothing\.\n$`,
 	} {
 		if !regexp.MustCompile(pattern).MatchString(r.output) {

@@ -77,7 +77,8 @@ func Run(ctx context.Context, out io.Writer, o Options) error {
 }
 
 func (s *scenario) run(ctx context.Context, dir string) (err error) {
-	s.printf("Starting three coordinator nodes and three participants, each in its own process.")
+	s.printf("Starting three Concordat nodes, and three services that each keep their own data.\n" +
+		"One node, the leader, decides which transactions commit. The followers keep copies of its decisions.")
 	start, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	if s.cluster, err = startCluster(start, s.Options, dir); err != nil {
@@ -192,7 +193,7 @@ func (s *scenario) audit(ctx context.Context, results []result) error {
 		}
 	}
 	invariants = append(invariants, noAborts)
-	s.printf("\nAudit of all participants and nodes:")
+	s.printf("\nAudit of all services and nodes:")
 	violations := 0
 	for _, v := range invariants {
 		if len(v.violations) == 0 {
@@ -226,6 +227,7 @@ func (s *scenario) printCommands(ctx context.Context) error {
 	s.printf("\nEverything stays up until you press Ctrl-C. Try in another terminal:\n")
 	s.printf("  export CONCORDAT_NODES=%s %s=%s", strings.Join(s.nodes.Addresses(), ","), auth.Variable, s.nodes.Credentials)
 	s.printf("  %s cluster status", s.Binary)
+	s.printf("  # Book a flight. Each --branch is one service's part of the transaction.")
 	s.printf("  %s", submit)
 	s.printf("  %s tx explain %s", s.Binary, mine.id)
 	s.printf("  %s kv get profiles booking/%s trips/%s", s.Binary, mine.id, mine.customer)

@@ -71,7 +71,7 @@ func (c *cluster) observe(ctx context.Context, t *timeline) (leader string) {
 			t.add(time.Now(), "%s notices that the leader is gone", n.ID)
 		}
 		if st.GetRole() == "Leader" {
-			t.add(time.Now(), "%s is elected leader in term %d", n.ID, st.GetTerm())
+			t.add(time.Now(), "%s is elected leader", n.ID)
 			return n.ID
 		}
 	}
