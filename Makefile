@@ -34,7 +34,7 @@ SHELL       := /bin/bash -e -o pipefail
 MAKEFLAGS += --no-print-directory
 # Suites of real processes would slow each other down, and lint rewrites generated files.
 .NOTPARALLEL:
-.PHONY: help build demo example release clean test check gate gate-parts soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-branch bench-retention bench-micro
+.PHONY: help build demo quickstart example release clean test check gate gate-parts soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-branch bench-retention bench-micro
 
 help:
 	@awk -F':.*## ' '/^##@/ {print substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -46,6 +46,11 @@ build: ## the binary, in bin/
 
 demo: build ## book flights on three nodes, kill the leader, watch the failover
 	$(BIN) demo
+
+quickstart: build ## commit and roll back over two PostgreSQL databases, and show both in the console
+	@.ci/deps postgres
+	$(GO) build -C docs/examples/quickstart -o '$(CURDIR)/bin/'
+	@PATH="$(CURDIR)/bin:$$PATH" exec docs/examples/quickstart/run.sh
 
 example: build ## book flights over services in four languages, with kills and an audit
 	@.ci/deps test java python node
@@ -178,9 +183,9 @@ sim: ## clusters in virtual time: fixed scenarios, then ten minutes of random fa
 	$(GOTEST) ./test/sim
 	$(GOTEST) -timeout 3h ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -vE '^ *(=== |--- PASS)'
 
-test-console: build ## the console's views and actions in Chromium; ALL=1 for all its tests
+test-console: build ## the console's views and actions, and the quickstart, in Chromium; ALL=1 for all its tests
 	@.ci/deps test browser node
-	cd test/console && $(GOTEST) $(if $(ALL),,-run '^Test(Views|Actions)$$') ./...
+	cd test/console && $(GOTEST) $(if $(ALL),,-run '^Test(Views|Actions|Quickstart)$$') ./...
 
 ##@ Maintain and measure
 

@@ -41,7 +41,7 @@ func TestMain(m *testing.M) {
 		if err := os.Chdir("../.."); err != nil { // build in the product's module
 			return err
 		}
-		return cluster.Build()(dir)
+		return cluster.Build("docs/examples/quickstart")(dir)
 	}))
 }
 

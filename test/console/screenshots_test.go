@@ -39,12 +39,12 @@ func TestScreenshots(t *testing.T) {
 		p.until(`/for \d\d s/.test(document.querySelector('h1').textContent)`)
 		save(p, "console.png", 930)
 	})
-	t.Run("interactive", func(t *testing.T) {
-		f := start(t, local.Config{})
-		f.reportBookings()
-		p := f.openNode(f.Follower(), "viewer/ann")
-		p.visit("interactive", "Deadlock at seats")
-		save(p, "interactive.png", 560)
+	t.Run("quickstart", func(t *testing.T) {
+		p := open(t, startQuickstart(t))
+		p.shows("The cluster is healthy", "Rolled back", "Committed")
+		p.press("tbody a")
+		p.shows("is undone")
+		save(p, "rollback.png", 550)
 	})
 	t.Run("failover", func(t *testing.T) {
 		p, _ := openDemo(t)
@@ -54,6 +54,6 @@ func TestScreenshots(t *testing.T) {
 		p.until(`performance.now() > 19_000`)
 		p.press(`[aria-label^="Kill the leader"]`)
 		p.until(`performance.now() > 31_000`)
-		save(p, "failover.png", 930)
+		save(p, "failover.png", 880)
 	})
 }

@@ -1,18 +1,15 @@
 package e2e
 
 import (
-	"os"
+	"bytes"
 	"path/filepath"
 	"regexp"
-	"slices"
 	"strings"
 	"testing"
 
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/test/support/cluster"
-	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/document"
-	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // runDocuments runs the marked blocks of documents in one shell in the repository root and returns the output.
@@ -52,56 +49,26 @@ func expectAll(t *testing.T, output string, parts ...string) {
 	}
 }
 
-// The README's opening example is taken from a program, which TestREADMETwoDatabases runs.
+// The README's Go code is taken from the program that TestREADMEQuickstart runs.
 func TestREADMEExample(t *testing.T) {
-	_, example, _ := strings.Cut(string(readFile(t, filepath.Join(root, "README.md"))), "```go\n")
-	example, _, _ = strings.Cut(example, "```")
-	if !strings.Contains(example, "concordat.NewService") {
-		t.Fatalf("the README's first Go code is not the example:\n%s", example)
+	blocks := regexp.MustCompile("(?s)```go\n(.*?)```").FindAllSubmatch(readFile(t, filepath.Join(root, "README.md")), -1)
+	if len(blocks) == 0 {
+		t.Fatal("the README has no Go code")
 	}
 
-	program := string(readFile(t, filepath.Join(root, "docs/examples/quickstart/main.go")))
-	for line := range strings.Lines(example) {
-		if line != "\n" && !strings.HasPrefix(line, "//") && !strings.Contains(program, "\n\t"+line) {
-			t.Errorf("the program lacks the line %q", line)
+	program := readFile(t, filepath.Join(root, "docs/examples/quickstart/main.go"))
+	for _, block := range blocks {
+		if !bytes.Contains(program, block[1]) {
+			t.Errorf("the program lacks this code:\n%s", block[1])
 		}
 	}
 }
 
-// readmeTerminals returns the README's blocks for its first and its second terminal. dir stands in for /tmp.
-func readmeTerminals(t *testing.T, dir string) (twoDatabases, threeNodes []document.Block) {
-	t.Helper()
-	blocks := document.Blocks(t, root, []string{
-		"make build\n", "", `go build -C docs/examples/quickstart -o "$PWD/bin/"`, "", // TestMain has built both
-		"/tmp/", dir + "/", "$PWD/bin:", cluster.Program("") + ":",
-		"127.0.0.1", cluster.Network(t) + "1", "concordat dev", "concordat dev --port 0",
-	}, "README.md")
-
-	second := slices.IndexFunc(blocks, func(b document.Block) bool { return strings.Contains(b.Commands, "cluster bootstrap") })
-	if second < 1 {
-		t.Fatal("the README does not show two databases, and then three nodes")
-	}
-	return blocks[:second], blocks[second:]
-}
-
-// The README shows the output, so running its blocks checks the commit and the rollback.
-func TestREADMETwoDatabases(t *testing.T) {
-	t.Parallel()
-	skip.IfMissing(t, dbserver.Installed())
-	dir := dbserver.OpenTemp(t)
-	must(t, os.Chmod(dir, 0o777|os.ModeSticky))
-	t.Cleanup(func() { document.StopPostgres(filepath.Join(dir, "quickstart-postgres")) })
-
-	blocks, _ := readmeTerminals(t, dir)
-	expectAll(t, runBlocks(t, dir, blocks), "ann|380\nbob|500")
-}
-
 func TestREADMEThreeNodes(t *testing.T) {
 	t.Parallel()
-	dir := t.TempDir()
-	_, blocks := readmeTerminals(t, dir)
-	if output := runBlocks(t, dir, blocks); strings.Count(output, "count  2") != 2 {
-		t.Errorf("not both stores count 2:\n%s", output)
+	output := runDocuments(t, nil, "README.md")
+	if strings.Count(output, " COMMIT\n") != 2 || strings.Count(output, "count  2") != 2 {
+		t.Errorf("want two commits, and the count 2 in both stores:\n%s", output)
 	}
 }
 

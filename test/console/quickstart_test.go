@@ -1,0 +1,47 @@
+package console
+
+import (
+	"os"
+	"testing"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/skip"
+)
+
+// startQuickstart runs the script of 'make quickstart' until the test ends, and returns the link that it prints.
+func startQuickstart(t *testing.T) (link string) {
+	skip.IfMissing(t, dbserver.Installed())
+
+	// Descriptor 3 is closed if the test dies. The script would otherwise wait for Ctrl-C for ever.
+	const command = `{ read -u 3; kill 0; } & exec docs/examples/quickstart/run.sh`
+	env := []string{"PATH=" + cluster.Program("") + ":" + os.Getenv("PATH"), "TMPDIR=" + dbserver.OpenTemp(t)}
+	script := local.NewProcess("quickstart", "bash", t.TempDir(), []string{"-c", command}, env)
+	must(t, script.Start())
+	t.Cleanup(func() { must(t, script.Stop(cluster.Patience)) })
+	return printed(t, script, `(http://\S+)\n`)
+}
+
+// A new user follows the README to a rollback that the console explains.
+func TestQuickstart(t *testing.T) {
+	t.Parallel()
+	link := startQuickstart(t)
+
+	p := open(t, link)
+	p.shows("Latest transactions")
+	const rows = `[...document.querySelector('main .card').querySelectorAll('tbody tr')].map((tr) => [...tr.cells].slice(0, 4).map((td) => td.textContent).join('|'))`
+	p.until(rows+`.join(' ') === %q`, "book a seat|Rolled back|payments|Application error book a seat|Committed|payments, seats|–")
+	p.inspect("quickstart")
+
+	p.press("tbody a")
+	p.shows("because of an error of the application. The work that it had prepared in payments is undone.", "Databasespayments", "a service had declined")
+	p.inspect("quickstart-rollback")
+
+	// The link works again, and in a second browser.
+	p.press("[name=sign-out]")
+	p.shows("It works for as long as the command runs.")
+	eval[string](p, `location.href = %q`, link)
+	p.shows("Latest transactions")
+	open(t, link).shows("Latest transactions", "book a seat")
+}
