@@ -13,5 +13,5 @@
 //
 // The journal, the participant's record of each transaction, is in a second database, which it uses through a role. If
 // these are missing, the error of Open has the statements that an administrator must run. docs/operate/databases.md in the
-// repository covers server settings, failover and backups.
+// repository covers server settings and privileges.
 package mysql

@@ -10,5 +10,5 @@
 // processes may serve the same participant.
 //
 // The participant's own tables are in the schema concordat, which 'concordat database setup' installs.
-// docs/operate/databases.md in the repository covers server settings, failover and backups.
+// docs/operate/databases.md in the repository covers server settings and privileges.
 package postgres

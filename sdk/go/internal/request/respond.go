@@ -32,7 +32,7 @@ func (in *Incoming) respond(status int) (string, error) {
 
 	if isRedirect := wire.Moved(status) || status == http.StatusFound || status == http.StatusSeeOther; isRedirect && r.config.Run.NoRedirect {
 		r.Failures.ForbidSuccess(wire.RollbackOnly("the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. "+
-			"Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows", nil))
+			"Call the final URL, or turn off redirects in that client and add the adapter that docs/guides/java.md#redirects shows", nil))
 	}
 
 	keep := in.prepareAndWatch

@@ -125,7 +125,7 @@ export class JoinedRequest implements IncomingRequest {
     if (request.noRedirect && [301, 302, 303, 307, 308].includes(status)) {
       request.failures.forbidSuccess(
         "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing its receipts. " +
-          "Call the final URL, or turn off redirects in that client and add the adapter that its library's README shows",
+          "Call the final URL, or turn off redirects in that client and add the adapter that docs/guides/java.md#redirects shows",
       );
     }
     await request.endWork();

@@ -219,8 +219,8 @@ class IncomingRequest:
         if request.header.no_redirect and status in REDIRECTS:
             request.state.forbid(
                 "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing "
-                "its receipts: call the final URL, or turn off redirects in that client and add the adapter that its "
-                "library's README shows"
+                "its receipts: call the final URL, or turn off redirects in that client and add the adapter that "
+                "docs/guides/java.md#redirects shows"
             )
 
         if not request.callbacks():

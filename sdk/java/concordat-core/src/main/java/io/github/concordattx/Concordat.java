@@ -124,8 +124,9 @@ public final class Concordat {
      * the process ends; their exceptions are logged. Work that must not be lost belongs in a job queue in the database:
      * see docs/guides/job-queues.md.
      *
-     * <p>Outside a run, it follows Spring's transaction on this thread. Without one it runs the callback immediately,
-     * also inside a transaction of plain JDBC, so call it after that commit.
+     * <p>Outside a run, it follows Spring's transaction on this thread. The callback then runs in
+     * {@code afterCompletion}, where a write needs {@code REQUIRES_NEW}. Without such a transaction it runs
+     * immediately, also inside a transaction of plain JDBC, so call this method after that commit.
      */
     public static void afterCommit(Runnable callback) {
         if (!addCallback(Effects.Trigger.COMMIT, only(Outcome.COMMIT, callback))) {

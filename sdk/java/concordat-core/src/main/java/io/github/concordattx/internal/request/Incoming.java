@@ -135,7 +135,7 @@ public final class Incoming {
             request.run.failUnlessFailed(
                     "the handler has answered with a redirect, which the caller's HTTP client could follow without seeing"
                             + " its receipts. Call the final URL, or turn off redirects in that client and"
-                            + " add the adapter that its library's README shows",
+                            + " add the adapter that docs/guides/java.md#redirects shows",
                     null);
         }
         if (!request.hasWorked() && !Target.isRedirectWithoutWork(status)) {
