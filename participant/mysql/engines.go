@@ -85,7 +85,7 @@ func (m *manager) refreshUnsafeObjects(ctx context.Context, s *session) error {
 	if err := s.useWorkRoles(ctx); err != nil { // the server lists only what a session has privileges for
 		return err
 	}
-	objects, err := readUnsafeObjects(ctx, s.conn)
+	objects, err := readUnsafeObjects(ctx, s.conn, m.server.MariaDB)
 	if err != nil {
 		return err
 	}
@@ -99,13 +99,13 @@ const (
 		" WHERE table_type = 'BASE TABLE' AND engine NOT IN (SELECT engine FROM information_schema.engines WHERE transactions = 'YES' AND xa = 'YES')" +
 		" AND table_schema NOT IN ('mysql', 'sys', 'information_schema', 'performance_schema')"
 
-	// The body of a trigger counts for its table. The last column is true for a routine.
-	selectBodies = "SELECT table_schema, table_name, view_definition, FALSE FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')" +
-		" UNION ALL SELECT event_object_schema, event_object_table, action_statement, FALSE FROM information_schema.triggers" +
-		" UNION ALL SELECT routine_schema, routine_name, COALESCE(routine_definition, ''), TRUE FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')"
+	// The body of a trigger counts for its table.
+	selectBodies = "SELECT table_schema, table_name, view_definition, 'view' FROM information_schema.views WHERE table_schema NOT IN ('mysql', 'sys')" +
+		" UNION ALL SELECT event_object_schema, event_object_table, action_statement, 'trigger' FROM information_schema.triggers" +
+		" UNION ALL SELECT routine_schema, routine_name, COALESCE(routine_definition, ''), 'routine' FROM information_schema.routines WHERE routine_schema NOT IN ('mysql', 'sys')"
 )
 
-func readUnsafeObjects(ctx context.Context, db querier) (*unsafeObjects, error) {
+func readUnsafeObjects(ctx context.Context, db querier, isMariaDB bool) (*unsafeObjects, error) {
 	u := &unsafeObjects{tables: map[name]string{}, routines: map[name]string{}}
 
 	var database, object, engine, current string
@@ -124,11 +124,14 @@ func readUnsafeObjects(ctx context.Context, db querier) (*unsafeObjects, error) 
 		uses references
 	}
 	var definitions []definition
-	var body string
-	var isRoutine bool
-	err = each(ctx, db, selectBodies, []any{&database, &object, &body, &isRoutine}, func() error {
+	var body, source string
+	err = each(ctx, db, selectBodies, []any{&database, &object, &body, &source}, func() error {
 		d := definition{lowerName(database, object), u.tables, findReferences(body, strings.ToLower(database))}
-		if isRoutine {
+		// MySQL shows triggers and routines without their escapes: 'it''s' becomes 'it's'. So the end of a string is unknown.
+		if !isMariaDB && source != "view" && strings.ContainsAny(body, "'\"`") {
+			d.uses = allWords(body)
+		}
+		if source == "routine" {
 			d.kind = u.routines
 		}
 		definitions = append(definitions, d)

@@ -24,10 +24,12 @@ var (
 
 	plainWord  = regexp.MustCompile(`[\w$\x{80}-\x{10FFFF}]+`)
 	comment    = `/\*(?s:.*?)\*/|#.*|--\n|--[\x00-\x20\x7f].*`
-	identifier = "`(?:[^`]|``)*`" + `|"(?:[^"]|"")*"|` + plainWord.String() // with ANSI_QUOTES, "…" is a name
+	identifier = regexp.MustCompile("`(?:[^`]|``)*`" + `|"(?:[^"]|"")*"|` + plainWord.String()) // with ANSI_QUOTES, "…" is a name
+	dottedName = `(?:` + identifier.String() + `)(?:\.(?:` + identifier.String() + `))*(?:\.\*)?`
+	number     = regexp.MustCompile(`^\d[\d.a-fx]*$`)
 
-	// token matches a comment, an identifier, or else a string, a variable or a sign. The first two are its groups.
-	token = regexp.MustCompile(`(` + comment + `)|(` + identifier + `)|'[^']*'|@[\w$.]+|\S`)
+	// token matches a comment, a name, or else a string, a variable or a sign. The first two are its groups.
+	token = regexp.MustCompile(`(` + comment + `)|(` + dottedName + `)|'[^']*'|@[\w$.]+|\S`)
 )
 
 // The keywords that begin a clause. All are reserved, so an unquoted one is never a name.
@@ -45,16 +47,8 @@ var (
 func findReferences(sql, database string) (found references) {
 	sql = strings.ToLower(sql)
 	tokens := tokenize(sql)
-	if unreadable.MatchString(sql) {
-		found.inexact = true
-		for _, word := range plainWord.FindAllString(sql, -1) {
-			// The server executes /*!50000name*/.
-			found.words = append(found.words, name{object: word}, name{object: strings.TrimLeft(word, "0123456789")})
-		}
-		for _, t := range tokens {
-			found.words = append(found.words, t.name) // a quoted name may have several words
-		}
-		return found
+	if unreadable.MatchString(sql) || slices.ContainsFunc(tokens, sqlToken.isAmbiguous) {
+		return allWords(sql)
 	}
 
 	var clause string
@@ -82,52 +76,74 @@ func findReferences(sql, database string) (found references) {
 		case t.text == "update" && previous == "key": // ON DUPLICATE KEY UPDATE
 			clause = "set"
 		case slices.Contains(clauses, t.text):
-			isFunction := next == "(" && slices.Contains(oneTable, t.text)       // REPLACE(…)
-			isOption := previous == "for" && t.text != "select" && t.text != ";" // FOR UPDATE, USE INDEX FOR ORDER BY
-			if !isFunction && !isOption {
+			isFunction := next == "(" && (slices.Contains(oneTable, t.text) || t.text == "values" && clause == "on") // REPLACE(…)
+			isIndexHint := previous == "for" && (t.text == "order" || t.text == "group")                             // USE INDEX FOR ORDER BY
+			if !isFunction && !isIndexHint {
 				clause = t.text
 			}
-		case t.name.object != "":
-			if t.name.database == "" {
-				t.name.database = database
+		case len(t.parts) > 0:
+			object := name{database, unquote(t.parts[0])}
+			if len(t.parts) > 1 {
+				found.words = append(found.words, object) // MariaDB lists the routines of a package under the package's name
+				object = name{unquote(t.parts[0]), unquote(t.parts[1])}
 			}
-			found.words = append(found.words, t.name)
+			found.words = append(found.words, object)
 			if slices.Contains(tableLists, clause) || slices.Contains(oneTable, clause) {
-				found.tables = append(found.tables, t.name)
+				found.tables = append(found.tables, object)
 			}
 		}
 	}
 	return found
 }
 
-// sqlToken is a name with its qualifier, or anything else that is not a comment.
+// allWords returns the references of a text that cannot be read for sure.
+func allWords(sql string) references {
+	sql = strings.ToLower(sql)
+	found := references{inexact: true}
+	for _, word := range plainWord.FindAllString(sql, -1) {
+		// The server executes /*!50000name*/.
+		found.words = append(found.words, name{object: word}, name{object: strings.TrimLeft(word, "0123456789")})
+	}
+	for _, t := range tokenize(sql) {
+		for _, part := range t.parts {
+			found.words = append(found.words, name{object: unquote(part)}) // a quoted name may have several words
+		}
+	}
+	return found
+}
+
+// sqlToken is a name with its qualifiers, or anything else that is not a comment.
 type sqlToken struct {
-	text string // as written; "" for a qualified name, which is never a keyword
-	name name   // zero unless it may be a name
+	text  string   // as written, so that a name such as order.id is no keyword
+	parts []string // the identifiers between its dots, with their quotes; nil unless it may be a name
 }
 
 func tokenize(sql string) (tokens []sqlToken) {
 	for _, match := range token.FindAllStringSubmatch(sql, -1) {
-		text, isComment, isName := match[0], match[1] != "", match[2] != ""
-		last := len(tokens) - 1
-		isQualified := last >= 1 && tokens[last].text == "." && tokens[last-1].name.object != ""
-
-		switch {
-		case isComment:
-		case !isName:
-			tokens = append(tokens, sqlToken{text: text})
-		case isQualified && !slices.Contains(clauses, tokens[last-1].text): // MariaDB accepts "INTO .t"
-			tokens = append(tokens[:last-1], sqlToken{name: name{tokens[last-1].name.object, unquote(text)}})
-		default:
-			tokens = append(tokens, sqlToken{text, name{object: unquote(text)}})
+		if isComment := match[1] != ""; !isComment {
+			tokens = append(tokens, sqlToken{match[0], identifier.FindAllString(match[2], -1)})
 		}
 	}
 	return tokens
 }
 
-func unquote(identifier string) string {
-	if quote := identifier[:1]; quote == "`" || quote == `"` {
-		return strings.ReplaceAll(identifier[1:len(identifier)-1], quote+quote, quote)
+// isAmbiguous reports whether the server may divide the text around t differently, and find a keyword or a table there.
+func (t sqlToken) isAmbiguous() bool {
+	switch {
+	case t.text == ".", t.text == `\`: // shop . log, IGNORE .log, \NJOIN
+		return true
+	case t.text[0] >= '0' && t.text[0] <= '9': // 1.0JOIN
+		return !number.MatchString(t.text)
 	}
-	return identifier
+	return len(t.parts) > 1 && !isQuoted(t.parts[0]) && isQuoted(t.parts[1]) // IGNORE.`log`
+}
+
+func isQuoted(part string) bool { return part[0] == '`' || part[0] == '"' }
+
+func unquote(part string) string {
+	if !isQuoted(part) {
+		return part
+	}
+	quote := part[:1]
+	return strings.ReplaceAll(part[1:len(part)-1], quote+quote, quote)
 }

@@ -34,7 +34,7 @@ func TestErrorsAreVotes(t *testing.T) {
 		"CREATE TABLE oldlog (line TEXT) ENGINE=MyISAM",
 		"CREATE VIEW oldview AS SELECT * FROM oldlog",
 		"CREATE TABLE traced (id INT PRIMARY KEY) ENGINE=InnoDB",
-		"CREATE TRIGGER trace AFTER INSERT ON traced FOR EACH ROW INSERT INTO oldlog VALUES ('x')",
+		"CREATE TRIGGER trace AFTER INSERT ON traced FOR EACH ROW BEGIN DO 'it''s'; INSERT INTO oldlog VALUES ('x'); END",
 		"CREATE PROCEDURE note() INSERT INTO oldview VALUES ('x')",
 		"CREATE PROCEDURE sneaky() BEGIN INSERT INTO acct VALUES ('eve', 1); COMMIT; END")
 	m := open(t, Options{DSN: dsn})
