@@ -57,6 +57,7 @@ make_directory() {
 	trap 'exit 1' INT TERM HUP PIPE
 	directory=$(mktemp -d "${TMPDIR:-/tmp}/quickstart.XXXXXX")
 	cd "$directory"
+	directory=$PWD # TMPDIR may be relative
 }
 
 clean_up() {
