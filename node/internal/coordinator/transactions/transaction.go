@@ -90,7 +90,7 @@ type partialWait struct {
 // branchState is the I/O state of a branch.
 type branchState struct {
 	inFlight *participants.Call // nil if no call is in flight
-	failing  bool               // the last call failed; counted in Client.undelivered
+	failing  bool               // the last call failed; counted in Client.Undelivered
 }
 
 // event is an input to a transaction.
