@@ -193,7 +193,7 @@ var bugs = []bug{
 		overlay.Replace("node/internal/coordinator/dbwatch/survey.go", `return 2*len(seen.agents) > s.voters`, `return 2*len(seen.agents) > s.voters || mutants.On("minority-chooses")`),
 	}},
 	{"displaces-working-primary", "F3", "a majority of the agents displaces a primary on which another one can still commit", []overlay.Edit{
-		overlay.Replace("node/internal/coordinator/dbwatch/failover.go", `case len(s.sightings) > 1:`, `case len(s.sightings) > 1 && !(hasSuccessor && mutants.On("displaces-working-primary")):`),
+		overlay.Replace("node/internal/coordinator/dbwatch/choose.go", `case severalWritable:`, `case severalWritable && !(s.hasSuccessor(d) && mutants.On("displaces-working-primary")):`),
 	}},
 	{"leader-forgets-disagreement", "F3", "a new leader forgets that the agents have disagreed", []overlay.Edit{
 		overlay.Replace("node/internal/coordinator/dbwatch/survey.go", `d != nil && d.Disagreement != nil {`, `d != nil && d.Disagreement != nil && (w.witnesses != nil || !mutants.On("leader-forgets-disagreement")) {`),
@@ -202,7 +202,7 @@ var bugs = []bug{
 		overlay.Replace("node/internal/coordinator/dbwatch/disagreement.go", `case logged == nil ||`, `case logged == nil || mutants.On("silence-ends-disagreement") ||`),
 	}},
 	{"turns-to-dump", "F3", "the cluster turns to a logical copy without an operator", []overlay.Edit{
-		overlay.Replace("node/internal/coordinator/dbwatch/failover.go", `!= dataOf(d.Instance):`, `!= dataOf(d.Instance) && !mutants.On("turns-to-dump"):`),
+		overlay.Replace("node/internal/coordinator/dbwatch/choose.go", `case others[0].isLogicalCopy(d):`, `case others[0].isLogicalCopy(d) && !mutants.On("turns-to-dump"):`),
 	}},
 	{"check-skips-finished", "F4", "the check leaves out the commits that have finished", []overlay.Edit{
 		overlay.Replace("fsm/loss.go", `r.committed() && strings.Contains(`, `r.committed() && !mutants.On("check-skips-finished") && strings.Contains(`),

@@ -2,4 +2,6 @@
 // for example because it has lost history (ADR 0028). Such a branch waits for an operator, and its id may have committed.
 //
 // It settles nothing: package operator does that.
+//
+// Rules such as P7 are in docs/design/protocol.md, A7 in interactive-protocol.md. The terms are in docs/design/terms.md.
 package census

@@ -18,7 +18,10 @@ import (
 )
 
 // This file checks an instance of a database for lost commits, admits it, and raises its watermark (F1, F4 to F7). The
-// callers of all functions hold watcher.turn.
+// watermark is the position in the cluster's log up to which the database has every commit, so only later commits need a
+// check. "The row" is the participant's row in the database, which stores it.
+//
+// The callers of all functions hold watcher.turn.
 
 const (
 	// checkBatch is the number of branches in one CheckCommits, and checkTimeout its first time limit.

@@ -4,4 +4,6 @@
 // A Checker compares each fence with the log, and logs the participant's claim if the log is older. Until the comparison
 // has ended, the leader must not presume that an unknown transaction has aborted. Package census finds what a loss has
 // left behind.
+//
+// Rules such as P14 are in docs/design/protocol.md. The terms are in docs/design/terms.md.
 package history

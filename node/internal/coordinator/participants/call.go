@@ -25,7 +25,7 @@ const (
 type Call struct {
 	Op       twophase.Op
 	Method   string
-	Request  func() proto.Message // builds the request at send time, so that its fence is current
+	Request  func() proto.Message // builds the request at send time, so that its fence (see doc.go) is current
 	Response proto.Message
 	Timeout  time.Duration // sent to the participant; also enforced locally for Commit and Rollback
 	Done     func(error)   // called exactly once, even if the call is cancelled
@@ -50,7 +50,8 @@ func (c *Call) Cancel() {
 	}
 }
 
-// SettleCall returns a Commit or Rollback call for a branch. application is the name of an application branch, or "".
+// SettleCall returns a Commit or Rollback call for a branch. If an application has prepared the branch itself,
+// application is the name of that "application branch". Otherwise it is "".
 func (p *Client) SettleCall(ref *pb.BranchRef, application string, op twophase.Op) (*Call, *pb.SettleResponse) {
 	response, outcome := &pb.SettleResponse{}, pb.Outcome_ABORT
 	c := &Call{Op: op, Timeout: p.owner.CallTimeout, Response: response, Method: pb.Participant_Rollback_FullMethodName}
@@ -99,7 +100,9 @@ func (p *Client) dispatch() {
 }
 
 func (p *Client) send(c *Call) {
-	// The request comes first: its fence must not be of an epoch that is not admitted (F2).
+	// The fence names an epoch, which is the number of one start of the database's server. The leader may use that server
+	// only once it has admitted it, after a check for lost commits (F2 of docs/design/failover.md). Pending tests that. It
+	// comes after the request is built, or a new epoch could begin in between and get into the fence.
 	var request proto.Message
 	conn, err := p.Connection()
 	if err == nil {

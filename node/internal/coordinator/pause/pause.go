@@ -26,7 +26,8 @@ const (
 	catchUpLimit = 3 * time.Second
 	// pausePoll is the interval at which it looks at those commits.
 	pausePoll = time.Millisecond
-	// restFactor keeps pauses to a tenth of the time (S5).
+	// After each pause comes a rest, in which no other pause may start. It is restFactor times as long, so pauses take at
+	// most a tenth of the time (S5).
 	restFactor = 9
 )
 

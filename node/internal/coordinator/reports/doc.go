@@ -2,4 +2,6 @@
 // wrong: the callers' reports, outages, and the branches that a commit has left out.
 //
 // All of it is in the leader's memory only, and no decision depends on it.
+//
+// Rules such as A4 are in docs/design/interactive-protocol.md. The terms are in docs/design/terms.md.
 package reports

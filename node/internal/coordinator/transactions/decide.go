@@ -9,7 +9,10 @@ import (
 	"github.com/concordat-tx/concordat/rpc/tracing"
 )
 
-// decide proposes the decision.
+// This file only proposes a decision to the log, and reports the result. The driver has made that decision from the votes:
+// see node/internal/twophase/step.go.
+
+// decide proposes the driver's decision.
 func (t *transaction) decide() {
 	t.cancelCalls()              // outstanding votes no longer count
 	if t.shared.results == nil { // this is its first Decide
@@ -32,7 +35,8 @@ func (t *transaction) decide() {
 	t.propose(twophase.DecideCommand(t.shared.driver), 0, t.applied)
 }
 
-// propose logs a Begin or a Decide. If that decides COMMIT, it first waits for the end of a pause (S2). It does not block.
+// propose logs a Begin or a Decide. If that decides COMMIT, it first waits for the end of a pause (S2 of
+// docs/design/pause.md). It does not block.
 func (t *transaction) propose(c *fsmpb.Command, delay time.Duration, done func(fsm.Result, error)) {
 	if commits := c.GetDecide().GetCommit() || fsm.OnlyApplications(c.GetBegin()); commits {
 		t.runner.Pauses.ProposeCommit(t, c, delay, done)

@@ -9,7 +9,8 @@ import (
 	"github.com/concordat-tx/concordat/fsm"
 )
 
-// This file finds the server that the cluster must use (F3).
+// This file chooses the server that the cluster must use (F3). It works with sightings, each an instance and the agents
+// that reach it. check.go then looks for lost commits there.
 
 const (
 	// While the database is busy, the agent in use makes a new connection after reconnectEvery. A failure brings that
@@ -57,41 +58,43 @@ func (w *watcher) findInstance(ctx context.Context, d *fsm.Database, afterFailur
 }
 
 // choose applies F3 to a survey. It returns the current instance, its successor, or nil, and raises or ends the alert.
-func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) (chosen *sighting) {
-	others := s.except(d.Instance)
-	hasSuccessor := len(others) == 1 && s.hasMajority(others[0]) && !others[0].leftBehind(d)
-
-	// A former primary that has lost its synchronous standby still looks writable.
-	if hasSuccessor && s.sightings[d.Instance] != nil {
+func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) *sighting {
+	// A former primary that has lost its synchronous standby still looks writable. So ask again, with a test write there.
+	if currentLooksWritable := s.sightings[d.Instance] != nil; currentLooksWritable && s.hasSuccessor(d) {
 		s = w.survey(ctx, d.Instance)
-		others = s.except(d.Instance)
-		hasSuccessor = len(others) == 1 && s.hasMajority(others[0]) && !others[0].leftBehind(d)
 	}
 
-	chosen = s.sightings[d.Instance]
+	// Stay with the current instance, if an agent reaches it. Another one must be the only writable server, and pass each test.
+	chosen, others := s.sightings[d.Instance], s.except(d.Instance)
+	severalWritable := len(s.sightings) > 1
 	problem, inMinority, mayBeCopy := "", false, false
 	switch {
 	case len(others) == 0:
-	case len(s.sightings) > 1:
+	case severalWritable:
 		problem = "its agents reach several writable servers"
-	case d.Instance != "" && dataOf(others[0].GetName()) != dataOf(d.Instance):
+	case others[0].isLogicalCopy(d):
 		problem = "its agents reach a logical copy of its database, such as a restored dump or an upgraded server"
 	case others[0].leftBehind(d):
 		problem = "its agents reach only a former primary"
-	case hasSuccessor:
+	case s.hasSuccessor(d):
 		chosen = others[0]
-	default: // the other agents usually follow within moments
+	default:
 		inMinority = true
+	}
+
+	// Only a minority reaches that server. The other agents usually follow within moments, so wait for them.
+	if inMinority {
 		if w.minoritySince == 0 {
 			w.minoritySince = w.State.Now()
 		}
 
-		// An agent that used to reach the current instance has no wrong address, whatever keeps the others away.
+		// A witness is an agent that used to reach the current instance. Its address is right, whatever keeps the others away.
 		hasWitness := w.reachedByWitness(d, others[0])
+		haveDisagreed := d.Disagreement != nil
 		switch waited := w.State.Now() - w.minoritySince; {
 		case waited > awaitAgentsFor && hasWitness:
 			chosen, inMinority = others[0], false
-		case d.Disagreement != nil && !hasWitness:
+		case haveDisagreed && !hasWitness:
 			mayBeCopy = true
 		case waited > w.AlertAfter:
 			problem = "too few of its agents reach a writable server"
@@ -101,21 +104,37 @@ func (w *watcher) choose(ctx context.Context, d *fsm.Database, s survey) (chosen
 		w.minoritySince = 0
 	}
 
+	// Ask again soon while an agent reaches another server.
 	w.nextSurvey = w.State.Now() + surveyEvery
-	w.ambiguity.Store(nil)
 	if len(others) > 0 {
 		w.nextSurvey = w.State.Now() + surveyAgainEvery
 	}
+
+	// Tell the operator what keeps the cluster from choosing.
+	w.ambiguity.Store(nil)
 	if problem != "" {
 		w.ambiguity.Store(ambiguityAlert(w.name, problem, s, chosen))
 	}
 	if mayBeCopy {
 		w.ambiguity.Store(copyAlert(w.name, d.Disagreement, s))
 	}
+
 	if chosen != nil {
 		w.avoidOtherAgents(chosen, s)
 	}
 	return chosen
+}
+
+// hasSuccessor reports whether the agents reach exactly one instance besides the current one, most of them reach it, and
+// it is not a former primary.
+func (s survey) hasSuccessor(d *fsm.Database) bool {
+	others := s.except(d.Instance)
+	return len(others) == 1 && s.hasMajority(others[0]) && !others[0].leftBehind(d)
+}
+
+// isLogicalCopy reports whether the instance is neither the current one's server nor a physical copy of it.
+func (s *sighting) isLogicalCopy(d *fsm.Database) bool {
+	return d.Instance != "" && dataOf(s.GetName()) != dataOf(d.Instance)
 }
 
 // dataOf returns the part of an instance's name that physical copies share.
