@@ -75,11 +75,9 @@ var failures = map[pb.Report_Failure]struct{ cause, advice string }{
 		"See the error that the transaction returned to the application.",
 	},
 	pb.Report_APPLICATION_ERROR: {
-		"an error of the application",
-		"The transaction's function returned an error or threw an exception, for example because a service had declined a request. " +
-			"Concordat is not told the message, which may contain personal data: look in the application's log. " +
-			"To find it there by this id, log the id in the caller or a service: it is CurrentID in Go, " +
-			"currentId in Java and TypeScript, and current_id in Python.",
+		"an error that its function returned, for instance when a service refused a call",
+		"Concordat does not get the text of that error or exception, which may contain personal data. Only the caller has it: look in its output or log. " +
+			"To find it there, log this id with the error: it is CurrentID in Go, currentId in Java and TypeScript, and current_id in Python.",
 	},
 	pb.Report_DEADLOCK: {
 		"a deadlock",

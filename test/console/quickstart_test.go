@@ -10,8 +10,9 @@ import (
 	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
-// startQuickstart runs the script of 'make quickstart' until the test ends, and returns the link that it prints.
-func startQuickstart(t *testing.T) (link string) {
+// startQuickstart runs the script of 'make quickstart' until the test ends, and returns the link that it prints, and
+// the id of the booking that rolls back.
+func startQuickstart(t *testing.T) (link, rolledBack string) {
 	skip.IfMissing(t, dbserver.Installed())
 
 	// Descriptor 3 is closed if the test dies. The script would otherwise wait for Ctrl-C for ever.
@@ -20,13 +21,13 @@ func startQuickstart(t *testing.T) (link string) {
 	script := local.NewProcess("quickstart", "bash", t.TempDir(), []string{"-c", command}, env)
 	must(t, script.Start())
 	t.Cleanup(func() { must(t, script.Stop(cluster.Patience)) })
-	return printed(t, script, `(http://\S+)\n`)
+	return printed(t, script, `(http://\S+)\n`), printed(t, script, `transaction (\S+) rolled back`)
 }
 
 // A new user follows the README to a rollback that the console explains.
 func TestQuickstart(t *testing.T) {
 	t.Parallel()
-	link := startQuickstart(t)
+	link, rolledBack := startQuickstart(t)
 
 	p := open(t, link)
 	p.shows("Latest transactions")
@@ -35,8 +36,14 @@ func TestQuickstart(t *testing.T) {
 	p.inspect("quickstart")
 
 	p.press("tbody a")
-	p.shows("because of an error of the application. The work that it had prepared in payments is undone.", "Databasespayments", "a service had declined")
+	p.shows(rolledBack, "because of an error that its function returned, for instance when a service refused a call.",
+		"The work that it had prepared in payments is undone.", "Databasespayments", "Concordat does not get the text")
 	p.inspect("quickstart-rollback")
+
+	// The rollback is not in the log, so the list of aborts leads to it.
+	p.visit("transactions?state=aborted", "No transaction matches", "never reach the log")
+	p.press("main p.note a")
+	p.shows("Interactive transactions", "The latest of each caller", "book a seat")
 
 	// The link works again, and in a second browser.
 	p.press("[name=sign-out]")

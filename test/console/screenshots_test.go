@@ -40,7 +40,8 @@ func TestScreenshots(t *testing.T) {
 		save(p, "console.png", 930)
 	})
 	t.Run("quickstart", func(t *testing.T) {
-		p := open(t, startQuickstart(t))
+		link, _ := startQuickstart(t)
+		p := open(t, link)
 		p.shows("The cluster is healthy", "Rolled back", "Committed")
 		p.press("tbody a")
 		p.shows("is undone")

@@ -58,7 +58,10 @@ func TestREADMEQuickstart(t *testing.T) {
 	if shown == nil {
 		t.Fatal("the README does not show the command and its output")
 	}
-	expectAll(t, strings.ReplaceAll(r.output, " \n", "\n"), string(shown[1]), "/console/#code=")
+	withoutIDs := func(text string) string {
+		return regexp.MustCompile(`(?m)^  transaction \S+`).ReplaceAllString(text, "  transaction ID")
+	}
+	expectAll(t, withoutIDs(strings.ReplaceAll(r.output, " \n", "\n")), withoutIDs(string(shown[1])), "/console/#code=")
 }
 
 func TestQuickstartInterrupted(t *testing.T) {

@@ -121,14 +121,14 @@ func TestReportsNameTheirDatabases(t *testing.T) {
 			env.must(env.report(caller, "deadlock", &pb.Report{Failure: pb.Report_DEADLOCK, Participant: "bank"}))
 			env.must(env.report(caller, "unprepared", declined))
 
-			want("declined", "an error of the application. The work that it had prepared in bank, shop is undone.", "bank", "shop")
+			want("declined", "a service refused a call. The work that it had prepared in bank, shop is undone.", "bank", "shop")
 			want("deadlock", "a deadlock at bank. The work that it had prepared in shop is undone.", "bank", "shop")
-			want("unprepared", "an error of the application.")
+			want("unprepared", "a service refused a call.")
 		})
 		env.step("the Release of another caller does not count", func() {
 			release("web-1", "bank")
 			env.must(env.report(env.tenant("web", 0), "web-1", declined))
-			want("web-1", "an error of the application.")
+			want("web-1", "a service refused a call.")
 		})
 	})
 }

@@ -30,7 +30,7 @@ main() {
 	sql seats "TABLE seats"
 
 	trap 'exit 0' INT TERM HUP # from here on, this is the normal end
-	echo "The console shows both transactions. Click the one that rolled back to see why:"
+	echo "The console shows both transactions. Click the one that rolled back to see which work was undone:"
 	sed -n 's/^# Console: /  /p' variables
 	echo "Press Ctrl-C to stop everything and delete the data."
 	wait "$concordat"

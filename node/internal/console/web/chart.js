@@ -3,6 +3,7 @@
 import { cluster } from './cluster.js';
 import { h, redraw } from './dom.js';
 import * as format from './format.js';
+import { hints } from './widgets.js';
 
 let pointer; // 0 to 100 along the time axis of all charts; undefined outside of them
 
@@ -32,7 +33,7 @@ export function chart({ title, note, series, minimum }) {
   return h('section.card.chart',
     h('header', h('h2', title), h('span.note', pointer === undefined ? note : format.time(shown.time))),
     h('dl.legend', series.map((one) => h('div',
-      h('dt', one.color && h('span.swatch', { class: one.color }), one.label), h('dd', label(one, one.value(shown)))))),
+      h('dt', { title: hints[one.label] }, one.color && h('span.swatch', { class: one.color }), one.label), h('dd', label(one, one.value(shown)))))),
     h('div.y-axis', [top, top / 2].map((value) => h('span', label(series[0], value))), h('span', 0)),
     h('svg.plot', { role: 'img', 'aria-label': `${title} over time`, onpointermove: movePointer, onpointerleave: movePointer },
       h('svg', { viewBox: '0 0 100 100', preserveAspectRatio: 'none' },

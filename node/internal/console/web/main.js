@@ -19,7 +19,7 @@ import { overview } from './views/overview.js';
 import { participant, participants } from './views/participants.js';
 import { transaction } from './views/transaction.js';
 import { transactions } from './views/transactions.js';
-import { badge, consoleLink, heading, href, icon, notice } from './widgets.js';
+import { badge, consoleLink, heading, hints, href, icon, notice } from './widgets.js';
 
 const views = { overview, transactions, transaction, interactive, participants, participant, members, audit, backups };
 const sections = {
@@ -54,7 +54,7 @@ function sidebar(current) {
   return h('aside.sidebar',
     h('a.brand', { href: href('overview') }, h('img', { src: 'logo.svg', alt: '', width: 28, height: 28 }), 'Concordat'),
     h('nav', { 'aria-label': 'Views' }, Object.entries(sections).map(([view, title]) =>
-      h('a', { href: href(view), 'aria-current': view === current && 'page' }, icon(view), title, counter(problems[view])))),
+      h('a', { href: href(view), title: hints[title], 'aria-current': view === current && 'page' }, icon(view), title, counter(problems[view])))),
     about.demo && demoPanel(),
     about.node && h('p.source', `Served by ${about.node}.`, otherConsoles()));
 }

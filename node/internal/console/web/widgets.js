@@ -21,6 +21,14 @@ const icons = {
   quiet: 'M4 8h0M8 8h0M12 8h0',
 };
 
+// Explains a label that a new user may not know, when the pointer rests on it.
+export const hints = {
+  Interactive: 'Transactions in which an application does the work itself, in a function. Includes those that rolled back.',
+  Term: "Raft's number for the current period of leadership. It rises with each election.",
+  Lag: 'The committed entries of the log that this node has not applied yet.',
+  Condition: "A condition in a submitted transaction was false, such as a counter's minimum.",
+};
+
 export function icon(name) {
   return h('svg.icon', { viewBox: '0 0 16 16', 'aria-hidden': true }, h('path', { d: icons[name] }));
 }
@@ -88,7 +96,7 @@ export function notice(tone, ...content) {
 
 // Shows labeled values, given as an object.
 export function figures(values) {
-  return h('dl.figures', Object.entries(values).map(([label, value]) => h('div', h('dt', label), h('dd', value))));
+  return h('dl.figures', Object.entries(values).map(([label, value]) => h('div', h('dt', { title: hints[label] }, label), h('dd', value))));
 }
 
 // Draws the data of a query. After an error, it keeps the last data and says how old they are.
@@ -102,7 +110,7 @@ export function loaded({ data, error, time }, draw) {
 export function table(columns, rows, textIfEmpty) {
   if (rows.length === 0) return empty(textIfEmpty);
   return h('table',
-    h('thead', h('tr', columns.map(([title, style]) => h('th', { class: style }, title)))),
+    h('thead', h('tr', columns.map(([title, style]) => h('th', { class: style, title: hints[title] }, title)))),
     h('tbody', rows.map((row) => h('tr', columns.map(([title, style, cell]) => h('td', { class: style, 'data-title': title }, cell(row)))))));
 }
 

@@ -34,7 +34,7 @@ function recent(parameters) {
 export function interactive(parameters) {
   const tab = (title, failed) => h('a', { href: href('interactive', { ...parameters, failed }), 'aria-current': failed === parameters.failed }, title);
   return [
-    heading('Interactive transactions', 'The latest of each caller, since this leader was elected'),
+    heading('Interactive transactions', 'An application does their work itself, in a function. The latest of each caller, since this leader was elected'),
     h('div.row.filters', h('nav.tabs', { 'aria-label': 'States' }, tab('All'), tab('Rolled back or retried', 'true'))),
     loaded(recent(parameters), ({ rows, more }) => [
       h('div.card', table(columns, rows, 'No application has reported such a transaction to this leader.')),

@@ -41,6 +41,8 @@ export function transactions(parameters) {
       h('button', { 'aria-pressed': String(paused), onclick: togglePause }, 'Pause')),
     h('div', Object.keys(parameters).length === 0 && latestFailures()),
     filters(parameters),
+    h('p.note', 'Interactive transactions that roll back before their commit never reach the log, so they count as neither aborted nor finished here, and are listed under ',
+      h('a', { href: href('interactive', { failed: true }) }, 'Interactive'), '.'),
     loaded(list, ({ rows, next }) => [
       h('div.card', table([id, state, detail, begun, duration], rows, 'No transaction matches these filters.')),
       pager('transactions', parameters, 'after', next),
