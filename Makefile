@@ -52,7 +52,7 @@ quickstart: build ## commit and roll back over two PostgreSQL databases, and sho
 	$(GO) build -C docs/examples/quickstart -o '$(CURDIR)/bin/'
 	@PATH="$(CURDIR)/bin:$$PATH" exec docs/examples/quickstart/run.sh
 
-example: build ## book flights over services in four languages, with kills and an audit
+example: build ## book a flight over services in four languages
 	@.ci/deps test java python node
 	$(GO) run ./test/example
 

@@ -1,37 +1,11 @@
 package main
 
 import (
-	"io"
 	"os"
 	"regexp"
 	"strings"
 	"testing"
 )
-
-func TestAuditFindsEachFault(t *testing.T) {
-	for want, fault := range map[string]func(a *audit, d *contents){
-		"":                 func(*audit, *contents) {},
-		"missing [a]":      func(_ *audit, d *contents) { d.bookings = nil },
-		"extra [a]":        func(_ *audit, d *contents) { d.bookings = []string{"a", "a"} },
-		"extra [declined]": func(_ *audit, d *contents) { d.bookings = []string{"a", "declined"} },
-		"extra [failed]":   func(_ *audit, d *contents) { d.bookings = []string{"a", "failed"} },
-		"extra [stranger]": func(_ *audit, d *contents) { d.bookings = []string{"a", "stranger"} },
-		"1 prepared":       func(_ *audit, d *contents) { d.prepared = 1 },
-		"paid 240 miles":   func(a *audit, _ *contents) { a.spent += price },
-		"not confirmed":    func(a *audit, _ *contents) { a.unpaid = 1 },
-		"was declined":     func(a *audit, _ *contents) { delete(a.outcomes, "declined") },
-	} {
-		a := audit{
-			outcomes:  map[string]outcome{"a": booked, "declined": declined, "failed": failed},
-			databases: []contents{{bookings: []string{"a"}}, {bookings: []string{"a"}}},
-			spent:     price,
-		}
-		fault(&a, &a.databases[1])
-		if err := a.report(io.Discard); (err == nil) != (want == "") || err != nil && !strings.Contains(err.Error(), want) {
-			t.Errorf("got %v, want %q", err, want)
-		}
-	}
-}
 
 // The README shows what each service has changed for Concordat. These must be lines of the service, at most 10, and
 // include every line that names Concordat.

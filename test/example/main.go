@@ -1,31 +1,27 @@
-// Command example is 'make example'. It installs the four services of docs/examples/booking, books flights through them
-// while it kills processes, and prints an audit. It exits with 1 unless the audit passes. Run it in the top directory.
+// Command example is 'make example'. It installs the four services of docs/examples/booking, and makes one booking that
+// commits and one that rolls back. It exits with 1 unless the databases agree. Run it in the top directory.
+// TestAllOrNothing in test/sdk kills services in the four languages under load.
 //
 //	main.go      the order of events
 //	services.go  installing and starting the services, their databases and the cluster
-//	load.go      the clients
-//	audit.go     comparing the databases with what the clients were told
+//	bookings.go  the two bookings, and what they leave in the databases
 package main
 
 import (
 	"context"
 	"errors"
 	"fmt"
+	"net/http"
 	"os"
 	"os/signal"
-	"path/filepath"
 	"syscall"
 	"time"
 
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 )
 
-const (
-	// patience limits each wait. It allows for a JVM that starts on a busy machine.
-	patience = 5 * time.Minute
-	// progress is the number of flights that must be booked before and after each kill.
-	progress = 50
-)
+// patience limits each wait. It allows for a JVM that starts on a busy machine.
+const patience = 5 * time.Minute
 
 func main() {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -50,55 +46,19 @@ func run(ctx context.Context, dir string) error {
 	if err := s.start(ctx); err != nil {
 		return err
 	}
-	logFile, err := os.Create(filepath.Join(dir, "clients.log"))
-	if err != nil {
-		return err
-	}
-	defer logFile.Close()
-	l := startLoad(ctx, s.trips.url(), logFile)
-	defer l.cancel(nil)
-	if err := s.killUnderLoad(ctx, l); err != nil {
-		return err
-	}
-	if err := l.finish(); err != nil {
-		return err
-	}
-	a, err := s.audit(ctx, l.outcomes)
-	if err != nil {
-		return err
-	}
-	return a.report(os.Stdout)
-}
 
-// killUnderLoad kills a service, the leader and the caller. Flights must be booked before and after each kill.
-func (s *system) killUnderLoad(ctx context.Context, l *load) error {
-	step := func(event string, action func() error) error {
-		fmt.Printf("  %-59s", event)
-		defer fmt.Println()
-		began, failedBefore := time.Now(), l.count(failed)
-		if err := action(); err != nil {
-			return err
-		}
-		before := l.count(booked)
-		err := s.await(ctx, "flights are booked", func() bool { return l.count(booked) >= before+progress })
-		fmt.Printf("%d booked and %d failed in %.1f s", l.count(booked)-before, l.count(failed)-failedBefore, time.Since(began).Seconds())
+	fmt.Println("\nFor a booking, trips calls seats, tickets and seats again, and tickets calls miles. Bob has too few miles.")
+	if err := s.book(ctx, "ann", http.StatusCreated); err != nil {
 		return err
 	}
-	fmt.Printf("\n%d clients book flights. trips calls seats, tickets and seats again, and tickets calls miles.\n", clients)
-	if err := step("Everything runs.", func() error { return nil }); err != nil {
+	if err := s.book(ctx, "bob", http.StatusUnprocessableEntity); err != nil {
 		return err
 	}
-	if err := step("The service miles is killed with kill -9, and restarted.", s.miles.restart); err != nil {
+	if err := s.checkDatabases(ctx); err != nil {
 		return err
 	}
-	leader, err := s.cluster.AwaitLeader(ctx)
-	if err != nil {
-		return err
-	}
-	if err := step("The leader, "+leader.ID+", is killed with kill -9, and stays down.", leader.Kill); err != nil {
-		return err
-	}
-	return step("The caller, trips, is killed with kill -9, and restarted.", s.trips.restart)
+	fmt.Println("\nAnn's booking is in all four databases, and Bob's is in none.")
+	return nil
 }
 
 // await waits until done returns true. It fails at once if a process has crashed.

@@ -68,7 +68,6 @@ type service struct {
 
 func (v *service) address() string { return fmt.Sprint("127.0.0.1:", v.port) }
 func (v *service) url() string     { return "http://" + v.address() }
-func (v *service) restart() error  { return errors.Join(v.Kill(), v.Start()) }
 
 func (v *service) listens() bool {
 	conn, err := net.Dial("tcp", v.address())
