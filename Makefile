@@ -34,7 +34,7 @@ SHELL       := /bin/bash -e -o pipefail
 MAKEFLAGS += --no-print-directory
 # Suites of real processes would slow each other down, and lint rewrites generated files.
 .NOTPARALLEL:
-.PHONY: help build demo quickstart example release clean test check gate gate-parts soak deps lint race test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-branch bench-retention bench-micro
+.PHONY: help build demo quickstart example release clean test check gate gate-parts soak deps lint race test-databases test-mysql test-sdk test-go test-java test-python test-typescript sim test-console fmt proto vuln screenshots bench bench-branch bench-retention bench-micro
 
 help:
 	@awk -F':.*## ' '/^##@/ {print substr($$0, 5)} /^[a-z-]+:.*## / {printf "  make %-16s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -67,25 +67,26 @@ clean: ## remove build output
 
 # Most tests wait for elections and timeouts, so more packages run at a time than there are processors, and
 # those that wait longest start first. Without build, each package in test/ would compile the program.
-LONGEST := ./test/databases ./test/e2e ./participant/... ./test/http
+LONGEST := ./test/e2e ./participant/... ./test/http
+# `make check` runs these, in its parts test-databases and sim.
+IN_CHECK := test/databases participant/mysql participant/schema test/sim
 # Tests that share a package with quick ones, but are left to `make soak`: variants of the demo and of the conformance
 # suite, the example of try, confirm and cancel, floods, which would starve the tests beside them, and minutes of a slow database.
 SLOW    := Test(Demo\w|Conformance\w|TCC|SilentConnections|IncompleteRequests|OversizedInput|UnreadResponses|SlowServer\w)
 # A test that this machine cannot run is listed in SKIPPED: see test/support/skip. With SKIPPED= it fails, as in other targets.
 SKIPPED := $(CURDIR)/bin/skipped
+test: PACKAGES = $$($(GO) list -e $(LONGEST) ./... | grep -vxF $(IN_CHECK:%=-e $(MODULE)/%))
 test: export TEST_SKIPPED := $(SKIPPED)
 test: build ## before a commit: unit, cluster and database tests
 	@.ci/deps test
-	$(PRECOMPILE) ./...
-	@# This package builds a second program, with crash points.
-	$(GOTEST) -run '^$$' ./test/databases
+	$(PRECOMPILE) $(PACKAGES)
 	@$(if $(SKIPPED),: >'$(SKIPPED)')
-	$(GOTEST) -p 4 -skip '^$(SLOW)' $$($(GO) list -e $(LONGEST) ./... | grep -v '/test/sim$$')
-	for module in test/failover $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
+	$(GOTEST) -p 4 -skip '^$(SLOW)' $(PACKAGES)
+	for module in $(SDK); do (cd $$module && $(GOTEST) ./...) || exit 1; done
 	@$(if $(SKIPPED),$(GO) run ./test/support/skip/report '$(SKIPPED)')
 
 LIBRARIES := test-go test-java test-python test-typescript
-CHECK     := lint race test-mysql $(LIBRARIES) sim test-console
+CHECK     := lint race test-databases test-mysql $(LIBRARIES) sim test-console
 check: ## before a merge, after make test: the parts below; ends with each one's result and time
 	@MAKE='$(MAKE)' .ci/check $(CHECK)
 
@@ -98,7 +99,7 @@ gate-parts: ## list the parts of the gate; with BASE=commit, those that the chan
 	@.ci/affected '$(BASE)' $(GATE)
 
 soak: NEW_SEED := $(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
-soak: ## everything else, with a new seed, for hours; SHORT=1 for the short form, PARTS='chaos crash' for some parts
+soak: ## everything else, with a new seed, for hours; SHORT=1 for about one, PARTS='chaos crash' for some parts
 	@GO='$(GO)' SLOW='$(SLOW)' SEED=$(NEW_SEED) TEST_SEED=$(NEW_SEED) RAPID_SEED=$(NEW_SEED) .ci/soak
 
 deps: ## install what test and check need, for plain go test; each target does this for itself
@@ -131,7 +132,15 @@ race: ## the race detector, on the packages whose goroutines share memory
 	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 ./test/inprocess
 	cd sdk/go && CGO_ENABLED=1 $(GOTEST) -race ./...
 
-# Tests of test/databases whose subject is the cluster or PostgreSQL. `make test` runs them with MariaDB, and only
+test-databases: build ## clusters over PostgreSQL and MariaDB, with kills and failovers; MariaDB's agent; database setup
+	@.ci/deps test
+	$(PRECOMPILE) ./participant/mysql ./participant/schema
+	@# This package builds a second program, with crash points.
+	$(GOTEST) -run '^$$' ./test/databases
+	$(GOTEST) -p 3 -skip '^$(SLOW)' ./test/databases ./participant/mysql ./participant/schema
+	cd test/failover && $(GOTEST) ./...
+
+# Tests of test/databases whose subject is the cluster or PostgreSQL. `make test-databases` runs them with MariaDB, and only
 # `make soak` repeats them with MySQL.
 NOT_ABOUT_MYSQL := TestOneRow TestNodesWithBrokenLinks TestNodesTakeOverFromAKilledOne TestNodesChangeTheirLists \
 	TestNodesGuardTheirAgents TestNodeThatListsACopyIsAvoided TestNodesOfARestoredCopy TestNodesRefuseDatabasesOfAnotherCluster \

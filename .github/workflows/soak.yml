@@ -31,7 +31,7 @@ jobs:
         with:
           micromamba-binary-path: /usr/local/bin/micromamba
           init-shell: none
-      - run: make soak SHORT=1
+      - run: make soak SHORT=1 SEED=${{ github.run_number }} # consecutive seeds, so that a week has every variant
       - uses: actions/upload-artifact@v4
         if: always()
         with:

@@ -1,10 +1,12 @@
 package arch
 
 import (
+	"fmt"
 	"os"
 	"os/exec"
 	"path/filepath"
 	"regexp"
+	"slices"
 	"strings"
 	"testing"
 )
@@ -73,6 +75,40 @@ esac`
 	}
 }
 
+// The variants take turns in the short soak, and a week of consecutive seeds must leave out none of them.
+func TestSevenShortSoaksRunEverySuite(t *testing.T) {
+	script, err := os.ReadFile(root + "/.ci/soak")
+	if err != nil {
+		t.Fatal(err)
+	}
+	// This form of the script prints its parts instead of running them.
+	printParts := strings.Replace(string(script), `run_parts "${parts[@]}"`, `echo "${parts[@]}"`, 1)
+
+	runs := map[string]int{}
+	for seed := 100; seed < 107; seed++ {
+		soak := exec.Command("bash", "-c", printParts, root+"/.ci/soak")
+		soak.Env = []string{"PATH=" + os.Getenv("PATH"), fmt.Sprint("TEST_SEED=", seed), "SLOW=none", "SHORT=1"}
+		out, err := soak.Output()
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, part := range strings.Fields(string(out)) {
+			runs[part]++
+		}
+	}
+
+	onlyInFull := regexp.MustCompile(`(?m)^measurements=\((.*)\)`).FindSubmatch(script)[1]
+	for _, match := range regexp.MustCompile(`(?m)^part_([\w-]+)\(`).FindAllSubmatch(script, -1) {
+		part := string(match[1])
+		if runs[part] == 0 && !slices.Contains(strings.Fields("test fuzz "+string(onlyInFull)), part) {
+			t.Errorf("no short soak runs the part %s", part)
+		}
+	}
+	if runs["chaos"] != 7 || runs["java"] != 1 {
+		t.Errorf("want chaos every night and java once, got %v", runs)
+	}
+}
+
 // The gate runs every part, although some fail, and ends with each one's result and time.
 func TestGateContinuesAfterAFailure(t *testing.T) {
 	// This stand-in for the make that runs each part fails two of them.
@@ -105,8 +141,8 @@ func TestAffectedParts(t *testing.T) {
 		git add .; git commit -q --allow-empty -m change`
 
 	for files, want := range map[string]string{
-		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-java",
-		"sdk/go/doc.go":                        "test test-go lint race",
+		"sdk/java/pom.xml test/sdk/apps/java/pom.xml CHANGELOG.md": "test test-databases test-java",
+		"sdk/go/doc.go":                        "test test-databases test-go lint race",
 		"sdk/java/pom.xml sdk/python/Makefile": "every part",
 		"sdk/java/pom.xml test/sdk/java.go":    "every part",
 		"CHANGELOG.md":                         "every part",

@@ -75,7 +75,7 @@ var (
 // alwaysInShortForm names the setups in which the short form runs all cases that apply to every setup.
 var alwaysInShortForm = []string{"patroni", "patroni-sync", "mariadb", "mysql"}
 
-// gate names the tests of 'make test'.
+// gate names the tests of 'make test-databases'.
 var gate = []string{
 	"postgres/switchover/in-nodes",
 	"mariadb/crash/separate",
