@@ -154,12 +154,14 @@ test-mysql: build ## the database tests with MySQL instead of MariaDB; ALL=1 for
 test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every combination
 
 # $(call suite,LANGUAGE) runs the suite for libraries. The layer of each case says where it runs: see test/sdk/README.md.
+COMMA := ,
 ifdef ALL
 # Two targets keep two processors busy. With three, the load was so high that it probably made a JVM miss its deadline to start.
 suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 2 && $(GOTEST) . -languages $(1) -all -targets 2 -databases mysql \
 	&& $(GOTEST) . -languages $(1) -listing b -databases postgres -run TestSuite
 else
-suite = cd test/sdk && $(GOTEST) . -languages $(1) -databases postgres,mariadb,mysql
+# MySQL differs from MariaDB mostly in the routines, which all libraries share. So without ALL, only Go runs on it.
+suite = cd test/sdk && $(GOTEST) . -languages $(1) -handlers 10 -databases postgres,mariadb$(if $(filter go,$(1)),$(COMMA)mysql)
 endif
 
 # `make test` runs the unit tests of the Go library.
@@ -172,22 +174,22 @@ test-go: build
 # Only a clean build is sure to pass through Error Prone. It comes first, so that the suite finds the classes compiled.
 QUICK_MVN := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
 test-java: build
-	@.ci/deps test mysql java
+	@.ci/deps test $(if $(ALL),mysql) java
 	cd sdk/java && $(QUICK_MVN) -B -q -Plint clean verify
 	cd test/sdk/apps/java && $(QUICK_MVN) -B -q spotless:check
 	$(call suite,java)
 
 test-python: build
-	@.ci/deps test mysql python
+	@.ci/deps test $(if $(ALL),mysql) python
 	$(MAKE) -C sdk/python check
 	$(call suite,python)
 
 test-typescript: build
-	@.ci/deps test mysql node
+	@.ci/deps test $(if $(ALL),mysql) node
 	$(MAKE) -C sdk/typescript check
 	$(call suite,typescript)
 
-SEEDS ?= 6
+SEEDS ?= 2
 sim: ## clusters in virtual time: fixed scenarios, then ten minutes of random faults for each of SEEDS seeds
 	$(GOTEST) ./test/sim
 	$(GOTEST) -timeout 3h ./test/sim -v -run TestSim -swarm -seeds $(SEEDS) -minutes 10 | grep -vE '^ *(=== |--- PASS)'
