@@ -249,6 +249,9 @@ func TestStaleEndpoint(t *testing.T) {
 				env.register("p", p, true)
 				stranger.start()
 				env.waitUntil("an alert says why", func() bool { return strings.Contains(env.alert("stale_endpoint", "p").GetSummary(), problem) })
+				if action := env.alert("stale_endpoint", "p").GetAction(); strings.Contains(action, "--accept-incarnation") != (problem == "has other data") {
+					t.Errorf("only other data can be accepted, but the advice is %q", action)
+				}
 				env.mustCommit(request("b", pb.Wait_COMPLETED, branch("p", add("x", 1))))
 				p.wantValue("x", "1")
 				env.register("p", p, false)

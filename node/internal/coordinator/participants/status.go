@@ -63,9 +63,12 @@ func (p *Client) alerts() (alerts []*pb.Alert) {
 			return append(alerts, alert.New(alert.HistoryLost, p.Name, "participant "+p.Name+" "+superseded.Error(), superseded.Advice()))
 		}
 		if IsWrongEndpoint(e.Problem) && time.Since(e.since) > p.owner.AlertAfter {
-			return append(alerts, alert.New(alert.StaleEndpoint, p.Name,
-				fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.Address, p.Name, rpc.FromError(e.Problem).Message),
-				"if the participant has moved, replace its endpoints with 'concordat participants add "+p.Name+" --endpoint HOST:PORT'"))
+			summary := fmt.Sprintf("endpoint %s of participant %s is skipped: %.200q", e.Address, p.Name, rpc.FromError(e.Problem).Message)
+			action := "if the participant has moved, replace its endpoints with 'concordat participants add " + p.Name + " --endpoint HOST:PORT'"
+			if rpc.ReasonOf(e.Problem) == rpc.ReasonWrongIncarnation {
+				action += "; if its data were restored, check that they are complete, then run 'concordat participants add " + p.Name + " --accept-incarnation'"
+			}
+			return append(alerts, alert.New(alert.StaleEndpoint, p.Name, summary, action))
 		}
 	}
 	return alerts
