@@ -125,11 +125,14 @@ lint: ## gofmt, vet, staticcheck, go.mod, generated code, GitHub workflows
 # TestAddressesChange triggers a race within hashicorp/raft: see cluster/doc.go.
 RACE := -race -tags pebblegozstd
 RACY := ./participant/kv ./participant/internal/{server,store} ./cluster/... ./node/internal/coordinator/... ./node/internal/api ./rpc/...
-race: ## the race detector, on the packages whose goroutines share memory
+# Whole clusters are slow under the detector. Without ALL, a few scenarios stand for the parts of the leader.
+RACY_SCENARIOS := TestNewLeaderResumes TestSubmitOutlivesItsLeader TestTransferLeadership TestManyClientsOnFewKeys TestBacklog \
+	TestApplicationBranchesCommit TestLostCommitsAreNamed TestPauseHoldsOnlyItsCommits TestReports TestSecondClaimQuarantines TestRemoveDrains
+race: ## the race detector, on the packages whose goroutines share memory; ALL=1 for every scenario of a cluster
 	@.ci/deps cc
 	CGO_ENABLED=1 $(PRECOMPILE) $(RACE) $(RACY) ./test/inprocess
 	CGO_ENABLED=1 $(GOTEST) $(RACE) -skip '^TestAddressesChange$$' -p 3 $(RACY)
-	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 ./test/inprocess
+	CGO_ENABLED=1 $(GOTEST) $(RACE) -parallel 4 $(if $(ALL),,-run '^($(subst $() ,|,$(RACY_SCENARIOS)))$$') ./test/inprocess
 	cd sdk/go && CGO_ENABLED=1 $(GOTEST) -race ./...
 
 test-databases: build ## clusters over PostgreSQL and MariaDB, with kills and failovers; MariaDB's agent; database setup
