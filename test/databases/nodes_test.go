@@ -280,6 +280,7 @@ func TestNodesTakeOverFromAKilledOne(t *testing.T) {
 // A submitted branch keeps no session in MariaDB. Another node would have to kill it, which can lose the branch.
 func TestNodesDetachTheirBranches(t *testing.T) {
 	h := startHosting(t)
+	h.commitBothKinds() // a database that the leader has not admitted yet counts as down
 	dbs[maria].SetMaxIdleConns(0)
 
 	// This keeps the transaction undecided. A broken link would not do: once the leader has noticed that PostgreSQL is
