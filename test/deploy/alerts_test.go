@@ -1,7 +1,6 @@
 package deploy
 
 import (
-	"io/fs"
 	"maps"
 	"path/filepath"
 	"regexp"
@@ -12,19 +11,24 @@ import (
 	"github.com/prometheus/prometheus/promql/parser"
 )
 
-var alertConstant = regexp.MustCompile(`(?m)^(?:\t|const )[aA]lert[A-Z]\w* += "(\w+)"`)
+// alertConstants has the files that declare the names of alerts: those of every node, and those of the leader.
+var alertConstants = map[string]*regexp.Regexp{
+	"node/*.go": regexp.MustCompile(`(?m)^(?:\t|const )[aA]lert[A-Z]\w* += "(\w+)"`),
+	"node/internal/coordinator/alert/names.go": regexp.MustCompile(`(?m)^\t\w+ += "(\w+)"`),
+}
 
-// nodeAlerts returns the names of the alerts that a node can raise: the values of the constants alertX below node/.
+// nodeAlerts returns the names of the alerts that a node can raise.
 func nodeAlerts(t *testing.T) set {
 	names := set{}
-	must(t, filepath.WalkDir("node", func(path string, _ fs.DirEntry, err error) error {
-		if strings.HasSuffix(path, ".go") && !strings.HasSuffix(path, "_test.go") {
-			for _, m := range alertConstant.FindAllStringSubmatch(readFile(t, path), -1) {
+	for files, constant := range alertConstants {
+		paths, err := filepath.Glob(files)
+		must(t, err)
+		for _, path := range paths {
+			for _, m := range constant.FindAllStringSubmatch(readFile(t, path), -1) {
 				names[m[1]] = true
 			}
 		}
-		return err
-	}))
+	}
 	return names
 }
 
