@@ -99,7 +99,7 @@ gate-parts: ## list the parts of the gate; with BASE=commit, those that the chan
 	@.ci/affected '$(BASE)' $(GATE)
 
 soak: NEW_SEED := $(if $(filter file,$(origin SEED)),$(shell echo $$(( 1 + RANDOM * 32768 + RANDOM ))),$(SEED))
-soak: ## everything else, with a new seed, for hours; SHORT=1 for about one, PARTS='chaos crash' for some parts
+soak: ## everything else, with a new seed, for hours; SHORT=1 for the short form, PARTS='chaos crash' for some parts
 	@GO='$(GO)' SLOW='$(SLOW)' SEED=$(NEW_SEED) TEST_SEED=$(NEW_SEED) RAPID_SEED=$(NEW_SEED) .ci/soak
 
 deps: ## install what test and check need, for plain go test; each target does this for itself

@@ -108,7 +108,7 @@ func TestLocal(t *testing.T) {
 	})
 }
 
-// The link of 'concordat dev' lasts as long as its process, and admits nobody who lacks it.
+// The link of 'concordat dev' lasts as long as its process, and a browser without that link gets no session.
 func TestLastingLink(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var codes []string

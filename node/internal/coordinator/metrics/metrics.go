@@ -77,7 +77,7 @@ func New(registry prometheus.Registerer) *Leader {
 			"Application branches that this node as leader has had rolled back, because their run had committed without their receipt. "+
 				"A failed call causes that, and so does a copied transaction header.", "participant"),
 		Refusals: counters("runs_refused_total",
-			"Refusals of runs that this node proposed as leader. Causes: released (by the caller), timed_out (an agent found a branch that nobody submitted).", "cause"),
+			"Refusals of runs that this node proposed as leader. Causes: released (by the caller), timed_out (an agent found a branch that its caller never submitted).", "cause"),
 		Pauses: counters("pauses_total", "Pauses of commits at this node as leader. Results: resumed, refused (before it held commits back), "+
 			"expired (at its limit), failed.", "result"),
 		Paused:         seconds("pause_duration_seconds", "Time for which a pause has held commits back.", "result"),
