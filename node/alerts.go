@@ -46,34 +46,34 @@ func (n *Node) monitor(ctx context.Context) {
 	joining := map[string]time.Time{}
 	for ; ctx.Err() == nil; retry.Sleep(ctx, monitorEvery) {
 		var alerts []*pb.Alert
-		add := func(name string, severity pb.Alert_Severity, count int, summary, action string) {
+		add := func(name string, count int, summary, action string) {
 			alerts = append(alerts, &pb.Alert{
-				Name: name, Severity: severity, Source: "node/" + n.cfg.Cluster.NodeID, Count: uint64(count), Summary: summary, Action: action,
+				Name: name, Severity: alerting.Severity(name), Source: "node/" + n.cfg.Cluster.NodeID, Count: uint64(count), Summary: summary, Action: action,
 			})
 		}
 		disk, err := n.replica.DiskSpace()
 		low := err == nil && disk.FreePercent() < n.cfg.DiskReserve*100
 		n.diskLow.Store(low)
 		if low {
-			add(alertDisk, pb.Alert_CRITICAL, 0, fmt.Sprintf("the disk of %s has %.1f %% left, the reserve is %.1f %%: no new transactions",
+			add(alertDisk, 0, fmt.Sprintf("the disk of %s has %.1f %% left, the reserve is %.1f %%: no new transactions",
 				n.cfg.Cluster.DataDir, disk.FreePercent(), n.cfg.DiskReserve*100), "free disk space")
 		}
 		if err := n.cfg.Credentials.Problem(); err != nil {
-			add(alertCertificate, pb.Alert_CRITICAL, 0, err.Error(), auth.Remedy)
+			add(alertCertificate, 0, err.Error(), auth.Remedy)
 		}
 		if refusals := n.replica.Refusals(); len(refusals) > 0 {
 			const shown = 3
-			add(alertStranger, pb.Alert_WARNING, len(refusals),
+			add(alertStranger, len(refusals),
 				"a connection between nodes was refused: "+strings.Join(refusals[:min(len(refusals), shown)], "; "),
 				"stop a node that was removed; give a restored copy or another cluster its own --peers; "+
 					"stop a node that a recovery has left behind, and run 'concordat cluster replace' with its flags")
 		}
 		if overdue := n.overdueJoins(joining); len(overdue) > 0 {
-			add(alertJoin, pb.Alert_WARNING, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
+			add(alertJoin, len(overdue), fmt.Sprintf("for over %s, %s", n.cfg.AlertAfter, strings.Join(overdue, ", and ")),
 				"the new node logs the reason as 'still joining'; to give a learner up, run 'concordat cluster remove NODE'")
 		}
 		if failing := n.failingAgents(); len(failing) > 0 {
-			add(alertAgent, pb.Alert_WARNING, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
+			add(alertAgent, len(failing), "this node cannot serve these databases: "+strings.Join(failing, ", "),
 				"'concordat doctor' and the node's log have the cause; a database stays usable while another node serves it")
 		}
 		n.alerts.Replace(alerts)

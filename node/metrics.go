@@ -26,7 +26,7 @@ func (n *Node) collect(ch chan<- prometheus.Metric) {
 	metric(prometheus.CounterValue, "raft_snapshot_installs_total", "Snapshots received from a leader.", float64(n.replica.Status().SnapshotInstalls))
 
 	alerts := map[string]int{alertDisk: 0, alertCertificate: 0, alertStranger: 0, alertJoin: 0, alertAgent: 0}
-	for name := range alert.Severities {
+	for _, name := range alert.Names {
 		alerts[name] = 0
 	}
 	for _, a := range append(n.alerts.List(), n.coordinator.Alerts()...) {

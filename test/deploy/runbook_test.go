@@ -4,6 +4,8 @@ import (
 	"regexp"
 	"strings"
 	"testing"
+
+	"github.com/concordat-tx/concordat/rpc/alerting"
 )
 
 // runbookEntry matches the name of an entry and its first paragraph.
@@ -39,17 +41,17 @@ func TestRunbook(t *testing.T) {
 	}
 }
 
-// checkAlertRules requires that every alert of nodes and participants has a Prometheus rule of the same name.
+// checkAlertRules requires that every alert of nodes and participants has a Prometheus rule of the same name and severity.
 func checkAlertRules(t *testing.T, c catalog) {
-	rules := set{}
+	severities := map[string]string{}
 	for _, r := range readRules(t, newLinter(c)) {
-		rules[r.Alert] = true
+		severities[r.Alert] = r.Labels["severity"]
 	}
 
 	for _, gauge := range []string{"concordat_alerts", "concordat_participant_alerts"} {
 		for name := range c[gauge].labels["kind"] {
-			if !rules["concordat_"+name] {
-				t.Errorf("docs/deploy/prometheus/rules.yml has no rule concordat_%s", name)
+			if severity := strings.ToLower(alerting.Severity(name).String()); severities["concordat_"+name] != severity {
+				t.Errorf("docs/deploy/prometheus/rules.yml has no rule concordat_%s with the severity %s", name, severity)
 			}
 		}
 	}

@@ -201,14 +201,13 @@ func (a *alerts) list() (list []*pb.Alert) {
 			return cmp.Or(x.ref.Attempt.Compare(y.ref.Attempt), strings.Compare(x.ref.ID, y.ref.ID))
 		})
 		alert := &pb.Alert{
-			Name: kind, Severity: pb.Alert_CRITICAL, Source: "participant/" + a.name, Participant: a.name, Count: uint64(len(branches)),
+			Name: kind, Severity: alerting.Severity(kind), Source: "participant/" + a.name, Participant: a.name, Count: uint64(len(branches)),
 			Summary: "participant " + a.name + text.summary + describeCauses(branches), Action: strings.ReplaceAll(text.action, "NAME", a.name),
 		}
 		if err := branches[0].err; err != "" {
 			alert.Summary += ": " + err
 		}
 		if kind == alertInDoubt {
-			alert.Severity = pb.Alert_WARNING
 			for b := range a.doubt.all {
 				if a.active[kind][b.ref.ID] != nil {
 					alert.Retries += b.inquiries

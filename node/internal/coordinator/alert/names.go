@@ -1,6 +1,9 @@
 package alert
 
-import "github.com/concordat-tx/concordat/rpc/pb"
+import (
+	"github.com/concordat-tx/concordat/rpc/alerting"
+	"github.com/concordat-tx/concordat/rpc/pb"
+)
 
 // The names of the alerts that a leader evaluates.
 const (
@@ -17,16 +20,14 @@ const (
 	Outage           = "outage"            // most interactive transactions of a caller fail before their commit
 )
 
-// Severities has the severity of each of a leader's alerts.
-var Severities = map[string]pb.Alert_Severity{
-	Undelivered: pb.Alert_WARNING, Preparing: pb.Alert_WARNING, StaleEndpoint: pb.Alert_WARNING,
-	NeedsOperator: pb.Alert_CRITICAL, LostDecision: pb.Alert_CRITICAL, HistoryLost: pb.Alert_CRITICAL, Quarantined: pb.Alert_CRITICAL,
-	Split: pb.Alert_CRITICAL, Outage: pb.Alert_CRITICAL, LostCommits: pb.Alert_CRITICAL, AmbiguousPrimary: pb.Alert_CRITICAL,
+// Names lists all of them.
+var Names = []string{
+	Undelivered, Preparing, NeedsOperator, StaleEndpoint, LostDecision, HistoryLost, Quarantined, Split, LostCommits, AmbiguousPrimary, Outage,
 }
 
 // New returns an alert of the cluster. participant may be empty.
 func New(name, participant, summary, action string) *pb.Alert {
-	return &pb.Alert{Name: name, Severity: Severities[name], Source: "cluster", Participant: participant, Summary: summary, Action: action}
+	return &pb.Alert{Name: name, Severity: alerting.Severity(name), Source: "cluster", Participant: participant, Summary: summary, Action: action}
 }
 
 // DecideByHand returns the advice for a transaction whose decision the cluster has lost.
