@@ -30,7 +30,7 @@ dump programs must be in $PATH.
 
 It needs the credentials of an operator, or of an identity with the grant --pause.
 docs/operate/consistent-backups.md says how to restore a dump.`,
-		Example: "  concordat dump monday --databases-file readers.yaml --credentials backup-nightly.pem",
+		Example: "  concordat dump monday --databases-file readers.yaml --credentials backup-job.pem",
 		Args:    cobra.ExactArgs(1),
 	})
 	a.clientFlags(cmd)
