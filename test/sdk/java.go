@@ -120,6 +120,13 @@ var javaCases = []Case{
 		c.PostTo(app, "/run", nil, InOnePhase(y.Insert(7), AfterRollback(c.Never("a callback")), arm)).Fails("unknown-outcome").Ran(1)
 		y.Becomes(7)
 	}},
+	{Name: "JDBC/a replayed transaction does not commit a second time", On: []Engine{MariaDB}, Run: func(c *C) {
+		pools, arm := losesNextCommit(c)
+		app, y := c.StartApp(pools, "MARIADB_REPLAY=1"), c.Row("b")
+
+		c.PostTo(app, "/run", nil, InOnePhase(y.Add(1), arm)).Fails("unknown-outcome").Ran(1)
+		y.Becomes(101)
+	}},
 	{Name: "JDBC/a local transaction from before the run is refused", Run: func(c *C) {
 		x := c.Row("a")
 		c.Script(Begin("a", Transaction(Try(x.Add(1))))).Fails("rollback-only", "inside the transaction function")

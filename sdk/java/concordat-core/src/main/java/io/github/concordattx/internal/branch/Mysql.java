@@ -60,6 +60,11 @@ final class Mysql extends Dialect {
         setReceipt(run(call("begin_branch", beginArguments(independent))).get(0));
         pool.onlyParticipant = receipt.participant();
 
+        if (replaysTransactions()) {
+            // Connector/J 3.4 also replays the last statement before the transaction. If that were begin_branch, the
+            // new session would pass for the branch's own, and could commit the work a second time.
+            run("DO 0");
+        }
         if (isolation != Isolation.DEFAULT) {
             run("SET TRANSACTION ISOLATION LEVEL " + IsolationLevels.sql(isolation));
         }
@@ -68,6 +73,18 @@ final class Mysql extends Dialect {
             // Otherwise the rollback of the first local transaction would end the locks and the snapshot of its reads.
             run(call("hold_branch", ""));
         }
+    }
+
+    /** Returns whether MariaDB's driver has that option. Its URL also shows those that were given as properties. */
+    private boolean replaysTransactions() throws SQLException {
+        if (pool.knownWithoutReplay) {
+            return false;
+        }
+
+        String url = connection.getMetaData().getURL();
+        boolean replays = url != null && url.contains("transactionReplay=true");
+        pool.knownWithoutReplay = !replays && pool.isPlain(); // The driver may build the URL for each call.
+        return replays;
     }
 
     private String beginArguments(boolean independent) {

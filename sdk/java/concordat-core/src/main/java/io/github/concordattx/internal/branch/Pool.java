@@ -27,6 +27,8 @@ public final class Pool {
     public final Map<Connection, Receipt> lastReceipts = Collections.synchronizedMap(new WeakHashMap<>());
     /** False until a branch has asked the driver. */
     volatile boolean knownAsPostgres;
+    /** A branch has found that the driver replays no transactions on this pool's connections. */
+    volatile boolean knownWithoutReplay;
     /** The routine begin_branch has said that the table concordat.setting has a row. This is never reset. */
     volatile boolean listsSettings;
     /** The name for reports, or null: what PostgreSQL has answered after a failure, or that of the last receipt. */
