@@ -37,7 +37,13 @@ var needOtherLanguages = []string{"spring", "killed-application", "python", "typ
 // TestQuickRun briefly runs every other experiment. Each of their figures on the page must be measured.
 // The base, for which this tree stands in, runs four experiments.
 func TestQuickRun(t *testing.T) {
-	dir := t.TempDir()
+	dir := must(os.MkdirTemp("", "concordat-quick-run-"))
+	t.Cleanup(func() {
+		if !t.Failed() { // a failed experiment names its logs in dir
+			check(os.RemoveAll(dir))
+		}
+	})
+
 	base := filepath.Join(dir, "base")
 	check(errors.Join(os.Mkdir(base, 0o700), os.Symlink(binary, filepath.Join(base, "concordat")), os.Symlink(must(os.Executable()), filepath.Join(base, "bench"))))
 	var all results
@@ -48,7 +54,11 @@ func TestQuickRun(t *testing.T) {
 				continue
 			}
 			t.Run(e.name, func(t *testing.T) {
-				t.Parallel()
+				// Its transactions have 64 branches each. With a third of two processors, their votes take longer than the timeout.
+				if e.name != "scale" {
+					t.Parallel()
+				}
+
 				figures := filepath.Join(dir, e.name+".json")
 				args := []string{
 					"-binary", binary, "-dir", dir, "-json", figures, "-only", e.name, "-docs", filepath.Join(dir, e.name+".md"),
