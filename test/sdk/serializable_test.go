@@ -222,12 +222,12 @@ var serializableCases = []Case{
 	{Name: "L17/a redirect needs a confirmation, and must not end in a failure", Layer: AdapterRule, Run: func(c *C) {
 		front := c.Listen(func(request *Message) *Message {
 			if request.Path == "/orders" {
-				return &Message{Status: http.StatusTemporaryRedirect, Header: http.Header{"Location": {"/orders/"}}}
+				return &Message{Status: http.StatusTemporaryRedirect, Header: http.Header{"Location": {"/v2/orders"}}}
 			}
 			return Reply(200, "none;serializable")
 		})
 		c.Script(Serializable(Call(front+"/orders"))).Fails("rollback-only", cannotGoOn, "final URL")
-		c.Script(Serializable(Call(front + "/orders/"))).OK()
+		c.Script(Serializable(Call(front + "/v2/orders"))).OK()
 
 		x := newLoneRow(c, "a")
 		service := c.Listen(func(request *Message) *Message {
