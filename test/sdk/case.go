@@ -179,10 +179,6 @@ func setSession(c *C, set, reset string) {
 	})
 }
 
-// starting limits how many processes the cases start at a time. A dozen Spring applications that start together take
-// minutes, and starve the cases beside them.
-var starting = make(chan struct{}, 2)
-
 // suspendTimeout keeps the wait for a process from counting against the case.
 func (c *C) suspendTimeout() (restart func()) {
 	c.timeout.Stop()
@@ -192,9 +188,6 @@ func (c *C) suspendTimeout() (restart func()) {
 // StartApp starts another process of the application.
 func (c *C) StartApp(pools Pools, env ...string) *App {
 	defer c.suspendTimeout()()
-	starting <- struct{}{}
-	defer func() { <-starting }()
-
 	return c.System.StartApp(c, c.Language, c.Variant, pools, env...)
 }
 

@@ -97,12 +97,19 @@ type App struct {
 	URL string
 }
 
+// starting limits how many applications start at a time. A dozen Spring applications that start together take
+// minutes, and starve the cases beside them.
+var starting = make(chan struct{}, 2)
+
 // StartApp runs a test application until the test ends. env overrides its environment.
 func (s *System) StartApp(t testing.TB, language, variant string, pools Pools, env ...string) *App {
 	t.Helper()
 	port := freePort(t)
 	command, env := s.appCommand(t, language, variant, pools, port, env)
 	a := &App{Process: newProcess(t, "application", command, env, false), URL: fmt.Sprint("http://127.0.0.1:", port)}
+
+	starting <- struct{}{}
+	defer func() { <-starting }()
 	must(t, a.Start())
 	a.Ready(t)
 	return a
@@ -115,6 +122,7 @@ func (s *System) appCommand(t testing.TB, language, variant string, pools Pools,
 	must(t, err)
 	return command, append([]string{
 		fmt.Sprint("PORT=", port), "VARIANT=" + variant, "SERVICE_NAME=" + ServiceName, "POOLS=" + string(JSON(pools)),
+		fmt.Sprintf("SPARE_PORTS=%d,%d", freePort(t), freePort(t)),
 		"CONCORDAT_HTTP_NODES=" + strings.Join(s.URLs(), ","), "CONCORDAT_CREDENTIALS=" + s.ClientFile, keysSetting,
 	}, extra...)
 }
@@ -178,7 +186,7 @@ func newProcess(t testing.TB, name string, command, env []string, asNobody bool)
 		}
 		_ = p.Stop(5 * time.Second) // the exit status after SIGTERM differs between languages
 		if t.Failed() {
-			t.Logf("---- %s ----\n%s", name, p.Tail(4000))
+			t.Logf("---- %s ----\n%s", name, p.Tail(16_000)) // a Java stack trace has its cause at the top
 		}
 	})
 	return p

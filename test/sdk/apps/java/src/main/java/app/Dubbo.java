@@ -7,8 +7,6 @@ import io.github.concordattx.dubbo.ConcordatDubbo;
 import java.io.IOException;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Proxy;
-import java.net.InetAddress;
-import java.net.ServerSocket;
 import java.util.Arrays;
 import java.util.HashMap;
 import java.util.List;
@@ -115,7 +113,7 @@ public final class Dubbo extends Rpc {
     }
 
     @Override
-    void start(Service service, Variant variant, int threads) throws IOException {
+    void start(Service service, Variant variant, int threads) {
         System.setProperty("dubbo.application.logger", "jdk");
         System.setProperty("dubbo.shutdownHook.listenIgnore", "true");
         System.setProperty("user.home", ".");
@@ -132,8 +130,9 @@ public final class Dubbo extends Rpc {
         application.setQosEnable(false);
         application.setRegisterMode("interface"); // or a metadata service listens on all interfaces
         application.setEnableFileCache(false);
-        server = protocol("server", threads);
-        others = protocol("others", 1000);
+        String[] ports = System.getenv("SPARE_PORTS").split(",", -1);
+        server = protocol("server", ports[0], threads);
+        others = protocol("others", ports[1], 1000);
 
         Scripts scripts = (Scripts) Proxy.newProxyInstance(
                 Dubbo.class.getClassLoader(),
@@ -152,11 +151,9 @@ public final class Dubbo extends Rpc {
                 .start();
     }
 
-    private static ProtocolConfig protocol(String id, int threads) throws IOException {
+    private static ProtocolConfig protocol(String id, String port, int threads) {
         ProtocolConfig protocol = new ProtocolConfig(PROTOCOL);
-        try (ServerSocket free = new ServerSocket(0, 0, InetAddress.getLoopbackAddress())) {
-            protocol.setPort(free.getLocalPort());
-        }
+        protocol.setPort(Integer.valueOf(port));
         protocol.setId(id);
         protocol.setHost(LOOPBACK);
         protocol.setThreadpool(id.equals("server") ? "fixed" : "cached");
