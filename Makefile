@@ -154,16 +154,15 @@ test-mysql: build ## the database tests with MySQL instead of MariaDB; ALL=1 for
 	$(PRECOMPILE) $(MYSQL_PACKAGES)
 	$(GOTEST) -p 3 $(if $(ALL),,-skip '^($(subst $() ,|,$(NOT_ABOUT_MYSQL)))$$') $(MYSQL_PACKAGES) -mysql
 
-test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every combination
+test-sdk: $(LIBRARIES) ## the four libraries, or one with test-go, test-java, test-python, test-typescript; ALL=1 for every framework
 
 # $(call suite,LANGUAGE) runs the suite for libraries. The layer of each case says where it runs: see test/sdk/README.md.
 COMMA := ,
 ifdef ALL
 # Two targets keep two processors busy. With three, the load was so high that it probably made a JVM miss its deadline to start.
-suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 2 && $(GOTEST) . -languages $(1) -all -targets 2 -databases mysql \
-	&& $(GOTEST) . -languages $(1) -listing b -databases postgres -run TestSuite
+suite = .ci/deps nginx && cd test/sdk && $(GOTEST) . -languages $(1) -all -targets 2
 else
-# MySQL differs from MariaDB mostly in the routines, which all libraries share. So without ALL, only Go runs on it.
+# MySQL differs from MariaDB mostly in the routines, which all libraries share. So only Go runs on it here, and the others in `make soak`.
 suite = cd test/sdk && $(GOTEST) . -languages $(1) -handlers 10 -databases postgres,mariadb$(if $(filter go,$(1)),$(COMMA)mysql)
 endif
 
@@ -177,18 +176,18 @@ test-go: build
 # Only a clean build is sure to pass through Error Prone. It comes first, so that the suite finds the classes compiled.
 QUICK_MVN := MAVEN_OPTS="$$MAVEN_OPTS -XX:TieredStopAtLevel=1 -XX:+UseSerialGC" mvn
 test-java: build
-	@.ci/deps test $(if $(ALL),mysql) java
+	@.ci/deps test java
 	cd sdk/java && $(QUICK_MVN) -B -q -Plint clean verify
 	cd test/sdk/apps/java && $(QUICK_MVN) -B -q spotless:check
 	$(call suite,java)
 
 test-python: build
-	@.ci/deps test $(if $(ALL),mysql) python
+	@.ci/deps test python
 	$(MAKE) -C sdk/python check
 	$(call suite,python)
 
 test-typescript: build
-	@.ci/deps test $(if $(ALL),mysql) node
+	@.ci/deps test node
 	$(MAKE) -C sdk/typescript check
 	$(call suite,typescript)
 
