@@ -9,9 +9,11 @@ import (
 	"time"
 
 	"github.com/hashicorp/go-hclog"
+	"github.com/prometheus/client_golang/prometheus"
 
 	"github.com/concordat-tx/concordat/cluster"
 	"github.com/concordat-tx/concordat/fsm"
+	"github.com/concordat-tx/concordat/node/internal/coordinator"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
 )
@@ -85,8 +87,8 @@ func TestAwaitSuccessor(t *testing.T) {
 	}
 }
 
-// If the client's context ends while the node catches up, Watch returns the context's error, not NOT_READY.
-func TestWatchReturnsContextError(t *testing.T) {
+// openFollower returns a replica whose cluster is not bootstrapped, so it never leads.
+func openFollower(t *testing.T) *cluster.Replica {
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -99,7 +101,35 @@ func TestWatchReturnsContextError(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer r.Close(context.Background())
+	t.Cleanup(func() { _ = r.Close(context.Background()) })
+	return r
+}
+
+// A full inquiry keeps a processor busy for up to 100 ms. So a node must not work on one whose answer nobody would use.
+func TestUselessInquiriesAreNotAnswered(t *testing.T) {
+	s := &Server{Deps: Deps{Replica: openFollower(t), Coordinator: &coordinator.Coordinator{}}}
+	s.inquiries = prometheus.NewCounterVec(prometheus.CounterOpts{Name: "inquiries"}, []string{"answer"})
+	// The branch has no digest, so that even this replica has an answer: MISMATCH.
+	req := &pb.OutcomesRequest{Participant: "seats", Branches: []*pb.BranchRef{{Id: "order-1"}}}
+	if _, err := s.Outcomes(t.Context(), req); err != nil {
+		t.Fatal(err)
+	}
+
+	cancelled, cancel := context.WithCancel(t.Context())
+	cancel()
+	if _, err := s.Outcomes(cancelled, req); !errors.Is(err, context.Canceled) {
+		t.Errorf("after its caller has given up, an inquiry ended with %v", err)
+	}
+
+	req.Finished = true
+	if _, err := s.Outcomes(t.Context(), req); rpc.ReasonOf(err) != rpc.ReasonNotLeader {
+		t.Errorf("at a follower, the question what to forget ended with %v", err)
+	}
+}
+
+// If the client's context ends while the node catches up, Watch returns the context's error, not NOT_READY.
+func TestWatchReturnsContextError(t *testing.T) {
+	r := openFollower(t)
 	short, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 	defer cancel()
 	cancelled, cancel := context.WithCancel(t.Context())

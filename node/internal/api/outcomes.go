@@ -26,6 +26,7 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 	if err := fsm.CheckParticipant("participant", req.GetParticipant()); err != nil {
 		return nil, err
 	}
+
 	// Read the open attempts before the state. If an attempt is no longer open, any record of it is then certain
 	// to be in the state.
 	out, views := &pb.OutcomesResponse{}, make([]twophase.LeaderView, len(req.GetBranches()))
@@ -34,16 +35,30 @@ func (s *Server) Outcomes(ctx context.Context, req *pb.OutcomesRequest) (*pb.Out
 			out.Leader, out.Term, out.Floor, views = true, l.State.Term, rpc.AttemptProto(floor), seen
 		}
 	}
+
 	var clusterID string
 	s.Replica.View(func(m *fsm.Machine) {
 		clusterID, out.Watermark = m.ClusterID(), m.Watermark(req.GetParticipant())
-		for i, b := range req.GetBranches() {
-			out.Outcomes = append(out.Outcomes, twophase.Outcome(m, req, b, out.GetLeader(), views[i]))
-		}
 	})
 	if req.GetClusterId() != "" && req.GetClusterId() != clusterID {
 		return nil, rpc.Errorf(rpc.ReasonWrongCluster, "the branches are of cluster %s, this is %s", req.GetClusterId(), clusterID)
 	}
+	if req.GetFinished() && !out.GetLeader() {
+		return nil, replicated.NotLeader(s.Replica) // nothing may be forgotten without the leader's floor
+	}
+
+	// Each answer may decode a finished record, which for 1,000 large ones takes 100 ms. So the log is applied between
+	// two branches, and the work ends when the participant gives up. Otherwise its retries would pile up on a busy node.
+	for i, b := range req.GetBranches() {
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		s.Replica.View(func(m *fsm.Machine) {
+			out.Watermark = max(out.Watermark, m.Watermark(req.GetParticipant())) // the answer may depend on it
+			out.Outcomes = append(out.Outcomes, twophase.Outcome(m, req, b, out.GetLeader(), views[i]))
+		})
+	}
+
 	known := func(o *pb.BranchOutcome) bool { return o.GetAnswer() != pb.BranchOutcome_ANSWER_UNSPECIFIED }
 	if !out.GetLeader() && len(out.GetOutcomes()) > 0 && !slices.ContainsFunc(out.GetOutcomes(), known) {
 		return nil, replicated.NotLeader(s.Replica) // only the leader can answer

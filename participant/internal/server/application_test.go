@@ -459,3 +459,15 @@ func TestMarkersAreDeleted(t *testing.T) {
 		a.wantMetric(finished+1, "forgotten_total")
 	})
 }
+
+// This is TestForgetWaitsForASlowLeader for application branches.
+func TestMarkersAreDeletedWithASlowLeader(t *testing.T) {
+	runApplications(t, func(a *applications) {
+		a.leader.delay.Store(int64(15 * time.Second))
+		b := branchOf("a", 0)
+		a.markers.put(b, b)
+
+		advance(time.Minute)
+		want(a.fixture, "markers left", len(a.markers.all()), 0)
+	})
+}

@@ -35,7 +35,7 @@ func (s *Server) lostHoldLoop(ctx context.Context, db sqldb.HoldEnder) {
 
 		var ended []string
 		for batch := range slices.Chunk(tags, maxBatch) {
-			resp, err := s.askLeader(ctx, &pb.ApplicationOutcomesRequest{RunningTags: batch})
+			resp, err := s.askLeader(ctx, inquiryTimeout, &pb.ApplicationOutcomesRequest{RunningTags: batch})
 			if err != nil {
 				s.log.Debug("cannot ask about running branches now, trying again later", "error", err)
 				break

@@ -22,6 +22,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc"
 	"github.com/concordat-tx/concordat/rpc/pb"
+	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
 type (
@@ -69,6 +70,7 @@ func (h *hooked) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.
 type fakeNode struct {
 	follower, hanging bool                    // a hanging node blocks until the caller gives up
 	finished          func(resource.Ref) bool // if nil, no branch is finished
+	delay             atomic.Int64            // how long it takes to answer, in nanoseconds
 	down              atomic.Bool             // it fails every call
 	answers           sync.Map                // pb.BranchOutcome_Answer by resource.Ref
 	floor             atomic.Uint64           // see attempt
@@ -93,6 +95,9 @@ func (c fakeCluster) Outcomes(ctx context.Context, node string, req *pb.Outcomes
 		return nil, ctx.Err()
 	case n.down.Load() || req.GetClusterId() != "c1" || req.GetParticipant() != "p":
 		return nil, rpc.Errorf(rpc.ReasonNoLeader, "not now")
+	}
+	if delay := time.Duration(n.delay.Load()); delay > 0 && retry.Sleep(ctx, delay) != nil {
+		return nil, ctx.Err()
 	}
 	if do := n.beforeAnswer.Load(); do != nil && len(req.GetBranches()) > 0 && !req.GetFinished() {
 		(*do)()

@@ -59,6 +59,21 @@ func TestForget(t *testing.T) {
 	})
 }
 
+// A participant that always gave up too early would repeat its most expensive question forever, and keep the leader slow.
+func TestForgetWaitsForASlowLeader(t *testing.T) {
+	run(t, func(f *fixture) {
+		f.leader.floor.Store(math.MaxUint64)
+		f.leader.finished = func(resource.Ref) bool { return true }
+		f.leader.delay.Store(int64(15 * time.Second))
+		f.open()
+		f.mustSettle(f.rollback(nth(1)))
+
+		advance(time.Minute)
+		want(f, "branches left", f.finished(), 0)
+		wantRange(f, "inquiries", f.leader.calls.Load(), 1, 2)
+	})
+}
+
 // Retained branches do not hide later ones, and one round forgets several batches.
 func TestForgetSkipsRetainedBranches(t *testing.T) {
 	run(t, func(f *fixture) {

@@ -13,8 +13,12 @@ import (
 )
 
 const (
-	maxBatch       = 1000 // branches per inquiry or batch of decisions
+	maxBatch = 1000 // branches per inquiry or batch of decisions
+	// inquiryTimeout is for questions about branches that hold locks. It is short, so that a dead node delays them little.
 	inquiryTimeout = 500 * time.Millisecond
+	// forgetInquiryTimeout is for questions about settled branches. They cost the leader most, and nothing waits for them, so
+	// a busy leader gets the time to answer. It must stay below the 30 s that the leader adds to the age of a marker.
+	forgetInquiryTimeout = 20 * time.Second
 	// inquireEvery is the longest interval between checks for due inquiries.
 	inquireEvery = 100 * time.Millisecond
 	// rescanEvery is how often Held is called, to find branches that another process prepared or settled.
@@ -149,12 +153,12 @@ func answerLabel(a pb.BranchOutcome_Answer) string {
 }
 
 // queryNodes completes req to an inquiry about refs, and sends it with askAll.
-func (s *Server) queryNodes(ctx context.Context, req *pb.OutcomesRequest, refs []resource.Ref, handle func(*pb.OutcomesResponse) (done bool)) error {
+func (s *Server) queryNodes(ctx context.Context, timeout time.Duration, req *pb.OutcomesRequest, refs []resource.Ref, handle func(*pb.OutcomesResponse) (done bool)) error {
 	req.ClusterId, req.Participant = s.fence.binding.Load().ClusterID, s.cfg.Name
 	for _, r := range refs {
 		req.Branches = append(req.Branches, r.Proto(s.cfg.Name))
 	}
-	return askAll(ctx, s.cfg.Cluster.Nodes(), inquiryTimeout, func(ctx context.Context, node string) (*pb.OutcomesResponse, error) {
+	return askAll(ctx, s.cfg.Cluster.Nodes(), timeout, func(ctx context.Context, node string) (*pb.OutcomesResponse, error) {
 		return s.cfg.Cluster.Outcomes(ctx, node, req)
 	}, handle)
 }
@@ -163,7 +167,7 @@ func (s *Server) queryNodes(ctx context.Context, req *pb.OutcomesRequest, refs [
 func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref, e epoch) map[resource.Ref]pb.BranchOutcome_Answer {
 	answers := make(map[resource.Ref]pb.BranchOutcome_Answer, len(refs))
 	// The caller sees an error as missing answers.
-	_ = s.queryNodes(ctx, &pb.OutcomesRequest{Epoch: e.number}, refs, func(resp *pb.OutcomesResponse) bool {
+	_ = s.queryNodes(ctx, inquiryTimeout, &pb.OutcomesRequest{Epoch: e.number}, refs, func(resp *pb.OutcomesResponse) bool {
 		for _, o := range resp.GetOutcomes() {
 			ref := resource.RefFrom(o.GetBranch())
 			// A decision is final: another node's WAIT must not replace it.
@@ -179,7 +183,7 @@ func (s *Server) queryOutcomes(ctx context.Context, refs []resource.Ref, e epoch
 // queryFinished returns the leader's floor and the subset of refs that may be forgotten.
 func (s *Server) queryFinished(ctx context.Context, refs []resource.Ref) (floor rpc.Attempt, drop []resource.Ref, err error) {
 	requested := setOf(refs)
-	err = s.queryNodes(ctx, &pb.OutcomesRequest{Finished: true}, refs, func(resp *pb.OutcomesResponse) bool {
+	err = s.queryNodes(ctx, forgetInquiryTimeout, &pb.OutcomesRequest{Finished: true}, refs, func(resp *pb.OutcomesResponse) bool {
 		if !resp.GetLeader() {
 			return false
 		}

@@ -52,7 +52,7 @@ func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase
 		req.Committed = append(req.Committed, m.Name)
 		req.CommittedAges = append(req.CommittedAges, uint32(max(m.Age, 0)/time.Second))
 	}
-	resp, err := s.askLeader(ctx, req)
+	resp, err := s.askLeader(ctx, forgetInquiryTimeout, req)
 	if err != nil {
 		return "", err
 	}

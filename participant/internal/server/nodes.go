@@ -64,7 +64,7 @@ func (s *Server) clusterID(ctx context.Context) (string, error) {
 }
 
 // askLeader sends req to one node, which forwards it to the leader. After a failure, the next call uses the next node.
-func (s *Server) askLeader(ctx context.Context, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
+func (s *Server) askLeader(ctx context.Context, timeout time.Duration, req *pb.ApplicationOutcomesRequest) (*pb.ApplicationOutcomesResponse, error) {
 	reading, done := s.timeouts.identity.Start(ctx, cleanupTimeout)
 	cluster, err := s.clusterID(reading)
 	done()
@@ -72,7 +72,7 @@ func (s *Server) askLeader(ctx context.Context, req *pb.ApplicationOutcomesReque
 		return nil, err
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, inquiryTimeout)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	req.ClusterId, req.Participant, req.Epoch = cluster, s.cfg.Name, s.fence.epoch.now().number
 	nodes, n := s.cfg.Cluster.Nodes(), s.nextNode.Load()

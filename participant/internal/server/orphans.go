@@ -170,7 +170,7 @@ func (s *Server) inquireApplications(ctx context.Context, db sqldb.ApplicationDa
 			req.Prepared = append(req.Prepared, b.Name)
 		}
 	}
-	resp, err := s.askLeader(ctx, req)
+	resp, err := s.askLeader(ctx, inquiryTimeout, req)
 	lost, answers := setOf(resp.GetLost()), map[string]*pb.ApplicationDecision{}
 	for _, d := range resp.GetDecisions() {
 		answers[d.GetBranch()] = d

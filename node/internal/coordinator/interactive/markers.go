@@ -38,6 +38,10 @@ const (
 func (rs *Runs) judgeMarkers(ctx context.Context, participant string, markers []receipt.Branch, ages []uint32) (deletable []string, watermark uint64, err error) {
 	var splits []string
 	for i, b := range markers {
+		if err := ctx.Err(); err != nil { // the agent has given up, and will ask again
+			return nil, 0, err
+		}
+
 		withinRetention := i < len(ages) && time.Duration(ages[i])*time.Second+markerAgeMargin < rs.Retention.RetainedFor()
 		switch replicated.Read(rs.State, func(m *fsm.Machine) markerVerdict {
 			watermark = max(watermark, m.Watermark(participant))
