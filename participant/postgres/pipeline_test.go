@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"net"
 	"strings"
@@ -11,6 +12,7 @@ import (
 
 	"github.com/jackc/pgx/v5/pgconn"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
@@ -295,4 +297,20 @@ func TestDialLimit(t *testing.T) {
 	d.report(nil)
 	may(2*dialPause, true)
 	may(2*dialPause, true)
+}
+
+// A server that is back, but has other data, must not be reported as unreachable.
+func TestDialLimitReportsTheLatestCause(t *testing.T) {
+	var d dialLimit
+	now := time.Now()
+	d.report(&pgconn.ConnectError{})
+	if err := d.check(now); err != nil {
+		t.Fatal(err)
+	}
+
+	d.report(sqlbranch.ErrIncarnation)
+	d.report(context.DeadlineExceeded)
+	if !errors.Is(d.check(now), sqlbranch.ErrIncarnation) {
+		t.Error("a call that may not connect gets another error than that of the last attempt")
+	}
 }

@@ -132,10 +132,15 @@ func (d *dialLimit) check(now time.Time) error {
 	return nil
 }
 
+// report records the result of an attempt. Only a failure to connect starts the limit. While it lasts, other failures
+// replace that error, because the server may be back and have another problem, which the operator must see.
 func (d *dialLimit) report(err error) {
-	if _, refused := errors.AsType[*pgconn.ConnectError](err); err == nil || refused {
-		d.mu.Lock()
-		defer d.mu.Unlock()
+	_, connectFailed := errors.AsType[*pgconn.ConnectError](err)
+	callerGaveUp := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded)
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	if limited := d.err != nil; connectFailed || limited && !callerGaveUp {
 		d.err = err
 	}
 }
