@@ -142,7 +142,7 @@ func (m *manager) lookAt(ctx context.Context, pool *sql.DB, testWrite string) (*
 		found.GetName(), m.options.Name).Scan(&found.Admitted, &found.Epoch, &found.Watermark, &found.WatermarkMs, &found.Stamp, &found.Address, &incarnation, &readOnly)
 	switch {
 	case err != nil:
-		return nil, err
+		return nil, explainMissingRow(err)
 	case incarnation != m.incarnation:
 		return nil, sqlbranch.ErrIncarnation
 	case readOnly:

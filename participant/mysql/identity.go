@@ -17,7 +17,7 @@ import (
 // enroll creates the participant's row if it is missing.
 func (m *manager) enroll(ctx context.Context) error {
 	id, err := m.Identity(ctx)
-	missing := errors.Is(err, sql.ErrNoRows)
+	missing := errors.Is(err, sqlbranch.ErrIncarnation)
 	if missing {
 		var unlock func()
 		if unlock, err = m.checkName(ctx); err == nil {
@@ -87,7 +87,15 @@ func (m *manager) readIdentity(ctx context.Context, db querier, lock string) (re
 	err := db.QueryRowContext(ctx, "SELECT incarnation, cluster_id, generation, term, floor_generation, floor_term, floor_sequence"+
 		" FROM concordat_participant WHERE name = ? "+lock, m.options.Name).
 		Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &b.Term, &b.Floor.Generation, &b.Floor.Term, &b.Floor.Sequence)
-	return id, err
+	return id, explainMissingRow(err)
+}
+
+// explainMissingRow converts the error of a query for the participant's row.
+func explainMissingRow(err error) error {
+	if errors.Is(err, sql.ErrNoRows) {
+		return sqlbranch.ErrIncarnation
+	}
+	return err
 }
 
 // Bind makes a newer binding durable, and lets applications begin branches under it.

@@ -19,7 +19,7 @@ func (m *manager) Poll(ctx context.Context) (result sqldb.PollResult, _ error) {
 		" (SELECT COALESCE(SUM(CRC32(branch) + 1), 0) FROM concordat_marker WHERE participant = ?) FROM concordat_participant WHERE name = ?")
 	err := m.poller.QueryRowContext(ctx, query, m.options.Name, m.options.Name).Scan(&result.Incarnation, &running, &markers)
 	if err != nil {
-		return result, wrap("look for branches", err)
+		return result, wrap("look for branches", explainMissingRow(err))
 	}
 
 	// Some markers stay for days, so only a change counts.

@@ -116,7 +116,7 @@ func (s *store) describeInstance(ctx context.Context, conn *pgx.Conn) (_ *pb.Ins
 	err := conn.QueryRow(ctx, sqlDescribeInstance, s.options.Name).Scan(&i.Name, &i.Admitted, &i.Epoch, &i.Watermark, &i.WatermarkMs, &i.Stamp, &incarnation, &standby, &i.Address)
 	switch {
 	case errors.Is(err, pgx.ErrNoRows):
-		return nil, false, s.errRowDeleted()
+		return nil, false, sqlbranch.ErrIncarnation
 	case err != nil:
 		return nil, false, fmt.Errorf("identify the server: %w", err)
 	case incarnation != s.incarnation:

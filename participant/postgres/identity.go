@@ -33,7 +33,7 @@ func (s *store) readIdentity(ctx context.Context, conn *pgx.Conn, lock string) (
 	var floor []byte
 	err := conn.QueryRow(ctx, sqlIdentity+" "+lock, s.options.Name).Scan(&id.Incarnation, &b.ClusterID, &b.Generation, &b.Term, &floor)
 	if errors.Is(err, pgx.ErrNoRows) {
-		return id, s.errRowDeleted()
+		return id, sqlbranch.ErrIncarnation
 	}
 	if err == nil {
 		b.Floor, err = sqlbranch.DecodeAttempt(floor)

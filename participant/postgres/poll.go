@@ -24,7 +24,7 @@ func (s *store) Poll(ctx context.Context) (result sqldb.PollResult, err error) {
 	err = s.withControl(ctx, func(conn *pgx.Conn) error {
 		err := conn.QueryRow(ctx, sqlPoll, s.options.Name).Scan(&result.Incarnation, &owner.Cluster, &running, &prepared)
 		if errors.Is(err, pgx.ErrNoRows) {
-			return s.errRowDeleted()
+			return sqlbranch.ErrIncarnation
 		}
 		return wrap("look for branches", err)
 	})
@@ -37,8 +37,4 @@ func (s *store) Poll(ctx context.Context) (result sqldb.PollResult, err error) {
 		return whose == sqlbranch.Ours
 	})
 	return result, err
-}
-
-func (s *store) errRowDeleted() error {
-	return errors.New("the row of participant " + s.options.Name + " was deleted from concordat.participant")
 }

@@ -61,9 +61,10 @@ func (t *Target) CheckWatermark(found uint64) error {
 	return nil
 }
 
-// ErrIncarnation is the error of a connection to other data than those that a store has opened.
-var ErrIncarnation = errors.New("the database has another incarnation than when the agent started: it was set up again, or is another one; " +
-	"check the DSN, and restart a separate agent")
+// ErrIncarnation is the error of a connection to other data than those that a store has opened: the participant's row has
+// another incarnation, or is missing. Only opening a store creates that row. The text is short, because
+// an alert quotes only 200 characters.
+var ErrIncarnation = errors.New("the database was set up again or replaced: check the DSN, and restart a separate agent")
 
 // NotAdmitted is the result of a decision that must wait until the cluster has admitted the server.
 var NotAdmitted = resource.Settlement{Message: "the cluster has not admitted this server yet; if that lasts, see 'concordat alerts list'"}
