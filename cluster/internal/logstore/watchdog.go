@@ -23,7 +23,7 @@ type Watchdog struct {
 // Do runs one operation. It calls Fail for any error except "not found".
 func (w *Watchdog) Do(file, operation string, call func() error) error {
 	timer := time.AfterFunc(w.Deadline, func() {
-		w.Fail(fmt.Errorf("%s: %s has not returned for %v: the disk hangs, or is far too slow", file, operation, w.Deadline))
+		w.Fail(fmt.Errorf("%s: %s has not returned for %v: the disk hangs or is far too slow, or this process gets almost no CPU time", file, operation, w.Deadline))
 	})
 	defer timer.Stop()
 	hooked := call
