@@ -166,10 +166,14 @@ func (m *archivedMySQL) dsn(string) string {
 	return m.server.DSN(m.database, m.server.Password(), m.database)
 }
 
-// client returns the command line of one of the server's programs, as root.
+// mysqlClient returns the command line of one of the programs of MariaDB or MySQL, as root.
+func mysqlClient(server *database.Server, mariaDB, mySQL string, args ...string) []string {
+	name := map[string]string{"MariaDB": mariaDB, "MySQL": mySQL}[server.Name]
+	return append([]string{name, "--no-defaults", "--host=127.0.0.1", fmt.Sprint("--port=", server.Port()), "--user=root"}, args...)
+}
+
 func (m *archivedMySQL) client(mariaDB, mySQL string, args ...string) []string {
-	name := map[bool]string{false: mariaDB, true: mySQL}[m.server.IsMySQL()]
-	return append([]string{name, "--no-defaults", "--host=127.0.0.1", fmt.Sprint("--port=", m.server.Port()), "--user=root"}, args...)
+	return mysqlClient(&m.server.Server, mariaDB, mySQL, args...)
 }
 
 // source executes a script.

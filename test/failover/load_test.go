@@ -7,6 +7,8 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/http"
+	"net/http/httptest"
 	"slices"
 	"strconv"
 	"strings"
@@ -145,6 +147,63 @@ func (s *system) startLoad() {
 			}
 		})
 	}
+}
+
+// prepareSlowTransfer returns when two services have prepared the branches of a transfer. Its caller commits only when
+// the returned function is called.
+func (s *system) prepareSlowTransfer() (finish func()) {
+	number := int(s.numbers.Add(1))
+	services := []string{s.startService(s.bank, number, -1), s.startService(s.books, number, 1)}
+	caller := &http.Client{Transport: concordat.Transport(http.DefaultTransport)}
+
+	prepared, proceed, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
+	signal := sync.OnceFunc(func() { close(prepared) })
+	transfer := func(ctx context.Context) error {
+		for _, url := range services {
+			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil) // the URL is valid
+			resp, err := caller.Do(req)
+			if err != nil {
+				return err
+			}
+			if resp.Body.Close(); resp.StatusCode != http.StatusOK {
+				return errors.New(resp.Status)
+			}
+		}
+		signal()
+		<-proceed
+		return nil
+	}
+
+	eventually.NoError(s.t, func() error {
+		go func() {
+			_, err := s.client.Transaction(s.t.Context(), transfer, concordat.WithTimeout(time.Minute))
+			ended <- err
+		}()
+		select {
+		case <-prepared:
+			return nil
+		case err := <-ended:
+			return fmt.Errorf("the slow transfer has ended: %w", err)
+		}
+	})
+	return func() {
+		close(proceed)
+		<-ended // with any outcome
+	}
+}
+
+// startService returns the URL of a service that does one database's part of a transfer, on an account of its own.
+func (s *system) startService(db *sql.DB, number, amount int) string {
+	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Accept}})
+	must(s.t, err)
+	statements := []string{fmt.Sprintf("INSERT INTO ledger VALUES (%d)", number), fmt.Sprintf("INSERT INTO account VALUES (%d, %d)", accounts+number, amount)}
+	server := httptest.NewServer(service.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if err := executeAll(r.Context(), db, statements); err != nil {
+			http.Error(w, err.Error(), http.StatusInternalServerError)
+		}
+	})))
+	s.t.Cleanup(server.Close)
+	return server.URL
 }
 
 // matching returns the requests that have ended and match.

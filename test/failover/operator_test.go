@@ -124,6 +124,18 @@ func (s *system) awaitNoAlert() {
 	}
 }
 
+// awaitQuiet waits until no alert of any kind fires.
+func (s *system) awaitQuiet() {
+	s.t.Helper()
+	eventually.NoError(s.t, func() error {
+		alerts, err := s.Client.ListAlerts(within(s.t))
+		if len(alerts.GetAlerts()) > 0 {
+			return fmt.Errorf("alerts fire: %v", alerts)
+		}
+		return err
+	})
+}
+
 // lostCommit is an entry of the operator's list.
 type lostCommit struct {
 	ID          string    `json:"id"`

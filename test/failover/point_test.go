@@ -8,8 +8,6 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"net/http"
-	"net/http/httptest"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -22,7 +20,6 @@ import (
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/rpc/auth"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	concordat "github.com/concordat-tx/concordat/sdk/go"
 	"github.com/concordat-tx/concordat/test/support/certs"
 	"github.com/concordat-tx/concordat/test/support/cluster"
 	"github.com/concordat-tx/concordat/test/support/dbserver"
@@ -377,13 +374,7 @@ func (m *moments) wantToContinue() {
 	if !m.agree(m.directBooks, m.plain) {
 		m.t.Fatal("the databases differ after new transfers")
 	}
-	eventually.NoError(m.t, func() error {
-		alerts, err := m.Client.ListAlerts(within(m.t))
-		if len(alerts.GetAlerts()) > 0 {
-			return fmt.Errorf("alerts fire: %v", alerts)
-		}
-		return err
-	})
+	m.awaitQuiet()
 }
 
 // point is a restore point.
@@ -437,63 +428,6 @@ func (m *moments) testPoints() {
 		m.loseEverything(p.targets)
 		m.returnTo(p, points[m.setup.points])
 	}
-}
-
-// prepareSlowTransfer returns when two services have prepared the branches of a transfer. Its caller commits only when
-// the returned function is called.
-func (m *moments) prepareSlowTransfer() (finish func()) {
-	number := int(m.numbers.Add(1))
-	services := []string{m.startService(m.bank, number, -1), m.startService(m.books, number, 1)}
-	caller := &http.Client{Transport: concordat.Transport(http.DefaultTransport)}
-
-	prepared, proceed, ended := make(chan struct{}), make(chan struct{}), make(chan error, 1)
-	signal := sync.OnceFunc(func() { close(prepared) })
-	transfer := func(ctx context.Context) error {
-		for _, url := range services {
-			req, _ := http.NewRequestWithContext(ctx, http.MethodPost, url, nil) // the URL is valid
-			resp, err := caller.Do(req)
-			if err != nil {
-				return err
-			}
-			if resp.Body.Close(); resp.StatusCode != http.StatusOK {
-				return errors.New(resp.Status)
-			}
-		}
-		signal()
-		<-proceed
-		return nil
-	}
-
-	eventually.NoError(m.t, func() error {
-		go func() {
-			_, err := m.client.Transaction(m.t.Context(), transfer, concordat.WithTimeout(time.Minute))
-			ended <- err
-		}()
-		select {
-		case <-prepared:
-			return nil
-		case err := <-ended:
-			return fmt.Errorf("the slow transfer has ended: %w", err)
-		}
-	})
-	return func() {
-		close(proceed)
-		<-ended // with any outcome
-	}
-}
-
-// startService returns the URL of a service that does one database's part of a transfer, on an account of its own.
-func (m *moments) startService(db *sql.DB, number, amount int) string {
-	service, err := concordat.NewService(concordat.ServiceConfig{Default: concordat.Route{Incoming: concordat.Accept}})
-	must(m.t, err)
-	statements := []string{fmt.Sprintf("INSERT INTO ledger VALUES (%d)", number), fmt.Sprintf("INSERT INTO account VALUES (%d, %d)", accounts+number, amount)}
-	server := httptest.NewServer(service.Middleware(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if err := executeAll(r.Context(), db, statements); err != nil {
-			http.Error(w, err.Error(), http.StatusInternalServerError)
-		}
-	})))
-	m.t.Cleanup(server.Close)
-	return server.URL
 }
 
 // positionsWithoutPause reads the positions of the two logs one after the other, with whole transfers in between.

@@ -46,6 +46,8 @@ type options struct {
 	agentArgs, serverArgs []string
 	// dsn, if set, replaces the addresses.
 	dsn func(group) string
+	// agentDSN, if set, gives the agents another user than the application.
+	agentDSN func(address string) string
 	// interval is that of the load.
 	interval time.Duration
 }
@@ -73,10 +75,14 @@ func start(t *testing.T, setup setup, agentsInNodes bool, o options) *system {
 	createTables(s, open(t, s.kind(), s.dsn(s.primary())))
 
 	s.agents = []*address{newAddress(t, s.target)}
+	agentDSN := dsnAt(s.agents[0])
+	if o.agentDSN != nil {
+		agentDSN = o.agentDSN(s.agents[0].String())
+	}
 	s.Cluster = cluster.Plan(t, local.Config{
 		Participants: []string{bank, books},
 		Databases: map[string]local.Database{
-			bank:  {Kind: s.kind(), DSN: dsnAt(s.agents[0]), Args: o.agentArgs},
+			bank:  {Kind: s.kind(), DSN: agentDSN, Args: o.agentArgs},
 			books: {Kind: "postgres", DSN: booksDSN},
 		},
 		AgentsInNodes: agentsInNodes,
