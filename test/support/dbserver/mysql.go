@@ -44,13 +44,15 @@ func (m *MariaDB) Create(ctx context.Context) (string, error) {
 	return m.DSN(name, m.Password(), name), err
 }
 
-// Clone starts another server on a copy of the data of m, which must be stopped. options are added to its command line.
+// Clone starts another server on a copy of the data of m, which must be stopped or paused. options are added to its command line.
 func (m *MariaDB) Clone(ctx context.Context, options ...string) (*MariaDB, error) {
 	return m.StartCopy(ctx, options, func(clone *database.MariaDB) error {
 		if err := clone.Run(ctx, "cp", "-Rp", m.Dir(), clone.Dir()); err != nil {
 			return err
 		}
-		return os.RemoveAll(filepath.Join(clone.Dir(), "auto.cnf")) // so that MySQL chooses a new server_uuid
+
+		// MySQL would take the original's server_uuid from the first file. It does not start while the process in the second exists.
+		return errors.Join(os.RemoveAll(filepath.Join(clone.Dir(), "auto.cnf")), os.RemoveAll(filepath.Join(clone.Dir(), "socket.lock")))
 	})
 }
 
