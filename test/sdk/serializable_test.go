@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"database/sql"
 	"errors"
 	"fmt"
 	"net/http"
@@ -299,6 +300,12 @@ func refusesInnoDBReplica(c *C) {
 		c.Must(errors.Join(err, primary.Resume()))
 
 		c.Cleanup(func() { c.Must(replica.Close()) })
+
+		// A user's first login to MySQL needs TLS or RSA, which not every test application has. On the primary, the agent does it.
+		pool := c.Pools.B
+		first, err := sql.Open("mysql", replica.DSN(pool.User, pool.Password, pool.Database))
+		c.Must(err)
+		c.Must(errors.Join(first.PingContext(c.Context()), first.Close()))
 		return replica.Port()
 	})
 }
