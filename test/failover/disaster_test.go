@@ -98,7 +98,7 @@ func startNewCluster(s *system, server *soleServer) {
 
 	// The audit would also find the rows of the undecided transfer.
 	s.wantAllTransfers()
-	s.awaitQuiet()
+	s.awaitNoAlert()
 }
 
 // bank is lost, and is restored from an older dump that has Concordat's tables.
@@ -117,7 +117,7 @@ func restoreWholeDump(s *system, server *soleServer) {
 	s.accept()
 	s.startLoad()
 	s.wantExactly(list)
-	s.awaitQuiet()
+	s.awaitNoAlert()
 }
 
 // The same with a dump of only the application's tables. Nothing lists the finished commits that are lost.
@@ -147,7 +147,7 @@ func restoreDumpWithoutConcordat(s *system, server *soleServer) {
 		}
 		return len(ids) == 0
 	})
-	s.awaitQuiet()
+	s.awaitNoAlert()
 }
 
 // restoreOlderDump takes a dump under load, and commits more transfers. It loses the server while decisions are

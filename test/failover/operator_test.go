@@ -117,15 +117,15 @@ func (s *system) awaitAlert(name string) (alert *pb.Alert) {
 	return alert
 }
 
-func (s *system) awaitNoAlert() {
+func (s *system) awaitNoFailoverAlert() {
 	s.t.Helper()
 	for _, name := range []string{lostCommits, ambiguousPrimary} {
 		eventually.True(s.t, "there is no alert "+name, func() bool { return s.alert(name) == nil })
 	}
 }
 
-// awaitQuiet waits until no alert of any kind fires.
-func (s *system) awaitQuiet() {
+// awaitNoAlert waits until no alert of any kind fires.
+func (s *system) awaitNoAlert() {
 	s.t.Helper()
 	eventually.NoError(s.t, func() error {
 		alerts, err := s.Client.ListAlerts(within(s.t))
@@ -171,7 +171,7 @@ func (s *system) wantAllTransfers() {
 	if list := s.listLostCommits(); len(list) > 0 {
 		s.t.Errorf("the cluster calls these lost: %v", list)
 	}
-	s.awaitNoAlert()
+	s.awaitNoFailoverAlert()
 }
 
 // wantLoss ends a test: the cluster names the lost commits, and continues only when the operator has accepted them.
@@ -317,5 +317,5 @@ func (s *system) wantExactly(list []lostCommit) {
 	if list := s.listLostCommits(); len(list) > 0 {
 		s.t.Errorf("these stay after the acknowledgement: %v", list)
 	}
-	s.awaitNoAlert()
+	s.awaitNoFailoverAlert()
 }

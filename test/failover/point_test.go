@@ -374,7 +374,7 @@ func (m *moments) wantToContinue() {
 	if !m.agree(m.directBooks, m.plain) {
 		m.t.Fatal("the databases differ after new transfers")
 	}
-	m.awaitQuiet()
+	m.awaitNoAlert()
 }
 
 // point is a restore point.
