@@ -26,8 +26,9 @@ import (
 const (
 	// Pre-vote requests are retried with backoff, because other nodes may notice the loss slightly later.
 	minPreVoteDelay, maxPreVoteDelay = 2 * time.Millisecond, 20 * time.Millisecond
-	// staggerDelay separates the campaigns of successive nodes, ordered by id.
-	staggerDelay = 20 * time.Millisecond
+	// staggerDelay separates the campaigns of successive nodes, ordered by id. It must outlast the backoff of a
+	// node whose pre-vote has just been refused.
+	staggerDelay = 2 * maxPreVoteDelay
 	// lostPeerQueue is the capacity of Replica.lost.
 	lostPeerQueue = 4
 )
@@ -62,7 +63,7 @@ func (r *Replica) replaceLeader(id string) bool {
 	return true
 }
 
-// elect makes Raft forget the lost leader, and campaigns if a majority agrees within one election timeout.
+// elect makes Raft forget the lost leader, and campaigns if a majority agrees.
 func (r *Replica) elect(lost lostLeader) {
 	others := slices.DeleteFunc(r.voters(), func(m Member) bool { return m.memberID() == lost.leader })
 	rank := slices.IndexFunc(others, func(m Member) bool { return m.ID == r.cfg.NodeID })
@@ -73,21 +74,37 @@ func (r *Replica) elect(lost lostLeader) {
 	if rank < 0 {
 		return // a learner never campaigns
 	}
-	// Stagger the nodes, because simultaneous candidates would split the vote.
-	r.sleep(time.Duration(rank) * staggerDelay)
-	start := time.Now()
-	for range retry.Tries(r.alive, minPreVoteDelay, maxPreVoteDelay) {
-		if time.Since(start) >= r.cfg.Election || !r.isCurrent(lost) {
-			return
-		}
-		if r.wouldElect(lost) && r.isCurrent(lost) { // another election may have started meanwhile
-			r.cfg.Logger.Info("won the pre-vote; starting an election", "node", r.cfg.NodeID, "term", lost.term+1)
-			if err := r.trans.Campaign(lost.term + 1); err != nil {
-				r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
-			}
+	if !r.awaitPreVote(lost) {
+		return
+	}
+
+	// Simultaneous candidates would split the vote, so the nodes take turns. They notice the loss at different times,
+	// but no pre-vote succeeds until a majority has noticed it. That gives the turns a common starting point.
+	if rank > 0 {
+		r.sleep(time.Duration(rank) * staggerDelay)
+		if !r.awaitPreVote(lost) {
 			return
 		}
 	}
+
+	r.cfg.Logger.Info("won the pre-vote; starting an election", "node", r.cfg.NodeID, "term", lost.term+1)
+	if err := r.trans.Campaign(lost.term + 1); err != nil {
+		r.cfg.Logger.Debug("cannot start an election", "term", lost.term+1, "error", err)
+	}
+}
+
+// awaitPreVote reports whether this node wins a pre-vote within one election timeout, and before another election starts.
+func (r *Replica) awaitPreVote(lost lostLeader) bool {
+	start := time.Now()
+	for range retry.Tries(r.alive, minPreVoteDelay, maxPreVoteDelay) {
+		if time.Since(start) >= r.cfg.Election || !r.isCurrent(lost) {
+			return false
+		}
+		if r.wouldElect(lost) {
+			return r.isCurrent(lost)
+		}
+	}
+	return false
 }
 
 // isGone reports whether the leader's address refuses connections. A timeout may be only a partition.

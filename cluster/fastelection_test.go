@@ -31,6 +31,43 @@ func TestKilledLeaderIsReplacedImmediately(t *testing.T) {
 	}
 }
 
+// However late one follower notices the loss of the leader, the first election succeeds.
+func TestLateFollowerDoesNotSplitTheVote(t *testing.T) {
+	type slowProbe struct {
+		link
+		delay time.Duration
+	}
+
+	withNodes(t, 3, func(t *testing.T, c *testCluster) {
+		var slow atomic.Pointer[slowProbe]
+		c.form(func(cfg *Config) {
+			dial, from := cfg.Dial, cfg.RaftAddress()
+			cfg.Dial = func(ctx context.Context, to string) (net.Conn, error) {
+				if probe := slow.Load(); probe != nil && probe.link == (link{from, to}) {
+					<-time.After(probe.delay)
+				}
+				return dial(ctx, to)
+			}
+		})
+
+		for rank := range 2 {
+			for delay := time.Duration(0); delay <= 50*time.Millisecond; delay += latency {
+				leader := c.leader()
+				late, term := c.others(leader)[rank], leader.term()
+				slow.Store(&slowProbe{link{late.address, leader.address}, delay})
+				c.kill(leader)
+				if elections := c.leader().term() - term; elections != 1 {
+					t.Errorf("%d elections with follower %d late by %v", elections, rank, delay)
+				}
+
+				slow.Store(nil)
+				c.start(leader)
+				c.replicate("after") // with equal logs, either follower can win
+			}
+		}
+	})
+}
+
 // The next leader knows when the previous one fell silent, to within the interval of an idle leader's messages.
 func TestPreviousHeard(t *testing.T) {
 	for name, fail := range map[string]func(*testCluster, *testNode){
