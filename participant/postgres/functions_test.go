@@ -134,7 +134,7 @@ func refusals(b *fixture, role string) []refusal {
 		{"REVOKE " + role + " FROM " + b.name, "GRANT " + role + " TO " + b.name, "YC002", "GRANT"},
 		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "a copy"},
 		{"UPDATE concordat.participant SET instance = instance || 'x'", "UPDATE concordat.participant SET instance = left(instance, -1)", "40001", "not admitted"},
-		{sqlClose + "concordat.instance()", sqlClose + "NULL::text", "YC002", "no new branches"},
+		{"SELECT setval('concordat.closed_instance', concordat.instance_key())", "ALTER SEQUENCE concordat.closed_instance RESTART", "YC002", "no new branches"},
 		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not admitted"},
 	}
 }
@@ -166,8 +166,6 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 		do(t, admin, c.undo)
 	}
 }
-
-const sqlClose = "CREATE OR REPLACE FUNCTION concordat.closed_instance() RETURNS text IMMUTABLE LANGUAGE sql RETURN "
 
 const sqlAllowCommit = "CALL concordat.allow_one_phase_commit()"
 

@@ -36,8 +36,8 @@ const (
 	|| '/' || to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYYMMDD"T"HH24MISS.US')`
 	// sqlReadCommitted reports whether each statement of the transaction sees all earlier commits.
 	sqlReadCommitted = `pg_catalog.starts_with(pg_catalog.current_setting('transaction_isolation'), 'read ')`
-	// sqlClosed reports whether the admitted instance in a row of concordat.participant is closed.
-	sqlClosed = `((concordat.closed_instance()` + sqlEquals + `instance) IS TRUE)`
+	// sqlClosed reports whether this instance is closed.
+	sqlClosed = `concordat.is_closed()`
 	// sqlNoWait skips the WAL sync for the current transaction, which may be a batch's implicit one.
 	sqlNoWait      = `SELECT set_config('synchronous_commit', 'off', true)`
 	sqlLockTimeout = `SELECT set_config('lock_timeout', $1, true)`

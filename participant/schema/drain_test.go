@@ -340,7 +340,7 @@ func TestDrainKeepsAReplacedServerClosed(t *testing.T) {
 		}
 
 		// A copy has the name of the closed server.
-		d.do(d.root, either(d, "CREATE OR REPLACE FUNCTION $.closed_instance() RETURNS text IMMUTABLE LANGUAGE sql RETURN 'original'", "UPDATE $.owner SET closed = 'original'"))
+		d.do(d.root, either(d, "SELECT setval('$.closed_instance', $.instance_key() + 1)", "UPDATE $.owner SET closed = 'original'"))
 		d.commit(a, d.prepare())
 	})
 }
@@ -362,6 +362,18 @@ func TestOldSnapshotDoesNotHideThatTheServerIsClosed(t *testing.T) {
 		d.do(d.app, "ROLLBACK")
 		must(d, d.setup())
 	}
+}
+
+// Amazon RDS cancels a blue/green switchover after any DDL on blue.
+func TestClosingRunsNoDDL(t *testing.T) {
+	d := newPostgres(t)
+	d.setUpAndServe()
+	d.do(d.root, "CREATE FUNCTION refuse() RETURNS event_trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'DDL: %', tg_tag; END $$",
+		"CREATE EVENT TRIGGER refuse ON ddl_command_start EXECUTE FUNCTION refuse()")
+
+	must(d, d.drain(d.Context(), schema.Drain{KeepClosed: true}))
+	d.mentions(d.setup(), "DDL: ") // a setup that fails reopens nothing
+	d.prepareFails("YC002", "drain --keep-closed")
 }
 
 func TestDrainIgnoresTheServersLimitOnRows(t *testing.T) {

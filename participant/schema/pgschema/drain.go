@@ -26,23 +26,13 @@ const (
 
 func (a *admin) ReadInstance(ctx context.Context) (i schema.Instance, err error) {
 	err = a.conn.QueryRow(ctx, `SELECT current_database(), EXISTS (SELECT FROM concordat.participant WHERE instance = concordat.instance()),
-	concordat.closed_instance() IS NOT DISTINCT FROM concordat.instance()`).Scan(&i.Database, &i.Admitted, &i.Closed)
+	concordat.is_closed()`).Scan(&i.Database, &i.Admitted, &i.Closed)
 	return i, err
 }
 
 func (a *admin) CloseInstance(ctx context.Context) error {
-	_, err := a.conn.Exec(ctx, sqlSetClosedInstance("concordat.instance()"))
+	_, err := a.conn.Exec(ctx, "SELECT setval('concordat.closed_instance', concordat.instance_key())")
 	return err
-}
-
-// sqlSetClosedInstance returns a statement that makes concordat.closed_instance() return the value of an expression.
-// It leaves a function alone that does so already, because every session would have to plan its routines again.
-func sqlSetClosedInstance(expression string) string {
-	return `DO $$ BEGIN
-	IF concordat.closed_instance() IS DISTINCT FROM ` + expression + ` THEN
-		EXECUTE format('CREATE OR REPLACE FUNCTION concordat.closed_instance() RETURNS text IMMUTABLE LANGUAGE sql RETURN %L::text', ` + expression + `);
-	END IF;
-END $$`
 }
 
 // drainLock implements schema.DrainLock. A second session requests the lock, because that request blocks. It does so in a

@@ -108,6 +108,7 @@ func (a *admin) obstacles(ctx context.Context) ([]string, error) {
 const sqlDrop = `DO $$ BEGIN
 	EXECUTE (SELECT coalesce('DROP ROUTINE ' || string_agg(oid::regprocedure::text, ', '), '') FROM pg_proc WHERE pronamespace = 'concordat'::regnamespace);
 	DROP TABLE concordat.migration, concordat.participant, concordat.entry, concordat.overlay, concordat.marker, concordat.setting;
+	DROP SEQUENCE concordat.closed_instance;
 	DROP SCHEMA concordat;
 END $$`
 
@@ -118,7 +119,7 @@ func (a *admin) Drop(ctx context.Context) (obstacles []string, err error) {
 	}
 
 	err = pgx.BeginFunc(ctx, a.conn, func(tx pgx.Tx) (err error) {
-		// A branch whose snapshot is older than CloseInstance can still prepare. But it must write to one of these tables.
+		// A branch that was checked before CloseInstance can still prepare. But it must write to one of these tables.
 		if _, err := tx.Exec(ctx, "SET LOCAL lock_timeout = '500ms'; LOCK concordat.migration, concordat.marker, concordat.entry, concordat.setting"); err != nil {
 			return err
 		}

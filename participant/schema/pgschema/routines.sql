@@ -154,6 +154,18 @@ RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LA
 		|| '/' || to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYYMMDD"T"HH24MISS.US')
 $$;
 
+-- A 48-bit hash of this instance's name, which fits in a sequence.
+CREATE OR REPLACE FUNCTION concordat.instance_key()
+RETURNS bigint IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
+	SELECT concordat.lock_key(concordat.instance()) & x'ffffffffffff'::bigint
+$$;
+
+-- Whether a drain or a removal has closed this instance. The function behind the view pg_sequences saves a table scan.
+CREATE OR REPLACE FUNCTION concordat.is_closed()
+RETURNS boolean LANGUAGE sql AS $$
+	SELECT (pg_catalog.pg_sequence_last_value('concordat.closed_instance') OPERATOR(pg_catalog.=) concordat.instance_key()) IS TRUE
+$$;
+
 -- The privilege that SET ROLE needs. Since PostgreSQL 16, a member of a role may lack it.
 CREATE OR REPLACE FUNCTION concordat.set_role_privilege()
 RETURNS text IMMUTABLE SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
@@ -191,7 +203,7 @@ BEGIN
 			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
 	END IF;
 
-	IF concordat.closed_instance() = concordat.instance() THEN
+	IF concordat.is_closed() THEN
 		RAISE 'concordat: participant % takes no new branches on this server, which ''concordat database remove'' or ''concordat database drain --keep-closed'' has closed. If another server has replaced it, connect to that one. Otherwise ''concordat database setup'' reopens it',
 			chosen.name USING ERRCODE = 'YC002';
 	END IF;
@@ -464,7 +476,7 @@ BEGIN
 		-- The receipt has the present epoch (A1), and the cluster has admitted this server (F2).
 		AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance()
 		-- No removal or drain has closed this server.
-		AND instance IS DISTINCT FROM concordat.closed_instance()
+		AND NOT concordat.is_closed()
 		-- The agent can settle a branch of this role (A1).
 		AND pg_has_role(agent_role, coalesce(nullif(current_setting('role'), 'none')::name, session_user), concordat.set_role_privilege())
 		-- The application has not ended the transaction.

@@ -125,6 +125,7 @@ func (a *admin) Plan(ctx context.Context, options schema.Options) (*schema.Plan,
 			return nil, err
 		}
 	}
+	p.Add("SELECT setval('concordat.closed_instance', 0, false)") // reopens the server; last, because a rollback would not undo it
 	p.Add("COMMIT")
 
 	for _, statement := range p.Statements {
@@ -280,7 +281,7 @@ func (p *planner) planSchema(ctx context.Context) error {
 	p.Add("GRANT USAGE ON SCHEMA concordat TO %s", p.agent)
 	p.Add("GRANT SELECT ON concordat.migration TO %s", p.agent)
 	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
-	p.Add("%s", sqlSetClosedInstance("NULL::text"))
+	p.Add("GRANT SELECT ON SEQUENCE concordat.closed_instance TO %s", p.agent)
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
 		p.Add("INSERT INTO concordat.participant (name, incarnation) VALUES ('%s', '%s') ON CONFLICT DO NOTHING", name, rand.Text())
 	}

@@ -70,8 +70,8 @@ CREATE TABLE concordat.setting (
 -- IMMUTABLE, so the answer is a constant in the plans of begin_branch, and no branch has to read an empty table.
 CREATE FUNCTION concordat.lists_settings() RETURNS boolean IMMUTABLE LANGUAGE sql RETURN false;
 
--- The instance that takes no new branches, because the schema is being removed or the server has been replaced. Commands
--- replace this function. It is no column, because a branch could read a row from a snapshot that is older than the command.
-CREATE FUNCTION concordat.closed_instance() RETURNS text IMMUTABLE LANGUAGE sql RETURN NULL::text;
+-- The instance_key() of the instance that takes no new branches, because the schema is being removed or the server has been
+-- replaced. It is a sequence because that is read without a snapshot, and set without DDL (M4).
+CREATE SEQUENCE concordat.closed_instance MINVALUE 0;
 
 INSERT INTO concordat.migration (version, oldest_agent) VALUES (1, 1);
