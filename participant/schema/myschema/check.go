@@ -111,7 +111,7 @@ func (s Server) CheckSettings(v map[string]string) (f sqlbranch.Findings) {
 	}
 
 	f.Check(!isOn(v["wsrep_on"]), broken, "wsrep_on", "no Galera", "a Galera node, where XA is not allowed", "use a server without Galera")
-	f.Check(!isOn(v["read_only"]) && !isOn(v["super_read_only"]), broken, "read_only", "writable",
+	f.Check(!isOn(v["read_only"]) && !isOn(v["super_read_only"]) && !isOn(v["innodb_read_only"]), broken, "read_only", "writable",
 		"the server is read-only (a replica?)", "use the DSN of the primary")
 	f.Check(flush == "1", broken, "innodb_flush_log_at_trx_commit", "1",
 		flush+": a machine crash may lose prepared branches", "SET GLOBAL innodb_flush_log_at_trx_commit = 1")

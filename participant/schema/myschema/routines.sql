@@ -322,7 +322,7 @@ check_branch: BEGIN
   -- After a restart or failover, the cluster admits the server by itself within seconds, so a retry can help. Libraries
   -- take error 1020 for a conflict. But the cluster turns to no replica, nor to a copy under another name.
   IF NOT (@concordat_admitted <=> @concordat_instance) THEN
-    IF CONCAT(@@read_only) NOT IN ('0', 'OFF') OR LEFT(@concordat_admitted, 9) <> LEFT(@concordat_instance, 9) THEN
+    IF CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only OR LEFT(@concordat_admitted, 9) <> LEFT(@concordat_instance, 9) THEN
       SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = 'concordat: a read-only replica or a copy cannot prepare a branch: connect to the primary';
     END IF;
     SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1020,
@@ -369,7 +369,7 @@ BEGIN
     -- The admission is read first, so that a promotion between the steps does no harm.
     START TRANSACTION READ ONLY;
     SELECT COUNT(*) INTO admitted FROM concordat_owner
-      WHERE instance = @concordat_instance AND CONCAT(@@read_only) IN ('0', 'OFF')
+      WHERE instance = @concordat_instance AND CONCAT(@@read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only
         AND SUBSTRING_INDEX(owner, '.', 3) = SUBSTRING_INDEX(branch_owner, '.', 3)
         AND LPAD(SUBSTRING_INDEX(owner, '.', -1), 7, '0') >= LPAD(SUBSTRING_INDEX(branch_owner, '.', -1), 7, '0') LIMIT 1;
     SELECT COUNT(*) INTO written FROM concordat_marker WHERE branch = name LIMIT 1;
@@ -399,7 +399,7 @@ BEGIN
     CALL concordat_find_instance(application);
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SELECT GROUP_CONCAT(participant ORDER BY participant SEPARATOR '+') INTO participants FROM concordat_owner
-      WHERE instance = @concordat_instance OR CONCAT(@@read_only) IN ('0', 'OFF') LIMIT 1;
+      WHERE instance = @concordat_instance OR (CONCAT(@@read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only) LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
   END IF;
   SELECT COALESCE(participants, '') AS participants LIMIT 1;

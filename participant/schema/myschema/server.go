@@ -163,5 +163,6 @@ func pairs(ctx context.Context, db Querier, query string) (map[string]string, er
 	return found, each(ctx, db, query, []any{&key, &value}, func() { found[key] = value })
 }
 
-// ReadOnly is an expression that reports whether the server is read-only. Newer releases of MariaDB show that setting as a word.
-const ReadOnly = "CONCAT(@@read_only) NOT IN ('0', 'OFF')"
+// ReadOnly is an expression that reports whether the server is read-only. Newer releases of MariaDB show read_only as a word.
+// An Amazon Aurora reader sets only innodb_read_only.
+const ReadOnly = "(CONCAT(@@read_only) NOT IN ('0', 'OFF') OR @@innodb_read_only)"
