@@ -134,9 +134,10 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 }
 
 // sqlRoles returns the statements that roles lack for application branches: first those for the roles of the prepared
-// branches $1, then for all login roles that may write to a table. The last column has the login roles granted to the agent.
+// branches $1, then for all login roles that may write to a table, except administrators. The last column has the login
+// roles granted to the agent.
 const sqlRoles = `WITH missing AS (
-	SELECT r.oid, rolcanlogin AND NOT rolsuper AND has_database_privilege(r.oid, current_database(), 'CONNECT') AS candidate, statement
+	SELECT r.oid, rolcanlogin AND NOT rolsuper AND NOT rolcreaterole AND has_database_privilege(r.oid, current_database(), 'CONNECT') AS candidate, statement
 	FROM pg_catalog.pg_roles r, LATERAL (VALUES
 		(pg_has_role(current_user, r.oid, concordat.set_role_privilege()), format('GRANT %I TO %I', rolname, current_user)),
 		(has_schema_privilege(r.oid, 'concordat', 'USAGE'), format('GRANT USAGE ON SCHEMA concordat TO %I', rolname)),

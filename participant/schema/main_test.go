@@ -261,9 +261,11 @@ func beginBranch(version int) string {
 }
 
 // begin sends what a library for schema version 1 sends, and inserts a row. The function that it returns prepares the branch.
-func (d *database) begin() (prepare func() (receipt.Branch, error)) {
+func (d *database) begin() (prepare func() (receipt.Branch, error)) { return d.beginAs(d.name) }
+
+func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error)) {
 	const insert = "INSERT INTO item VALUES (1)"
-	session := d.connect(d.name)
+	session := d.connect(user)
 	var branch receipt.Branch
 	var steps []string
 	var err error

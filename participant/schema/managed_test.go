@@ -4,16 +4,24 @@ package schema_test
 
 import (
 	"context"
+	"fmt"
 	"net"
+	"os"
 	"strings"
 	"sync/atomic"
 	"testing"
 
 	driver "github.com/go-sql-driver/mysql"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/mysql"
+	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // After a failover of Aurora, the writer's address may lead to a reader, which has innodb_read_only but not read_only.
@@ -53,4 +61,97 @@ func TestAuroraReaderIsNotAPrimary(t *testing.T) {
 	branch, err := d.receipt(session, beginBranch(1))
 	must(d, err)
 	d.mentions(d.try(session, "XA START "+xid(branch), "CALL $.mark_branch(true)"), "YC002", "a read-only replica")
+}
+
+// newManagedPostgres returns a database on a server of its own. Its administrator, customer, is not a superuser.
+func newManagedPostgres(t *testing.T) *database {
+	shared := pgServer // in which a superuser has created the owner role
+	own, err := dbserver.StartPostgres(nil)
+	must(t, err)
+	pgServer = own
+	t.Cleanup(func() {
+		pgServer = shared
+		must(t, own.Close())
+	})
+
+	d := newPostgres(t)
+	d.do(d.root, "CREATE ROLE customer LOGIN CREATEROLE CREATEDB PASSWORD '"+own.Password()+"'", "GRANT $DB TO customer WITH ADMIN OPTION")
+	d.adminUser, d.options.AgentUser = "customer", schema.DefaultAgentUser
+	return d
+}
+
+func TestAdviceWithoutASuperuser(t *testing.T) {
+	d := newManagedPostgres(t)
+	login := " LOGIN PASSWORD '" + pgServer.Password() + "'"
+	d.do(d.root, `CREATE ROLE "agent@project.iam"`+login, "CREATE ROLE colleague CREATEROLE"+login)
+	d.options.AgentUser = "agent@project.iam"
+
+	// Before version 16, CREATEROLE can become any role but a superuser, so no membership is missing.
+	secondAdministrator := "admin"
+	if d.text(d.root, "SELECT current_setting('server_version_num')::int >= 160000") == "true" {
+		secondAdministrator = "colleague"
+		_, grant, _ := strings.Cut(fmt.Sprint(d.setup()), "run: ")
+		d.do(d.root, grant)
+	}
+	a := d.setUpAndServe()
+	d.commit(a, d.prepare())
+	d.mentions(d.finding(a, "application roles"), "FINE") // although customer may write
+
+	d.adminUser = secondAdministrator
+	d.mentions(d.drain(d.Context(), schema.Drain{}), "use the DSN of customer.")
+	d.adminUser = "customer"
+	must(d, d.drain(d.Context(), schema.Drain{}))
+}
+
+func TestFailedLoginOfAnIAMUserIsExplained(t *testing.T) {
+	onBoth(t, func(d *database) {
+		_, err := either(d, pgschema.Connect, myschema.Connect)(d.Context(), d.dsn("agent@project.iam"), d.source)
+		d.mentions(err, "the token has expired")
+	})
+}
+
+// rotateUser runs the statements of the administrator's page for the new user $DB_clone.
+func (d *database) rotateUser() {
+	page, err := os.ReadFile("../../docs/operate/databases.md")
+	must(d, err)
+	_, section, _ := strings.Cut(string(page), "## Rotating users")
+	block, _, _ := strings.Cut(strings.Split(section, "```sql")[either(d, 1, 2)], "```")
+	d.runClient(strings.NewReplacer("bank_app", d.name, "bank", d.name, "concordat_agent", d.options.AgentUser, "…", pgServer.Password()).Replace(block))
+}
+
+func TestRotatingUserInPostgres(t *testing.T) {
+	d := newManagedPostgres(t)
+	a, clone := d.setUpAndServe(), d.name+"_clone"
+	d.do(d.root, "CREATE ROLE unprepared LOGIN PASSWORD '"+pgServer.Password()+"' IN ROLE $DB")
+	_, err := d.beginAs("unprepared")()
+	d.mentions(err, "YC002", "SET role", "docs/operate/databases.md#rotating-users")
+
+	d.rotateUser()
+	d.do(d.connect(clone), "BEGIN", "CALL $.begin_branch('t:12345678', 1000, 1000, false, NULL, 1); SET LOCAL idle_in_transaction_session_timeout = 0")
+	eventually.True(d, "the agent ends the user's expired branch", func() bool {
+		ended, err := a.(sqldb.SessionEnder).EndExpired(d.Context())
+		must(d, err)
+		return len(ended) > 0
+	})
+
+	branch, err := d.beginAs(clone)()
+	must(d, err)
+	d.do(d.root, "DROP ROLE $DB_clone") // its lease ends
+	d.commit(a, branch)
+	d.wantItems(1)
+}
+
+func TestRotatingUserInMySQL(t *testing.T) {
+	d := newMySQL(t)
+	a, clone := d.setUpAndServe(), d.name+"_clone"
+	d.do(d.root, "CREATE USER $DB_clone IDENTIFIED BY '"+myServer.Password()+"'", "GRANT ALL ON $DB.* TO $DB_clone")
+	_, err := d.beginAs(clone)()
+	d.mentions(err, "1370")
+
+	d.rotateUser()
+	branch, err := d.beginAs(clone)()
+	must(d, err)
+	d.do(d.root, "DROP USER $DB_clone")
+	d.commit(a, branch)
+	d.wantItems(1)
 }

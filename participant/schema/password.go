@@ -14,6 +14,24 @@ var (
 	plainPath = regexp.MustCompile(`^/[\w./:-]*$`)
 )
 
+// refusals explains the servers' error codes for a failed login, without quoting any name.
+var refusals = map[string]string{
+	"28P01": wrongPassword,
+	"28000": "the user is unknown, its token is invalid, or pg_hba.conf rejects it",
+	"3D000": noDatabase,
+	"42501": noAccess,
+	"1044":  noAccess,
+	"1045":  wrongPassword,
+	"1049":  noDatabase,
+	"1698":  wrongPassword,
+}
+
+const (
+	wrongPassword = "the user or password is wrong, or the token has expired"
+	noDatabase    = "the database does not exist"
+	noAccess      = "the user may not connect to the database"
+)
+
 // HidePassword returns err, the error of a first connection, unless it may show a password. code is the server's error
 // code, or empty. hosts are the DSN's hosts or socket paths, and names its user and database.
 //
@@ -33,6 +51,9 @@ func HidePassword(err error, code string, hosts []string, names ...string) error
 	what := "the server cannot be reached, or TLS has failed"
 	if code != "" {
 		what = "the server refuses the connection with error " + code
+	}
+	if reason, ok := refusals[code]; ok {
+		what += ": " + reason
 	}
 	hidden := fmt.Errorf("%s. The message is not shown: the DSN's host, user or database has unusual characters, "+
 		"and so may contain the password. Check the separators in the DSN", what)

@@ -15,7 +15,6 @@ import (
 
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/pb"
-	"github.com/concordat-tx/concordat/test/support/dbserver"
 )
 
 // catalog is a query for the schemas, users and grants that setup may create. PostgreSQL's owner role serves all tests.
@@ -211,20 +210,8 @@ func TestWithheldFunctionsAreNamed(t *testing.T) {
 	d.commit(d.setUpAndServe(), d.prepare())
 }
 
-// A managed service gives its customer a role with CREATEROLE and CREATEDB, and no superuser.
 func TestAdministratorWhoIsNoSuperuser(t *testing.T) {
-	shared := pgServer // in which a superuser has created the owner role
-	own, err := dbserver.StartPostgres(nil)
-	must(t, err)
-	pgServer = own
-	t.Cleanup(func() {
-		pgServer = shared
-		must(t, own.Close())
-	})
-
-	d := newPostgres(t)
-	d.do(d.root, "CREATE ROLE customer LOGIN CREATEROLE CREATEDB PASSWORD '"+own.Password()+"'", "GRANT $DB TO customer WITH ADMIN OPTION")
-	d.adminUser, d.options.AgentUser = "customer", schema.DefaultAgentUser
+	d := newManagedPostgres(t)
 	a := d.setUpAndServe()
 	must(d, d.setup())
 	d.commit(a, d.prepare())

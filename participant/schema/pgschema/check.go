@@ -67,10 +67,7 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 		return installed, err
 	}
 	if len(weaker) > 0 {
-		return installed, fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
-			"If that comes from a grant (CREATE, TRIGGER, or the role %s), revoke it. "+
-			"Otherwise run 'concordat database remove' with the owner's DSN, and then %s with an administrator's",
-			strings.Join(weaker, ", "), user, ownerRole, schema.SetupCommand)
+		return installed, explainWeakerOwners(ctx, conn, weaker, user)
 	}
 
 	err = conn.QueryRow(ctx, `SELECT coalesce(max(version), 0), coalesce(max(oldest_agent), 0) FROM concordat.migration`, pgx.QueryExecModeExec).
@@ -87,6 +84,26 @@ func readInstalled(ctx context.Context, conn *pgx.Conn) (installed schema.Instal
 		err = fmt.Errorf("the database has a schema concordat that %s has not created: rename or drop it, and run that command", schema.SetupCommand)
 	}
 	return installed, err
+}
+
+// explainWeakerOwners returns the error for a result of sqlWeakerOwners. On a server without a superuser, the schema may
+// be intact, and only belong to another administrator.
+func explainWeakerOwners(ctx context.Context, conn *pgx.Conn, weaker []string, user string) error {
+	var administrators []string
+	err := conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles
+WHERE rolname = ANY ($1) AND rolcanlogin AND rolcreaterole AND pg_has_role(oid, to_regrole('`+ownerRole+`'), 'MEMBER') ORDER BY 1)`, weaker).Scan(&administrators)
+	if err != nil {
+		return err
+	}
+
+	if len(administrators) > 0 {
+		return fmt.Errorf("the administrator %[1]s controls the schema concordat, and is not a member of %[2]s, so %[2]s must not run its code: use the DSN of %[1]s. "+
+			"If %[2]s is the agent's role, repeat %[3]s with that DSN and --agent-user %[2]s", administrators[0], user, schema.SetupCommand)
+	}
+	return fmt.Errorf("the schema concordat has the wrong owner: %s can change its objects, and could so run code as %s. "+
+		"If that comes from a grant (CREATE, TRIGGER, or the role %s), revoke it. "+
+		"Otherwise run 'concordat database remove' with the owner's DSN, and then %s with an administrator's",
+		strings.Join(weaker, ", "), user, ownerRole, schema.SetupCommand)
 }
 
 // Verify returns an error unless an agent of this release can use the schema safely.

@@ -159,7 +159,12 @@ func (p *planner) readRoles(ctx context.Context) (err error) {
 func (p *planner) planAgent(ctx context.Context) error {
 	holder := p.agent.name // of the privilege to connect
 	if p.agent.exists {
-		p.Require(p.agent.trustsAdmin, "the agent would refuse a schema that %s controls, because that role is no member of %s: use a superuser's DSN", p.self, p.agent)
+		remedy := "Use a superuser's DSN"
+		if p.self.createsRoles && !p.agent.superuser {
+			remedy = fmt.Sprintf("Check that no group of the agent, such as rds_iam, would change how %[1]s logs in. "+
+				"Then, as a role with ADMIN OPTION on %[2]s, run: GRANT %[2]s TO %[1]s;", p.self, p.agent)
+		}
+		p.Require(p.agent.trustsAdmin, "the agent would refuse a schema that %s controls, because that role is not a member of %s. %s", p.self, p.agent, remedy)
 	} else {
 		p.CreateAgent(p.options)
 		p.Require(p.self.createsRoles, "%s may not create the role %s: use the DSN of a superuser, or of a role with CREATEROLE", p.self, p.agent)

@@ -210,7 +210,7 @@ BEGIN
 
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
 	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
-		RAISE 'concordat: the agent of participant % could not settle a branch of this role. Repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
+		RAISE 'concordat: the agent of participant % could not settle a branch of this role. If the application''s user rotates, each new one needs ALTER ROLE ... SET role and a grant: see docs/operate/databases.md#rotating-users. Otherwise repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
 			chosen.name, preparer, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
 	END IF;
 
