@@ -11,6 +11,8 @@ import (
 	"strings"
 	"time"
 
+	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
+	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
 
@@ -36,9 +38,23 @@ type DrainLock interface {
 // ErrLockLost is an error of DrainLock.EarlierBranches.
 var ErrLockLost = errors.New("the session that held the drain's lock has ended")
 
-// OtherDrainError is the error of Admin.LockForDrain if somebody holds the lock.
-func OtherDrainError(holder string) error {
-	return fmt.Errorf("another drain of this database is running: wait until it has ended. If there is none, end %s, which holds the drain's lock", holder)
+// DrainHolder is who holds the drain's lock, or waits for it. Any user can take that lock. The zero value is nobody.
+type DrainHolder struct {
+	Name   string // never has the text of a statement, which may contain a secret
+	Remedy string // how to release the lock
+}
+
+// Err returns the error of Admin.LockForDrain.
+func (h DrainHolder) Err() error {
+	return fmt.Errorf("%s holds the drain's lock. If another drain is running, wait until it has ended. Otherwise %s", h.Name, h.Remedy)
+}
+
+// Diagnose adds a finding if somebody holds the lock.
+func (h DrainHolder) Diagnose(f *sqlbranch.Findings) {
+	if h.Name != "" {
+		f.Check(false, pb.Finding_BROKEN, "drain", "", h.Name+" holds the drain's lock, so no branch can begin",
+			"if 'concordat database drain' is running, wait until it has ended. Otherwise "+h.Remedy)
+	}
 }
 
 const (

@@ -5,6 +5,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -414,4 +415,49 @@ func TestBranchCannotHideFromADrain(t *testing.T) {
 	for _, call := range []string{"CALL $.mark_branch(false)", "CALL $.allow_one_phase_commit()"} {
 		d.mentions(d.try(d.app, call), "YC004", "RELEASE_ALL_LOCKS")
 	}
+}
+
+// followAdviceOnHolder checks that doctor and a drain name the holder of the drain's lock, and that their advice releases it.
+func (d *database) followAdviceOnHolder(a agent, holder string) {
+	d.Helper()
+	d.prepareFails(drained)
+	finding := d.finding(a, "drain")
+	_, advice, _ := strings.Cut(finding, "run: ")
+	d.mentions(finding, "BROKEN", holder, "$DB")
+	d.mentions(d.drain(d.Context(), schema.Drain{}), holder, advice)
+	if strings.Contains(finding, "canary") {
+		d.Errorf("the finding shows the holder's statement: %s", finding)
+	}
+
+	d.do(d.root, advice)
+	eventually.True(d, "the lock is free", func() bool { return d.finding(a, "drain") == "" })
+	d.commit(a, d.prepare())
+}
+
+func TestSessionWithTheDrainLockIsNamed(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		session := d.text(d.app, either(d, "SELECT pg_backend_pid()", "SELECT CONNECTION_ID()"))
+		d.do(d.app, "SELECT 'canary', "+either(d, "pg_advisory_lock(1668247140, 0)", "GET_LOCK("+myschema.Server{Database: d.name}.SQLDrainLock()+", 0)"))
+		d.followAdviceOnHolder(a, "session "+session)
+	})
+}
+
+func TestPreparedTransactionWithTheDrainLockIsNamed(t *testing.T) {
+	const lock = "SELECT pg_advisory_xact_lock(1668247140, 0)"
+	d := newPostgres(t)
+	a := d.setUpAndServe()
+
+	d.do(d.app, "BEGIN", beginBranch(1), lock)
+	branch, err := d.receipt(d.app, "SELECT $.name_branch(true)")
+	must(d, err)
+	d.do(d.app, "CALL $.mark_branch('p="+branch.Name+"', false)", "PREPARE TRANSACTION '"+branch.Name+"'")
+	d.mentions(d.finding(a, "drain"), branch.Name, "let the agent settle")
+	d.commit(a, branch)
+
+	const hostileName = `'x''; DROP TABLE item; --'`
+	d.do(d.app, "BEGIN", "PREPARE TRANSACTION 'bystander'", "BEGIN", lock, "PREPARE TRANSACTION "+hostileName)
+	d.restart("true")
+	d.followAdviceOnHolder(d.serve(), "prepared transaction "+hostileName)
+	d.do(d.root, "ROLLBACK PREPARED 'bystander'")
 }

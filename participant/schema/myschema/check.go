@@ -74,6 +74,12 @@ func (s Server) Diagnose(ctx context.Context, db Querier, f *sqlbranch.Findings)
 	f.Check(len(updates) == 0 || installed.Version > Current.Version(), pb.Finding_BROKEN, "schema", fmt.Sprint("version ", installed.Version),
 		"a procedure is missing or was changed", "run "+schema.SetupCommand)
 
+	holder, err := s.findDrainHolder(ctx, db)
+	if err != nil {
+		return err
+	}
+	holder.Diagnose(f)
+
 	if s.MariaDB {
 		// No setting changes this, so it is no advice that an operator could follow.
 		trusted, err := trustedUsers(ctx, db)

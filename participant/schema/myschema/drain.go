@@ -2,6 +2,7 @@ package myschema
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"maps"
 	"math"
@@ -79,16 +80,32 @@ func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.Drai
 		return nil, err
 	}
 	var locked bool
-	var holder uint64
-	name := a.server.SQLDrainLock()
-	err := a.conn.QueryRowContext(ctx, "SELECT CONNECTION_ID(), COALESCE(IS_USED_LOCK("+name+"), 0), GET_LOCK("+name+", 0) IS TRUE").Scan(&l.session, &holder, &locked)
-	if err != nil {
+	if err := a.conn.QueryRowContext(ctx, "SELECT CONNECTION_ID(), GET_LOCK("+a.server.SQLDrainLock()+", 0) IS TRUE").Scan(&l.session, &locked); err != nil {
 		return nil, err
 	}
-	if !locked {
-		return nil, schema.OtherDrainError(fmt.Sprint("session ", holder))
+	if locked {
+		return l, nil
 	}
-	return l, nil
+
+	holder, err := a.server.findDrainHolder(ctx, a.conn)
+	switch {
+	case err != nil:
+		return nil, err
+	case holder.Name == "":
+		return nil, errors.New("another drain of this database has just ended: repeat this command")
+	}
+	return nil, holder.Err()
+}
+
+func (s Server) findDrainHolder(ctx context.Context, db Querier) (holder schema.DrainHolder, err error) {
+	var session uint64
+	var user, client string
+	err = each(ctx, db, "SELECT id, user, host FROM information_schema.processlist WHERE id = IS_USED_LOCK("+s.SQLDrainLock()+")",
+		[]any{&session, &user, &client}, func() {
+			holder.Name = fmt.Sprintf("session %d of %s from %s", session, Quote(user), client)
+			holder.Remedy = fmt.Sprintf("ask an administrator to run: KILL %d;", session)
+		})
+	return holder, err
 }
 
 // limitIdleTime makes the server end the session at the expiry, if no further statement arrives.

@@ -145,6 +145,12 @@ func Diagnose(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) (compl
 	f.Check(complete, pb.Finding_BROKEN, "schema concordat", fmt.Sprint("version ", installed.Version),
 		"a routine is missing or was changed", "run "+schema.SetupCommand)
 
+	holder, err := findDrainHolder(ctx, conn)
+	if err != nil {
+		return false, err
+	}
+	holder.Diagnose(f)
+
 	checkTestedVersion(conn.PgConn().ParameterStatus("server_version"), f)
 	if err := checkAdvisoryLocks(ctx, conn, f); err != nil {
 		return false, err

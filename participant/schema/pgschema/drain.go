@@ -2,6 +2,7 @@ package pgschema
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"time"
 
@@ -20,7 +21,7 @@ const (
 	// SQLShareDrainLock is what a branch evaluates at its begin. It is false during a drain.
 	SQLShareDrainLock = "pg_catalog.pg_try_advisory_xact_lock_shared(" + drainKey + ", 0)"
 	// sqlDrainLocks selects the holders of the drain lock, and those who wait for it.
-	sqlDrainLocks = `SELECT pid, mode, granted FROM pg_locks WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (` + drainKey + `, 0, 2)
+	sqlDrainLocks = `SELECT pid, virtualtransaction, mode, granted FROM pg_locks WHERE locktype = 'advisory' AND (classid, objid, objsubid) = (` + drainKey + `, 0, 2)
 	AND database = (SELECT oid FROM pg_database WHERE datname = current_database())`
 )
 
@@ -46,15 +47,46 @@ type drainLock struct {
 	answered chan struct{} // closed when the request has been granted or has failed
 }
 
-func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (_ schema.DrainLock, err error) {
-	var holder string
-	err = a.conn.QueryRow(ctx, `SELECT coalesce(min(coalesce('session ' || pid, 'a transaction in pg_prepared_xacts')), '')
-FROM (`+sqlDrainLocks+`) l WHERE mode = 'ExclusiveLock'`).Scan(&holder)
+// sqlDrainHolder selects who has the drain lock exclusively, or else waits for that. The locks of a prepared transaction
+// have no pid, so it is found by the lock on its own transaction id.
+const sqlDrainHolder = `SELECT coalesce(l.pid, 0), coalesce(a.usename, p.owner, '?'), coalesce(p.gid, ''), quote_nullable(p.gid)
+FROM (` + sqlDrainLocks + `) l
+	LEFT JOIN pg_stat_activity a USING (pid)
+	LEFT JOIN pg_prepared_xacts p ON l.pid IS NULL
+		AND p.transaction IN (SELECT transactionid FROM pg_locks WHERE pid IS NULL AND virtualtransaction = l.virtualtransaction)
+WHERE mode = 'ExclusiveLock' ORDER BY granted DESC LIMIT 1`
+
+func findDrainHolder(ctx context.Context, conn *pgx.Conn) (holder schema.DrainHolder, _ error) {
+	var pid int
+	var role, gid, quotedGID string
+	switch err := conn.QueryRow(ctx, sqlDrainHolder).Scan(&pid, &role, &gid, &quotedGID); {
+	case errors.Is(err, pgx.ErrNoRows):
+		return holder, nil
+	case err != nil:
+		return holder, err
+	}
+
+	if pid != 0 {
+		holder.Name = fmt.Sprintf("session %d of %s", pid, quoteName(role))
+		holder.Remedy = fmt.Sprintf("ask an administrator to run: SELECT pg_catalog.pg_terminate_backend(%d);", pid)
+		return holder, nil
+	}
+
+	holder.Name = fmt.Sprintf("the prepared transaction %s of %s", quotedGID, quoteName(role))
+	holder.Remedy = "check that no transaction manager will commit it and, as its owner, run: ROLLBACK PREPARED " + quotedGID + ";"
+	if isBranch(gid) { // its transaction may have committed elsewhere
+		holder.Remedy = "let the agent settle this branch, or see docs/operate/databases.md#locks-and-vacuum"
+	}
+	return holder, nil
+}
+
+func (a *admin) LockForDrain(ctx context.Context, expiry time.Time) (schema.DrainLock, error) {
+	holder, err := findDrainHolder(ctx, a.conn)
 	if err != nil {
 		return nil, err
 	}
-	if holder != "" {
-		return nil, schema.OtherDrainError(holder)
+	if holder.Name != "" {
+		return nil, holder.Err()
 	}
 
 	l := &drainLock{admin: a, answered: make(chan struct{})}

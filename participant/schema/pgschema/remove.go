@@ -47,12 +47,15 @@ func (a *admin) prepared(ctx context.Context) (roles map[string]string, err erro
 	err = a.conn.QueryRow(ctx, `SELECT coalesce(jsonb_object_agg(gid, coalesce(owner, current_user)), '{}') FROM pg_prepared_xacts
 WHERE database = current_database() AND gid ~ '^[A-Za-z0-9._:-]+$'`).Scan(&roles)
 
-	maps.DeleteFunc(roles, func(gid, _ string) bool {
-		_, isApplication := receipt.ParseBranch(gid)
-		_, owner := sqlbranch.Owner{}.ParseGID(gid)
-		return !isApplication && owner == sqlbranch.Foreign
-	})
+	maps.DeleteFunc(roles, func(gid, _ string) bool { return !isBranch(gid) })
 	return roles, err
+}
+
+// isBranch reports whether a prepared transaction has the name of a branch, of any cluster.
+func isBranch(gid string) bool {
+	_, isApplication := receipt.ParseBranch(gid)
+	_, owner := sqlbranch.Owner{}.ParseGID(gid)
+	return isApplication || owner != sqlbranch.Foreign
 }
 
 // preparedTransactions returns the id of each prepared branch's transaction.
