@@ -60,14 +60,14 @@ was recreated, restored or renamed, and removes a participant that is no longer 
 once no transaction waits for it. If the user of a DSN has the rights, dev runs
 'concordat database setup' itself. It refuses a database that another cluster uses.
 
-Do not use dev in production: one node is not highly available, and every user of this
-machine can read a password in its command line.`,
-		Example: `  concordat dev --postgres seats=postgres://seats:secret@127.0.0.1/seats --mysql 'payments=pay:secret@tcp(127.0.0.1)/pay'
+Do not use dev in production: one node is not highly available. Every user of this machine
+can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $MYSQL_PWD.`,
+		Example: `  concordat dev --postgres seats=postgres://seats@127.0.0.1/seats --mysql 'payments=pay@tcp(127.0.0.1)/pay'
   concordat dev --kv profiles --data-dir test-data --port 0 -o json`,
 	}
 	d, flags := &dev{app: a}, cmd.Flags()
-	postgres := flags.StringArray("postgres", nil, "run an agent for a PostgreSQL database, `NAME=DSN` with postgres://USER:PASSWORD@HOST:PORT/DATABASE; repeatable")
-	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER:PASSWORD@tcp(HOST:PORT)/DATABASE; repeatable")
+	postgres := flags.StringArray("postgres", nil, "run an agent for a PostgreSQL database, `NAME=DSN` with postgres://USER@HOST:PORT/DATABASE; repeatable")
+	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
 	kv := flags.StringArray("kv", nil, "run an embedded key-value store with this `NAME`; repeatable")
 	flags.StringVar(&d.dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory)")
 	flags.Uint16Var(&d.port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. With 0: those of the last start, or else any free ones")
@@ -130,6 +130,9 @@ func (d *dev) add(flag string, values []string) error {
 			return fmt.Errorf("--%s: must be NAME=DSN, with a name of 1 to 64 bytes of [a-z0-9-]", flag)
 		case d.runs(name):
 			return fmt.Errorf("--%s: two participants have the name %s", flag, name)
+		}
+		if flag == "mysql" {
+			dsn = withDefaultPassword(dsn, d.env("MYSQL_PWD")) // PostgreSQL's driver reads its variable itself
 		}
 		d.agents = append(d.agents, nodeAgent{
 			name: name, log: d.log.Named(name), postgres: when(flag == "postgres", dsn), mysql: when(flag == "mysql", dsn),

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"strings"
 	"time"
 
 	"github.com/concordat-tx/concordat/participant"
@@ -13,6 +14,15 @@ import (
 	"github.com/concordat-tx/concordat/participant/schema"
 	"github.com/concordat-tx/concordat/rpc/retry"
 )
+
+// withDefaultPassword adds a password to a DSN of MariaDB or MySQL that has a user, but no password.
+func withDefaultPassword(dsn, password string) string {
+	at := strings.LastIndex(dsn, "@")
+	if password == "" || at < 0 || strings.Contains(dsn[:at], ":") {
+		return dsn
+	}
+	return dsn[:at] + ":" + password + dsn[at:]
+}
 
 // openResource opens the data of a participant, which must not belong to another cluster.
 func (d *dev) openResource(ctx context.Context, f *agentFlags) (agent.Store, error) {

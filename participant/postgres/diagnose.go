@@ -47,7 +47,7 @@ func (s *store) checkStandbys(ctx context.Context, conn *pgx.Conn, f *sqlbranch.
 	}
 	ok := names == "" || connected >= need
 	problem := fmt.Sprintf("synchronous_standby_names is %q, but only %d of %d standbys are connected: every prepare and commit blocks", names, connected, need)
-	hint := "start the standby, or stop requiring it: ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_reload_conf()"
+	hint := "start the standby, or stop requiring it: ALTER SYSTEM SET synchronous_standby_names = ''; SELECT pg_catalog.pg_reload_conf()"
 	f.Check(ok, pb.Finding_BROKEN, "synchronous standbys", "none is missing", problem, hint)
 	return nil
 }
@@ -93,9 +93,9 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 		f.Check(!standby, pb.Finding_BROKEN, "role of the server", "it is a primary", "it is a standby and cannot prepare transactions",
 			"use the primary's address, or list several hosts with target_session_attrs=read-write")
 		f.Check(fsync && pages, pb.Finding_BROKEN, "fsync", "prepared transactions are durable", "fsync or full_page_writes is off: a machine crash may lose prepared branches",
-			"ALTER SYSTEM SET fsync = on; ALTER SYSTEM SET full_page_writes = on; SELECT pg_reload_conf()")
+			"ALTER SYSTEM SET fsync = on; ALTER SYSTEM SET full_page_writes = on; SELECT pg_catalog.pg_reload_conf()")
 		f.Check(durability != "off", pb.Finding_ADVICE, "synchronous_commit", durability, "off; this participant turns it on for its branches and its journal",
-			"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_reload_conf()")
+			"ALTER SYSTEM SET synchronous_commit = on; SELECT pg_catalog.pg_reload_conf()")
 		if err := s.checkStandbys(ctx, conn, &f); err != nil {
 			return err
 		}

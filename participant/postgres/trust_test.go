@@ -72,7 +72,7 @@ func TestRoleLimitedToProcedures(t *testing.T) {
 	do(t, admin, "SET ROLE bank_owner", "CREATE TABLE acct AS SELECT 'ann' AS id, 100 AS balance",
 		"CREATE FUNCTION earlier() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'", "RESET ROLE")
 	must(t, server.Setup(within(t), "bank", schema.Options{AgentUser: "checkout", AgentPassword: server.Password(), Participants: []string{"checkout", "other"}}))
-	do(t, admin, string(recipe))
+	do(t, admin, string(recipe), "RESET search_path")
 	do(t, admin, "CREATE FUNCTION later() RETURNS void SECURITY DEFINER LANGUAGE sql AS 'DELETE FROM acct'")
 	s := mustOpen(t, Options{Name: "checkout", DSN: server.DSN("checkout", "bank")})
 	other := mustOpen(t, Options{Name: "other", DSN: server.AdminDSN("bank")})

@@ -56,7 +56,7 @@ func CheckPoint(ctx context.Context, admin Admin, participant, stamp, nodeID str
 	}
 	switch {
 	case row.ReadOnly:
-		return nil, errors.New("the server is read-only: wait until its recovery has reached the target, then promote it, as with SELECT pg_wal_replay_resume()")
+		return nil, errors.New("the server is read-only: wait until its recovery has reached the target, then promote it, as with SELECT pg_catalog.pg_wal_replay_resume()")
 	case r.applied && row.Instance != "":
 		return nil, errors.New("the database has returned to this point before, and a cluster has used it since: to return again, recover it again")
 	case r.applied && !strings.HasPrefix(row.Incarnation, prefix):

@@ -8,9 +8,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/jackc/pgx/v5"
+
 	"github.com/concordat-tx/concordat/participant/schema"
+	"github.com/concordat-tx/concordat/participant/schema/pgschema"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
 	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
@@ -36,6 +40,44 @@ func TestOwnerOfTheDatabaseRunsNoCodeAsOthers(t *testing.T) {
 	d.mentions(d.finding(a, "schema concordat"), "FINE")
 	must(d, d.remove(time.Minute, false))
 	d.want(d.app, "SELECT is_called::text FROM calls", "false")
+}
+
+// Every name of the catalog has a shadow here, so a command fails if it looks up any on the database's search path.
+func TestCommandsIgnoreTheSearchPath(t *testing.T) {
+	d := newPostgres(t)
+	must(d, pgServer.ShadowCatalog(d.Context(), d.name))
+	d.do(d.app, "ALTER DATABASE $DB SET search_path = "+dbserver.ShadowPath)
+
+	d.runClient(d.plan().Script)
+	d.setUpAndServe()
+	must(d, d.drain(d.Context(), schema.Drain{KeepClosed: true}))
+	must(d, d.identifyAs(d.adminUser))
+
+	admin := d.admin() // as in point restore
+	defer admin.Close()
+	row, err := admin.ReadRow(d.Context(), "p")
+	must(d, err)
+	must(d, admin.Renew(d.Context(), "p", row.Incarnation))
+	must(d, d.remove(time.Minute, false))
+}
+
+// identifyAs connects as a dump does.
+func (d *database) identifyAs(user string) error {
+	config, err := pgschema.ParseDSN(d.dsn(user))
+	must(d, err)
+	conn, err := pgx.ConnectConfig(d.Context(), config.ConnConfig)
+	must(d, err)
+	defer conn.Close(d.Context())
+
+	_, err = pgschema.Identify(d.Context(), conn)
+	return err
+}
+
+func TestDumpCallsNoFunctionOfAWeakerRole(t *testing.T) {
+	d := newPostgres(t)
+	d.do(d.app, "CREATE SCHEMA concordat", "CREATE FUNCTION $.instance() RETURNS text RETURN 'forged'")
+	d.mentions(d.identifyAs(d.adminUser), "connect as the schema's owner")
+	must(d, d.identifyAs(d.name))
 }
 
 func TestSchemaOfAWeakerRoleIsRefused(t *testing.T) {

@@ -36,6 +36,7 @@ func TestMaintenance(t *testing.T) {
 		{"blue-green/control", startOldPostgres, blueGreenWithoutDrain},
 		{"blue-green/second-try", startOldPostgres, blueGreenAfterFailure},
 		{"pg_upgrade", startOldPostgres, upgradeInPlace},
+		{"nested-drain", startPostgres, nestedDrain},
 
 		{"schema-change/procedure", startMariaDB, schemaChange},
 		{"schema-change/control", startMariaDB, schemaChangeWithoutDrain},
@@ -59,6 +60,24 @@ func TestMaintenance(t *testing.T) {
 			p.run(start(t, setup{start: p.start}, agentsInNodes, options{interval: 250 * time.Millisecond}))
 		})
 	}
+}
+
+// nestedDrain drains both databases, and looks for their passwords in the command lines of the drains.
+func nestedDrain(s *system) {
+	first := s.group.(*postgresGroup)
+	second, err := booksServer()
+	must(s.t, err)
+	admin := s.newAdministrator("")
+	admin.Run(document.Commands(fmt.Sprintf("FIRST=%q SECOND=%q",
+		first.current.AdminDSN(first.database), second.AdminDSN(value(s.t, s.directBooks, "SELECT current_database()")))), nil)
+
+	admin.writeProgram("my-script", "ps -ww -o args -C concordat,sh | grep 'database drain'")
+	admin.Run(admin.block("$SECOND"), nil)
+	admin.awaitOutput("(participant books) is drained")
+	if shown := admin.Output(); strings.Contains(shown, first.current.Password()) || strings.Contains(shown, second.Password()) {
+		s.t.Error("ps shows a password")
+	}
+	s.wantNothingLost()
 }
 
 // administrator runs the commands of the page.

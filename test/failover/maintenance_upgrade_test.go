@@ -92,7 +92,10 @@ func buildGreen(s *system) *blueAndGreen {
 
 	// From now on each transfer needs a sequence, and fails if that has gone back.
 	execute(s.t, s.admin(), "ALTER TABLE ledger ADD line bigint GENERATED ALWAYS AS IDENTITY UNIQUE")
+	// The database's owner could define this. It fits the script's arguments better than the built-in function does.
+	execute(s.t, s.admin(), "CREATE FUNCTION public.format(text, text, bigint) RETURNS text RETURN 'the script has called a function of the application;'")
 	b.admin.Run(b.admin.block("CREATE SUBSCRIPTION"), nil)
+	b.admin.Run(document.Commands("unset PGOPTIONS"), nil) // the switch may happen in another terminal
 	b.admin.Run(b.admin.block("cat >switch.sh"), nil)
 
 	mover := httptest.NewServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {

@@ -115,6 +115,23 @@ func Verify(ctx context.Context, conn *pgx.Conn) error {
 	return Current.Fits(installed)
 }
 
+// Identify returns the name of the instance, for a role that only reads. In a database that is not set up, its owner
+// could create a schema concordat, so Identify checks whose function it is about to call.
+func Identify(ctx context.Context, conn *pgx.Conn) (instance string, _ error) {
+	var trusted bool
+	err := conn.QueryRow(ctx, `SELECT EXISTS (SELECT FROM pg_namespace JOIN pg_roles r ON r.oid = nspowner
+WHERE nspname = 'concordat' AND (r.rolname = '`+ownerRole+`' OR `+sqlCanBecome("session_user")+`))`).Scan(&trusted)
+	if err != nil {
+		return "", err
+	}
+	if !trusted {
+		return "", errors.New("the schema concordat is missing, or belongs to neither " + ownerRole + " nor this role: check the DSN, or connect as the schema's owner")
+	}
+
+	err = conn.QueryRow(ctx, "SELECT concordat.instance()").Scan(&instance)
+	return instance, err
+}
+
 // isUpToDate reports whether the database has the tables and routines of source, or a later version.
 func isUpToDate(ctx context.Context, conn *pgx.Conn, source schema.Source, installed schema.Installed) (same bool, err error) {
 	if installed.Version != source.Version() {

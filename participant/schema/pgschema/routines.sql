@@ -198,7 +198,7 @@ BEGIN
 		matches := matches + 1;
 	END LOOP;
 	IF matches <> 1 THEN
-		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with DELETE FROM concordat.participant WHERE name = ''NAME''',
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME''',
 			current_database(), coalesce('participant ' || wanted, 'single participant'),
 			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
 	END IF;

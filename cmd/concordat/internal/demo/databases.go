@@ -42,7 +42,7 @@ func (c *cluster) startDatabases(ctx context.Context) (map[string]local.Database
 	seatsDSN := postgres.DSN(name, name)
 	err = c.addDatabase("postgres", &postgres.Server, "pgx", seatsDSN, &sqlStore{
 		participant: seats,
-		shell:       fmt.Sprintf("psql '%s' -c 'SELECT * FROM booking LIMIT 5'", seatsDSN),
+		shell:       fmt.Sprintf("PGPASSWORD=%s psql postgres://%s@%s/%s -c 'SELECT * FROM booking LIMIT 5'", postgres.Password(), name, postgres.Address(), name),
 		change:      "UPDATE balance SET amount = amount + $1 WHERE name = $2 AND amount >= $3",
 		record:      "INSERT INTO booking (id, details) VALUES ($1, $2)",
 	})
@@ -62,8 +62,8 @@ func (c *cluster) startDatabases(ctx context.Context) (map[string]local.Database
 	paymentsDSN := mariaDB.DSN(name, mariaDB.Password(), name)
 	err = c.addDatabase("mariadb", &mariaDB.Server, "mysql", paymentsDSN, &sqlStore{
 		participant: payments,
-		shell: fmt.Sprintf("mariadb --host=127.0.0.1 --port=%d --user=%s --password=%s %s -e 'SELECT * FROM booking LIMIT 5'",
-			mariaDB.Port(), name, mariaDB.Password(), name),
+		shell: fmt.Sprintf("MYSQL_PWD=%s mariadb --host=127.0.0.1 --port=%d --user=%s %s -e 'SELECT * FROM booking LIMIT 5'",
+			mariaDB.Password(), mariaDB.Port(), name, name),
 		change: "UPDATE balance SET amount = amount + ? WHERE name = ? AND amount >= ?",
 		record: "INSERT INTO booking (id, details) VALUES (?, ?)",
 	})

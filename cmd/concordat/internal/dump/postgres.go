@@ -47,7 +47,7 @@ func connectPostgres(ctx context.Context, db Database, j *job) error {
 	if p.conn, err = pgx.ConnectConfig(ctx, config); err != nil {
 		return pgschema.WithAdvice(err, config)
 	}
-	if err := p.conn.QueryRow(ctx, "SELECT concordat.instance()").Scan(&j.instance); err != nil {
+	if j.instance, err = pgschema.Identify(ctx, p.conn); err != nil {
 		return errors.Join(fmt.Errorf("identify the server, which must have the participant's database: %w", err), p.conn.Close(ctx))
 	}
 	j.source = p
