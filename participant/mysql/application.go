@@ -299,7 +299,7 @@ func (m *manager) Markers(ctx context.Context, after string, limit int) (list []
 		rows, want := 0, limit-len(list)
 		var secondsPastDeadline int64
 		err = each(ctx, m.control, "SELECT branch, TIMESTAMPDIFF(SECOND, deadline, UTC_TIMESTAMP()) FROM concordat_marker"+
-			" WHERE branch > ? AND participant = ? AND (NOT watched OR deadline < UTC_TIMESTAMP() - INTERVAL 60 SECOND) ORDER BY branch LIMIT ?", []any{&after, &secondsPastDeadline}, func() error {
+			" WHERE branch > ? AND participant = ? AND (watched_until IS NULL OR watched_until < UTC_TIMESTAMP()) ORDER BY branch LIMIT ?", []any{&after, &secondsPastDeadline}, func() error {
 			if b, ok := receipt.ParseBranch(after); ok {
 				list = append(list, sqldb.Marker{Branch: b, Age: b.Timeout + time.Duration(secondsPastDeadline)*time.Second})
 			}

@@ -89,7 +89,7 @@ func begin(c *sql.Conn, run string, independent bool) (receipt.Branch, error) {
 }
 
 func prepareSteps(b receipt.Branch, watched bool) []string {
-	return []string{fmt.Sprintf("CALL concordat_mark_branch(%t)", watched), "XA END " + xidOf(b), "XA PREPARE " + xidOf(b), "CALL concordat_end_branch()"}
+	return []string{fmt.Sprintf("CALL concordat_mark_branch(%d)", branchtest.WatchedUntil(watched)), "XA END " + xidOf(b), "XA PREPARE " + xidOf(b), "CALL concordat_end_branch()"}
 }
 
 func rollbackSteps(b receipt.Branch) []string {
@@ -179,7 +179,7 @@ func (a *application) mustHaveMarkers(want ...receipt.Branch) {
 
 func mustHaveOutcome(t testing.TB, db querier, b receipt.Branch, want string) {
 	t.Helper()
-	if got := text(t, db, "CALL concordat_branch_outcome('"+b.Name+"')"); got != want {
+	if got := text(t, db, fmt.Sprintf("CALL concordat_branch_outcome('%s', %d)", b.Name, branchtest.WatchedUntil(true))); got != want {
 		t.Errorf("the outcome is %s, want %s", got, want)
 	}
 }
@@ -255,14 +255,14 @@ func TestApplicationBranchThatIsNotDetached(t *testing.T) {
 		mustExec(t, c, "USE "+a.options.Name)
 		b := a.start(c)
 		if marks {
-			mustExec(t, c, "CALL concordat_mark_branch(false)")
+			mustExec(t, c, "CALL concordat_mark_branch(0)")
 			a.mustSettle(unsettled, commitOf(b), abortOf(b))
 		}
 		mustExec(t, c, either("SET pseudo_slave_mode = 0", "DO 1"), "XA END "+xidOf(b))
 		if mariaDB.IsMySQL() { // the variable cannot change in a transaction
 			mustExec(t, c, "XA ROLLBACK "+xidOf(b), "SET xa_detach_on_prepare = OFF", "XA START "+xidOf(b), "INSERT INTO counts VALUES ('"+b.ID+"', 1)")
 			if marks {
-				mustExec(t, c, "CALL concordat_mark_branch(false)")
+				mustExec(t, c, "CALL concordat_mark_branch(0)")
 			}
 			mustExec(t, c, "XA END "+xidOf(b))
 		}
@@ -334,15 +334,15 @@ func TestMarkersArePagedAndWatched(t *testing.T) {
 	watched := a.start(c)
 	mustExec(t, c, prepareSteps(watched, true)...)
 	a.mustSettle(done, commitOf(all[0]), commitOf(all[1]), commitOf(all[2]), commitOf(watched))
-	mustExec(t, a.m.control, "INSERT INTO concordat_marker VALUES ('a row that is no marker', '"+a.options.Name+"', 0, 0, UTC_TIMESTAMP())")
+	mustExec(t, a.m.control, "INSERT INTO concordat_marker VALUES ('a row that is no marker', '"+a.options.Name+"', 0, NULL, UTC_TIMESTAMP())")
 	page, err := branchesOf(a.m.Markers(t.Context(), "", 2))
 	a.mustBe("first page", page, err, all[:2])
 	page, err = branchesOf(a.m.Markers(t.Context(), all[1].Name, 2))
 	a.mustBe("second page", page, err, all[2:])
-	if kept := text(t, a.m.control, "SELECT TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), MAX(deadline)) BETWEEN 1 AND 60 FROM concordat_marker"); kept != "1" {
+	if kept := text(t, a.m.control, "SELECT TIMESTAMPDIFF(SECOND, UTC_TIMESTAMP(), MAX(watched_until)) BETWEEN 61 AND 120 FROM concordat_marker"); kept != "1" {
 		t.Error("the watched marker is not kept for its timeout and 60 s")
 	}
-	mustExec(t, a.m.control, "UPDATE concordat_marker SET deadline = deadline - INTERVAL 122 SECOND")
+	mustExec(t, a.m.control, "UPDATE concordat_marker SET watched_until = watched_until - INTERVAL 122 SECOND")
 	a.mustHaveMarkers(append(all, watched)...)
 }
 

@@ -263,8 +263,8 @@ func TestSessionRecoversFromItsLastUser(t *testing.T) {
 	for _, steps := range [][]string{
 		{},
 		{"XA START %s", "XA END %s", "XA ROLLBACK %s"},
-		{"XA START %s", "CALL concordat_mark_branch(false)", "XA END %s", "XA ROLLBACK %s"},
-		{"XA START %s", "CALL concordat_mark_branch(false)", "XA END %s", "XA PREPARE %s"},
+		{"XA START %s", "CALL concordat_mark_branch(0)", "XA END %s", "XA ROLLBACK %s"},
+		{"XA START %s", "CALL concordat_mark_branch(0)", "XA END %s", "XA PREPARE %s"},
 	} {
 		left, err := call(c, "'"+newRun()+"', 60000, 1, false, NULL")
 		must(t, err)
@@ -284,7 +284,7 @@ func TestSessionRecoversFromItsLastUser(t *testing.T) {
 	mustExec(t, c, "BEGIN", "INSERT INTO counts VALUES ('open', 1)")
 	_, err := begin(c, newRun(), false)
 	mustSignal(t, err, "25001", "")
-	_, err = c.ExecContext(t.Context(), qualify(c, "CALL concordat_branch_outcome('')"))
+	_, err = c.ExecContext(t.Context(), qualify(c, "CALL concordat_branch_outcome('', 0)"))
 	mustSignal(t, err, "25001", "")
 	mustCount(t, a.db, "open", 0)
 	mustExec(t, c, "COMMIT")
@@ -309,7 +309,7 @@ func TestMarkerIsOnlyWrittenInABranch(t *testing.T) {
 		for _, step := range steps {
 			mustExec(t, c, strings.ReplaceAll(step, "%s", xidOf(b)))
 		}
-		for _, end := range []string{"CALL concordat_mark_branch(false)", "CALL concordat_allow_one_phase_commit()"} {
+		for _, end := range []string{"CALL concordat_mark_branch(0)", "CALL concordat_allow_one_phase_commit()"} {
 			_, err = c.ExecContext(t.Context(), qualify(c, end))
 			mustSignal(t, err, "YC003", "concordat: ")
 		}
@@ -332,7 +332,7 @@ func TestBeginRejectsMalformedArguments(t *testing.T) {
 	}
 	b, err := begin(c, strings.Repeat("t", 48)+":123456789012345", false)
 	must(t, err)
-	mustExec(t, c, "CALL concordat_mark_branch(false)", "XA END "+xidOf(b), "XA ROLLBACK "+xidOf(b))
+	mustExec(t, c, "CALL concordat_mark_branch(0)", "XA END "+xidOf(b), "XA ROLLBACK "+xidOf(b))
 }
 
 func TestBeginNeedsOneRegisteredParticipant(t *testing.T) {

@@ -17,6 +17,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/rpc/receipt"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
 )
 
 // app is a connection of an application. It sends the statements of docs/design/libraries/branch.md.
@@ -48,7 +49,7 @@ func sqlAdd(key string) string {
 
 const sqlName = "SELECT concordat.name_branch(false)"
 
-func sqlMark(named string) string { return "CALL concordat.mark_branch('" + named + "', false)" }
+func sqlMark(named string) string { return "CALL concordat.mark_branch('" + named + "', 0)" }
 
 func (a app) do(statements ...string) {
 	a.t.Helper()
@@ -97,7 +98,7 @@ func (a app) mark(watched bool) receipt.Branch {
 	named := a.text(fmt.Sprintf("SELECT concordat.name_branch(%t)", watched))
 	_, b, err := receipt.Parse("receipt", named)
 	must(a.t, err)
-	a.do(fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", named, watched))
+	a.do(fmt.Sprintf("CALL concordat.mark_branch('%s', %d)", named, branchtest.WatchedUntil(watched)))
 	return b
 }
 
@@ -108,7 +109,9 @@ func (a app) prepare() receipt.Branch {
 	return b
 }
 
-func sqlOutcome(b receipt.Branch) string { return "SELECT concordat.branch_outcome('" + b.Name + "')" }
+func sqlOutcome(b receipt.Branch) string {
+	return fmt.Sprintf("SELECT concordat.branch_outcome('%s', %d)", b.Name, branchtest.WatchedUntil(true))
+}
 
 func commitOf(b receipt.Branch) sqldb.ApplicationDecision {
 	return sqldb.ApplicationDecision{Branch: b, Commit: true}

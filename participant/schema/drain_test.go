@@ -245,7 +245,7 @@ func (d *database) commitOn(session *sql.Conn, inOnePhase bool) error {
 			return err
 		}
 		name := "'" + branch.Name + "'"
-		return d.try(session, "CALL $.mark_branch('p=' || "+name+", false)", "PREPARE TRANSACTION "+name, "COMMIT PREPARED "+name)
+		return d.try(session, "CALL $.mark_branch('p=' || "+name+", 0)", "PREPARE TRANSACTION "+name, "COMMIT PREPARED "+name)
 	}
 
 	branch, err := d.receipt(session, beginBranch(1))
@@ -256,7 +256,7 @@ func (d *database) commitOn(session *sql.Conn, inOnePhase bool) error {
 	if inOnePhase {
 		return d.try(session, "XA START "+name, insert, "CALL $.allow_one_phase_commit()", "XA END "+name, "XA COMMIT "+name+" ONE PHASE", "CALL $.end_branch()")
 	}
-	return d.try(session, "XA START "+name, insert, "CALL $.mark_branch(false)", "XA END "+name, "XA PREPARE "+name, "CALL $.end_branch()", "XA COMMIT "+name)
+	return d.try(session, "XA START "+name, insert, "CALL $.mark_branch(0)", "XA END "+name, "XA PREPARE "+name, "CALL $.end_branch()", "XA COMMIT "+name)
 }
 
 func TestDrainThatEndsEarlyReopens(t *testing.T) {
@@ -352,7 +352,7 @@ func TestOldSnapshotDoesNotHideThatTheServerIsClosed(t *testing.T) {
 	a, earlier := d.setUpAndServe(), d.prepare() // a library builds a receipt from an earlier one
 	d.commit(a, earlier)
 
-	for _, end := range []string{"CALL $.allow_one_phase_commit()", "CALL $.mark_branch('p=" + earlier.Name + "', false)"} {
+	for _, end := range []string{"CALL $.allow_one_phase_commit()", "CALL $.mark_branch('p=" + earlier.Name + "', 0)"} {
 		must(d, d.commitOn(d.app, true)) // the session has planned the routines
 		must(d, d.commitOn(d.app, false))
 		d.do(d.app, "BEGIN ISOLATION LEVEL REPEATABLE READ", "CALL $.remember_settings()")
@@ -380,7 +380,7 @@ func TestClosingRunsNoDDL(t *testing.T) {
 func TestDrainIgnoresTheServersLimitOnRows(t *testing.T) {
 	d := newMySQL(t)
 	a, branch := d.setUpAndServe(), d.prepare()
-	d.do(d.root, "INSERT INTO $.marker VALUES ('a', 'p', 0, 1, NOW()), ('b', 'p', 0, 1, NOW())")
+	d.do(d.root, "INSERT INTO $.marker VALUES ('a', 'p', 0, '2100-01-01', NOW()), ('b', 'p', 0, '2100-01-01', NOW())")
 
 	admin, err := myschema.Connect(d.Context(), d.dsn(d.adminUser)+"?sql_select_limit=2", d.source)
 	must(d, err)
@@ -412,7 +412,7 @@ func TestBranchCannotHideFromADrain(t *testing.T) {
 	must(d, err)
 	d.do(d.app, "XA START "+xid(branch), "INSERT INTO item VALUES (1)", "DO RELEASE_ALL_LOCKS()")
 
-	for _, call := range []string{"CALL $.mark_branch(false)", "CALL $.allow_one_phase_commit()"} {
+	for _, call := range []string{"CALL $.mark_branch(0)", "CALL $.allow_one_phase_commit()"} {
 		d.mentions(d.try(d.app, call), "YC004", "RELEASE_ALL_LOCKS")
 	}
 }
@@ -451,7 +451,7 @@ func TestPreparedTransactionWithTheDrainLockIsNamed(t *testing.T) {
 	d.do(d.app, "BEGIN", beginBranch(1), lock)
 	branch, err := d.receipt(d.app, "SELECT $.name_branch(true)")
 	must(d, err)
-	d.do(d.app, "CALL $.mark_branch('p="+branch.Name+"', false)", "PREPARE TRANSACTION '"+branch.Name+"'")
+	d.do(d.app, "CALL $.mark_branch('p="+branch.Name+"', 0)", "PREPARE TRANSACTION '"+branch.Name+"'")
 	d.mentions(d.finding(a, "drain"), branch.Name, "let the agent settle")
 	d.commit(a, branch)
 

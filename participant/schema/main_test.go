@@ -66,6 +66,8 @@ type database struct {
 	name       string
 	root, app  *sql.Conn
 
+	watchedUntil int64 // what prepare passes to mark_branch
+
 	// What setup uses.
 	adminUser string
 	source    schema.Source
@@ -273,10 +275,10 @@ func (d *database) beginAs(user string) (prepare func() (receipt.Branch, error))
 		if err = d.try(session, "BEGIN", beginBranch(1), insert); err == nil {
 			branch, err = d.receipt(session, "SELECT $.name_branch(false)")
 		}
-		steps = []string{"CALL $.mark_branch('p=" + branch.Name + "', false)", "PREPARE TRANSACTION '" + branch.Name + "'"}
+		steps = []string{fmt.Sprintf("CALL $.mark_branch('p=%s', %d)", branch.Name, d.watchedUntil), "PREPARE TRANSACTION '" + branch.Name + "'"}
 	} else if branch, err = d.receipt(session, beginBranch(1)); err == nil {
 		err = d.try(session, "XA START "+xid(branch), insert)
-		steps = []string{"CALL $.mark_branch(false)", "XA END " + xid(branch), "XA PREPARE " + xid(branch), "CALL $.end_branch()"}
+		steps = []string{fmt.Sprintf("CALL $.mark_branch(%d)", d.watchedUntil), "XA END " + xid(branch), "XA PREPARE " + xid(branch), "CALL $.end_branch()"}
 	}
 
 	return func() (receipt.Branch, error) {

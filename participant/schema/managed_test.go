@@ -60,7 +60,7 @@ func TestAuroraReaderIsNotAPrimary(t *testing.T) {
 	d.want(session, d.protectedReads("'serializable'"), "")
 	branch, err := d.receipt(session, beginBranch(1))
 	must(d, err)
-	d.mentions(d.try(session, "XA START "+xid(branch), "CALL $.mark_branch(true)"), "YC002", "a read-only replica")
+	d.mentions(d.try(session, "XA START "+xid(branch), "CALL $.mark_branch(0)"), "YC002", "a read-only replica")
 }
 
 // newManagedPostgres returns a database on a server of its own. Its administrator, customer, is not a superuser.

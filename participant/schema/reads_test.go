@@ -1,8 +1,10 @@
 package schema_test
 
 import (
+	"fmt"
 	"strings"
 	"testing"
+	"time"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -37,7 +39,41 @@ func TestProtectedReads(t *testing.T) {
 }
 
 func (d *database) outcome(b receipt.Branch) string {
-	return either(d, "SELECT", "CALL") + " $.branch_outcome('" + b.Name + "')"
+	return d.outcomeUntil(b, branchtest.WatchedUntil(true))
+}
+
+func (d *database) outcomeUntil(b receipt.Branch, watchedUntil int64) string {
+	return fmt.Sprintf("%s $.branch_outcome('%s', %d)", either(d, "SELECT", "CALL"), b.Name, watchedUntil)
+}
+
+// Whatever the service's clock says, the database keeps a marker for as long as it would answer "absent" without it.
+func TestAbsentOnlyWhileTheMarkerIsKept(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		past, future := time.Now().Add(-time.Second).UnixMilli(), time.Now().Add(time.Hour).UnixMilli()
+
+		for watchedUntil, withoutMarker := range map[int64]string{past: "expired", future: "absent"} {
+			d.watchedUntil = watchedUntil
+			keptAtLeast := max(watchedUntil, time.Now().Add(time.Minute).UnixMilli())
+			branch := d.prepare()
+			d.wantSettlement(a, commitOf(branch), resource.Done)
+
+			keptUntil := either(d, "extract(epoch FROM watched_until) * 1000", "TIMESTAMPDIFF(MICROSECOND, '1970-01-01', watched_until) / 1000")
+			d.want(d.root, fmt.Sprintf("SELECT count(*) FROM $.marker WHERE %s >= %d", keptUntil, keptAtLeast), "1")
+			d.want(d.app, d.outcomeUntil(branch, watchedUntil), "committed")
+
+			d.do(d.root, "DELETE FROM $.marker")
+			session := d.connect(d.name)
+			for _, setting := range []string{
+				either(d, "TIME ZONE -11", "time_zone = '-11:00'"),
+				either(d, "TIME ZONE 11", "time_zone = '+11:00'"),
+				either(d, "default_transaction_isolation = serializable", "timestamp = 1000000000"),
+			} {
+				d.do(session, "SET "+setting)
+				d.want(session, d.outcomeUntil(branch, watchedUntil), withoutMarker)
+			}
+		}
+	})
 }
 
 // A service runs its rollback callbacks when a branch is absent. A server that may just not have it must not say so.
@@ -116,7 +152,7 @@ func TestReadOnAReplica(t *testing.T) {
 	_, branch, err := receipt.Parse("receipt", d.text(session, "CALL $.begin_branch('t:"+onPrimary.Run+"', 60000, 5000, false, NULL, 1)"))
 	must(d, err)
 	d.do(session, "XA START "+xid(branch), "SAVEPOINT a", "SELECT * FROM item")
-	d.mentions(d.try(session, "CALL $.mark_branch(true)"), "YC002", "a read-only replica")
+	d.mentions(d.try(session, "CALL $.mark_branch(0)"), "YC002", "a read-only replica")
 	d.do(session, "XA END "+xid(branch), "XA ROLLBACK "+xid(branch), "CALL $.end_branch()", "CALL $.refuse_session_locks()")
 	d.want(session, d.protectedReads("'serializable'"), "")
 }

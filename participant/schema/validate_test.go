@@ -29,7 +29,7 @@ func (s *serializable) prepare() *serializable {
 	var err error
 	s.branch, err = s.d.receipt(s.session, "SELECT $.name_branch(true)")
 	must(s.d, err)
-	s.d.do(s.session, "CALL $.mark_branch('p="+s.branch.Name+"', false)", "PREPARE TRANSACTION '"+s.branch.Name+"'")
+	s.d.do(s.session, "CALL $.mark_branch('p="+s.branch.Name+"', 0)", "PREPARE TRANSACTION '"+s.branch.Name+"'")
 	return s
 }
 

@@ -308,7 +308,7 @@ func TestCallbacksOfAService(t *testing.T) {
 	must(t, err)
 	eventually(t, "the service asks twice", func() bool { return strings.Count(w.matching("branch_outcome"), "branch") >= 2 })
 	equal(t, "callbacks before the commit", len(called), 0)
-	equal(t, "marker", w.matching(`\w+\); PREPARE`), "true); PREPARE")
+	equal(t, "the marker is watched", w.matching(`, \d{13}\); PREPARE`) != "", true)
 	ended, cancel := context.WithCancel(background)
 	cancel()
 	is(t, WaitForCallbacks(ended), context.Canceled)

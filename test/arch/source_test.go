@@ -212,6 +212,7 @@ func wallClock(s *source) (found []string) {
 		"node/internal/api/transactions.go",          // min_age of a list, against such stamps
 		"participant/tcc/sign.go",                    // the stamp of a signature, which the service compares with its clock
 		"sdk/go/internal/wire/signing.go",            // the expiry of a transaction header, likewise
+		"sdk/go/internal/branch/prepare.go",          // the end of a watch, which the database compares with its clock
 		// the expiry of tokens and certificates, which is a date
 		"node/internal/api/access.go", "rpc/access/caller.go", "rpc/access/policy.go", "rpc/access/token.go",
 	}

@@ -166,7 +166,7 @@ func TestOrphans(t *testing.T) {
 			if err != nil || caller.QueryRow(t.Context(), "SELECT concordat.name_branch(false)").Scan(&receipt) != nil {
 				return false
 			}
-			_, err = caller.Exec(t.Context(), fmt.Sprintf("CALL concordat.mark_branch('%s', false); PREPARE TRANSACTION '%s'", receipt, strings.TrimPrefix(receipt, "payments=")))
+			_, err = caller.Exec(t.Context(), fmt.Sprintf("CALL concordat.mark_branch('%s', 0); PREPARE TRANSACTION '%s'", receipt, strings.TrimPrefix(receipt, "payments=")))
 			return err == nil
 		})
 	}

@@ -144,7 +144,7 @@ func (db *database) prepare(ctx context.Context, x *tx) error {
 		if x.kind == "own" {
 			x.req.Receipts, x.req.OwnReceipts = nil, x.req.Receipts
 		}
-		_, err = conn.Exec(ctx, "CALL concordat.mark_branch($1, false); PREPARE TRANSACTION $2", named, branchOf(x))
+		_, err = conn.Exec(ctx, "CALL concordat.mark_branch($1, 0); PREPARE TRANSACTION $2", named, branchOf(x))
 		return err
 	})
 }

@@ -140,7 +140,7 @@ func prepareInPostgres(ctx context.Context, conn *sql.Conn, arguments, work stri
 	if err != nil {
 		return "", err
 	}
-	return text, executeAll(ctx, conn, "CALL concordat.mark_branch('"+text+"', false)", "PREPARE TRANSACTION '"+branch.Name+"'")
+	return text, executeAll(ctx, conn, "CALL concordat.mark_branch('"+text+"', 0)", "PREPARE TRANSACTION '"+branch.Name+"'")
 }
 
 // prepareInMariaDB is prepareInPostgres for MariaDB and MySQL.
@@ -156,7 +156,7 @@ func prepareInMariaDB(ctx context.Context, conn *sql.Conn, arguments, work strin
 	gtrid, bqual := branch.XID()
 	xid := "'" + gtrid + "','" + bqual + "'"
 	return text, executeAll(ctx, conn,
-		"XA START "+xid, work, call+"mark_branch(false)", "XA END "+xid, "XA PREPARE "+xid, call+"end_branch()")
+		"XA START "+xid, work, call+"mark_branch(0)", "XA END "+xid, "XA PREPARE "+xid, call+"end_branch()")
 }
 
 func queryReceipt(ctx context.Context, conn *sql.Conn, query string) (text string, branch receipt.Branch, err error) {

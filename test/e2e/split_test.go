@@ -16,7 +16,7 @@ BEGIN;
 CALL concordat.begin_branch('transfer-1:run00001', 60000, 2500, false, NULL, 1);
 CREATE TABLE debit ();
 SELECT receipt, split_part(receipt, '=', 2) AS branch FROM concordat.name_branch(false) receipt \gset
-CALL concordat.mark_branch(:'receipt', false);
+CALL concordat.mark_branch(:'receipt', 0);
 PREPARE TRANSACTION :'branch';
 COMMIT PREPARED :'branch';
 SQL

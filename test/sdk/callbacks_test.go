@@ -15,6 +15,24 @@ func followsLocalTransactions(variant string) bool {
 	return slices.ContainsFunc(frameworks, func(name string) bool { return strings.Contains(variant, name) })
 }
 
+// advanceOutcomeClock puts the clock that branch_outcome reads in database a ten minutes ahead, for one run only. That is
+// what a service finds after its machine was suspended.
+func advanceOutcomeClock(c *C, run *Run) {
+	var definition, clock, advanced string
+	if c.Engine.IsPostgres() {
+		definition = c.A.Column(c, "SELECT pg_get_functiondef('concordat.branch_outcome'::regproc)")[0]
+		clock, advanced = "clock_timestamp()", " + starts_with(branch, '"+run.ID+":')::int * interval '10 minutes'"
+	} else {
+		var unused any
+		routines := "concordat_" + c.A.Name
+		c.Must(c.A.QueryRow("SHOW CREATE PROCEDURE "+routines+".concordat_branch_outcome").Scan(&unused, &unused, &definition, &unused, &unused, &unused))
+		c.A.Do(c, "DROP PROCEDURE "+routines+".concordat_branch_outcome")
+		definition = strings.Replace(definition, "PROCEDURE ", "PROCEDURE "+routines+".", 1)
+		clock, advanced = "SYSDATE(3)", " + INTERVAL IF(name LIKE '"+run.ID+":%', 10, 0) MINUTE"
+	}
+	c.A.Do(c, strings.Replace(definition, clock, clock+advanced, 1))
+}
+
 var callbackCases = []Case{
 	{Name: "L7/rollback callbacks run once and in order after a failure, and not after a commit", Layer: AdapterRule, BothRoles: true, Run: func(c *C) {
 		x, j := c.Row("a"), &journal{c: c}
@@ -57,6 +75,18 @@ var callbackCases = []Case{
 		j.becomes()
 		run.Release()
 		j.becomes("rolled back")
+	}},
+	{Name: "L7/a missing marker runs no callback once the watch is over by the database's clock", Layer: DatabaseRule, Alone: true, Run: func(c *C) {
+		late, timely, j := c.NewRun(), c.NewRun(), &journal{c: c}
+		advanceOutcomeClock(c, late)
+
+		for _, run := range []*Run{late, timely} {
+			x := c.Row("a")
+			run.Call(then(j.both(run.ID), x.Add(1))...).OK()
+			run.Release()
+			x.Unlocked()
+		}
+		j.becomes(timely.ID + " rolled back")
 	}},
 	{Name: "L7/each run that is retried has its rollback callbacks", Layer: ProtocolRule, Run: func(c *C) {
 		x, j := c.Row("a"), &journal{c: c}

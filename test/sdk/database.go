@@ -217,7 +217,7 @@ func (d *Database) Markers(t testing.TB) []string {
 	if d.Server.Engine == Postgres {
 		return d.Column(t, "SELECT branch FROM concordat.marker WHERE watched_until IS NULL")
 	}
-	return d.Column(t, "SELECT branch FROM concordat_"+d.Name+".concordat_marker WHERE NOT watched")
+	return d.Column(t, "SELECT branch FROM concordat_"+d.Name+".concordat_marker WHERE watched_until IS NULL")
 }
 
 // Pool is the configuration of a test application's pool.

@@ -331,10 +331,16 @@ check_branch: BEGIN
 END//
 
 -- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
--- The agent keeps the marker of a watched branch for longer, because the application will ask for its outcome.
-CREATE PROCEDURE concordat_mark_branch(watched BOOLEAN)
+-- watched_until_ms is the time until which the application will ask for the outcome, in milliseconds since 1970, or 0.
+-- The agent keeps the marker until then. This server's clock may be ahead of the application's, so a watched marker is
+-- also kept for a minute after the branch's deadline.
+CREATE PROCEDURE concordat_mark_branch(watched_until_ms BIGINT)
 SQL SECURITY INVOKER
 BEGIN
+  DECLARE end_of_watch DATETIME(3) DEFAULT IF(watched_until_ms > 0, GREATEST(
+    TIMESTAMP '1970-01-01 00:00:00' + INTERVAL watched_until_ms * 1000 MICROSECOND,
+    CAST(@concordat_deadline AS DATETIME(3)) + INTERVAL 1 MINUTE), NULL);
+
   INCLUDE check_branch;
   INCLUDE insert_marker;
 END//
@@ -350,12 +356,16 @@ END//
 -- Returns prepared, committed or absent. A marker that only a dirty read sees belongs to a prepared branch.
 -- Absence proves a rollback only on the admitted instance, in the branch's epoch or a later one. A replica or a server that
 -- is not checked yet may lag, and a former primary lacks the branches of its successor. Those return unknown instead.
-CREATE PROCEDURE concordat_branch_outcome(name VARCHAR(255) CHARACTER SET ascii)
+-- watched_until_ms is the value that concordat_mark_branch was given. After that time, the agent may have deleted the
+-- marker of a commit, so the answer is expired rather than absent.
+CREATE PROCEDURE concordat_branch_outcome(name VARCHAR(255) CHARACTER SET ascii, watched_until_ms BIGINT)
 SQL SECURITY INVOKER
 BEGIN
   -- An owner is concordat.CLUSTER.PARTICIPANT.GENERATION.EPOCH, with the numbers in base 36.
   DECLARE branch_owner VARBINARY(255) DEFAULT SUBSTRING_INDEX(SUBSTRING_INDEX(name, ':', 3), ':', -1);
-  DECLARE admitted, written, visible INT;
+  DECLARE admitted, written, visible, still_watched INT;
+  DECLARE saved_table_wait INT UNSIGNED DEFAULT @@lock_wait_timeout;
+  DECLARE saved_time_zone VARCHAR(64) CHARACTER SET ascii DEFAULT @@time_zone;
 
   CALL concordat_find_instance(SUBSTRING(DATABASE(), LENGTH('concordat_') + 1));
   SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
@@ -363,8 +373,12 @@ BEGIN
     DECLARE EXIT HANDLER FOR SQLEXCEPTION
     BEGIN
       ROLLBACK AND NO CHAIN NO RELEASE;
+      SET SESSION lock_wait_timeout = saved_table_wait, time_zone = saved_time_zone;
       RESIGNAL;
     END;
+
+    -- Polls must not pile up while maintenance has locked a table. Local time is ambiguous when daylight saving ends.
+    SET SESSION lock_wait_timeout = 1, time_zone = '+00:00';
 
     -- The admission is read first, so that a promotion between the steps does no harm.
     START TRANSACTION READ ONLY;
@@ -378,9 +392,20 @@ BEGIN
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
     SELECT COUNT(*) INTO visible FROM concordat_marker WHERE branch = name LIMIT 1;
     COMMIT AND NO CHAIN NO RELEASE;
+
+    -- The clock is read after the marker, so that a deletion between the steps does no harm. Unlike NOW, SYSDATE
+    -- ignores SET timestamp.
+    SET still_watched = UNIX_TIMESTAMP(SYSDATE(3)) * 1000 < watched_until_ms;
+    SET SESSION lock_wait_timeout = saved_table_wait, time_zone = saved_time_zone;
   END;
 
-  SELECT CASE WHEN visible THEN 'committed' WHEN written THEN 'prepared' WHEN admitted THEN 'absent' ELSE 'unknown' END AS outcome LIMIT 1;
+  SELECT CASE
+    WHEN visible THEN 'committed'
+    WHEN written THEN 'prepared'
+    WHEN NOT admitted THEN 'unknown'
+    WHEN still_watched THEN 'absent'
+    ELSE 'expired'
+  END AS outcome LIMIT 1;
 END//
 
 -- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.

@@ -78,8 +78,8 @@ END//
 
 -- Inserts the marker of the session's branch.
 insert_marker: BEGIN
-  INSERT INTO concordat_marker (branch, participant, independent, watched, deadline)
-    VALUES (@concordat_branch, @concordat_participant, @concordat_independent, watched IS TRUE, @concordat_deadline);
+  INSERT INTO concordat_marker (branch, participant, independent, watched_until, deadline)
+    VALUES (@concordat_branch, @concordat_participant, @concordat_independent, end_of_watch, @concordat_deadline);
 END//
 
 -- Sets prevents_lost_updates for the isolation level in level, or for the session's if that is NULL.

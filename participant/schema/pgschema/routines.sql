@@ -449,19 +449,22 @@ RETURNS text LANGUAGE sql AS $$
 	END
 $$;
 
--- Until when the application may ask for the outcome of a watched branch: a minute after the timeout in its receipt.
-CREATE OR REPLACE FUNCTION concordat.end_of_watch(receipt text)
+-- How long to keep the marker of a watched branch. branch_outcome relies on it until watched_until. This server's clock
+-- may be ahead of the application's, so the marker is also kept for a minute after the timeout in its receipt.
+CREATE OR REPLACE FUNCTION concordat.end_of_watch(receipt text, watched_until bigint)
 RETURNS timestamptz SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 BEGIN
-	RETURN clock_timestamp() + split_part(receipt, ':', 4)::integer * interval '1 ms' + interval '1 minute';
+	RETURN greatest(to_timestamp(watched_until / 1000.0),
+		clock_timestamp() + split_part(receipt, ':', 4)::integer * interval '1 ms' + interval '1 minute');
 END
 $$;
 
 -- Writes the marker: a row that commits with the branch, and so tells afterwards whether the branch has committed.
--- The agent deletes a marker soon after the commit, but not while it is watched.
+-- The agent deletes a marker soon after the commit, but not while it is watched. watched_until is the time until which
+-- the application will ask for the outcome, in milliseconds since 1970, or 0.
 -- The INSERT may wait while another session extends the table. That is no conflict between transactions, so the
 -- branch's own lock timeout, which may be very short, does not apply.
-CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched boolean, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
+CREATE OR REPLACE PROCEDURE concordat.mark_branch(receipt text, watched_until bigint, caller_path text DEFAULT pg_catalog.current_setting('search_path'))
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET lock_timeout = '5s' LANGUAGE plpgsql AS $$
 DECLARE
 	guard refcursor := 'concordat_commit_guard';
@@ -470,7 +473,7 @@ BEGIN
 	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So the INSERT checks
 	-- again whatever can have changed since. check_role_and_path and check_branch run only to explain a refusal.
 	INSERT INTO concordat.marker (participant, branch, watched_until)
-	SELECT name, split_part(receipt, '=', 2), CASE WHEN watched THEN concordat.end_of_watch(receipt) END
+	SELECT name, split_part(receipt, '=', 2), CASE WHEN watched_until > 0 THEN concordat.end_of_watch(receipt, watched_until) END
 	FROM concordat.participant
 	WHERE name = split_part(receipt, '=', 1)
 		-- The receipt has the present epoch (A1), and the cluster has admitted this server (F2).
@@ -593,33 +596,45 @@ END
 $$;
 
 -- Returns 'prepared', 'committed' or 'absent'. A server on which absence proves nothing returns 'unknown' instead.
--- The admission is read first and the marker last, so that a promotion or a commit between the steps does no harm.
+-- watched_until is the value that mark_branch was given. After that time, the agent may have deleted the marker of a
+-- commit, so the answer is 'expired' rather than 'absent'.
+--
+-- The admission is read first, then the marker, and the clock last, so that a promotion, a commit or a deletion between
+-- the steps does no harm. While maintenance has locked a table, the answer is 'unknown', so that polls do not pile up.
 -- Sequential scans are off because a plan made while the table was empty would stay when it has grown.
-CREATE OR REPLACE FUNCTION concordat.branch_outcome(branch text)
-RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION concordat.branch_outcome(branch text, watched_until bigint)
+RETURNS text SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET lock_timeout = '50ms' LANGUAGE plpgsql AS $$
 DECLARE
-	admitted CONSTANT boolean := concordat.is_admitted_for(branch);
+	admitted boolean;
+	marked boolean;
 BEGIN
+	admitted := concordat.is_admitted_for(branch);
 	IF EXISTS (SELECT FROM pg_prepared_xacts WHERE gid = branch AND database = current_database()) THEN
 		RETURN 'prepared';
 	END IF;
 
 	IF NOT admitted OR current_setting('transaction_isolation') IN ('read committed', 'read uncommitted') THEN
-		IF EXISTS (SELECT FROM concordat.marker m WHERE m.branch = branch_outcome.branch) THEN
-			RETURN 'committed';
-		END IF;
-		RETURN CASE WHEN admitted THEN 'absent' ELSE 'unknown' END;
+		marked := EXISTS (SELECT FROM concordat.marker m WHERE m.branch = branch_outcome.branch);
+	ELSE
+		-- At a stricter level, a SELECT would use a snapshot from before the first step, and its predicate lock could fail
+		-- other branches. Probing the unique index has neither problem.
+		BEGIN
+			INSERT INTO concordat.marker VALUES ('', branch);
+			RAISE no_data_found; -- undoes the INSERT
+		EXCEPTION
+			WHEN unique_violation THEN marked := true;
+			WHEN no_data_found THEN marked := false;
+		END;
 	END IF;
 
-	-- At a stricter level, a SELECT would use a snapshot from before the first step, and its predicate lock could fail
-	-- other branches. Probing the unique index has neither problem.
-	BEGIN
-		INSERT INTO concordat.marker VALUES ('', branch);
-		RAISE no_data_found; -- undoes the INSERT
-	EXCEPTION
-		WHEN unique_violation THEN RETURN 'committed';
-		WHEN no_data_found THEN RETURN 'absent';
+	RETURN CASE
+		WHEN marked THEN 'committed'
+		WHEN NOT admitted THEN 'unknown'
+		WHEN clock_timestamp() < to_timestamp(watched_until / 1000.0) THEN 'absent'
+		ELSE 'expired'
 	END;
+EXCEPTION WHEN lock_not_available THEN
+	RETURN 'unknown';
 END
 $$;
 

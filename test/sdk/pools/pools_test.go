@@ -433,7 +433,7 @@ func testPgx(t *testing.T, d *sdk.Database, run runner) {
 		must(t, run(t, func(ctx context.Context) {
 			_, _ = wrapped.Exec(ctx, "DELETE FROM item WHERE id = (SELECT min(id) FROM item)")
 		}))
-		must(t, inner.QueryRow(ctx, "SELECT count(*) FROM pg_prepared_statements WHERE statement NOT LIKE '%branch_outcome($1)'").Scan(&n))
+		must(t, inner.QueryRow(ctx, "SELECT count(*) FROM pg_prepared_statements WHERE statement NOT LIKE '%branch_outcome($1, $2)'").Scan(&n))
 		return n
 	}
 	same(t, "a run adds nothing to the statement cache", fmt.Sprint(cached()), fmt.Sprint(cached()))

@@ -55,6 +55,7 @@ type Branch struct {
 	begun         bool
 	state         state
 	receipt       wire.Receipt // once it is known
+	watchedUntil  int64        // Unix milliseconds; 0 unless it was prepared as a watched branch
 	mayBePrepared bool
 	committed     bool  // in one phase
 	commitErr     error // of that commit

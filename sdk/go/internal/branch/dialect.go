@@ -91,7 +91,7 @@ type protocol interface {
 	rollback(ctx context.Context) error
 	// settle ends a prepared branch.
 	settle(ctx context.Context, commit bool) error
-	// outcome returns "prepared", "committed" or "absent".
+	// outcome returns "prepared", "committed", "absent", "expired" or "unknown".
 	outcome(ctx context.Context, conn Conn) (string, error)
 	// protectedReads returns the participants in which reads at this level, a SQL expression, were protected.
 	protectedReads(ctx context.Context, level string) (string, error)

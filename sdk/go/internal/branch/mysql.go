@@ -86,7 +86,7 @@ func (p *mysqlProtocol) needsPrepare(ctx context.Context) (bool, error) {
 }
 
 func (p *mysqlProtocol) prepare(ctx context.Context, closing []string) error {
-	return p.end(ctx, append(closing, p.call(fmt.Sprintf("mark_branch(%t)", p.b.Watched)), "XA END "+p.xid, "XA PREPARE "+p.xid)...)
+	return p.end(ctx, append(closing, p.call(fmt.Sprintf("mark_branch(%d)", p.b.watchedUntil)), "XA END "+p.xid, "XA PREPARE "+p.xid)...)
 }
 
 // commitOnePhase restores the session in a round trip of its own, so that an error there cannot pass for one of the commit.
@@ -154,7 +154,7 @@ func (p *mysqlProtocol) settle(ctx context.Context, commit bool) error {
 }
 
 func (p *mysqlProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
-	return first(conn.Query(ctx, p.call("branch_outcome('"+p.b.receipt.Branch()+"')")))
+	return first(conn.Query(ctx, p.call(fmt.Sprintf("branch_outcome('%s', %d)", p.b.receipt.Branch(), p.b.watchedUntil))))
 }
 
 func (p *mysqlProtocol) protectedReads(ctx context.Context, level string) (string, error) {

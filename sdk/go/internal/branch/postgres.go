@@ -105,7 +105,7 @@ func (p postgresProtocol) needsPrepare(ctx context.Context) (bool, error) {
 
 func (p postgresProtocol) prepare(ctx context.Context, closing []string) error {
 	b := p.b
-	statements := []string{fmt.Sprintf("CALL concordat.mark_branch('%s', %t)", b.receipt, b.Watched), "PREPARE TRANSACTION '" + b.receipt.Branch() + "'"}
+	statements := []string{fmt.Sprintf("CALL concordat.mark_branch('%s', %d)", b.receipt, b.watchedUntil), "PREPARE TRANSACTION '" + b.receipt.Branch() + "'"}
 
 	if b.scope.Serializable {
 		validate := fmt.Sprintf("CALL concordat.validate_branch('%s', %s)", b.receipt.Branch(), wire.Millis(min(b.scope.LockTimeout, b.scope.Remaining())))
@@ -162,9 +162,9 @@ func (p postgresProtocol) settle(ctx context.Context, commit bool) error {
 	return p.b.Exec(ctx, "ROLLBACK PREPARED '"+p.b.receipt.Branch()+"'")
 }
 
-// outcome uses a parameter: with a literal, each branch would take a place in the driver's statement cache.
+// outcome uses parameters: with literals, each branch would take a place in the driver's statement cache.
 func (p postgresProtocol) outcome(ctx context.Context, conn Conn) (string, error) {
-	return first(conn.Query(ctx, "SELECT concordat.branch_outcome($1)", p.b.receipt.Branch()))
+	return first(conn.Query(ctx, "SELECT concordat.branch_outcome($1, $2)", p.b.receipt.Branch(), p.b.watchedUntil))
 }
 
 func (p postgresProtocol) protectedReads(ctx context.Context, level string) (string, error) {

@@ -1,6 +1,9 @@
 package branch
 
-import "context"
+import (
+	"context"
+	"time"
+)
 
 // Prepare prepares the branch, or ends it if it only read. closing is the SQL that ends the work of its user.
 func (b *Branch) Prepare(ctx context.Context, closing []string) error {
@@ -12,6 +15,9 @@ func (b *Branch) Prepare(ctx context.Context, closing []string) error {
 		return b.endRead(ctx, closing)
 	}
 
+	if b.Watched {
+		b.watchedUntil = time.Now().Add(b.scope.Remaining() + markerLife).UnixMilli()
+	}
 	b.mayBePrepared = true
 	if err := b.protocol.prepare(ctx, closing); err != nil {
 		return b.explain(err, "prepare")

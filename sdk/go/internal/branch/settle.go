@@ -102,6 +102,8 @@ func (b *Branch) AwaitOutcome() (committed, known bool) {
 			return true, true
 		case "absent": // a late answer may also be about a commit whose marker is gone
 			return false, time.Now().Before(forgotten)
+		case "expired": // by the database's clock, which runs on while this machine is suspended
+			return false, false
 		}
 	}
 	return false, false

@@ -30,6 +30,8 @@ export class Branch implements BranchState {
   state: "new" | "running" | "prepared" | "ended" = "new";
   receipt = "";
   qualifier = "";
+  /** Until when a service asks for its outcome, in ms since 1970, or 0. It is set before the prepare. */
+  watchedUntil = 0;
   /** Its prepare has been sent. */
   mayBePrepared = false;
   /** Is set if it has asked the database to commit in one phase. */

@@ -58,6 +58,7 @@ export interface BranchState {
   readonly beginArguments: string;
   readonly receipt: string;
   readonly qualifier: string;
+  readonly watchedUntil: number;
   readonly modifiedRows: boolean;
   readonly sawWriteStatement: boolean;
   readonly seemsWritten: boolean;
@@ -83,7 +84,7 @@ export interface Protocol {
   /** Ends a branch that only read and need not be prepared, and returns true. Any other then has a receipt. */
   endIfOnlyRead(mustPrepare: boolean): Promise<boolean>;
   /** Follows endIfOnlyRead, if that has not ended the branch. In a serializable run, it also validates the branch. */
-  prepare(watched: boolean): Promise<void>;
+  prepare(): Promise<void>;
   /** Takes the place of prepare. It sends nothing after the commit, so that no later error can pass for one of the commit. */
   commitOnePhase(): Promise<void>;
   rollBack(): Promise<void>;
@@ -91,7 +92,7 @@ export interface Protocol {
   cleanUp?(): Promise<void>;
   /** Commits or rolls back after the prepare. */
   settle(verb: "COMMIT" | "ROLLBACK"): Promise<void>;
-  /** Returns "prepared", "committed" or "absent". */
+  /** Returns "prepared", "committed", "absent", "expired" or "unknown". */
   outcome?(): Promise<string>;
   /** Ends one call of a held branch, so that the next does not inherit its settings. */
   endCall?(): Promise<void>;

@@ -99,10 +99,10 @@ class MysqlProtocol implements Protocol {
     return true;
   }
 
-  async prepare(watched: boolean): Promise<void> {
+  async prepare(): Promise<void> {
     const { branch } = this;
     branch.mayBePrepared = true;
-    await branch.sql(this.#call(`mark_branch(${watched})`), `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
+    await branch.sql(this.#call(`mark_branch(${branch.watchedUntil})`), `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
   }
 
   async commitOnePhase(): Promise<void> {
@@ -135,6 +135,7 @@ class MysqlProtocol implements Protocol {
   }
 
   outcome(): Promise<string> {
-    return this.branch.sql(this.#call(`branch_outcome('${this.branch.scope.run}:${this.branch.qualifier}')`));
+    const { scope, qualifier, watchedUntil } = this.branch;
+    return this.branch.sql(this.#call(`branch_outcome('${scope.run}:${qualifier}', ${watchedUntil})`));
   }
 }

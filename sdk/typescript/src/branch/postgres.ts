@@ -111,11 +111,11 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
     return true;
   }
 
-  prepare(watched: boolean): Promise<void> {
+  prepare(): Promise<void> {
     const { branch } = this;
     branch.mayBePrepared = true;
     return this.#end(
-      `CALL concordat.mark_branch('${branch.receipt}', ${watched})`,
+      `CALL concordat.mark_branch('${branch.receipt}', ${branch.watchedUntil})`,
       `PREPARE TRANSACTION ${this.#name}`,
       ...(branch.scope.serializable ? this.#validation() : []),
     );
@@ -186,7 +186,7 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
   }
 
   outcome(): Promise<string> {
-    return this.branch.sql(`SELECT concordat.branch_outcome(${this.#name})`);
+    return this.branch.sql(`SELECT concordat.branch_outcome(${this.#name}, ${this.branch.watchedUntil})`);
   }
 
   protectedReads(level: string): Promise<string> {

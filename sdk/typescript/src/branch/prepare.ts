@@ -1,6 +1,6 @@
 import type { Branch } from "./branch.js";
 import { noteProtectedReads } from "./reads.js";
-import { cleanUp, close } from "./settle.js";
+import { cleanUp, close, watchLeft } from "./settle.js";
 
 /**
  * Prepares the branch, or ends it if it only read. A serializable run prepares that too, to protect its reads until the decision.
@@ -13,8 +13,9 @@ export async function prepare(branch: Branch, watched: boolean, hasChangedState:
   if (watched) await branch.ensureRunning();
   if (await endIfOnlyRead(branch, watched || serializable, hasChangedState)) return;
 
+  if (watched) branch.watchedUntil = Date.now() + Math.ceil(watchLeft(branch));
   try {
-    await branch.protocol.prepare(watched);
+    await branch.protocol.prepare();
   } catch (cause) {
     const error = branch.explain(cause, "prepare");
 

@@ -56,10 +56,12 @@ export async function settle(branch: Branch, verb: "COMMIT" | "ROLLBACK"): Promi
   }
 }
 
+/** Returns the ms for which the database keeps the outcome of a watched branch: until a minute after the run's timeout. */
+export const watchLeft = (branch: Branch) => timeLeft(branch.scope) + 60_000;
+
 /** Waits until the prepared branch of a service is settled, and returns how, if that is certain. It needs no turn. */
 export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback" | undefined> {
-  // The database keeps the outcome for a minute after the run's timeout.
-  const markerIsKept = () => timeLeft(branch.scope) > -60_000;
+  const markerIsKept = () => watchLeft(branch) > 0;
 
   for (let pause = 10; markerIsKept(); pause = Math.min(pause * 1.5, 1000)) {
     await delay(pause);
@@ -72,6 +74,8 @@ export async function awaitOutcome(branch: Branch): Promise<"commit" | "rollback
     if (outcome === "committed") return "commit";
     // A late answer may also be about a commit whose marker is gone.
     if (outcome === "absent" && markerIsKept()) return "rollback";
+    // The database's clock runs on while this machine is suspended.
+    if (outcome === "expired") break;
   }
   return undefined;
 }

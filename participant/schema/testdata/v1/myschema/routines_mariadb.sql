@@ -84,8 +84,8 @@ END//
 insert_marker: BEGIN
   -- Without unique_checks, the server may lock a whole table that is empty.
   SET STATEMENT unique_checks = 1 FOR
-  INSERT INTO concordat_marker (branch, participant, independent, watched, deadline)
-    VALUES (@concordat_branch, @concordat_participant, @concordat_independent, watched IS TRUE, @concordat_deadline);
+  INSERT INTO concordat_marker (branch, participant, independent, watched_until, deadline)
+    VALUES (@concordat_branch, @concordat_participant, @concordat_independent, end_of_watch, @concordat_deadline);
 
   -- The agent can finish a prepared branch only if XA PREPARE has detached it from this session, as it does in this mode.
   SET SESSION pseudo_slave_mode = 1;

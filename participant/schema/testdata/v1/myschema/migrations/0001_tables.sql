@@ -57,12 +57,13 @@ CREATE TABLE IF NOT EXISTS concordat_owner (
   closed VARBINARY(128)
 ) ENGINE=InnoDB;
 
--- One row per branch of an application. deadline is the end of its timeout, in UTC.
+-- One row per branch of an application. deadline is the end of its timeout. watched_until is NULL unless the
+-- application will ask for the outcome. Both are in UTC.
 CREATE TABLE IF NOT EXISTS concordat_marker (
   branch VARBINARY(129) NOT NULL PRIMARY KEY,
   participant VARBINARY(64) NOT NULL,
   independent BOOLEAN NOT NULL,
-  watched BOOLEAN NOT NULL,
+  watched_until DATETIME(3),
   deadline DATETIME(3) NOT NULL
 ) ENGINE=InnoDB;
 

@@ -36,6 +36,7 @@ from .statement import Statement
 T = TypeVar("T")
 
 _SCHEMA_VERSION = 1  # of the database's routines, as this library needs them
+MARKER_LIFE = 60  # for how many seconds after the timeout a database remembers the commit of a watched branch
 
 
 class OnePhaseOutcome(enum.Enum):
@@ -67,6 +68,7 @@ class Branch(ABC):
         self.connected = False
         self.begun = False
         self.watched = False  # a service will ask for its outcome
+        self.watched_until = 0  # in milliseconds since 1970, once a watched branch is being prepared
         self.name = ""
         self.receipt = ""  # set while the branch is, or may be, prepared
         self.one_phase: OnePhaseOutcome | None = None  # set once the database is asked to commit in one phase
@@ -194,7 +196,7 @@ class Branch(ABC):
             return settled
 
     def outcome(self) -> object:
-        """Return prepared, committed or absent, after the branch has returned its connection."""
+        """Return the answer of the routine branch_outcome, after the branch has returned its connection."""
         return self.database.query(self._outcome_query())[0][0]
 
     # The savepoints of a hold's calls (H3).
@@ -561,7 +563,7 @@ class Branch(ABC):
         )
 
     def _outcome_query(self) -> str:
-        return self._question("branch_outcome", f"'{self.name}'")
+        return self._question("branch_outcome", f"'{self.name}', {self.watched_until}")
 
     def _question(self, routine: str, argument: str) -> str:
         return f"SELECT concordat.{routine}({argument})"

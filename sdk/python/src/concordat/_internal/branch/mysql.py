@@ -134,7 +134,7 @@ class MySQLBranch(Branch):
     def send_prepare(self) -> None:
         self._deferred.clear()  # they only release savepoints
         if self.is_prepared_even_if_only_read or not self._only_read():
-            self.query(self._call(f"mark_branch({str(self.watched).lower()})"))
+            self.query(self._call(f"mark_branch({self.watched_until})"))
             self.query(f"XA END {self._xid}")
             self.receipt = f"{self._participant}={self.name}"
             self.query(f"XA PREPARE {self._xid}")

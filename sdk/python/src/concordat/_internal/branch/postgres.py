@@ -233,7 +233,7 @@ class PostgresBranch(Branch):
         try:
             if receipt := self._receipt():
                 self.receipt, self.name = receipt, receipt.partition("=")[2]
-                mark = f"CALL concordat.mark_branch('{receipt}', {str(self.watched).lower()})"
+                mark = f"CALL concordat.mark_branch('{receipt}', {self.watched_until})"
                 self._send_ending(mark, f"PREPARE TRANSACTION '{self.name}'", *self._validation())
             else:
                 self._end_read()

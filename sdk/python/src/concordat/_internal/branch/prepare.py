@@ -1,11 +1,12 @@
 """Prepares a branch or commits it in one phase, or ends it if it only read. The SQL is in each dialect's branch."""
 
+import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 
 from ..wire.errors import RollbackOnlyError
 from ..wire.failure import Failure, lost_hold
-from .branch import Branch
+from .branch import MARKER_LIFE, Branch
 from .sqlerror import NOT_READY, READ_ONLY_SESSION, error_code, is_disconnection
 
 
@@ -14,6 +15,8 @@ def prepare(branch: Branch, last_turn: AbstractContextManager[None]) -> None:
     with _recording_failure(branch, "prepared"), last_turn:
         if branch.connected and branch.watched and not branch.is_open:
             branch.begin(None)
+        if branch.watched:
+            branch.watched_until = int(1000 * (time.time() + branch.state.remaining() + MARKER_LIFE))
         if branch.is_open:
             branch.send_prepare()
             branch.note_protected_reads()

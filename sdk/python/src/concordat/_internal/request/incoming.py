@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 
-from ..branch.branch import Branch
+from ..branch.branch import MARKER_LIFE, Branch
 from ..context import Bound
 from ..hold.holder import Holder
 from ..log import logger
@@ -30,7 +30,6 @@ from .warnings import MANY_SUBTRANSACTIONS, NO_WORK
 
 Headers = Iterable[tuple[str, str]]
 
-_MARKER_LIFE = 60  # for how many seconds after the timeout a database remembers the commit of a watched branch
 _MAX_BUFFERED = 1 << 20
 
 
@@ -243,9 +242,7 @@ class IncomingRequest:
     async def _watch(self, branch: Branch) -> None:
         """Poll a prepared branch until it is settled, and then run the callbacks."""
         request = self._request
-        marker_ends = (
-            min(request.state.expires, request.hold.first.expires if request.hold else math.inf) + _MARKER_LIFE
-        )
+        marker_ends = min(request.state.expires, request.hold.first.expires if request.hold else math.inf) + MARKER_LIFE
         backoff = Backoff(request.runtime, marker_ends, longest=1)
         while await backoff.pause():
             try:
@@ -253,6 +250,9 @@ class IncomingRequest:
             except Exception:
                 logger.debug("transaction %s: cannot ask for the outcome", request.id, exc_info=True)
                 continue
+
+            if outcome == "expired":  # by the database's clock, which runs on while this machine is suspended
+                break
 
             # A late "absent" may also be about a commit whose marker is gone.
             if outcome == "committed" or (outcome == "absent" and time.monotonic() < marker_ends):

@@ -476,7 +476,7 @@ public final class Branch {
         });
     }
 
-    /** Returns "prepared", "committed" or "absent" for a prepared branch, or "" if the database does not answer. */
+    /** Returns the answer of the routine branch_outcome for a prepared branch, or "" if there is none. */
     public String outcome() {
         return runOnPool(outcomeQuery);
     }

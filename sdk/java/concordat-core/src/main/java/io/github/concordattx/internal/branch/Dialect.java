@@ -151,7 +151,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
      */
     abstract boolean needsPrepare(boolean watched) throws SQLException;
 
-    abstract void prepare(boolean watched) throws SQLException;
+    /** The argument is the end of the watch in milliseconds since 1970, or 0 if nobody will ask for the outcome. */
+    abstract void prepare(long watchedUntil) throws SQLException;
 
     /** Commits a branch that needs a prepare, without one. It sends nothing after the commit. */
     abstract void commitOnePhase() throws SQLException;
@@ -171,8 +172,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     /** Frees the session's locks after the branch has ended. It may fail to report that there were some. */
     void freeSessionLocks() throws SQLException {}
 
-    /** Returns the query for the outcome of the prepared branch, or null. */
-    String outcomeQuery() {
+    /** Returns the query for the outcome of the prepared branch, or null. The argument is that of {@link #prepare}. */
+    String outcomeQuery(long watchedUntil) {
         return null;
     }
 

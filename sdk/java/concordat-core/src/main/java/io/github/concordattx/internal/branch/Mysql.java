@@ -103,8 +103,8 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    void prepare(boolean watched) throws SQLException {
-        run(call("mark_branch", watched));
+    void prepare(long watchedUntil) throws SQLException {
+        run(call("mark_branch", watchedUntil));
         run("XA END " + xid());
         run("XA PREPARE " + xid());
         restoreSession();
@@ -190,8 +190,8 @@ final class Mysql extends Dialect {
     }
 
     @Override
-    String outcomeQuery() {
-        return call("branch_outcome", "'" + receipt.branch() + "'");
+    String outcomeQuery(long watchedUntil) {
+        return call("branch_outcome", "'" + receipt.branch() + "', " + watchedUntil);
     }
 
     /** The server would go on with a statement, and keep its locks, after a socket timeout of the driver. */

@@ -89,8 +89,8 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    void prepare(boolean watched) throws SQLException {
-        String mark = "CALL concordat.mark_branch('" + receipt + "', " + watched + ")";
+    void prepare(long watchedUntil) throws SQLException {
+        String mark = "CALL concordat.mark_branch('" + receipt + "', " + watchedUntil + ")";
         String prepare = "PREPARE TRANSACTION '" + receipt.branch() + "'";
         if (state.terms.serializable()) {
             long wait = Math.min(state.terms.lockTimeout(), state.timeLeft());
@@ -219,8 +219,8 @@ final class Postgres extends Dialect {
     }
 
     @Override
-    String outcomeQuery() {
-        return "SELECT concordat.branch_outcome('" + receipt.branch() + "')";
+    String outcomeQuery(long watchedUntil) {
+        return "SELECT concordat.branch_outcome('" + receipt.branch() + "', " + watchedUntil + ")";
     }
 
     @Override

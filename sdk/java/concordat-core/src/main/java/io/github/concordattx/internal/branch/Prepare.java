@@ -8,6 +8,9 @@ import java.sql.SQLException;
 
 /** Prepares a branch, or ends it if it only read. The SQL is in each {@link Dialect}. */
 public final class Prepare {
+    /** For how long after its timeout the database remembers the commit of a watched branch, in milliseconds. */
+    public static final long MARKER_LIFE = 60_000;
+
     private Prepare() {}
 
     /** Prepares the branch, and returns its receipt or null. If that fails, the request has a failure. */
@@ -29,9 +32,10 @@ public final class Prepare {
         Dialect dialect = branch.dialect();
         branch.triedToPrepare = true;
         if (dialect.needsPrepare(watched)) {
-            dialect.prepare(watched);
+            long watchedUntil = watched ? System.currentTimeMillis() + branch.run.timeLeft() + MARKER_LIFE : 0;
+            dialect.prepare(watchedUntil);
             branch.receipt = dialect.receipt;
-            branch.outcomeQuery = dialect.outcomeQuery();
+            branch.outcomeQuery = dialect.outcomeQuery(watchedUntil);
         } else {
             dialect.endRead();
         }

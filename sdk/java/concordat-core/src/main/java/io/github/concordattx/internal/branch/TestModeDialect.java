@@ -47,7 +47,7 @@ final class TestModeDialect extends Dialect {
     }
 
     @Override
-    void prepare(boolean watched) {
+    void prepare(long watchedUntil) {
         // The transaction stays open until it is settled.
     }
 

@@ -2,6 +2,7 @@ package io.github.concordattx.internal.request;
 
 import io.github.concordattx.Outcome;
 import io.github.concordattx.internal.branch.Branch;
+import io.github.concordattx.internal.branch.Prepare;
 import io.github.concordattx.internal.support.Log;
 import io.github.concordattx.internal.support.Timers;
 import java.lang.System.Logger.Level;
@@ -16,9 +17,6 @@ import java.util.function.Consumer;
  * until that is settled.
  */
 public final class OutcomeWatcher {
-    /** For how long after its timeout the database remembers the commit of a watched branch, in milliseconds. */
-    private static final long MARKER_LIFE = 60_000;
-
     private static final Set<OutcomeWatcher> OPEN = ConcurrentHashMap.newKeySet();
 
     private final Request request;
@@ -38,7 +36,7 @@ public final class OutcomeWatcher {
         long timeLeft = request.hold() == null
                 ? request.run.timeLeft()
                 : Math.min(request.run.timeLeft(), request.hold().timeLeft());
-        watcher.poll(branch, Timers.now() + timeLeft + MARKER_LIFE, 10);
+        watcher.poll(branch, Timers.now() + timeLeft + Prepare.MARKER_LIFE, 10);
     }
 
     /** Runs the callbacks of calls that the service has rolled back itself. They may wait for locks of the run's next call. */
@@ -69,7 +67,8 @@ public final class OutcomeWatcher {
             String outcome = branch.outcome();
             if (outcome.equals("committed")) {
                 complete(Outcome.COMMIT);
-            } else if (Timers.now() >= markerEnds) { // By now, "absent" could also be a commit that is forgotten.
+            } else if (outcome.equals("expired") || Timers.now() >= markerEnds) {
+                // The watch is over by the database's clock or by ours, so a commit may have been forgotten.
                 Log.LOG.log(
                         Level.WARNING,
                         "transaction {0}: the outcome is still unknown, so its callbacks are dropped",
