@@ -249,6 +249,8 @@ func parseDSN(dsn string, password func(context.Context) (string, error)) (*mysq
 	}
 	// XA START fails in an implicit transaction, and lock waits must be short (P12).
 	cfg.Params["autocommit"], cfg.Params["innodb_lock_wait_timeout"] = "1", "1"
+	// A limit for the whole server would hide markers and journal entries from the agent.
+	cfg.Params["sql_select_limit"] = myschema.NoSelectLimit
 	return cfg, nil
 }
 

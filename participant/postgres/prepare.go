@@ -194,6 +194,9 @@ var (
 	errJournal = resource.Abort(pb.Reason_UNSUPPORTED, "the branch wrote to the journal (the tables in the schema concordat)")
 	errIgnored = resource.Abort(pb.Reason_FAILED, "a statement of the branch failed, and the Work function ignored the error")
 	errUndone  = resource.Abort(pb.Reason_FAILED, "the database rolled the branch back instead of preparing it")
+
+	errUncounted = resource.Abort(pb.Reason_UNSUPPORTED, "track_counts is off, so the agent cannot tell whether the branch wrote to the journal; "+
+		"as an administrator, run ALTER SYSTEM SET track_counts = on and SELECT pg_reload_conf()")
 )
 
 // check returns an error if the work left the transaction failed or ended, or if its result is too large.
@@ -210,7 +213,7 @@ func (x *execution) check(result []byte) error {
 	return nil
 }
 
-var sealFailed = onCodes(map[string]error{codeEnded: errEnded, codeJournalWrite: errJournal})
+var sealFailed = onCodes(map[string]error{codeEnded: errEnded, codeJournalWrite: errJournal, codeUncounted: errUncounted})
 
 func (x *execution) readXID(result *pgconn.ResultReader) (err error) {
 	if result.NextRow() {

@@ -13,6 +13,7 @@ import (
 	"github.com/concordat-tx/concordat/participant/resource"
 	"github.com/concordat-tx/concordat/rpc/pb"
 	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
 )
 
 // A Work bypasses the checks of a payload. The branch aborts if the Work ends its transaction, holds a cursor, or
@@ -183,4 +184,21 @@ func TestTermMayExceedBigint(t *testing.T) {
 			t.Errorf("term %d, %v; want %d", id.Binding.Term, err, term)
 		}
 	}
+}
+
+// Without statistics, the seal would not notice a write to the journal.
+func TestBranchNeedsTrackCounts(t *testing.T) {
+	p := exclusiveServer(t, nil)
+	admin := connect(t, p.AdminDSN("postgres"))
+	openWith := func(value string) *store {
+		do(t, admin, "ALTER SYSTEM SET track_counts = "+value, "SELECT pg_reload_conf()")
+		eventually.True(t, "the server has reloaded its settings", func() bool {
+			return number(t, admin, "SELECT (current_setting('track_counts') = '"+value+"')::int") == 1
+		})
+		_, s := openStoreOn(t, p, Options{})
+		return s
+	}
+
+	branchtest.MustAbort(t, openWith("off"), work("uncounted", 1, addOne("k")), pb.Reason_UNSUPPORTED, "ALTER SYSTEM SET track_counts = on")
+	mustRun(t, openWith("on"), work("counted", 1, addOne("k")))
 }

@@ -13,6 +13,7 @@ const (
 	codeJournalWrite = "YC103" // the branch has written to the journal
 	codeLeftover     = "YC104" // the branch has left a prepared statement in its session
 	codeRowCount     = "YC105" // see withRowCheck
+	codeUncounted    = "YC106" // a write to the journal would go unnoticed
 )
 
 // Most sessions of the agent have a fixed search path (pgschema.SafePath). Those that run a Work have the application's,
@@ -107,6 +108,7 @@ WHERE pg_catalog.num_nonnulls(pg_catalog.set_config('lock_timeout', $4, true), p
 	sqlCheckSeal = `SELECT pg_catalog.pg_current_xact_id(),
 	CASE WHEN coalesce(pg_catalog.current_setting('concordat.seal', true), '')` + sqlEquals + `'' THEN ` + sqlFail(codeEnded, "the branch ended its transaction") + `
 		WHEN pg_catalog.current_setting('concordat.seal', true)` + sqlDiffers + sqlSeal("$1") + ` THEN ` + sqlFail(codeJournalWrite, "the branch wrote to the journal") + `
+		WHEN NOT pg_catalog.current_setting('track_counts')::pg_catalog.bool THEN ` + sqlFail(codeUncounted, "track_counts is off") + `
 	END, ` + sqlDurable("true")
 )
 
@@ -120,7 +122,7 @@ func sqlDurable(local string) string {
 
 // sqlSeal returns an expression that hashes the xid and the session's count of journal row writes, with a seed
 // unknown to the branch. Statistics are flushed only between transactions, so any write within one, even by a
-// trigger, changes the seal. Without track_counts the count is always 0.
+// trigger, changes the seal. Without track_counts the count is always 0, so sqlCheckSeal fails.
 func sqlSeal(seed string) string {
 	var counts []string
 	for _, table := range []string{"participant", "entry", "overlay", "marker"} {

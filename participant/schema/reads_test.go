@@ -38,6 +38,26 @@ func TestProtectedReads(t *testing.T) {
 	})
 }
 
+func TestProtectedReadsIgnoreTheSessionsLimits(t *testing.T) {
+	d := newMySQL(t)
+	d.setUpAndServe()
+	d.do(d.root, "UPDATE $.owner SET participant = 'payments'")
+	d.do(d.app, "SET group_concat_max_len = 4, sql_select_limit = 0")
+	d.want(d.app, d.protectedReads("'serializable'"), "payments")
+	d.want(d.app, "SELECT @@group_concat_max_len LIMIT 1", "4")
+}
+
+func TestSetupAndAgentIgnoreTheServersSelectLimit(t *testing.T) {
+	d := newMySQL(t)
+	d.do(d.root, "SET GLOBAL sql_select_limit = 0")
+	defer d.do(d.root, "SET GLOBAL sql_select_limit = DEFAULT")
+
+	a := d.setUpAndServe()
+	branch := d.prepare()
+	d.wantSettlement(a, commitOf(branch), resource.Done)
+	d.commit(a, branch) // only its marker tells the outcome now
+}
+
 func (d *database) outcome(b receipt.Branch) string {
 	return d.outcomeUntil(b, branchtest.WatchedUntil(true))
 }

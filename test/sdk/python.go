@@ -30,7 +30,7 @@ func init() {
 	django["L1/overlap: snapshot isolation*"] = "Django keeps the connection whose session the case changes, so the second one is refused earlier"
 	flask := Skip{"Python/a service without a key*": "WSGI has no start, so its requests fail instead"}
 	preparesAll := Skip{"L16/a lost answer*": "psycopg first prepares the text COMMIT, so the relay cuts the connection before the commit"}
-	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
+	withoutPool := Skip{"H1/a pool of one*": poolless, "H7/holds leave*": poolless, "L3/reads: the session's own level*": poolless, "L5/a later use that gets no connection*": poolless, "L6/the session*": poolless, "SQL/sql_select_limit*": poolless, "L6/a shorter lock timeout*": poolless, "L1/a session at*": poolless}
 	skip := func(parts ...Skip) Skip {
 		all := Skip{}
 		for _, part := range parts {

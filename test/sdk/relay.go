@@ -15,7 +15,7 @@ func relay(c *C, target int) (port int, cutOff func()) {
 }
 
 // lossyRelay is a relay that asks about all that a client sends. If losesAnswer is true, the server still gets the
-// request, but the connection closes in place of the answer.
+// request, but the connection closes in place of the answer. losesAnswer may also overwrite bytes of the request.
 func lossyRelay(c *C, target int, losesAnswer func(request []byte) bool) (port int, cutOff func()) {
 	return switchingRelay(c, func() int { return target }, losesAnswer)
 }

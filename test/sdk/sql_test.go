@@ -1,6 +1,7 @@
 package sdk
 
 import (
+	"bytes"
 	"fmt"
 	"strconv"
 	"strings"
@@ -45,6 +46,33 @@ var sqlCases = []Case{
 	{Name: "SQL/a function that writes in a SELECT commits", Layer: DatabaseRule, BothRoles: true, Run: func(c *C) {
 		x := c.Row("a")
 		c.Request(credit(x, 1)).OK("1")
+		x.Is(101)
+	}},
+	{Name: "SQL/sql_select_limit hides no write, and makes no read a write", Layer: DatabaseRule, On: onInnoDB, Run: func(c *C) {
+		setSession(c, "SET sql_select_limit = 1", "SET sql_select_limit = DEFAULT")
+		for _, limit := range []string{"1", "0"} {
+			c.Script(Local(Exec("strict", "SET sql_select_limit = "+limit))).OK()
+			x := c.Row("strict")
+			read, write := Query("strict", x.Select()+" LIMIT 1"), Query("strict", fmt.Sprintf("SELECT credit(%d, 1) LIMIT 1", x.ID))
+
+			c.Transaction(write).OK("1")
+			c.Transaction(c.Call(write)).OK("1")
+			x.Is(102)
+			c.Serve(read).OK("102").Answers(200, "none")
+
+			if limit != "0" { // with which drivers fail to read their own settings
+				c.Transaction(Begin("strict", read).With("read_only", true)).OK("102")
+				c.Transaction(Begin("strict", write).With("read_only", true)).Fails(Any)
+			}
+		}
+	}},
+	{Name: "SQL/a counter that cannot be read counts as a write", Layer: DatabaseRule, Thorough: true, On: []Engine{MariaDB}, Run: func(c *C) {
+		x, pools := c.Row("b"), c.Pools
+		pools.B.Port, _ = lossyRelay(c, pools.B.Port, func(request []byte) bool {
+			copy(request, bytes.ReplaceAll(request, []byte("Handler_update"), []byte("Handler_hidden")))
+			return false
+		})
+		c.PostTo(c.StartApp(pools), "/run", nil, Transaction(credit(x, 1))).OK("1")
 		x.Is(101)
 	}},
 	{Name: "SQL/the application's own COMMIT or ROLLBACK forbids the commit", Layer: DatabaseRule, On: onPostgres, BothRoles: true, Run: func(c *C) {

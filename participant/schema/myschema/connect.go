@@ -23,6 +23,9 @@ import (
 // ErrDSN is returned for an invalid DSN. It never quotes the DSN.
 var ErrDSN = errors.New("the DSN must have the form user:password@tcp(host:port)/database?options")
 
+// NoSelectLimit is the value of sql_select_limit with which a query returns all its rows.
+const NoSelectLimit = "18446744073709551615"
+
 // caOption is our addition to the driver's options. The driver itself can only take a CA from Go code.
 const caOption = "ssl-ca"
 

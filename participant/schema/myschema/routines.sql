@@ -423,9 +423,25 @@ BEGIN
   IF prevents_lost_updates THEN
     CALL concordat_find_instance(application);
     SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
-    SELECT GROUP_CONCAT(participant ORDER BY participant SEPARATOR '+') INTO participants FROM concordat_owner
-      WHERE instance = @concordat_instance OR (CONCAT(@@read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only) LIMIT 1;
-    COMMIT AND NO CHAIN NO RELEASE;
+    BEGIN
+      DECLARE saved_table_wait INT UNSIGNED DEFAULT @@lock_wait_timeout;
+      DECLARE saved_length BIGINT UNSIGNED DEFAULT @@group_concat_max_len;
+      DECLARE EXIT HANDLER FOR SQLEXCEPTION
+      BEGIN
+        ROLLBACK AND NO CHAIN NO RELEASE;
+        SET SESSION lock_wait_timeout = saved_table_wait, group_concat_max_len = saved_length;
+        RESIGNAL;
+      END;
+
+      -- Maintenance that has locked the table may be waiting for a prepared branch of this very run.
+      -- A truncated list would allow a write that loses an update.
+      SET SESSION lock_wait_timeout = 1, group_concat_max_len = 65535;
+
+      SELECT GROUP_CONCAT(participant ORDER BY participant SEPARATOR '+') INTO participants FROM concordat_owner
+        WHERE instance = @concordat_instance OR (CONCAT(@@read_only) IN ('0', 'OFF') AND NOT @@innodb_read_only) LIMIT 1;
+      COMMIT AND NO CHAIN NO RELEASE;
+      SET SESSION lock_wait_timeout = saved_table_wait, group_concat_max_len = saved_length;
+    END;
   END IF;
   SELECT COALESCE(participants, '') AS participants LIMIT 1;
 END//

@@ -29,7 +29,7 @@ type admin struct {
 // sqlSession precedes all other statements. Procedures keep its character set and mode, whatever their callers use.
 // Applications queue behind a statement that waits for a lock, so it must not wait long.
 const sqlSession = "SET NAMES utf8mb4, sql_mode = 'STRICT_ALL_TABLES,NO_ENGINE_SUBSTITUTION', autocommit = 1, sql_safe_updates = 0, " +
-	"sql_select_limit = 18446744073709551615, lock_wait_timeout = 5, innodb_lock_wait_timeout = 5"
+	"sql_select_limit = " + NoSelectLimit + ", lock_wait_timeout = 5, innodb_lock_wait_timeout = 5"
 
 // Connect opens a session that installs source. If a retry may succeed, the error is participant.Transient.
 func Connect(ctx context.Context, dsn string, source schema.Source) (schema.Admin, error) {

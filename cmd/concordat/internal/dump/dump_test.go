@@ -5,6 +5,8 @@ import (
 	"testing"
 
 	"github.com/concordat-tx/concordat/participant/schema/myschema"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/skip"
 )
 
 // Every user of a machine can read the command line of pg_dump.
@@ -39,5 +41,31 @@ func TestConnectionArgsKeepTLS(t *testing.T) {
 				t.Errorf("%s: got %s, want %s", dsn, got, want[i])
 			}
 		}
+	}
+}
+
+func TestSelectLimitOfTheServerIsRefused(t *testing.T) {
+	server, err := dbserver.StartMariaDB(t.Context())
+	skip.IfMissing(t, err)
+	defer server.Close()
+	cfg, err := myschema.ParseDSN(server.DSN("root", server.Password(), "mysql"), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	identifyAfter := func(statement string) error {
+		if _, err := server.Admin().Exec(statement); err != nil {
+			t.Fatal(err)
+		}
+		_, _, err := identifyMySQL(t.Context(), cfg)
+		return err
+	}
+
+	const advice = "SET GLOBAL sql_select_limit = DEFAULT"
+	if err := identifyAfter("SET GLOBAL sql_select_limit = 1000"); err == nil || !strings.HasSuffix(err.Error(), advice) {
+		t.Errorf("with a limit: %v", err)
+	}
+	if err := identifyAfter(advice); err != nil {
+		t.Errorf("after following the advice: %v", err)
 	}
 }

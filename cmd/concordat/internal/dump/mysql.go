@@ -5,6 +5,7 @@ import (
 	"context"
 	"database/sql"
 	"errors"
+	"fmt"
 	"net"
 	"strings"
 	"sync"
@@ -66,6 +67,16 @@ func identifyMySQL(ctx context.Context, cfg *mysql.Config) (server myschema.Serv
 	}
 	pool := sql.OpenDB(connector)
 	defer pool.Close()
+
+	// The dump program does not override this setting, and reports no error for the rows that it cuts off.
+	var limit string
+	if err := pool.QueryRowContext(ctx, "SELECT @@GLOBAL.sql_select_limit LIMIT 1").Scan(&limit); err != nil {
+		return server, "", err
+	}
+	if limit != myschema.NoSelectLimit {
+		return server, "", fmt.Errorf("the server's sql_select_limit would cut each table of the dump to %s rows: "+
+			"as an administrator, run SET GLOBAL sql_select_limit = DEFAULT", limit)
+	}
 
 	if server, err = myschema.ReadServer(ctx, pool); err == nil {
 		err = pool.QueryRowContext(ctx, server.SQLIdentify()).Scan(&instance)

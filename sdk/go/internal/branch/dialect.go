@@ -124,7 +124,7 @@ func (b *Branch) chooseDialect(ctx context.Context, test bool) error {
 // selectVersion returns the version of MariaDB or MySQL, which alone execute the comment, and otherwise "PostgreSQL".
 // There it calls no function, because another role may have put its own version() on the search path. current_user makes
 // it fail in SQLite.
-const selectVersion = "SELECT COALESCE(/*! VERSION(), */ 'PostgreSQL', current_user)"
+const selectVersion = "SELECT COALESCE(/*! VERSION(), */ 'PostgreSQL', current_user) LIMIT 1"
 
 // serverVersion asks the database once, and then also checks the driver.
 func (p *Pool) serverVersion(ctx context.Context, conn Conn) (string, error) {

@@ -11,8 +11,10 @@ import (
 	"github.com/concordat-tx/concordat/sdk/go/internal/wire"
 )
 
+// Every query has a LIMIT, which overrides the session's sql_select_limit.
+
 // SHOW VARIABLES would change MySQL's write counters.
-const selectMySQLIsolation = "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */"
+const selectMySQLIsolation = "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1"
 
 var mysqlDialect = Dialect{
 	Syntax: MySQLSyntax,
@@ -20,12 +22,12 @@ var mysqlDialect = Dialect{
 	SharesSnapshot: true,
 	CountsWrites:   true,
 
-	SelectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */",
+	SelectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1",
 	SessionLockAdvice:     "this session lock would be released before the global commit; use a row lock (SELECT … FOR UPDATE)",
 
 	selectIsolation:         selectMySQLIsolation,
 	selectDefaultIsolation:  selectMySQLIsolation,
-	selectSnapshotIsolation: "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */", // only MariaDB has it
+	selectSnapshotIsolation: "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' LIMIT 1 */", // only MariaDB has it
 }
 
 // mysqlProtocol makes a branch an XA transaction of MariaDB or MySQL.
@@ -36,8 +38,10 @@ type mysqlProtocol struct {
 	xid      string // once the branch has a name
 }
 
-// showCounters returns the session's write counters. Only they tell whether a stored function has written.
-const showCounters = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
+// selectCounters returns the sum of the session's write counters, or no row if one is missing. Only they tell whether
+// a stored function has written.
+const selectCounters = "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */ /*!80000 performance_schema.session_status */" +
+	" WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1"
 
 // call returns the statement for a procedure with its arguments. Those of the database bank are in concordat_bank.
 func (p *mysqlProtocol) call(procedure string) string {
@@ -47,10 +51,13 @@ func (p *mysqlProtocol) call(procedure string) string {
 // showStatementCounters returns how many statements that write the session has run, also inside stored routines.
 const showStatementCounters = "SHOW SESSION STATUS WHERE Variable_name REGEXP '^Com_(insert|update|delete|replace|load)'"
 
+// statementCounters is the number of its rows. SHOW takes no LIMIT, so sql_select_limit may cut some off.
+const statementCounters = 9
+
 func (p *mysqlProtocol) begin(ctx context.Context, then []string) error {
 	b := p.b
 	if b.Pool.database.Load() == nil {
-		database, err := first(b.Conn.Query(ctx, "SELECT COALESCE(DATABASE(), '')"))
+		database, err := first(b.Conn.Query(ctx, "SELECT COALESCE(DATABASE(), '') LIMIT 1"))
 		if err != nil {
 			return err
 		}
@@ -164,29 +171,43 @@ func (p *mysqlProtocol) protectedReads(ctx context.Context, level string) (strin
 // restoreVariables restores the user variables, which a stored routine or trigger may have set.
 func (p *mysqlProtocol) restoreVariables() []string { return []string{p.call("end_call()")} }
 
-// counterQuery returns the query that shows whether tx, or with nil the request, has written. MySQL's write counters
+// countsStatements reports whether the statement counters must show that tx has not written. MySQL's write counters
 // include the temporary tables of a query. That only costs a needless prepare, but must not fail a read-only transaction.
-func (p *mysqlProtocol) counterQuery(tx *Writes) string {
-	if tx != nil && tx.ReadOnly && !p.mariaDB {
-		return showStatementCounters
+func (p *mysqlProtocol) countsStatements(tx *Writes) bool {
+	return tx != nil && tx.ReadOnly && !p.mariaDB
+}
+
+// readCounters returns the values that change when tx, or with nil the request, writes. If the server does not show
+// them, the result is empty, but not nil.
+func (p *mysqlProtocol) readCounters(ctx context.Context, tx *Writes) ([]string, error) {
+	if p.countsStatements(tx) {
+		counters, err := p.b.Conn.Query(ctx, showStatementCounters)
+		if err != nil || len(counters) >= statementCounters {
+			return counters, err
+		}
 	}
-	return showCounters
+
+	counters, err := p.b.Conn.Query(ctx, selectCounters)
+	if counters == nil {
+		counters = []string{}
+	}
+	return counters, err
 }
 
 func (p *mysqlProtocol) beforeRead(ctx context.Context, tx *Writes) (err error) {
 	b := p.b
 	forBranch := b.Writes.counters == nil && !b.Writes.Wrote
 	if forBranch {
-		if b.Writes.counters, err = b.Conn.Query(ctx, showCounters); err != nil {
+		if b.Writes.counters, err = p.readCounters(ctx, nil); err != nil {
 			return err
 		}
 	}
 
 	switch forTx := tx != nil && tx.counters == nil && !tx.Wrote; {
-	case forTx && forBranch && p.counterQuery(tx) == showCounters:
+	case forTx && forBranch && !p.countsStatements(tx):
 		tx.counters = b.Writes.counters
 	case forTx:
-		tx.counters, err = b.Conn.Query(ctx, p.counterQuery(tx))
+		tx.counters, err = p.readCounters(ctx, tx)
 	}
 	return err
 }
@@ -200,8 +221,9 @@ func (p *mysqlProtocol) hasWritten(ctx context.Context, tx *Writes) (bool, error
 		return false, nil
 	}
 
-	counters, err := p.b.Conn.Query(ctx, p.counterQuery(tx))
-	return !slices.Equal(counters, earlier), err
+	counters, err := p.readCounters(ctx, tx)
+	unreadable := len(counters) == 0
+	return unreadable || !slices.Equal(counters, earlier), err
 }
 
 // reportsRollback reports whether an error with this number says that the server has rolled the transaction back.

@@ -366,4 +366,11 @@ export class Branch implements BranchState {
     const { selectWriteCounters } = this.dialect;
     return selectWriteCounters ? this.step(selectWriteCounters) : "";
   }
+
+  /** Takes an earlier result of `writeCounters`. A counter that cannot be read counts as a write. */
+  async hasWrittenSince(counters?: string): Promise<boolean> {
+    const current = await this.writeCounters();
+    const isUnreadable = current === "" && this.dialect.selectWriteCounters !== undefined;
+    return isUnreadable || current !== counters;
+  }
 }

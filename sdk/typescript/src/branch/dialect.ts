@@ -37,7 +37,7 @@ export interface Dialect {
   readonly selectDefaultIsolation: string;
   /** Returns "ON" if REPEATABLE READ prevents lost updates. It is absent if that always does. */
   readonly selectSnapshotIsolation?: string;
-  /** Returns values that change whenever the session writes a row. */
+  /** Returns a value that changes whenever the session writes a row, or no row if a counter is missing. */
   readonly selectWriteCounters?: string;
   /** Ends the statement of a branch, which would otherwise go on after its connection is closed. */
   kill?(qualifier: string): string;
@@ -70,6 +70,7 @@ export interface BranchState {
   sql(...statements: string[]): Promise<string>;
   step(...statements: string[]): Promise<string>;
   writeCounters(): Promise<string>;
+  hasWrittenSince(counters?: string): Promise<boolean>;
 }
 
 /** The statements that begin and end one branch: in PostgreSQL, in MariaDB and MySQL, or in test mode. */

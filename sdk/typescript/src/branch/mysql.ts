@@ -21,12 +21,16 @@ export const MYSQL: Dialect = {
   beginCommits: true,
   setsNextTransaction: true,
 
+  // Every query overrides the session's sql_select_limit.
   // In MySQL, SHOW VARIABLES may fill a temporary table, which would change the write counters.
-  selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */",
-  selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */",
-  selectSnapshotIsolation: "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */",
+  selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1",
+  selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1",
+  selectSnapshotIsolation: "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */" +
+" /*!80000 SELECT 'OFF' LIMIT 1 */",
   selectWriteCounters:
-    "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')",
+    "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */" +
+" /*!80000 performance_schema.session_status */" +
+" WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1",
   kill: (qualifier) => `KILL IS_USED_LOCK('${qualifier}')`,
 
   irreversibleChangeAdvice:
@@ -55,7 +59,7 @@ class MysqlProtocol implements Protocol {
 
   async begin(isolation?: IsolationLevel): Promise<void> {
     const { branch } = this;
-    if (!databases.get(branch.pool)) databases.set(branch.pool, await branch.step("SELECT DATABASE()"));
+    if (!databases.get(branch.pool)) databases.set(branch.pool, await branch.step("SELECT DATABASE() LIMIT 1"));
     try {
       branch.setReceipt(await branch.step(this.#call(`begin_branch(${branch.beginArguments})`)));
     } catch (error) {
@@ -88,12 +92,12 @@ class MysqlProtocol implements Protocol {
 
   async callHasWritten(): Promise<boolean> {
     const before = this.#callCounters.get(this.branch.scope);
-    return before !== undefined && before !== (await this.branch.writeCounters());
+    return before !== undefined && (await this.branch.hasWrittenSince(before));
   }
 
   async endIfOnlyRead(mustPrepare: boolean): Promise<boolean> {
     const { branch } = this;
-    if (mustPrepare || branch.sawWriteStatement || this.#counters !== (await branch.writeCounters())) return false;
+    if (mustPrepare || branch.sawWriteStatement || (await branch.hasWrittenSince(this.#counters))) return false;
 
     await this.rollBack();
     return true;

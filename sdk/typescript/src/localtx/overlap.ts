@@ -212,7 +212,7 @@ export class Scheduler {
     const before = await branch.writeCounters();
 
     return statements.execute(statement, query).finally(async () => {
-      if (before !== (await branch.writeCounters())) throw this.#failHiddenWrite();
+      if (await branch.hasWrittenSince(before)) throw this.#failHiddenWrite();
     });
   }
 

@@ -151,7 +151,7 @@ export class Savepoints {
 
     transaction.written ||= this.#routines
       ? await this.#routines.hasWritten()
-      : transaction.counters !== (await this.branch.writeCounters());
+      : await this.branch.hasWrittenSince(transaction.counters);
     return transaction.written;
   }
 

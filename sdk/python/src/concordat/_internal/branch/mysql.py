@@ -1,4 +1,4 @@
-"""The dialect of MariaDB and MySQL, and a branch there."""
+"""The dialect of MariaDB and MySQL, and a branch there. Its queries override the session's sql_select_limit."""
 
 from __future__ import annotations
 
@@ -14,21 +14,29 @@ from .isolation import Isolation, parse_level
 from .state import RunState
 from .statement import Statement
 
-_COUNTERS = "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')"
-_READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */"
+# The sum of the session's write counters, or no row if one is missing.
+_COUNTERS = (
+    "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
+    " /*!80000 performance_schema.session_status */"
+    " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1"
+)
+_READ_ONLY_DEFAULT = "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1"
 
 # Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters.
-_SNAPSHOT_ISOLATION = "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */"
+_SNAPSHOT_ISOLATION = (
+    "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
+    " /*!80000 SELECT 'OFF' LIMIT 1 */"
+)
 
 
 class _MySQL(Dialect):
     has_postgres_syntax = False
     set_transaction_applies_to_next = has_late_results = True
-    destination = "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER()"
+    destination = "SELECT @@hostname, @@port, DATABASE(), CURRENT_USER() LIMIT 1"
 
     def session_level(self, lease: Lease, query: Query) -> Isolation | None:
         # SHOW VARIABLES would fill a temporary table, which MySQL's write counters may include.
-        return parse_level(query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */")[0][0])
+        return parse_level(query("SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1")[0][0])
 
     def prevents_lost_updates(self, level: Isolation | None, query: Query) -> bool:
         if level == "REPEATABLE READ":
@@ -79,7 +87,7 @@ class MySQLBranch(Branch):
         return self._counters
 
     def has_written(self, counters: object) -> bool:
-        return counters != self.write_counters()
+        return not counters or counters != self.write_counters()  # one that cannot be read counts as a write
 
     @property
     def _xid(self) -> str:
@@ -95,7 +103,7 @@ class MySQLBranch(Branch):
 
     def _begin(self, isolation: Isolation | None, then: list[str]) -> None:
         if not self.database.name:
-            self.database.name = self.query("SELECT DATABASE()")[0][0] or ""
+            self.database.name = self.query("SELECT DATABASE() LIMIT 1")[0][0] or ""
         receipt = self.query(self._call(f"begin_branch({self._begin_arguments()})"))[0][0]
         self._participant, self.name = receipt.split("=")
         self.database.reported_participant = self._participant
@@ -192,7 +200,7 @@ class MySQLBranch(Branch):
 
     def _end_prepared(self, verb: str) -> None:
         # Python's drivers turn autocommit off by default, and MariaDB then refuses with error 1400.
-        had_autocommit = self.query("SELECT @@autocommit")[0][0]
+        had_autocommit = self.query("SELECT @@autocommit LIMIT 1")[0][0]
         if not had_autocommit:
             self.query("SET autocommit = 1")
         try:

@@ -11,14 +11,18 @@ import java.sql.SQLException;
 import java.util.List;
 import java.util.Set;
 
-/** A branch in MariaDB or MySQL, which is an XA transaction. */
+/** A branch in MariaDB or MySQL, which is an XA transaction. Its queries override the session's sql_select_limit. */
 final class Mysql extends Dialect {
+    /** Returns the sum of the session's write counters, or no row if one is missing. */
     private static final String WRITE_COUNTERS =
-            "SHOW SESSION STATUS WHERE Variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete')";
+            "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */"
+ + " /*!80000 performance_schema.session_status */"
+ + " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1";
 
     /** Only MariaDB has this variable. In MySQL, SHOW VARIABLES would change the write counters. */
     static final String SNAPSHOT_ISOLATION =
-            "/*M! SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */ /*!80000 SELECT 'OFF' */";
+            "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */"
+ + " /*!80000 SELECT 'OFF' LIMIT 1 */";
 
     /** The numbers of the errors for a killed connection, and for one that was idle for too long. */
     static final Set<Integer> ENDS_SESSION = Set.of(1927, 4031);
@@ -121,7 +125,7 @@ final class Mysql extends Dialect {
     @Override
     boolean hasFirstSession() {
         try {
-            return run("SELECT CAST(@concordat_branch IS NOT NULL AS CHAR)").contains("1");
+            return run("SELECT CAST(@concordat_branch IS NOT NULL AS CHAR) LIMIT 1").contains("1");
         } catch (SQLException e) {
             Log.LOG.log(Level.DEBUG, "the session of the branch is gone", e);
             return false;
@@ -205,7 +209,7 @@ final class Mysql extends Dialect {
         if (state.isHeldCall()
                 && catalogToRestore == null
                 && text.sessionSettings().contains(SqlText.CATALOG)) {
-            catalogToRestore = run("SELECT DATABASE()").get(0);
+            catalogToRestore = run("SELECT DATABASE() LIMIT 1").get(0);
         }
 
         lookedLikeWrite |= text.has(SqlText.Trait.WRITE);
@@ -217,19 +221,24 @@ final class Mysql extends Dialect {
 
     @Override
     public boolean hasWritten() throws SQLException {
-        return lookedLikeWrite || (initialCounters != null && !counters().equals(initialCounters));
+        return lookedLikeWrite || (initialCounters != null && hasWrittenSince(initialCounters));
     }
 
     @Override
     public Work<Boolean, SQLException> watchWrites() throws SQLException {
         List<String> before = counters();
-        return () -> !counters().equals(before);
+        return () -> hasWrittenSince(before);
     }
 
     @Override
     public boolean isReadOnlyByDefault() throws SQLException {
-        return run("SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ + 0")
+        return run("SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ + 0 LIMIT 1")
                 .contains("1");
+    }
+
+    /** A counter that cannot be read counts as a write. */
+    private boolean hasWrittenSince(List<String> before) throws SQLException {
+        return before.isEmpty() || !counters().equals(before);
     }
 
     private List<String> counters() throws SQLException {
