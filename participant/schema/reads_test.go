@@ -140,6 +140,35 @@ func TestOnlyTheAdmittedServerAnswersAbsent(t *testing.T) {
 	})
 }
 
+// No branch's lock timeout covers these calls. Without limits of their own, they would pile up behind maintenance.
+func TestRoutinesGiveUpOnLockedTables(t *testing.T) {
+	onBoth(t, func(d *database) {
+		a := d.setUpAndServe()
+		branch := d.prepare()
+		d.wantSettlement(a, commitOf(branch), resource.Done)
+
+		if d.isPostgres {
+			d.do(d.root, "BEGIN", "LOCK $.marker")
+			d.want(d.app, d.outcome(branch), "unknown")
+			d.do(d.root, "LOCK $.participant")
+			d.want(d.app, d.outcome(branch), "unknown")
+			d.mentions(d.try(d.app, d.protectedReads("'serializable'")), "55P03")
+			d.mentions(d.try(d.app, "SELECT $.participant_name()"), "55P03")
+			d.do(d.root, "ROLLBACK")
+		} else {
+			const settings = "SELECT CONCAT_WS(' ', @@lock_wait_timeout, @@time_zone, @@group_concat_max_len)"
+			before := d.text(d.app, settings)
+			d.do(d.root, "LOCK TABLES $.marker WRITE, $.owner WRITE")
+			for _, call := range []string{d.outcome(branch), d.protectedReads("'serializable'"), "CALL $.begin_branch('t:12345678', 60000, 1, false, NULL, 1)"} {
+				d.mentions(d.try(d.app, call), "1205")
+				d.want(d.app, settings, before)
+			}
+			d.do(d.root, "UNLOCK TABLES")
+		}
+		d.want(d.app, d.outcome(branch), "committed")
+	})
+}
+
 func TestReadOnAStandby(t *testing.T) {
 	d := newPostgres(t)
 	a := d.setUpAndServe()

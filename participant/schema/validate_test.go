@@ -125,3 +125,21 @@ func TestValidateBranchAfterAFailover(t *testing.T) {
 	before.session = d.connectTo(standby.DSN(d.name, d.name))
 	d.mentions(before.validate(1), "40001", "has changed what this serializable one has read")
 }
+
+// VACUUM FULL waits for the prepared branch, whose validation must therefore not wait for VACUUM FULL.
+func TestValidateBranchDoesNotQueueBehindMaintenance(t *testing.T) {
+	d := newPostgres(t)
+	d.setUpAndServe()
+	s := d.beginSerializable("SELECT * FROM item").prepare()
+
+	maintenance, vacuumed := d.connect(d.adminUser), make(chan error)
+	go func() { vacuumed <- d.try(maintenance, "VACUUM FULL $.marker") }()
+	eventually.True(t, "VACUUM FULL waits", func() bool {
+		return d.text(d.root, "SELECT count(*) FROM pg_locks WHERE relation = '$.marker'::regclass AND NOT granted") == "1"
+	})
+
+	d.do(s.session, "SET statement_timeout = '20s'")
+	d.mentions(s.validate(60_000), "55P03")
+	s.end("ROLLBACK")
+	must(d, <-vacuumed)
+}

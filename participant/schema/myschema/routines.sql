@@ -102,9 +102,9 @@ END//
 -- Makes the session ready for a branch of the run ID:RUN, in five steps:
 --
 --   1. It checks the arguments.
---   2. It looks for another branch of the run, whose writes this one would not see. Only independent branches may coexist.
---   3. It finds the participant, and checks that the database takes branches.
---   4. It limits how long the branch can wait, and keep others waiting.
+--   2. It limits how long the branch can wait, and keep others waiting.
+--   3. It looks for another branch of the run, whose writes this one would not see. Only independent branches may coexist.
+--   4. It finds the participant, and checks that the database takes branches.
 --   5. It names the branch, and takes the locks by which others find its session.
 --
 -- named is the participant, or NULL if the database has only one. version is that of the schema for which the library
@@ -162,13 +162,17 @@ BEGIN
       CALL concordat_end_branch();
       SET TRANSACTION ISOLATION LEVEL READ UNCOMMITTED;
     END IF;
+    SET @concordat_lock = CONCAT(slots, slot), @concordat_session_lock = CONCAT_WS(':', 'concordat', CRC32(application), CONNECTION_ID());
+
+    -- Step 2: the session's timeouts, which free the locks of a stuck application even while no agent runs. They also
+    -- limit the reads below, which wait while maintenance has locked a table.
+    INCLUDE adjust_session;
     START TRANSACTION READ ONLY;
 
-    -- Step 2: other branches of the run. A running one holds a slot, and a prepared one has a marker. A branch writes
+    -- Step 3: other branches of the run. A running one holds a slot, and a prepared one has a marker. A branch writes
     -- its marker before it releases its slot, so none is missed if the slots are checked first.
     --
     -- Take a slot. An independent branch takes the first that is free.
-    SET @concordat_lock = CONCAT(slots, slot), @concordat_session_lock = CONCAT_WS(':', 'concordat', CRC32(application), CONNECTION_ID());
     SET other_is_running = NOT GET_LOCK(@concordat_lock, 0);
     WHILE other_is_running AND slot BETWEEN 1 AND 63 DO
       SET slot = slot + 1, @concordat_lock = CONCAT(slots, slot), other_is_running = NOT GET_LOCK(@concordat_lock, 0);
@@ -203,7 +207,7 @@ BEGIN
     SELECT COUNT(*) INTO other_markers FROM concordat_marker
       WHERE branch > CONCAT(run, ':') AND branch < CONCAT(run, ';') AND NOT (independent AND is_independent) LIMIT 1;
 
-    -- Step 3: 'concordat database drain' takes its lock, and then waits for the sessions that hold theirs. The order here
+    -- Step 4: 'concordat database drain' takes its lock, and then waits for the sessions that hold theirs. The order here
     -- is the opposite, so that at least one of the two sees the other.
     IF (GET_LOCK(@concordat_session_lock, 0) AND IS_FREE_LOCK(CONCAT_WS(':', 'concordat', CRC32(application), 'drain'))) IS NOT TRUE THEN
       SIGNAL SQLSTATE '40001' SET MYSQL_ERRNO = 1020,
@@ -230,7 +234,7 @@ BEGIN
       SIGNAL SQLSTATE 'YC002' SET MESSAGE_TEXT = problem;
     END IF;
 
-    -- Now that the participant is known, refuse what step 2 has found. A marker does not count on a replica: it is
+    -- Now that the participant is known, refuse what step 3 has found. A marker does not count on a replica: it is
     -- that of a branch on the primary, whose writes a reader does not expect to see.
     IF other_is_running IS NOT FALSE OR (other_markers AND admitted_instance = @concordat_instance) THEN
       SET problem = CONCAT('concordat: second call to participant ', participant_name, ': ',
@@ -238,9 +242,6 @@ BEGIN
       INCLUDE shorten_problem;
       SIGNAL SQLSTATE 'YC001' SET MESSAGE_TEXT = problem;
     END IF;
-
-    -- Step 4: the session's timeouts, which free the locks of a stuck application even while no agent runs.
-    INCLUDE adjust_session;
 
     -- Step 5: the branch's name and locks. These variables are for concordat_mark_branch.
     SET @concordat_participant = participant_name,
@@ -252,7 +253,7 @@ BEGIN
     -- Another session cannot read these variables, but it can ask who holds a lock. So the names of locks carry what
     -- the agent must know about a running branch. Times are in fifths of a second, and DATABASE is the CRC32 of its name.
     --
-    --   concordat:DATABASE:SESSION               The session has a running branch. Step 3 has taken this lock.
+    --   concordat:DATABASE:SESSION               The session has a running branch. Step 4 has taken this lock.
     --   concordat:DATABASE:SESSION:DEADLINE      The agent ends the session after the deadline.
     --   concordat:DATABASE:SESSION:sSTART        When the branch began.
     --   concordat:DATABASE:SESSION:sSTART:1XX    Two tags, each with one byte of the run's hash. With them and the

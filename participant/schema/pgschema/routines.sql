@@ -64,6 +64,15 @@ BEGIN
 END
 $$;
 
+-- Names the database's participant in the report of a failure. The failed run may still have a prepared branch, so this
+-- must not queue behind a statement such as VACUUM FULL, which would be waiting for that branch.
+CREATE OR REPLACE FUNCTION concordat.participant_name()
+RETURNS text SET search_path = pg_catalog, pg_temp SET lock_timeout = '1ms' LANGUAGE plpgsql AS $$
+BEGIN
+	RETURN (SELECT min(name) FROM concordat.participant);
+END
+$$;
+
 -- Makes the current transaction a branch of the run ID:RUN. The participant may be NULL if the database has only one.
 -- version is that of the schema for which the library was made.
 CREATE OR REPLACE PROCEDURE concordat.begin_branch(run text, timeout integer, lock_timeout integer, independent boolean, participant text, version integer,
@@ -97,7 +106,7 @@ BEGIN
 	-- it is prepared. Branches that were declared independent of each other share it.
 	IF NOT (CASE WHEN independent THEN pg_try_advisory_xact_lock_shared(concordat.lock_key(run)) ELSE pg_try_advisory_xact_lock(concordat.lock_key(run)) END) THEN
 		RAISE 'concordat: second call to participant %: run % already has a branch in this database, whose work this call could not see. Use a hold, or declare that the calls are independent',
-			coalesce(participant, (SELECT min(name) FROM concordat.participant)), run USING ERRCODE = 'YC001';
+			coalesce(participant, concordat.participant_name()), run USING ERRCODE = 'YC001';
 	END IF;
 
 	unused := concat(
@@ -516,9 +525,12 @@ $$;
 -- The markers are not committed, so the reads return no row. They use the index, because a sequential scan would
 -- conflict with every new marker, and one plan serves all calls. The wait lasts for the lock timeout, but at least for the
 -- usual time of a commit.
+--
+-- The routine does not queue for a lock on the table: a statement such as VACUUM FULL would be waiting for this very branch.
+-- It fails instead, and the library rolls the branch back.
 CREATE OR REPLACE PROCEDURE concordat.validate_branch(own text, lock_timeout integer)
 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET enable_bitmapscan = off SET plan_cache_mode = force_generic_plan
-LANGUAGE plpgsql AS $$
+SET lock_timeout = '1ms' LANGUAGE plpgsql AS $$
 DECLARE
 	started CONSTANT timestamptz := clock_timestamp();
 	longest_wait CONSTANT interval := greatest(lock_timeout, 50) * interval '1 ms';
@@ -936,8 +948,9 @@ $$;
 -- Returns this database's participants, separated by "+", if the isolation level promises to prevent lost updates.
 -- NULL stands for the session's level. A write in a later branch would break that promise, so libraries refuse it.
 -- A read replica promises nothing about writes on its primary.
+-- Maintenance that has locked the table may be waiting for a prepared branch of this very run, hence the lock timeout.
 CREATE OR REPLACE FUNCTION concordat.protected_reads(level text)
-RETURNS text SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+RETURNS text SET search_path = pg_catalog, pg_temp SET lock_timeout = '1s' LANGUAGE plpgsql AS $$
 DECLARE
 	isolation CONSTANT text := lower(coalesce(level, current_setting('default_transaction_isolation')));
 BEGIN

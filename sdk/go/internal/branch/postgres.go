@@ -33,7 +33,7 @@ var postgresDialect = Dialect{
 	batchesStatements:      true,
 	selectIsolation:        "SHOW transaction_isolation", // as it was at the begin, whatever the application has set since
 	selectDefaultIsolation: "SHOW default_transaction_isolation",
-	selectParticipant:      "SELECT pg_catalog.min(name) FROM concordat.participant",
+	selectParticipant:      "SELECT concordat.participant_name()",
 }
 
 type postgresSettings struct{}

@@ -25,12 +25,13 @@ export const MYSQL: Dialect = {
   // In MySQL, SHOW VARIABLES may fill a temporary table, which would change the write counters.
   selectReadOnlyDefault: "SELECT /*M! @@tx_read_only */ /*!80000 @@transaction_read_only */ LIMIT 1",
   selectDefaultIsolation: "SELECT /*M! @@tx_isolation */ /*!80000 @@transaction_isolation */ LIMIT 1",
-  selectSnapshotIsolation: "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */" +
-" /*!80000 SELECT 'OFF' LIMIT 1 */",
+  selectSnapshotIsolation:
+    "/*M! SET STATEMENT sql_select_limit = 1 FOR SHOW VARIABLES LIKE 'innodb_snapshot_isolation' */" +
+    " /*!80000 SELECT 'OFF' LIMIT 1 */",
   selectWriteCounters:
     "SELECT SUM(variable_value) FROM /*M! information_schema.session_status */" +
-" /*!80000 performance_schema.session_status */" +
-" WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1",
+    " /*!80000 performance_schema.session_status */" +
+    " WHERE variable_name IN ('Handler_write', 'Handler_update', 'Handler_delete') HAVING COUNT(*) = 3 LIMIT 1",
   kill: (qualifier) => `KILL IS_USED_LOCK('${qualifier}')`,
 
   irreversibleChangeAdvice:
@@ -106,7 +107,11 @@ class MysqlProtocol implements Protocol {
   async prepare(): Promise<void> {
     const { branch } = this;
     branch.mayBePrepared = true;
-    await branch.sql(this.#call(`mark_branch(${branch.watchedUntil})`), `XA END ${this.#xid}`, `XA PREPARE ${this.#xid}`);
+    await branch.sql(
+      this.#call(`mark_branch(${branch.watchedUntil})`),
+      `XA END ${this.#xid}`,
+      `XA PREPARE ${this.#xid}`,
+    );
   }
 
   async commitOnePhase(): Promise<void> {

@@ -195,8 +195,7 @@ class PostgresProtocol implements Protocol, SavepointRoutines, SharedSavepoints 
 
   async participant(): Promise<string> {
     const { branch } = this;
-    const name =
-      participants.get(branch.pool) || (await branch.sql("SELECT pg_catalog.min(name) FROM concordat.participant"));
+    const name = participants.get(branch.pool) || (await branch.sql("SELECT concordat.participant_name()"));
     participants.set(branch.pool, name);
     return name;
   }

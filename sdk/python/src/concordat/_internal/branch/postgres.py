@@ -183,7 +183,7 @@ class PostgresBranch(Branch):
     def _participant_name(self) -> str:
         database = self.database
         if not database.reported_participant:
-            name = self.query("SELECT pg_catalog.min(name) FROM concordat.participant")[0][0]
+            name = self.query("SELECT concordat.participant_name()")[0][0]
             database.reported_participant = name or ""
         return database.reported_participant
 

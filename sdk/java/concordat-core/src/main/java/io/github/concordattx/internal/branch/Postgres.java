@@ -196,7 +196,7 @@ final class Postgres extends Dialect {
 
         try {
             if (pool.onlyParticipant == null) {
-                pool.onlyParticipant = run("SELECT pg_catalog.min(name) FROM concordat.participant")
+                pool.onlyParticipant = run("SELECT concordat.participant_name()")
                         .get(0);
             }
         } catch (SQLException e) {
