@@ -17,6 +17,7 @@ import (
 	"golang.org/x/sync/errgroup"
 
 	"github.com/concordat-tx/concordat/cluster"
+	"github.com/concordat-tx/concordat/cmd/concordat/internal/devdb"
 	"github.com/concordat-tx/concordat/cmd/concordat/local"
 	"github.com/concordat-tx/concordat/fsm"
 	"github.com/concordat-tx/concordat/node"
@@ -41,7 +42,7 @@ var devClient = auth.Client.Named("dev")
 
 func newDevCommand(a *app) *cobra.Command {
 	cmd := &cobra.Command{
-		Use:   "dev [--postgres NAME=DSN]… [--mysql NAME=DSN]… [--kv NAME]…",
+		Use:   "dev [--postgres NAME=DSN]… [--mysql NAME=DSN]… [--kv NAME]… [-- COMMAND [ARGUMENT...]]",
 		Short: "Run a node, the console and agents in one process, for development",
 		Long: `Run one node, the web console and the named participants on 127.0.0.1 until Ctrl-C. When all
 are ready, print the variables that an application needs, as lines for a shell. TLS and
@@ -51,6 +52,11 @@ operator/admin, through CONCORDAT_OPERATOR_CREDENTIALS, which the libraries do n
 
 It also prints a link to the console, which works until dev ends. Keep the output to
 yourself: it has the signing key, and the link makes any user of this machine an operator.
+
+With COMMAND, such as your tests, dev prints neither. It runs COMMAND with the variables set,
+settles the transactions that are still prepared, stops, and exits with COMMAND's status.
+By default it then uses free ports and a separate data directory for each set of databases,
+so several can run at once on different databases. See docs/guides/testing.md.
 
 The data directory keeps the log, the certificates and the signing key, so a restart
 settles what was prepared, and applications keep their variables.
@@ -63,20 +69,22 @@ once no transaction waits for it. If the user of a DSN has the rights, dev runs
 Do not use dev in production: one node is not highly available. Every user of this machine
 can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $MYSQL_PWD.`,
 		Example: `  concordat dev --postgres seats=postgres://seats@127.0.0.1/seats --mysql 'payments=pay@tcp(127.0.0.1)/pay'
-  concordat dev --kv profiles --data-dir test-data --port 0 -o json`,
+  concordat dev --kv profiles --data-dir test-data --port 0 -o json
+  concordat dev --postgres seats=postgres://127.0.0.1/seats_test -- go test ./...`,
+		Args: commandAfterDash,
 	}
 	d, flags := &dev{app: a}, cmd.Flags()
 	postgres := flags.StringArray("postgres", nil, "run an agent for a PostgreSQL database, `NAME=DSN` with postgres://USER@HOST:PORT/DATABASE; repeatable")
 	mysql := flags.StringArray("mysql", nil, "run an agent for a MariaDB or MySQL database, `NAME=DSN` with USER@tcp(HOST:PORT)/DATABASE; repeatable")
 	kv := flags.StringArray("kv", nil, "run an embedded key-value store with this `NAME`; repeatable")
-	flags.StringVar(&d.dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory)")
-	flags.Uint16Var(&d.port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. With 0: those of the last start, or else any free ones")
+	flags.StringVar(&d.dir, "data-dir", "", "directory for the log, the certificates and the key-value stores (default: .concordat-dev in the home directory; with a command, a subdirectory of it for these databases)")
+	flags.Uint16Var(&d.port, "port", 7400, "port of the HTTP API; gRPC and the console use the next two. With 0, the default with a command: those of the last start, or else any free ones")
 	flags.BoolVar(&d.allowSQL, "allow-sql", false, "let the agents execute the SQL statements of submitted transactions; interactive transactions do not need this")
 	flags.BoolVar(&d.takeOver, "take-over", false, "take over databases whose cluster is gone, such as that of a deleted data directory; this rolls back its prepared branches")
 	otlpFlag(flags, &d.otlp)
 	setting(flags, "otlp-endpoint")
 	level := flags.String("log-level", "warn", "minimum level to log: trace, debug, info, warn or error")
-	return a.printing(cmd, func([]string) (_ *output, err error) {
+	return a.printing(cmd, func(command []string) (_ *output, err error) {
 		a.logFormat = "text"
 		if d.log, err = a.logger(*level); err != nil {
 			return nil, err
@@ -88,10 +96,28 @@ can read a command line, so put passwords in $PGPASSWORD or ~/.pgpass, and in $M
 		if d.port > 65533 {
 			return nil, usageErrorf("--port: 0 to 65533, got %d", d.port)
 		}
-		if err := d.run(cmd.Context()); cmd.Context().Err() == nil {
-			return nil, prefixed("dev", err)
+
+		if cmd.ArgsLenAtDash() >= 0 {
+			if len(command) == 0 {
+				return nil, usageErrorf("specify a command after --")
+			}
+			if err := checkProgram(command[0]); err != nil {
+				return nil, err
+			}
+			d.command = command
+			if !flags.Changed("port") {
+				d.port = 0
+			}
 		}
-		return nil, nil
+
+		err = d.run(cmd.Context())
+		switch {
+		case d.command == nil && cmd.Context().Err() != nil: // Ctrl-C is the normal end
+			return nil, nil
+		case err == nil && d.commandStatus != 0:
+			return nil, statusError{errReported, d.commandStatus}
+		}
+		return nil, prefixed("dev", err)
 	})
 }
 
@@ -103,11 +129,14 @@ type dev struct {
 	allowSQL, takeOver bool
 	log                hclog.Logger
 	agents             []nodeAgent
+	databases          []devdb.Database // of those agents that have one
+	command            []string         // the user's program and its arguments, or nil
 
-	certificates auth.Directory
-	operator     *client.Client
-	clusterID    string
-	awaited      []string // participants that do not run, although transactions wait for them
+	certificates  auth.Directory
+	operator      *client.Client
+	clusterID     string
+	awaited       []string // participants that do not run, although transactions wait for them
+	commandStatus int
 }
 
 // devReady is what dev prints when it is ready.
@@ -134,10 +163,20 @@ func (d *dev) add(flag string, values []string) error {
 		if flag == "mysql" {
 			dsn = withDefaultPassword(dsn, d.env("MYSQL_PWD")) // PostgreSQL's driver reads its variable itself
 		}
-		d.agents = append(d.agents, nodeAgent{
+
+		n := nodeAgent{
 			name: name, log: d.log.Named(name), postgres: when(flag == "postgres", dsn), mysql: when(flag == "mysql", dsn),
 			allowSQL: d.allowSQL, maxBranches: defaultMaxBranches,
-		})
+		}
+		d.agents = append(d.agents, n)
+
+		if flag != "kv" {
+			db, err := devdb.Parse(name, n.postgres, n.mysql)
+			if err != nil {
+				return fmt.Errorf("--%s %s: %w", flag, name, err)
+			}
+			d.databases = append(d.databases, db)
+		}
 	}
 	return nil
 }
@@ -146,7 +185,7 @@ func (d *dev) runs(name string) bool {
 	return slices.ContainsFunc(d.agents, func(n nodeAgent) bool { return n.name == name })
 }
 
-// run runs all parts until ctx is done or one of them fails.
+// run runs all parts until ctx is done, the command has ended, or a part fails.
 func (d *dev) run(ctx context.Context) error {
 	becomeDaemon()
 	lock, err := d.lockDirectory(ctx)
@@ -183,9 +222,18 @@ func (d *dev) run(ctx context.Context) error {
 		return err
 	}
 	defer d.operator.Close()
-	parts, ctx := errgroup.WithContext(access.WithReason(ctx, "concordat dev"))
-	parts.Go(func() error { return node.Run(ctx, cfg) })
+
+	// The node outlasts an interrupt, because the command may need it to clean up, and may leave branches to settle.
+	ctx, interrupt := context.WithCancel(access.WithReason(ctx, "concordat dev"))
+	defer interrupt()
+	running, stopNode := context.WithCancel(context.WithoutCancel(ctx))
+	defer stopNode()
+	parts, running := errgroup.WithContext(running)
+	context.AfterFunc(running, interrupt)
+
+	parts.Go(func() error { return node.Run(running, cfg) })
 	parts.Go(func() error {
+		defer stopNode()
 		if err := d.setUpCluster(ctx); err != nil {
 			return err
 		}
@@ -193,14 +241,19 @@ func (d *dev) run(ctx context.Context) error {
 			return err
 		}
 		cfg.Logger.SetLevel(d.log.GetLevel())
-		return d.serveConsole(ctx, web, devReady{
+
+		ready := devReady{
 			Env: map[string]string{
 				httpNodesVariable:   "https://" + http.Addr().String(),
 				auth.Variable:       d.certificates.File(devClient),
 				signingKeysVariable: signingKeys,
 			},
 			Nodes: grpc.Addr().String(), OperatorCredentials: creds.Path(), CA: d.certificates.CAFile(),
-		})
+		}
+		if d.command != nil {
+			return d.runCommand(ctx, running, ready)
+		}
+		return d.serveConsole(ctx, web, ready)
 	})
 	return parts.Wait()
 }
@@ -210,6 +263,9 @@ func (d *dev) lockDirectory(ctx context.Context) (_ *flock.Flock, err error) {
 	if d.dir == "" {
 		d.dir, err = os.UserHomeDir()
 		d.dir = filepath.Join(d.dir, ".concordat-dev")
+		if d.command != nil {
+			d.dir = filepath.Join(d.dir, devdb.DirectoryName(d.databases))
+		}
 	}
 	if err == nil {
 		d.dir, err = filepath.Abs(d.dir)
@@ -224,7 +280,11 @@ func (d *dev) lockDirectory(ctx context.Context) (_ *flock.Flock, err error) {
 	defer cancel()
 	lock := flock.New(filepath.Join(d.dir, "dev.lock"))
 	if _, err = lock.TryLockContext(ctx, 20*time.Millisecond); errors.Is(err, context.DeadlineExceeded) {
-		err = fmt.Errorf("another 'concordat dev' runs in %s: stop it, or choose another --data-dir and --port", d.dir)
+		advice := "stop it, or choose another --data-dir and --port"
+		if d.command != nil && len(d.databases) > 0 {
+			advice = "wait until it has ended, or give this one its own databases and data directory"
+		}
+		err = fmt.Errorf("another 'concordat dev' runs in %s: %s", d.dir, advice)
 	}
 	return lock, err
 }

@@ -60,20 +60,12 @@ is killed: until it restarts, or you repeat 'concordat database setup' with its 
 
 	cmd.Args = func(cmd *cobra.Command, args []string) error {
 		d.command = args
-		return d.checkArguments(cmd.ArgsLenAtDash())
+		if d.timeout <= 0 || d.timeout > maxDrainTimeout {
+			return fmt.Errorf("--timeout: must be more than 0 and at most 1h, got %s", d.timeout)
+		}
+		return commandAfterDash(cmd, args)
 	}
 	return asAdministrator(cmd, d.run)
-}
-
-// checkArguments takes the number of arguments before --, which is -1 without that separator.
-func (d *databaseDrain) checkArguments(dash int) error {
-	if d.timeout <= 0 || d.timeout > maxDrainTimeout {
-		return fmt.Errorf("--timeout: must be more than 0 and at most 1h, got %s", d.timeout)
-	}
-	if len(d.command) > 0 && dash != 0 {
-		return fmt.Errorf("write -- before the command, so that its flags are not taken for ours: -- %s", d.command[0])
-	}
-	return nil
 }
 
 // checkPrograms keeps a typo in the command from costing a drain, or closing the server.
@@ -82,8 +74,8 @@ func (d *databaseDrain) checkPrograms() error {
 		return nil
 	}
 	for _, program := range []string{d.command[0], "sh"} { // see processGroup
-		if _, err := exec.LookPath(program); err != nil {
-			return usageErrorf("the command cannot run: %w", err)
+		if err := checkProgram(program); err != nil {
+			return err
 		}
 	}
 	return nil

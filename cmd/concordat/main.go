@@ -141,7 +141,7 @@ const (
 	exitUnavailable = 4 // the cluster is unavailable, or the outcome is unknown
 )
 
-// errReported ends a command with exitError and no message, because its output already describes the failure.
+// errReported ends a command without a message, because its output already describes the failure.
 var errReported = errors.New("see the output")
 
 // statusError is an error with a specific exit status.
@@ -195,10 +195,12 @@ func (a *app) report(cmd *cobra.Command, err error) int {
 			u.ID, u.Err, u.ID, u.Since, u.ID, u.Since)
 		return exitUnavailable
 	}
-	if err != nil && err != errReported {
-		fmt.Fprintf(a.stderr, "concordat: %v\n", err)
-	}
+
 	status := exitStatus(err)
+	if err == nil || errors.Is(err, errReported) {
+		return status
+	}
+	fmt.Fprintf(a.stderr, "concordat: %v\n", err)
 	if status == exitUsage {
 		fmt.Fprintf(a.stderr, "Run '%s --help' for usage.\n", cmd.CommandPath())
 	}

@@ -18,7 +18,7 @@ import (
 const root = "../.."
 
 func TestMain(m *testing.M) {
-	os.Exit(cluster.Main(m, cluster.Build(root+"/docs/examples/booking", root+"/docs/examples/quickstart")))
+	os.Exit(cluster.Main(m, cluster.Build(root+"/docs/examples/booking", root+"/docs/examples/quickstart", root+"/test/sdk/leaky")))
 }
 
 // command runs a program and waits for it to exit.

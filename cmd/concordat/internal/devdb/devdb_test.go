@@ -1,0 +1,32 @@
+package devdb
+
+import "testing"
+
+func TestDirectoryNameDependsOnlyOnAddresses(t *testing.T) {
+	parse := func(participant, postgres, mysql string) Database {
+		db, err := Parse(participant, postgres, mysql)
+		if err != nil {
+			t.Fatal(err)
+		}
+		return db
+	}
+	seats, pay := parse("a", "postgres://ann:x@h:5432/seats", ""), parse("b", "", "ann:x@tcp(h:3306)/pay")
+	name := DirectoryName([]Database{seats, pay})
+
+	same := []Database{parse("c", "", "bob:y@tcp(h)/pay?timeout=1s"), parse("d", "host=h port=5432 user=bob dbname=seats", "")}
+	if got := DirectoryName(same); got != name {
+		t.Errorf("the same databases have the names %s and %s", name, got)
+	}
+
+	for _, others := range [][]Database{
+		{seats},
+		{pay, parse("a", "postgres://ann:x@h:5433/seats", "")},
+		{pay, parse("a", "postgres://ann:x@h:5432/seats2", "")},
+		{seats, parse("b", "", "ann:x@tcp(h2:3306)/pay")},
+		{seats, parse("b", "", "ann:x@tcp(h:3306)/pay2")},
+	} {
+		if DirectoryName(others) == name {
+			t.Errorf("%v have the same name", others)
+		}
+	}
+}

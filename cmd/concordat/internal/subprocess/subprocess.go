@@ -1,0 +1,64 @@
+// Package subprocess runs a user's command in the foreground, as a shell would. The command stays in this process
+// group, so that a debugger or a test runner can use the terminal.
+package subprocess
+
+import (
+	"context"
+	"io"
+	"os"
+	"os/exec"
+	"os/signal"
+	"syscall"
+
+	"golang.org/x/sys/unix"
+)
+
+// Command is a program with its environment.
+type Command struct {
+	Args           []string // the program and its arguments
+	Env            []string // NAME=VALUE, in addition to the variables of this process
+	Stdin          io.Reader
+	Stdout, Stderr io.Writer
+}
+
+// Run waits for the command and returns its exit status, which is 128+N if signal N has killed it. An error means that
+// the command did not start. When ctx ends, Run asks the command to stop, and keeps waiting while it cleans up.
+func (c Command) Run(ctx context.Context) (status int, _ error) {
+	interrupts := make(chan os.Signal, 1)
+	signal.Notify(interrupts, os.Interrupt)
+	defer signal.Stop(interrupts)
+
+	cmd := exec.CommandContext(ctx, c.Args[0], c.Args[1:]...)
+	cmd.Env = append(os.Environ(), c.Env...)
+	cmd.Stdin, cmd.Stdout, cmd.Stderr = c.Stdin, c.Stdout, c.Stderr
+	cmd.Cancel = func() error {
+		signal.Stop(interrupts) // waits for the delivery of the signal that has ended ctx
+		switch {
+		case len(interrupts) == 0:
+			return cmd.Process.Signal(syscall.SIGTERM)
+		case inForeground():
+			return nil // Ctrl-C has reached the command too, and a second signal would cut its cleanup short
+		}
+		return cmd.Process.Signal(os.Interrupt)
+	}
+
+	if err := cmd.Run(); cmd.ProcessState == nil {
+		return 0, err
+	}
+	if wait := cmd.ProcessState.Sys().(syscall.WaitStatus); wait.Signaled() {
+		return 128 + int(wait.Signal()), nil
+	}
+	return cmd.ProcessState.ExitCode(), nil
+}
+
+// inForeground reports whether this process group receives the signals of a terminal.
+func inForeground() bool {
+	terminal, err := os.Open("/dev/tty")
+	if err != nil {
+		return false
+	}
+	defer terminal.Close()
+
+	group, err := unix.IoctlGetInt(int(terminal.Fd()), unix.TIOCGPGRP)
+	return err == nil && group == syscall.Getpgrp()
+}

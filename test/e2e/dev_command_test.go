@@ -1,0 +1,151 @@
+package e2e
+
+import (
+	"database/sql"
+	"errors"
+	"flag"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"slices"
+	"strings"
+	"syscall"
+	"testing"
+
+	"github.com/concordat-tx/concordat/cmd/concordat/local"
+	"github.com/concordat-tx/concordat/test/support/cluster"
+	"github.com/concordat-tx/concordat/test/support/dbserver"
+	"github.com/concordat-tx/concordat/test/support/eventually"
+	"github.com/concordat-tx/concordat/test/support/skip"
+)
+
+var useMySQL = flag.Bool("mysql", false, "run the tests that use eachShop on MySQL only")
+
+// shop is the database of the application test/sdk/leaky.
+type shop struct {
+	driver, flag string
+	name         string // of the database and of its owner
+	dsn          string // the owner's
+	admin        *sql.DB
+}
+
+// eachShop runs a test in parallel on each kind of server.
+func eachShop(t *testing.T, test func(*testing.T, shop)) {
+	t.Parallel()
+	skip.IfMissing(t, dbserver.Installed())
+	run := func(t *testing.T, s shop) {
+		execute(t, openDatabase(t, s.driver, s.dsn), "CREATE TABLE orders (n int)")
+		test(t, s)
+	}
+
+	kind, start := "MariaDB", dbserver.StartMariaDB
+	if *useMySQL {
+		kind, start = "MySQL", dbserver.StartMySQL
+	}
+	t.Run(kind, func(t *testing.T) {
+		t.Parallel()
+		server, err := start(t.Context())
+		must(t, err)
+		t.Cleanup(func() { must(t, server.Close()) })
+		name, err := server.NewDatabase(t.Context())
+		must(t, err)
+		run(t, shop{"mysql", "--mysql", name, server.DSN(name, server.Password(), name), openDatabase(t, "mysql", server.AdminDSN(name))})
+	})
+	if *useMySQL {
+		return
+	}
+
+	t.Run("PostgreSQL", func(t *testing.T) {
+		t.Parallel()
+		server, err := dbserver.StartPostgres(nil)
+		must(t, err)
+		t.Cleanup(func() { must(t, server.Close()) })
+		name, err := server.NewDatabase(t.Context())
+		must(t, err)
+		run(t, shop{"pgx", "--postgres", name, server.DSN(name, name), openDatabase(t, "pgx", server.AdminDSN(name))})
+	})
+}
+
+// leaky returns a command line of the application.
+func (s shop) leaky(path, statement string) []string {
+	return []string{cluster.Program("leaky"), s.driver, s.dsn, path, statement}
+}
+
+func (s shop) expectNothingPrepared(t *testing.T) {
+	t.Helper()
+	rows, err := s.admin.Query(map[string]string{"pgx": "TABLE pg_prepared_xacts", "mysql": "XA RECOVER"}[s.driver])
+	must(t, err)
+	defer rows.Close()
+	if rows.Next() {
+		t.Error("a branch is still prepared")
+	}
+}
+
+// launch starts concordat with a home directory. It is killed at the end of the test.
+func launch(t *testing.T, home string, args ...string) *local.Process {
+	t.Helper()
+	p := local.NewProcess("concordat", cluster.Program("concordat"), t.TempDir(), args, []string{"HOME=" + home})
+	must(t, p.Start())
+	t.Cleanup(func() { _ = p.Kill() }) // fails if the process has exited
+	return p
+}
+
+// expectStatus waits for a process, and returns its output.
+func expectStatus(t *testing.T, p *local.Process, want int) string {
+	t.Helper()
+	eventually.True(t, "the process exits", func() bool { return !p.Running() })
+	got := 0
+	if exit, ok := errors.AsType[*exec.ExitError](p.Wait()); ok {
+		got = exit.ExitCode()
+	}
+	if got != want {
+		t.Fatalf("exit status %d, want %d\n%s", got, want, p.Tail(1<<20))
+	}
+	return p.Tail(1 << 20)
+}
+
+func awaitOutput(t *testing.T, p *local.Process, text string) {
+	t.Helper()
+	eventually.True(t, "the process prints "+text, func() bool { return !p.Running() || strings.Contains(p.Tail(1<<20), text) })
+	expectAll(t, p.Tail(1<<20), text)
+}
+
+// untilOrphaned is a script that runs for as long as its parent does.
+const untilOrphaned = "echo started; while kill -0 $PPID; do sleep 0.1; done"
+
+func TestDevRunsACommand(t *testing.T) {
+	home := t.TempDir()
+	eachShop(t, func(t *testing.T, s shop) {
+		dev := func(home string, command ...string) *local.Process {
+			return launch(t, home, slices.Concat([]string{"dev", s.flag, "shop=" + s.dsn, "--"}, command)...)
+		}
+
+		t.Log("the command crashes, and leaves a branch that would stay prepared for 30 s")
+		expectStatus(t, dev(home, s.leaky("crash", "INSERT INTO orders VALUES (10)")...), 7)
+		s.expectNothingPrepared(t)
+
+		t.Log("the next start commits, and adds nothing to the command's output")
+		if out := expectStatus(t, dev(home, s.leaky("transaction", "INSERT INTO orders VALUES (2)")...), 0); out != "the function runs\n" {
+			t.Errorf("the output is %q", out)
+		}
+		if sum := queryValue(t, s.admin, "SELECT sum(n) FROM orders"); sum != "3" {
+			t.Errorf("the orders add up to %s, want 1 + 2", sum)
+		}
+
+		t.Log("without its data directory, it does not take the database over")
+		ran := filepath.Join(t.TempDir(), "ran")
+		expectAll(t, expectStatus(t, dev(t.TempDir(), "touch", ran), 1), "belongs to cluster", "--take-over")
+		if _, err := os.Stat(ran); err == nil {
+			t.Error("the command has run")
+		}
+
+		t.Log("another one runs meanwhile, and after SIGTERM the command can still use the node")
+		first := dev(home, "sh", "-c", `trap '"$0" participants list; exit 2' TERM; `+untilOrphaned, cluster.Program("concordat"))
+		awaitOutput(t, first, "started")
+		expectStatus(t, launch(t, t.TempDir(), "dev", "--", "sh", "-c", "kill -9 $$"), 128+9)
+		must(t, first.Signal(syscall.SIGTERM))
+		if out := expectStatus(t, first, 2); !strings.Contains(out, "active") || strings.Contains(out, "--help") {
+			t.Errorf("the output is %q", out)
+		}
+	})
+}
