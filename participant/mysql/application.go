@@ -51,8 +51,7 @@ func (m *manager) publishAtStart(ctx context.Context) error {
 	return m.write(ctx, func(tx *sql.Tx) error { return m.publish(ctx, tx) })
 }
 
-// PreparedApplications lists the prepared application branches. On MySQL, which XA RECOVER can crash, it lists the
-// uncommitted markers instead. These include the branches that are about to be prepared.
+// PreparedApplications lists the prepared application branches. On MySQL it may include those that are about to be prepared.
 func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Branch, err error) {
 	if m.owner.Load().Cluster == "" { // another process may have bound the data
 		id, err := m.Identity(ctx)
@@ -74,9 +73,12 @@ func (m *manager) PreparedApplications(ctx context.Context) (list []receipt.Bran
 }
 
 // expire sets the Timeout of branches to 0 if their deadline has passed. The name is from before the work, so its
-// timeout alone would let the branch of a slow handler keep its locks twice as long.
+// timeout alone would let the branch of a slow handler keep its locks twice as long. While the markers are locked, that timeout must do.
 func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 	expired, err := m.readWrittenMarkers(ctx, m.control, among(branches)+" AND deadline < UTC_TIMESTAMP(3)")
+	if errorNumber(err) == errLockTimeout {
+		return nil
+	}
 	for i, b := range branches {
 		if expired[b.Name] {
 			branches[i].Timeout = 0
@@ -85,10 +87,32 @@ func (m *manager) expire(ctx context.Context, branches []receipt.Branch) error {
 	return err
 }
 
-func (m *manager) uncommittedBranches(ctx context.Context) (names []string, err error) {
-	if m.server.MariaDB {
+// A scan of the markers that takes slowMarkerScan suspends those scans for markerScanBreak.
+const (
+	slowMarkerScan  = 200 * time.Millisecond
+	markerScanBreak = time.Minute
+)
+
+// uncommittedBranches returns the names of the application branches that have not ended. Frequent XA RECOVER can crash
+// MySQL 9, so on MySQL it prefers to scan the markers. It stops doing so while that table is locked (P17), or full of
+// deleted rows that a long snapshot keeps.
+func (m *manager) uncommittedBranches(ctx context.Context) ([]string, error) {
+	start := time.Now()
+	if resume := m.scanMarkersAt.Load(); m.server.MariaDB || resume != nil && start.Before(*resume) {
 		return m.recoverApplications(ctx)
 	}
+
+	names, err := m.scanUncommittedMarkers(ctx)
+	if time.Since(start) >= slowMarkerScan {
+		m.scanMarkersAt.Store(new(time.Now().Add(markerScanBreak)))
+	}
+	if errorNumber(err) == errLockTimeout {
+		return m.recoverApplications(ctx)
+	}
+	return names, err
+}
+
+func (m *manager) scanUncommittedMarkers(ctx context.Context) (names []string, err error) {
 	c, err := m.control.Conn(ctx) // so that no restart or failover comes between the two reads
 	if err != nil {
 		return nil, err
@@ -173,14 +197,19 @@ func (m *manager) SettleApplications(ctx context.Context, decisions []sqldb.Appl
 	if err != nil {
 		return nil, wrap("settle application branches", err)
 	}
+
+	// This read only saves the XA statements for branches that have committed. A lock must not keep us from the others (P17).
 	committed, err := m.readMarkers(ctx, c, among(decisions))
 	if err == nil && len(committed) > 0 {
 		err = m.flushLog(ctx, c)
 	}
 	_ = c.Close()
-	if err != nil {
+	if errorNumber(err) == errLockTimeout {
+		clear(committed)
+	} else if err != nil {
 		return nil, wrap("settle application branches", err)
 	}
+
 	settlements := make([]resource.Settlement, len(decisions))
 	var pending []int // indexes of decisions
 	for i, d := range decisions {

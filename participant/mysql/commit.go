@@ -6,6 +6,7 @@ import (
 	"database/sql"
 	"errors"
 	"fmt"
+	"maps"
 	"strings"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
@@ -40,6 +41,9 @@ func (m *manager) settle(ctx context.Context, ref resource.Ref, d sqlbranch.Deci
 
 func (m *manager) settleOnce(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) (st resource.Settlement, err error) {
 	s, err := m.loadState(ctx, ref)
+	if errorNumber(err) == errLockTimeout {
+		return st, cmp.Or(m.settleWithoutEntry(ctx, ref, d), err)
+	}
 	if err != nil {
 		return st, err
 	}
@@ -53,6 +57,34 @@ func (m *manager) settleOnce(ctx context.Context, ref resource.Ref, d sqlbranch.
 		return m.settleAbsent(ctx, ref, d)
 	}
 	return resource.Settlement{Settled: v.Settled, Message: v.Message}, nil
+}
+
+// settleWithoutEntry applies a decision while the table of entries is locked, perhaps by a statement that waits for this
+// very branch (P17). The list of prepared branches and the overlay suffice to tell which attempt holds a branch (P6).
+// Only the entry proves the result, so the caller must read the state again.
+func (m *manager) settleWithoutEntry(ctx context.Context, ref resource.Ref, d sqlbranch.Decision) error {
+	list, err := m.ownBranches(ctx)
+	if err != nil {
+		return err
+	}
+	overlays, err := m.overlays(ctx, m.control)
+	if err != nil {
+		return err
+	}
+	view, err := sqlbranch.Decode(ref.ID, nil, overlays[ref.ID], sqlbranch.ByID(maps.Keys(list))[ref.ID]...)
+
+	switch {
+	case err != nil:
+		return err
+	case view.RollbackStarted:
+		return m.undo(ctx, view.Branch)
+	case d.On(view.Entry, ref).Step != resource.Apply:
+		return nil
+	case d == sqlbranch.Commit:
+		return m.finish(ctx, view.Branch, d)
+	}
+	_, err = m.rollBackPrepared(ctx, view)
+	return err
 }
 
 // maxResultKept is the largest result, in bytes, that is not worth another write to clear after the commit.

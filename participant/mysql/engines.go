@@ -65,16 +65,18 @@ func (u *unsafeObjects) usedBy(statement string) string {
 const unsafeObjectsAge = 10 * time.Second
 
 type unsafeCache struct {
-	objects atomic.Pointer[unsafeObjects] // set by Open
+	objects atomic.Pointer[unsafeObjects] // set by the first branch
 	mu      sync.Mutex                    // guards read, and is held during a reload
 	read    time.Time
 }
 
-// refreshUnsafeObjects reloads the list if it has expired. Other branches use the old list meanwhile. It uses s,
+// refreshUnsafeObjects reloads the list if it has expired. Other branches use the old list meanwhile, if there is one. It uses s,
 // which is in the journal's role and in no transaction, because another connection may take as long as the branch has.
 func (m *manager) refreshUnsafeObjects(ctx context.Context, s *session) error {
 	cache, now := &m.unsafe, time.Now()
-	if !cache.mu.TryLock() {
+	if cache.objects.Load() == nil {
+		cache.mu.Lock()
+	} else if !cache.mu.TryLock() {
 		return nil
 	}
 	defer cache.mu.Unlock()

@@ -30,6 +30,10 @@ const (
 	// The pool closes an idle connection before the server does, but not between two pings of an idle database.
 	controlWaitTimeout = "5"
 	controlIdleTime    = 3500 * time.Millisecond
+
+	// tableLockTimeout is the lock_wait_timeout of the agent's own statements, in seconds; MySQL accepts no less. The
+	// statement that locks a table may be waiting for a branch which only the agent can settle (P17).
+	tableLockTimeout = "1"
 )
 
 // Work executes one branch on conn and returns its result. A returned error or any failed statement, even an
@@ -84,7 +88,8 @@ type manager struct {
 	expired       tickSearch  // of EndExpired
 	killDenied    atomic.Bool // EndExpired has lacked a privilege
 	longRunning   longRunning
-	polledMarkers uint64 // a checksum of the markers at the last Poll; 0 if there were none
+	scanMarkersAt atomic.Pointer[time.Time] // see uncommittedBranches
+	polledMarkers uint64                    // a checksum of the markers at the last Poll; 0 if there were none
 
 	// branches supplies a new connection for each branch. poller is for Poll, and control for everything else.
 	branches, poller, control *sql.DB
@@ -192,7 +197,7 @@ func (m *manager) open(ctx context.Context, cfg *mysql.Config) error {
 		db.SetMaxIdleConns(size)
 		return db
 	}
-	control.Params["wait_timeout"] = controlWaitTimeout
+	control.Params["wait_timeout"], control.Params["lock_wait_timeout"] = controlWaitTimeout, tableLockTimeout
 	m.control = pool(control, m.sizes.control, sqlbranch.MaxConnecting, connector{isolation: "READ COMMITTED"})
 	m.control.SetConnMaxIdleTime(controlIdleTime)
 	m.plain, _ = mysql.NewConnector(control) // pool has reported the error

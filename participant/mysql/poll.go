@@ -19,6 +19,7 @@ func (m *manager) Poll(ctx context.Context) (result sqldb.PollResult, _ error) {
 		" (SELECT COALESCE(SUM(CRC32(branch) + 1), 0) FROM concordat_marker WHERE participant = ?) FROM concordat_participant WHERE name = ?")
 	err := m.poller.QueryRowContext(ctx, query, m.options.Name, m.options.Name).Scan(&result.Incarnation, &running, &markers)
 	if err != nil {
+		result.Branches = errorNumber(err) == errLockTimeout // the holder of the lock may be waiting for one
 		return result, wrap("look for branches", explainMissingRow(err))
 	}
 

@@ -180,7 +180,7 @@ func (m *manager) callWork(ctx context.Context, s *session, w participant.Work) 
 // run. The same statement acquires the branch's user-level lock, and violates NOT NULL if another session holds
 // it. It also acquires the lock of the session, by which a drain finds the branch, and fails alike during a drain.
 func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work) (e resource.JournalEntry, err error) {
-	err = execOn(ctx, s.conn, fmt.Sprintf("INSERT INTO %s (participant, id, body, branch, session) VALUES ("+
+	err = execOn(ctx, s.conn, m.server.insertWithLockTimeout()+fmt.Sprintf(" INTO %s (participant, id, body, branch, session) VALUES ("+
 		"'%s', '%s', X'%x', X'%x', IF(GET_LOCK('%s', 0) = 1 AND GET_LOCK(%s, 0) = 1 AND IS_FREE_LOCK(%s), CONNECTION_ID(), NULL))"+
 		" ON DUPLICATE KEY UPDATE branch = VALUES(branch), session = VALUES(session), result = NULL",
 		m.server.Table("concordat_entry"), m.options.Name, w.ID, sqlbranch.AfterCommit(e, w.Ref), m.branchName(w.Ref),
@@ -210,6 +210,14 @@ func (m *manager) lockEntry(ctx context.Context, s *session, w participant.Work)
 		return e, resource.Abort(v.Code, "%s", v.Reason)
 	}
 	return seen.Entry, nil
+}
+
+// insertWithLockTimeout returns the start of an INSERT with the tableLockTimeout. The session's setting is the Work's.
+func (s server) insertWithLockTimeout() string {
+	if s.MariaDB {
+		return "SET STATEMENT lock_wait_timeout = " + tableLockTimeout + " FOR INSERT"
+	}
+	return "INSERT /*+ SET_VAR(lock_wait_timeout = " + tableLockTimeout + ") */"
 }
 
 // isDraining reports whether a drain holds its lock. After an error it reports false, which leads to a retry.

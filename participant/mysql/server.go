@@ -1,6 +1,7 @@
 package mysql
 
 import (
+	"cmp"
 	"context"
 	"database/sql"
 	"database/sql/driver"
@@ -103,15 +104,23 @@ func (m *manager) diagnose(ctx context.Context) (sqlbranch.Findings, error) {
 		return nil, err
 	}
 	defer s.destroy()
-	if err := m.refreshUnsafeObjects(ctx, s); err != nil {
+
+	// Open runs this, and must not wait for a table that is being altered (P17). MariaDB leaves such a table out, so the
+	// list is good only for advice.
+	if err := cmp.Or(execOn(ctx, s.conn, "SET lock_wait_timeout = "+tableLockTimeout), s.useWorkRoles(ctx)); err != nil {
 		return nil, err
 	}
+	objects, err := readUnsafeObjects(ctx, s.conn, m.server.MariaDB)
+	if err != nil {
+		return nil, err
+	}
+
 	if m.allowsSQL {
 		if err := m.diagnoseCallers(ctx, s, &findings); err != nil {
 			return nil, err
 		}
 	}
-	unsafe := m.unsafe.objects.Load().tables
+	unsafe := objects.tables
 	findings.Check(len(unsafe) == 0, pb.Finding_ADVICE, "engines", "all tables are transactional",
 		strings.Join(slices.Compact(slices.Sorted(maps.Values(unsafe))), ", ")+": branches that touch them are refused", "ALTER TABLE … ENGINE=InnoDB")
 	return findings, nil

@@ -142,7 +142,7 @@ func (m *manager) detach(ctx context.Context, branch resource.Ref) error {
 		return err
 	}
 	row, err := m.readUncommitted(ctx, branch.ID)
-	if err != nil {
+	if err != nil && errorNumber(err) != errLockTimeout { // after the tableLockTimeout, endedWait has passed too
 		return err
 	}
 	if row.branch == branch {

@@ -28,7 +28,7 @@ const (
 WHERE gid = ANY($1) AND dbid = ` + sqlThisDatabase
 	// sqlEachMarker looks up the markers of the branches $1. See forEachID for its form.
 	sqlEachMarker    = ` FROM unnest($1::text[]) AS u(name), LATERAL (SELECT ctid, branch FROM concordat.marker WHERE branch = u.name OFFSET 0) m`
-	sqlMarked        = `SELECT m.branch` + sqlEachMarker
+	sqlMarked        = `SELECT m.branch, true` + sqlEachMarker
 	sqlDeleteMarkers = `DELETE FROM concordat.marker WHERE ctid = ANY(ARRAY(SELECT m.ctid` + sqlEachMarker + `))`
 	sqlMarkers       = `SELECT branch, now() - created_at FROM concordat.marker WHERE participant = $1 AND branch > $2 AND (watched_until IS NULL OR watched_until < now())
 ORDER BY branch LIMIT $3`
@@ -79,28 +79,31 @@ type applicationCall struct {
 	sqldb.ApplicationDecision
 	result *resource.Settlement
 	role   string // that has prepared the branch; see setRole
-	gone   bool   // another session has settled the branch since it was listed
+	gone   bool   // the branch is not prepared: another session has settled it
 }
 
-// SettleApplications applies decisions. Branches that their callers have settled need one round trip together.
+// SettleApplications applies decisions. It settles the prepared branches before it reads any marker, because
+// maintenance of that table may be waiting for them (P17).
 func (s *store) SettleApplications(ctx context.Context, decisions []sqldb.ApplicationDecision) ([]resource.Settlement, error) {
 	results := make([]resource.Settlement, len(decisions))
 	calls := make([]*applicationCall, len(decisions))
 	for i, d := range decisions {
 		calls[i] = &applicationCall{ApplicationDecision: d, result: &results[i]}
 	}
-	prepared, err := s.confirm(ctx, calls)
+
+	prepared, err := s.findPrepared(ctx, calls)
 	if err == nil && len(prepared) > 0 {
 		err = s.options.writeHook(func() error {
 			s.finishApplications(ctx, prepared)
 			return nil
 		})
-		if gone := slices.DeleteFunc(prepared, func(c *applicationCall) bool { return !c.gone }); err == nil && len(gone) > 0 {
-			_, err = s.confirm(ctx, gone)
-		}
 	}
 	if err != nil {
 		return nil, err
+	}
+
+	if gone := slices.DeleteFunc(calls, func(c *applicationCall) bool { return !c.gone }); len(gone) > 0 {
+		s.judgeByMarkers(ctx, gone)
 	}
 	return results, nil
 }
@@ -114,15 +117,17 @@ func scanAdmitted(row pgx.Row) (uncheckedBelow uint32, _ error) {
 	return 0, errNotAdmitted
 }
 
-// confirm sets the results of the branches that are not prepared, and returns the others. It reads the markers after
-// the list, in a statement with a new snapshot (A5).
-func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared []*applicationCall, err error) {
+func branchNames(calls []*applicationCall) []string {
 	branches := make([]string, len(calls))
 	for i, c := range calls {
 		branches[i] = c.Name
 	}
-	roles, marked := map[string]string{}, map[string]bool{}
-	var name, role string
+	return branches
+}
+
+// findPrepared returns the calls whose branches are prepared, and marks the others as gone.
+func (s *store) findPrepared(ctx context.Context, calls []*applicationCall) (prepared []*applicationCall, err error) {
+	roles := map[string]string{}
 	batch := &pgx.Batch{}
 	if s.target.Instance() == "" { // the DSN may lead to a copy
 		batch.Queue(sqlPresumable, s.options.Name).QueryRow(func(row pgx.Row) error {
@@ -130,14 +135,7 @@ func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared
 			return err
 		})
 	}
-	batch.Queue(sqlPreparers, branches).Query(func(rows pgx.Rows) error {
-		_, err := pgx.ForEachRow(rows, []any{&name, &role}, func() error { roles[name] = role; return nil })
-		return err
-	})
-	batch.Queue(sqlMarked, branches).Query(func(rows pgx.Rows) error {
-		_, err := pgx.ForEachRow(rows, []any{&name}, func() error { marked[name] = true; return nil })
-		return err
-	})
+	batch.Queue(sqlPreparers, branchNames(calls)).Query(collectMap(roles))
 	err = s.withControl(ctx, func(conn *pgx.Conn) error { return conn.SendBatch(ctx, batch).Close() })
 	if err != nil {
 		return nil, wrap("read the state of application branches", err)
@@ -147,10 +145,27 @@ func (s *store) confirm(ctx context.Context, calls []*applicationCall) (prepared
 		if c.role, listed = roles[c.Name]; listed {
 			prepared = append(prepared, c)
 		} else {
-			*c.result = sqlbranch.Judge(c.Commit, marked[c.Name])
+			c.gone = true
 		}
 	}
 	return prepared, nil
+}
+
+// judgeByMarkers sets the results of branches that are no longer prepared. Its snapshot is newer than that finding (A5).
+func (s *store) judgeByMarkers(ctx context.Context, gone []*applicationCall) {
+	marked := map[string]bool{}
+	err := s.withControl(ctx, func(conn *pgx.Conn) error {
+		rows, _ := conn.Query(ctx, sqlMarked, branchNames(gone)) // collectMap returns the error
+		return collectMap(marked)(rows)
+	})
+
+	for _, c := range gone {
+		if err != nil {
+			*c.result = resource.Settlement{Message: "read the marker: " + err.Error()}
+		} else {
+			*c.result = sqlbranch.Judge(c.Commit, marked[c.Name])
+		}
+	}
 }
 
 // finishApplications settles prepared branches on separate sessions, so that they share WAL syncs. A failure is the

@@ -2,6 +2,7 @@ package postgres
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"regexp"
 	"strconv"
@@ -17,8 +18,9 @@ import (
 
 // Thresholds for the warnings of Diagnose.
 const (
-	warnUsage = 0.8              // fraction of max_prepared_transactions
-	warnAge   = 10 * time.Minute // age of a prepared transaction
+	warnUsage   = 0.8              // fraction of max_prepared_transactions
+	warnAge     = 10 * time.Minute // age of a prepared transaction
+	warnHorizon = 10_000           // transactions whose dead rows a session keeps from vacuum
 )
 
 const sqlServerSettings = `SELECT current_setting('server_version'), current_setting('max_prepared_transactions')::int, current_setting('max_connections')::int,
@@ -78,6 +80,29 @@ func checkSubtransactions(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Find
 	return nil
 }
 
+// sqlOldestSession finds the session that holds back vacuum the most: by a transaction that has written, in any database,
+// or by a snapshot in this database or on a standby. A snapshot counts only if it is older than a new one would be,
+// because otherwise it merely reflects someone else's transaction. Every role may see these columns.
+const sqlOldestSession = `SELECT pid, usename, application_name, behind FROM pg_catalog.pg_stat_activity, LATERAL greatest(age(backend_xid),
+	CASE WHEN coalesce(datname = current_database(), true) AND age(backend_xmin) > age(xid(pg_snapshot_xmin(pg_current_snapshot()))) THEN age(backend_xmin) END) AS behind
+WHERE behind IS NOT NULL AND usename IS NOT NULL AND pid NOT IN (SELECT pid FROM pg_catalog.pg_stat_progress_vacuum)
+ORDER BY behind DESC LIMIT 1`
+
+// checkVacuum names the session that holds back vacuum. Every branch leaves a dead row in Concordat's tables.
+func checkVacuum(ctx context.Context, conn *pgx.Conn, f *sqlbranch.Findings) error {
+	var pid, behind int
+	var user, application string
+	err := conn.QueryRow(ctx, sqlOldestSession).Scan(&pid, &user, &application, &behind)
+	if err != nil && !errors.Is(err, pgx.ErrNoRows) {
+		return fmt.Errorf("find the oldest snapshot: %w", err)
+	}
+
+	f.Check(behind < warnHorizon, pb.Finding_ADVICE, "vacuum", "no session holds it back for long",
+		fmt.Sprintf("session %d (user %q, client %q) holds back vacuum by %d transactions, so Concordat's tables grow with every commit", pid, user, application, behind),
+		fmt.Sprintf("let a backup or report finish. If the session is abandoned, end it, which rolls back its transaction: SELECT pg_catalog.pg_terminate_backend(%d)", pid))
+	return nil
+}
+
 // Diagnose checks the server's version and settings, the role, and the prepared transactions.
 func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 	var f sqlbranch.Findings
@@ -100,6 +125,9 @@ func (s *store) Diagnose(ctx context.Context) ([]*pb.Finding, error) {
 			return err
 		}
 		if err := checkSubtransactions(ctx, conn, &f); err != nil {
+			return err
+		}
+		if err := checkVacuum(ctx, conn, &f); err != nil {
 			return err
 		}
 		f.Check(signals, pb.Finding_ADVICE, "pg_signal_backend", "not needed, or granted", "the role differs from the login user and may not terminate the sessions of earlier login users",

@@ -132,10 +132,10 @@ type refusal struct{ change, undo, code, text string }
 func refusals(b *fixture, role string) []refusal {
 	return []refusal{
 		{"REVOKE " + role + " FROM " + b.name, "GRANT " + role + " TO " + b.name, "YC002", "GRANT"},
-		{"UPDATE concordat.participant SET instance = 'x' || instance", "UPDATE concordat.participant SET instance = substr(instance, 2)", "YC002", "a copy"},
-		{"UPDATE concordat.participant SET instance = instance || 'x'", "UPDATE concordat.participant SET instance = left(instance, -1)", "40001", "not admitted"},
-		{"SELECT setval('concordat.closed_instance', concordat.instance_key())", "ALTER SEQUENCE concordat.closed_instance RESTART", "YC002", "no new branches"},
-		{"UPDATE concordat.participant SET owner = NULL", "SELECT", "YC002", "not admitted"},
+		{"UPDATE concordat.owner SET instance = 'x' || instance", "UPDATE concordat.owner SET instance = substr(instance, 2)", "YC002", "a copy"},
+		{"UPDATE concordat.owner SET instance = instance || 'x'", "UPDATE concordat.owner SET instance = left(instance, -1)", "40001", "not admitted"},
+		{"SELECT setval('concordat.closed_instance', concordat.instance_key())", "SELECT setval('concordat.closed_instance', 0, false)", "YC002", "no new branches"},
+		{"UPDATE concordat.owner SET owner = NULL", "SELECT", "YC002", "not admitted"},
 	}
 }
 
@@ -159,7 +159,7 @@ func TestReceiptThatALibraryHasBuilt(t *testing.T) {
 	}
 	a.fails(sqlMark(build()), "YC003")
 	admin := connect(t, server.AdminDSN(b.name))
-	outdated := refusal{"UPDATE concordat.participant SET owner = owner || '1'", "UPDATE concordat.participant SET owner = left(owner, -1)", "40001", "outdated"}
+	outdated := refusal{"UPDATE concordat.owner SET owner = owner || '1'", "UPDATE concordat.owner SET owner = left(owner, -1)", "40001", "outdated"}
 	for _, c := range slices.Insert(refusals(b, role), 0, outdated) {
 		do(t, admin, c.change)
 		a.begin("k").fails(sqlMark(build()), c.code, c.text)
@@ -259,7 +259,7 @@ func TestAgentCompilesNoQuery(t *testing.T) {
 	_, s := openStore(t, Options{})
 	var plan string
 	must(t, s.withControl(within(t), func(conn *pgx.Conn) error {
-		return conn.QueryRow(within(t), "EXPLAIN (FORMAT YAML) SELECT owner || name FROM concordat.participant").Scan(&plan)
+		return conn.QueryRow(within(t), "EXPLAIN (FORMAT YAML) SELECT incarnation || name FROM concordat.participant").Scan(&plan)
 	}))
 	if strings.Contains(plan, "JIT") {
 		t.Error(plan)
@@ -398,7 +398,7 @@ func TestMarkersCannotBeForged(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
-	for _, table := range []string{"marker", "participant", "entry", "overlay"} {
+	for _, table := range []string{"marker", "participant", "owner", "entry", "overlay"} {
 		for _, statement := range []string{"SELECT * FROM %s", "DELETE FROM %s", "INSERT INTO %s DEFAULT VALUES", "BEGIN; LOCK %s"} {
 			a.fails(fmt.Sprintf(statement, "concordat."+table), "42501")
 		}
@@ -430,7 +430,7 @@ func TestBranchIgnoresOtherParticipants(t *testing.T) {
 	t.Parallel()
 	b, s := openStore(t, Options{})
 	a, _ := b.newApp(true)
-	b.do("INSERT INTO concordat.participant (name, incarnation, instance, owner, agent_role) SELECT 'other', '', instance, 'x', 'dropped' FROM concordat.participant")
+	b.do("INSERT INTO concordat.owner SELECT 'other', 'x', instance, 'dropped' FROM concordat.owner")
 	begin := "BEGIN; CALL concordat.begin_branch('" + newRun() + "', 60000, 1000, false, 'suite', 1)"
 	for range 7 {
 		a.do(begin, sqlAdd("k"))
@@ -460,7 +460,7 @@ func TestSeveralParticipantsInOneDatabase(t *testing.T) {
 	mustList(t, branch)(branchesOf(other.Markers(within(t), "", 10)))
 
 	_, advice, _ := strings.Cut(a.begin("k").fails(sqlName, "YC002", "other, suite"), "unused one with ")
-	b.do(strings.Replace(advice, "NAME", "other", 1))
+	b.do(strings.ReplaceAll(advice, "NAME", "other"))
 	mustDecide(t, s, commitOf(a.begin("k").prepare()), done)
 }
 

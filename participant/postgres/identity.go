@@ -53,18 +53,25 @@ func (s *store) bind(ctx context.Context, b resource.Binding, also func(pgx.Tx) 
 		if err != nil {
 			return err
 		}
+		published, err := s.deriveOwner(ctx, tx)
+		if err != nil {
+			return err
+		}
+
 		if b, err = old.Binding.Raise(b); err != nil {
 			return err
 		}
-		_, err = tx.Exec(ctx, `UPDATE concordat.participant SET cluster_id = $2, generation = $3, term = $4, floor = $5 WHERE name = $1`,
-			s.options.Name, b.ClusterID, int64(b.Generation), b.Term, sqlbranch.EncodeAttempt(b.Floor))
-		if err != nil {
-			return err
+		if b != old.Binding {
+			_, err = tx.Exec(ctx, `UPDATE concordat.participant SET cluster_id = $2, generation = $3, term = $4, floor = $5 WHERE name = $1`,
+				s.options.Name, b.ClusterID, int64(b.Generation), b.Term, sqlbranch.EncodeAttempt(b.Floor))
+			if err != nil {
+				return err
+			}
 		}
 		if err := also(tx); err != nil {
 			return err
 		}
-		return s.storeOwner(ctx, tx)
+		return s.publishOwner(ctx, tx, published)
 	}
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
 		err := s.options.writeHook(func() error { return pgx.BeginFunc(ctx, conn, bind) })
@@ -95,22 +102,36 @@ func (s *store) Reset(ctx context.Context) error {
 	}
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
 		_, err := conn.Exec(ctx, `WITH e AS (DELETE FROM concordat.entry WHERE participant = $1), o AS (DELETE FROM concordat.overlay WHERE participant = $1),
-	m AS (DELETE FROM concordat.marker WHERE participant = $1)
+	m AS (DELETE FROM concordat.marker WHERE participant = $1), w AS (DELETE FROM concordat.owner WHERE participant = $1)
 DELETE FROM concordat.participant WHERE name = $1`, s.options.Name)
 		return wrap("delete the journal", err)
 	})
 }
 
-// storeOwner derives the owner of new application branches from the participant's row, which tx has locked (A1). It
-// does nothing before the first admission.
-func (s *store) storeOwner(ctx context.Context, tx pgx.Tx) error {
-	var cluster string
+// ownerRow is what applications read from concordat.owner to name their branches (A1).
+type ownerRow struct{ owner, instance string }
+
+// deriveOwner computes the ownerRow from the participant's row, which tx has locked. It is zero before the first admission.
+func (s *store) deriveOwner(ctx context.Context, tx pgx.Tx) (ownerRow, error) {
+	var cluster, instance string
 	owner := receipt.Owner{Participant: receipt.Digest(s.options.Name)}
-	err := tx.QueryRow(ctx, `SELECT cluster_id, generation, epoch FROM concordat.participant WHERE name = $1`, s.options.Name).Scan(&cluster, &owner.Generation, &owner.Epoch)
-	if err != nil {
-		return err
+	err := tx.QueryRow(ctx, `SELECT cluster_id, generation, epoch, instance FROM concordat.participant WHERE name = $1`, s.options.Name).
+		Scan(&cluster, &owner.Generation, &owner.Epoch, &instance)
+	if err != nil || owner.Epoch == 0 {
+		return ownerRow{}, err
 	}
 	owner.Cluster = receipt.Digest(cluster)
-	_, err = tx.Exec(ctx, `UPDATE concordat.participant SET owner = $2 WHERE name = $1 AND epoch > 0 AND owner IS DISTINCT FROM $2`, s.options.Name, owner.String())
+	return ownerRow{owner.String(), instance}, nil
+}
+
+// publishOwner updates concordat.owner if tx has changed what it must say. Prepared branches hold locks on that table,
+// so a new term or watermark must not even read it (P17).
+func (s *store) publishOwner(ctx context.Context, tx pgx.Tx, published ownerRow) error {
+	current, err := s.deriveOwner(ctx, tx)
+	if err != nil || current == published {
+		return err
+	}
+	_, err = tx.Exec(ctx, `INSERT INTO concordat.owner (participant, owner, instance) VALUES ($1, $2, $3)
+ON CONFLICT (participant) DO UPDATE SET owner = excluded.owner, instance = excluded.instance`, s.options.Name, current.owner, current.instance)
 	return err
 }

@@ -102,21 +102,24 @@ func (s *store) Forget(ctx context.Context, floor rpc.Attempt, refs []resource.R
 	return err
 }
 
+const sqlRaiseFloor = `UPDATE concordat.participant SET floor = $2 WHERE name = $1 AND floor < $2`
+
 // forgetFree raises the floor, drops references from unlocked entries, and removes their ids from byID.
 func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, byID map[string][]resource.Ref) error {
 	name, ids := s.options.Name, slices.Sorted(maps.Keys(byID))
-	if len(ids) > 0 {
-		if err := s.checkWatermark(ctx, tx.Conn()); err != nil {
-			return err
-		}
+	if len(ids) == 0 {
+		_, err := tx.Exec(ctx, sqlRaiseFloor, name, sqlbranch.EncodeAttempt(floor))
+		return wrap("raise the floor", err)
+	}
+	if err := s.checkWatermark(ctx, tx.Conn()); err != nil {
+		return err
 	}
 
 	lock := &pgx.Batch{}
-	lock.Queue(`UPDATE concordat.participant SET floor = $2 WHERE name = $1 AND floor < $2`, name, sqlbranch.EncodeAttempt(floor))
 	entries := s.queueBodies(lock, sqlLockEntries, ids)
 	overlays := s.queueBodies(lock, sqlOverlays, ids) // in a statement after the lock
 	if err := tx.SendBatch(ctx, lock).Close(); err != nil {
-		return fmt.Errorf("raise the floor and lock the entries: %w", err)
+		return fmt.Errorf("lock the entries: %w", err)
 	}
 	batch := &pgx.Batch{}
 	var gone, folded []string
@@ -138,6 +141,8 @@ func (s *store) forgetFree(ctx context.Context, tx pgx.Tx, floor rpc.Attempt, by
 	// Most entries are deleted, so one statement deletes them all.
 	batch.Queue(sqlDeleteEntries, name, gone)
 	batch.Queue(sqlDeleteOverlays, name, folded)
+	// A new leader needs the participant's row, so lock it only after the waits for the entries (P17).
+	batch.Queue(sqlRaiseFloor, name, sqlbranch.EncodeAttempt(floor))
 	return wrap("forget", tx.SendBatch(ctx, batch).Close())
 }
 

@@ -11,6 +11,7 @@ import (
 
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/internal/sqldb"
@@ -48,6 +49,7 @@ func Open(ctx context.Context, options Options) (Store, error) {
 		options.writeHook = func(write func() error) error { return write() }
 	}
 	s := &store{options: options, sizes: sizes, refusesPayloads: refusesPayloads, connecting: make(chan struct{}, sqlbranch.MaxConnecting)}
+	s.entryUsers = semaphore.NewWeighted(int64(sizes.control / 2))
 	s.options.writeHook = func(write func() error) error { return s.replicated(func() error { return options.writeHook(write) }) }
 	s.commits = batcher{run: s.commitBatch, maxSize: maxCommits, parallel: sizes.control / 2} // the other half is for everything else
 	s.rollbacks = batcher{run: s.rollbackBatch, maxSize: maxRollbacks, parallel: 1}
@@ -74,7 +76,8 @@ func (s *store) open(ctx context.Context) error {
 	if s.options.dial != nil {
 		c.DialFunc = s.options.dial
 	}
-	c.DialFunc = s.sockets.Track(c.DialFunc)
+	c.DialFunc = s.sockets.Track(limitHungLogins(c.DialFunc, c.Database))
+	c.ValidateConnect = notingLogin(c.ValidateConnect)
 	// Branches get the DSN's way of executing queries. The journal's queries need typed parameters.
 	journal := config.Copy()
 	journal.ConnConfig.DefaultQueryExecMode, journal.ConnConfig.StatementCacheCapacity = pgx.QueryExecModeCacheStatement, maxStatements
@@ -148,10 +151,15 @@ func (s *store) enroll(ctx context.Context, conn *pgx.Conn) error {
 	if err := s.checkName(ctx, conn); err != nil {
 		return err
 	}
-	// Without a change there is no write, which would wait for a synchronous standby.
-	err := s.write(ctx, conn, `INSERT INTO concordat.participant (name, incarnation) SELECT $1::text, $2
-WHERE NOT EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND agent_role = current_user)
-ON CONFLICT (name) DO UPDATE SET agent_role = excluded.agent_role`, s.options.Name, rand.Text())
+
+	// A restart writes nothing. A write would wait for a synchronous standby, and for a lock on concordat.owner (P17).
+	var enrolled bool
+	err := conn.QueryRow(ctx, `SELECT EXISTS (SELECT FROM concordat.participant WHERE name = $1 AND agent_role = current_user)`, s.options.Name).Scan(&enrolled)
+	if err == nil && !enrolled {
+		err = s.write(ctx, conn, `WITH p AS (
+	INSERT INTO concordat.participant (name, incarnation) VALUES ($1, $2) ON CONFLICT (name) DO UPDATE SET agent_role = excluded.agent_role RETURNING name)
+INSERT INTO concordat.owner (participant) SELECT name FROM p ON CONFLICT (participant) DO UPDATE SET agent_role = excluded.agent_role`, s.options.Name, rand.Text())
+	}
 	if err != nil {
 		return wrap("create the participant's row", err)
 	}

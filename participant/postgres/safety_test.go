@@ -52,6 +52,7 @@ func TestWorkCannotWriteTheJournal(t *testing.T) {
 		"DELETE FROM concordat.entry WHERE id = 'old'",
 		"TRUNCATE concordat.entry",
 		"UPDATE concordat.participant SET floor = ''",
+		"UPDATE concordat.owner SET instance = ''",
 		"INSERT INTO concordat.overlay VALUES ('suite', 'other', '')",
 		"SELECT meddle()",
 		"SAVEPOINT s; DELETE FROM concordat.entry WHERE id = 'old'; ROLLBACK TO s",

@@ -22,8 +22,6 @@ const (
 const (
 	sqlEquals  = ` OPERATOR(pg_catalog.=) `
 	sqlDiffers = ` OPERATOR(pg_catalog.<>) `
-	// sqlOfID selects the row of participant $1 and id $2.
-	sqlOfID = `participant` + sqlEquals + `$1 AND id` + sqlEquals + `$2`
 )
 
 // sqlFail returns an expression that raises an error.
@@ -57,8 +55,8 @@ ON CONFLICT (participant, id) DO UPDATE SET body = e.body RETURNING CASE WHEN xm
 	sqlPutEntry = `INSERT INTO concordat.entry (participant, id, body) VALUES ($1, $2, $3)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body`
 	// sqlAdmission reads what else decides whether a branch may execute.
-	sqlAdmission = `SELECT cluster_id, floor, ` + sqlClosed + `, EXISTS (SELECT FROM concordat.overlay WHERE ` + sqlOfID + `),
-	` + sqlReadCommitted + ` FROM concordat.participant WHERE name` + sqlEquals + `$1`
+	sqlAdmission = `SELECT cluster_id, floor, ` + sqlClosed + `, has_overlay, ` + sqlReadCommitted + `
+FROM concordat.read_admission($1, $2) WHERE cluster_id IS NOT NULL`
 	sqlPutOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4)
 ON CONFLICT (participant, id) DO UPDATE SET body = excluded.body, result = excluded.result`
 	sqlNewOverlay = `INSERT INTO concordat.overlay (participant, id, body, result) VALUES ($1, $2, $3, $4) ON CONFLICT DO NOTHING`
@@ -97,9 +95,8 @@ WHERE pg_catalog.num_nonnulls(pg_catalog.set_config('lock_timeout', $4, true), p
 	// after sqlClaim, under the lock: Forget deletes entries and raises the floor atomically (P8). It also fails above
 	// READ COMMITTED, where it would read a snapshot from before the lock.
 	sqlAllow = `SELECT CASE WHEN NOT (` + sqlReadCommitted + `
-	AND EXISTS (SELECT FROM concordat.participant WHERE name` + sqlEquals + `$1 AND cluster_id` + sqlEquals + `$3
-		AND floor OPERATOR(pg_catalog.<=) $4 AND NOT ` + sqlClosed + `)
-	AND NOT EXISTS (SELECT FROM concordat.overlay WHERE ` + sqlOfID + `))
+	AND EXISTS (SELECT FROM concordat.read_admission($1, $2) WHERE cluster_id` + sqlEquals + `$3
+		AND floor OPERATOR(pg_catalog.<=) $4 AND NOT ` + sqlClosed + ` AND NOT has_overlay))
 	THEN ` + sqlFail(codeNotNew, "stepwise execution needed") + ` END,
 	pg_catalog.set_config('lock_timeout', $5, true), pg_catalog.set_config('concordat.seal', ` + sqlSeal("$6") + `, true)`
 	sqlSetSeal = `SELECT pg_catalog.set_config('lock_timeout', $1, true), pg_catalog.set_config('concordat.seal', ` + sqlSeal("$2") + `, true)`
@@ -125,7 +122,7 @@ func sqlDurable(local string) string {
 // trigger, changes the seal. Without track_counts the count is always 0, so sqlCheckSeal fails.
 func sqlSeal(seed string) string {
 	var counts []string
-	for _, table := range []string{"participant", "entry", "overlay", "marker"} {
+	for _, table := range []string{"participant", "owner", "entry", "overlay", "marker"} {
 		for _, change := range []string{"inserted", "updated", "deleted"} {
 			counts = append(counts, "pg_catalog.pg_stat_get_xact_tuples_"+change+"('concordat."+table+"'::pg_catalog.regclass)")
 		}

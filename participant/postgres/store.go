@@ -12,6 +12,7 @@ import (
 	"github.com/jackc/pgx/v5"
 	"github.com/jackc/pgx/v5/pgconn"
 	"github.com/jackc/pgx/v5/pgxpool"
+	"golang.org/x/sync/semaphore"
 
 	"github.com/concordat-tx/concordat/participant/internal/sqlbranch"
 	"github.com/concordat-tx/concordat/participant/resource"
@@ -32,8 +33,9 @@ type store struct {
 	looks                   sqlbranch.Looks
 	connectTimeout          retry.Timeout
 	recountTimeout          retry.Timeout
-	connecting              chan struct{} // a semaphore: see acquireForBranch
-	capacity                int           // max_prepared_transactions
+	connecting              chan struct{}       // a semaphore: see acquireForBranch
+	entryUsers              *semaphore.Weighted // see withID
+	capacity                int                 // max_prepared_transactions
 	limiter                 *sqlbranch.Limiter
 	prepared                sqlbranch.PreparedSet
 	applications            atomic.Int64 // prepared application branches of the database, as last listed
@@ -192,6 +194,12 @@ const sqlUnlock = `SELECT pg_advisory_unlock_all()`
 // withID runs do with the state of id, under the advisory lock that serializes the participant's endpoints. This
 // lock does not keep a branch from being prepared; the entry's row lock does.
 func (s *store) withID(ctx context.Context, id string, do func(conn *pgx.Conn, view sqlbranch.View) error) error {
+	// The table of entries may be locked until a branch is settled, so leave connections for that (P17).
+	if err := s.entryUsers.Acquire(ctx, 1); err != nil {
+		return s.markTransient(err)
+	}
+	defer s.entryUsers.Release(1)
+
 	return s.withControl(ctx, func(conn *pgx.Conn) error {
 		batch := &pgx.Batch{}
 		batch.Queue("SELECT pg_advisory_lock($1)", s.owner().LockKey(id))

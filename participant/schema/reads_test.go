@@ -135,7 +135,7 @@ func TestOnlyTheAdmittedServerAnswersAbsent(t *testing.T) {
 		}
 
 		// After a restart or a promotion, the row names another instance until the cluster has checked this one.
-		d.do(d.root, "UPDATE "+either(d, "$.participant", "$.owner")+" SET instance = CONCAT(instance, 'the former')")
+		d.do(d.root, "UPDATE $.owner SET instance = CONCAT(instance, 'the former')")
 		wantOutcomes(rolledBack, "unknown")
 	})
 }
@@ -150,7 +150,7 @@ func TestRoutinesGiveUpOnLockedTables(t *testing.T) {
 		if d.isPostgres {
 			d.do(d.root, "BEGIN", "LOCK $.marker")
 			d.want(d.app, d.outcome(branch), "unknown")
-			d.do(d.root, "LOCK $.participant")
+			d.do(d.root, "LOCK $.owner")
 			d.want(d.app, d.outcome(branch), "unknown")
 			d.mentions(d.try(d.app, d.protectedReads("'serializable'")), "55P03")
 			d.mentions(d.try(d.app, "SELECT $.participant_name()"), "55P03")

@@ -18,5 +18,5 @@
 // gate it needs the programs of '.ci/deps backups'.
 //
 // TestMaintenance runs the procedures of docs/operate/maintenance.md under these transfers, and TestDisaster two of
-// docs/operate/backup.md. Both have the build tag soak.
+// docs/operate/backup.md. TestVendorTools runs routine maintenance. All three have the build tag soak.
 package failover

@@ -75,9 +75,12 @@ var setups = []setup{
 	{"postgres-sync", startPostgres, true},
 }
 
+// drivers has the driver of database/sql for each kind of database.
+var drivers = map[string]string{"postgres": "pgx", "mysql": "mysql"}
+
 // open returns a pool that is closed with the test.
 func open(t testing.TB, kind, dsn string) *sql.DB {
-	db, err := sql.Open(map[string]string{"postgres": "pgx", "mysql": "mysql"}[kind], dsn)
+	db, err := sql.Open(drivers[kind], dsn)
 	must(t, err)
 	t.Cleanup(func() { _ = db.Close() })
 	return db

@@ -50,6 +50,8 @@ type request struct {
 
 // load makes requests and remembers them.
 type load struct {
+	config      concordat.Config
+	booksDSN    string
 	client      *concordat.Client
 	bank, books *sql.DB       // wrapped
 	plain       *sql.DB       // of bank

@@ -119,6 +119,7 @@ func (s *system) startApplication(bankDSN, booksDSN string) {
 	for _, n := range s.Nodes {
 		config.Nodes = append(config.Nodes, s.URL(n))
 	}
+	s.config, s.booksDSN = config, booksDSN
 	s.client, err = concordat.NewClient(config)
 	must(s.t, err)
 

@@ -358,7 +358,7 @@ func admitAfter(c *C, n int, admit func()) (arrivals chan<- struct{}, admitted *
 // It then finds an epoch in the row that it has not logged, and so starts a new one. No connection is lost.
 func suspendAdmission(c *C) (admit func()) {
 	agent := c.System.Participants[c.A.Participants[0]]
-	row, published := "concordat.participant", "concordat.participant"
+	row, published := "concordat.participant", "concordat.owner"
 	if !c.Engine.IsPostgres() {
 		prefix := "concordat_" + c.A.Name + ".concordat_"
 		row, published = prefix+"participant", prefix+"owner"

@@ -206,7 +206,7 @@ func (d *Database) acceptsBranches(t testing.TB) bool {
 	t.Helper()
 	table := "concordat_" + d.Name + ".concordat_owner"
 	if d.Server.Engine == Postgres {
-		table = "concordat.participant"
+		table = "concordat.owner"
 	}
 	return len(d.Column(t, "SELECT owner FROM "+table+" WHERE owner <> ''")) == len(d.Participants)
 }

@@ -333,6 +333,15 @@ groups:
           description: It knows their decisions, and keeps retrying. Meanwhile they keep their locks.
           action: Run 'concordat alerts list' for the error, and fix its cause.
           runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#settle
+      - alert: concordat_blocked
+        expr: max by (cluster, participant) (concordat_participant_alerts{kind="blocked"}) > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: A statement blocks the agent of {{ $labels.participant }} in cluster {{ $labels.cluster }}.
+          description: It locks one of the agent's tables while it waits for a prepared branch.
+          action: Run 'concordat alerts list' for the session and the SQL that cancels its statement.
+          runbook_url: https://github.com/concordat-tx/concordat/blob/main/docs/operate/runbook.md#blocked
       - alert: concordat_nodes
         expr: max by (cluster, participant) (concordat_participant_alerts{kind="nodes"}) > 0
         for: 30s

@@ -26,6 +26,7 @@ import (
 const (
 	alertInDoubt     = "in_doubt"      // prepared longer than AlertAfter
 	alertSettle      = "settle"        // decided, but failing to settle for longer than AlertAfter
+	alertBlocked     = "blocked"       // a statement that waits for an overdue branch locks a table of the agent
 	alertLost        = "lost_decision" // prepared, and the cluster does not know the decision; see lostCauses
 	alertCertificate = "certificate"   // it expires soon, or its file cannot be reloaded
 	alertNodes       = "nodes"         // a leader calls, but the participant has reached no node since its start
@@ -35,6 +36,7 @@ const (
 var alertTexts = map[string]struct{ summary, action string }{
 	alertInDoubt:     {" has prepared branches and gets no decision", "check that the cluster has a leader that this participant can reach, and no alert lost_commits for it"},
 	alertSettle:      {" cannot settle branches that are decided", "fix the cause; the decision is retried until it succeeds"},
+	alertBlocked:     {" is blocked by a statement that waits for a prepared branch", "cancel the statement as the database's administrator, and repeat it when the branch is settled; do not settle the branch by hand"},
 	alertLost:        {" has prepared branches whose decision the cluster does not know", settleByHand},
 	alertNodes:       {" reaches none of its --nodes, and refuses all transactions", "restart it with the addresses from 'concordat cluster members' in --nodes, or let it reach them"},
 	alertCertificate: {" needs new credentials", auth.Remedy},
@@ -87,7 +89,7 @@ type alerts struct {
 }
 
 type alertedBranch struct {
-	ref    resource.Ref // zero for alertNodes and alertCertificate; see alertRef for an application branch
+	ref    resource.Ref // zero for alertBlocked, alertNodes and alertCertificate; see alertRef for an application branch
 	cause  string       // of its condition
 	since  time.Time
 	failed uint64

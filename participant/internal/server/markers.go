@@ -10,15 +10,19 @@ import (
 	"github.com/concordat-tx/concordat/rpc/receipt"
 )
 
-// markerPause is the time between two passes over the markers.
+// markerPause is the shortest time between two passes over the markers.
 const markerPause = time.Second
 
 // markerLoop deletes the markers that the leader no longer needs, until ctx ends (A8).
 func (s *Server) markerLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 	after := "" // a pass that fails continues here, so that markers that must stay do not hide the later ones
-	for s.activity.pause(ctx, markerPause) == nil {
+	var pace scanPace
+	for s.activity.pause(ctx, pace.endPass(markerPause)) == nil {
+		if s.standsBy() { // the endpoint in use deletes them
+			continue
+		}
 		for more := true; more; more = after != "" {
-			next, err := s.deleteMarkers(ctx, db, after)
+			next, err := s.deleteMarkers(ctx, db, after, &pace)
 			if err != nil {
 				s.log.Debug("cannot delete markers now, trying again later", "error", err)
 				break
@@ -29,13 +33,19 @@ func (s *Server) markerLoop(ctx context.Context, db sqldb.ApplicationDatabase) {
 }
 
 // deleteMarkers handles one page. next is the name after which the next page starts, or empty after the last page.
-func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase, after string) (next string, err error) {
+func (s *Server) deleteMarkers(ctx context.Context, db sqldb.ApplicationDatabase, after string, pace *scanPace) (next string, err error) {
 	ctx, done := s.timeouts.markers.Start(ctx, settleTimeout)
 	defer done()
 	// The markers are read before the question. An earlier "no record" could be from before a branch's Submit.
+	start := time.Now()
 	page, err := db.Markers(ctx, after, maxBatch)
-	if err != nil || len(page) == 0 {
+	if err != nil {
 		return "", err
+	}
+	pace.observe(start)
+
+	if len(page) == 0 {
+		return "", nil
 	}
 	if len(page) == maxBatch {
 		next = page[maxBatch-1].Name
@@ -80,4 +90,26 @@ func setOf[T comparable](list []T) map[T]bool {
 		set[e] = true
 	}
 	return set
+}
+
+const (
+	// scanPauseFactor makes markerLoop spend at most a thirtieth of its time scanning, unless maxScanPause applies.
+	scanPauseFactor = 30
+	maxScanPause    = time.Minute
+)
+
+// scanPace spaces the passes of markerLoop by their cost. While a long snapshot is open, as during a dump, the
+// database keeps all deleted rows, and each pass has to skip them again. The zero value is ready.
+type scanPace struct {
+	current, previous time.Duration // the time of the queries in this pass and in the one before
+}
+
+// observe adds a successful query that began at start to the current pass.
+func (p *scanPace) observe(start time.Time) { p.current += time.Since(start) }
+
+// endPass returns the pause before the next pass, which is at least shortest. A single slow pass does not lengthen it.
+func (p *scanPace) endPass(shortest time.Duration) time.Duration {
+	cost := min(p.current, p.previous)
+	p.previous, p.current = p.current, 0
+	return max(shortest, min(scanPauseFactor*cost, maxScanPause))
 }

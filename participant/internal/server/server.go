@@ -123,6 +123,9 @@ func Open(ctx context.Context, cfg Config) (*Server, error) {
 	if db, ok := s.rm.(sqldb.HoldEnder); ok {
 		s.spawn(func(ctx context.Context) { s.lostHoldLoop(ctx, db) })
 	}
+	if db, ok := s.rm.(sqldb.BlockerFinder); ok {
+		s.spawn(func(ctx context.Context) { s.blockerLoop(ctx, db) })
+	}
 	if cfg.Guard != nil {
 		s.spawn(cfg.Guard.Follow)
 	}

@@ -91,6 +91,9 @@ func (c *trackedConn) Close() error {
 	return c.Conn.Close()
 }
 
+// NetConn returns the underlying connection, like the method of tls.Conn.
+func (c *trackedConn) NetConn() net.Conn { return c.Conn }
+
 // socket is what connections over TCP and Unix sockets have in common.
 type socket interface {
 	net.Conn

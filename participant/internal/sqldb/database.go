@@ -95,6 +95,21 @@ type SessionEnder interface {
 	EndExpired(ctx context.Context) (sessions []uint64, err error)
 }
 
+// BlockerFinder is an optional interface for a Database in which a statement that waits for a prepared branch can keep
+// the agent from settling that branch: see the exceptions of P17.
+type BlockerFinder interface {
+	// FindBlocker returns the session of such a statement, or nil. The Server calls it only while a branch is overdue.
+	FindBlocker(ctx context.Context) (*Blocker, error)
+}
+
+// Blocker is the result of BlockerFinder.FindBlocker. It omits the blocking statement's text, which may contain secrets.
+type Blocker struct {
+	Session      uint64
+	User, Client string // the session chooses Client, so it is untrusted
+	Table        string
+	Cancel       string // the SQL with which an administrator cancels the statement
+}
+
 // SessionKeeper is an optional interface for a Database whose prepared branches stay attached to their sessions.
 type SessionKeeper interface {
 	// ExpectTakeovers says that other processes will routinely settle this one's branches. Call it before the first Prepare.

@@ -27,7 +27,7 @@ var Current = schema.MustLoad(files)
 // would run in our session. These servers record no owner of a table, and a plain table has no code.
 func (s Server) readInstalled(ctx context.Context, db Querier) (installed schema.Installed, err error) {
 	foreign, err := column(ctx, db, "SELECT CONCAT(COALESCE(CONCAT(engine, ' table '), 'view '), table_name) FROM information_schema.tables"+
-		" WHERE table_schema = ? AND NOT engine <=> 'InnoDB'", s.Journal())
+		" WHERE table_schema = ? AND (table_type = 'VIEW' OR engine <> 'InnoDB')", s.Journal()) // MariaDB shows no engine for a table that is being altered
 	if err != nil {
 		return installed, err
 	}

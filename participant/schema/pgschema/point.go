@@ -20,8 +20,9 @@ func (a *admin) Renew(ctx context.Context, participant, incarnation string) erro
 		if _, err := tx.Exec(ctx, "SET LOCAL synchronous_commit = local"); err != nil {
 			return err
 		}
-		_, err := tx.Exec(ctx, `WITH e AS (DELETE FROM concordat.entry WHERE participant = $1), o AS (DELETE FROM concordat.overlay WHERE participant = $1)
-UPDATE concordat.participant SET incarnation = $2, stamp = '', owner = NULL, instance = '', epoch = 0, watermark = 0, watermark_ms = 0, unchecked_below = 0
+		_, err := tx.Exec(ctx, `WITH e AS (DELETE FROM concordat.entry WHERE participant = $1), o AS (DELETE FROM concordat.overlay WHERE participant = $1),
+	w AS (UPDATE concordat.owner SET owner = NULL, instance = '' WHERE participant = $1)
+UPDATE concordat.participant SET incarnation = $2, stamp = '', instance = '', epoch = 0, watermark = 0, watermark_ms = 0, unchecked_below = 0
 WHERE name = $1`, participant, incarnation)
 		return err
 	})

@@ -285,10 +285,11 @@ func (p *planner) planSchema(ctx context.Context) error {
 	}
 	p.Add("GRANT USAGE ON SCHEMA concordat TO %s", p.agent)
 	p.Add("GRANT SELECT ON concordat.migration TO %s", p.agent)
-	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
+	p.Add("GRANT SELECT, INSERT, UPDATE, DELETE ON concordat.participant, concordat.owner, concordat.entry, concordat.overlay, concordat.marker TO %s", p.agent)
 	p.Add("GRANT SELECT ON SEQUENCE concordat.closed_instance TO %s", p.agent)
 	for _, name := range p.NewParticipants(p.options.Participants, state) {
 		p.Add("INSERT INTO concordat.participant (name, incarnation) VALUES ('%s', '%s') ON CONFLICT DO NOTHING", name, rand.Text())
+		p.Add("INSERT INTO concordat.owner (participant) VALUES ('%s') ON CONFLICT DO NOTHING", name)
 	}
 	return nil
 }
@@ -323,14 +324,14 @@ func (p *planner) planAccess(ctx context.Context) error {
 
 	var lacking []string
 	err := p.conn.QueryRow(ctx, `SELECT ARRAY(SELECT rolname::text FROM pg_roles r WHERE rolname = ANY ($1) AND NOT (
-	has_schema_privilege(r.oid, 'concordat', 'USAGE') AND has_column_privilege(r.oid, 'concordat.participant', 'name', 'SELECT')
+	has_schema_privilege(r.oid, 'concordat', 'USAGE') AND has_column_privilege(r.oid, 'concordat.owner', 'participant', 'SELECT')
 	AND has_table_privilege(r.oid, 'concordat.setting', 'SELECT')
 	AND (SELECT bool_and(has_function_privilege(r.oid, f.oid, 'EXECUTE')) FROM pg_proc f WHERE pronamespace = 'concordat'::regnamespace)) ORDER BY 1)`,
 		append([]string{p.agent.name}, p.options.AppUsers...)).Scan(&lacking)
 	for _, name := range lacking {
 		p.Add("GRANT USAGE ON SCHEMA concordat TO %s", quoteName(name))
 		p.Add("GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO %s", quoteName(name))
-		p.Add("GRANT SELECT (name) ON concordat.participant TO %s", quoteName(name))
+		p.Add("GRANT SELECT (participant) ON concordat.owner TO %s", quoteName(name))
 		p.Add("GRANT SELECT ON concordat.setting TO %s", quoteName(name))
 	}
 	return err

@@ -275,11 +275,12 @@ END//
 -- Called after XA START if the branch will stay open over several calls, or belongs to a serializable run. InnoDB joins a
 -- transaction at the first use of a table. A rollback to a savepoint from before that ends InnoDB's whole transaction, with
 -- the locks and the snapshot that protect its reads. So this uses a table first. It reads no row, and so takes no snapshot.
+-- The table is one that the branch will lock anyway: the agent needs the others to settle it.
 CREATE PROCEDURE concordat_hold_branch()
 SQL SECURITY INVOKER
 BEGIN
   DECLARE unused INT;
-  SELECT COUNT(*) INTO unused FROM concordat_owner WHERE participant IS NULL LIMIT 1;
+  SELECT COUNT(*) INTO unused FROM concordat_marker WHERE branch IS NULL LIMIT 1;
 
   -- A branch that starts again for a new snapshot has saved its variables already.
   IF @concordat_held IS NULL THEN

@@ -69,7 +69,7 @@ $$;
 CREATE OR REPLACE FUNCTION concordat.participant_name()
 RETURNS text SET search_path = pg_catalog, pg_temp SET lock_timeout = '1ms' LANGUAGE plpgsql AS $$
 BEGIN
-	RETURN (SELECT min(name) FROM concordat.participant);
+	RETURN (SELECT min(participant) FROM concordat.owner);
 END
 $$;
 
@@ -157,9 +157,10 @@ $$;
 -- Names this instance of the database as SYSTEM.DATABASE.SCHEMA/START. A standby or a restarted server has another
 -- START. A restored dump differs in the first part, even on the same server. No cached plan survives any of those, so the
 -- function is declared IMMUTABLE: a session then reads the control file once, and not in every branch.
+-- It avoids pg_database: a prepared branch would keep its lock on that catalog, which every login to the server reads.
 CREATE OR REPLACE FUNCTION concordat.instance()
 RETURNS text IMMUTABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp LANGUAGE sql AS $$
-	SELECT concat_ws('.', (pg_control_system()).system_identifier, (SELECT oid FROM pg_database WHERE datname = current_database()), 'concordat'::regnamespace::oid)
+	SELECT concat_ws('.', (pg_control_system()).system_identifier, (SELECT datid FROM pg_stat_get_activity(pg_backend_pid())), 'concordat'::regnamespace::oid)
 		|| '/' || to_char(pg_postmaster_start_time() AT TIME ZONE 'UTC', 'YYYYMMDD"T"HH24MISS.US')
 $$;
 
@@ -184,13 +185,13 @@ $$;
 -- Returns the participant of the current branch, or fails with the reason why the branch must not be prepared.
 -- Only the agent changes that row, in READ COMMITTED, so reading it causes no serialization failure.
 CREATE OR REPLACE FUNCTION concordat.check_branch()
-RETURNS concordat.participant SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+RETURNS concordat.owner SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
 DECLARE
 	state CONSTANT text := nullif(current_setting('concordat.branch', true), '');
 	wanted CONSTANT text := nullif(split_part(state, ' ', 3), '');
 	-- The role that will own the prepared transaction. Under SECURITY DEFINER, current_user is another one.
 	preparer CONSTANT name := coalesce(nullif(current_setting('role'), 'none')::name, session_user);
-	chosen concordat.participant;
+	chosen concordat.owner;
 	matches integer := 0;
 BEGIN
 	IF state IS NULL THEN
@@ -203,40 +204,40 @@ BEGIN
 			USING ERRCODE = 'YC002';
 	END IF;
 
-	FOR chosen IN SELECT * FROM concordat.participant WHERE name = coalesce(wanted, name) LOOP
+	FOR chosen IN SELECT * FROM concordat.owner WHERE participant = coalesce(wanted, participant) LOOP
 		matches := matches + 1;
 	END LOOP;
 	IF matches <> 1 THEN
-		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME''',
+		RAISE 'concordat: database % has no %. Its participants are: %. Name one of them in the application, or start the agent if there is none. Remove an unused one with DELETE FROM concordat.participant WHERE name OPERATOR(pg_catalog.=) ''NAME''; DELETE FROM concordat.owner WHERE participant OPERATOR(pg_catalog.=) ''NAME''',
 			current_database(), coalesce('participant ' || wanted, 'single participant'),
-			coalesce((SELECT string_agg(name, ', ' ORDER BY name) FROM concordat.participant), 'none') USING ERRCODE = 'YC002';
+			coalesce((SELECT string_agg(participant, ', ' ORDER BY participant) FROM concordat.owner), 'none') USING ERRCODE = 'YC002';
 	END IF;
 
 	IF concordat.is_closed() THEN
 		RAISE 'concordat: participant % takes no new branches on this server, which ''concordat database remove'' or ''concordat database drain --keep-closed'' has closed. If another server has replaced it, connect to that one. Otherwise ''concordat database setup'' reopens it',
-			chosen.name USING ERRCODE = 'YC002';
+			chosen.participant USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Only the role that has prepared a transaction can finish it. Otherwise it would hold its locks for ever.
 	IF NOT pg_has_role(chosen.agent_role, preparer, concordat.set_role_privilege()) THEN
 		RAISE 'concordat: the agent of participant % could not settle a branch of this role. If the application''s user rotates, each new one needs ALTER ROLE ... SET role and a grant: see docs/operate/databases.md#rotating-users. Otherwise repeat ''concordat database setup'' with --app-user % or, as an administrator, run: GRANT % TO %',
-			chosen.name, preparer, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
+			chosen.participant, preparer, quote_ident(preparer), quote_ident(chosen.agent_role) USING ERRCODE = 'YC002';
 	END IF;
 
 	-- The owner is the part of a branch's name by which the agent recognizes it.
 	IF chosen.owner IS NULL THEN
 		RAISE 'concordat: the cluster has not admitted participant % yet. Check that its agent runs and is registered; ''concordat doctor'' says what is missing',
-			chosen.name USING ERRCODE = 'YC002';
+			chosen.participant USING ERRCODE = 'YC002';
 	END IF;
 
 	-- Another instance may lack transactions that have committed in other databases. The cluster checks that by itself
 	-- within seconds, so a retry can help. But it does not turn to a logical copy without an operator.
 	IF split_part(chosen.instance, '/', 1) <> split_part(concordat.instance(), '/', 1) THEN
 		RAISE 'concordat: this is a copy of the database of participant %. Connect to the original. If the copy replaces it, point the agents to the copy, and see ''concordat alerts list''',
-			chosen.name USING ERRCODE = 'YC002';
+			chosen.participant USING ERRCODE = 'YC002';
 	ELSIF chosen.instance <> concordat.instance() THEN
 		RAISE 'concordat: the cluster has not admitted this server of participant % since it has restarted or failed over. Run the transaction again. If this lasts, the server is a copy or has lost commits: see ''concordat alerts list''',
-			chosen.name USING ERRCODE = 'serialization_failure';
+			chosen.participant USING ERRCODE = 'serialization_failure';
 	END IF;
 
 	RETURN chosen;
@@ -423,7 +424,7 @@ DECLARE
 	run CONSTANT text := split_part(state, ' ', 1);
 	timeout CONSTANT text := split_part(state, ' ', 2);
 	only_read CONSTANT boolean := pg_current_xact_id_if_assigned() IS NULL;
-	chosen concordat.participant;
+	chosen concordat.owner;
 	elapsed integer;
 BEGIN
 	IF state IS NOT NULL AND only_read AND watched IS NOT TRUE THEN
@@ -445,7 +446,7 @@ BEGIN
 
 	-- The agent counts the timeout from the prepare, so the name carries only what is left of it.
 	elapsed := greatest(0, 1000 * date_part('epoch', statement_timestamp() - transaction_timestamp()));
-	RETURN format('%s=%s:%s:%s:%s', chosen.name, run, chosen.owner, greatest(1, timeout::integer - elapsed), right(gen_random_uuid()::text, 12));
+	RETURN format('%s=%s:%s:%s:%s', chosen.participant, run, chosen.owner, greatest(1, timeout::integer - elapsed), right(gen_random_uuid()::text, 12));
 END
 $$;
 
@@ -482,9 +483,9 @@ BEGIN
 	-- To save a round trip, a library may skip name_branch and build the receipt from an earlier one. So the INSERT checks
 	-- again whatever can have changed since. check_role_and_path and check_branch run only to explain a refusal.
 	INSERT INTO concordat.marker (participant, branch, watched_until)
-	SELECT name, split_part(receipt, '=', 2), CASE WHEN watched_until > 0 THEN concordat.end_of_watch(receipt, watched_until) END
-	FROM concordat.participant
-	WHERE name = split_part(receipt, '=', 1)
+	SELECT participant, split_part(receipt, '=', 2), CASE WHEN watched_until > 0 THEN concordat.end_of_watch(receipt, watched_until) END
+	FROM concordat.owner
+	WHERE participant = split_part(receipt, '=', 1)
 		-- The receipt has the present epoch (A1), and the cluster has admitted this server (F2).
 		AND owner = split_part(receipt, ':', 3) AND instance = concordat.instance()
 		-- No removal or drain has closed this server.
@@ -584,7 +585,7 @@ DECLARE
 	unused text;
 BEGIN
 	CALL concordat.check_role_and_path(caller_path);
-	unused := (concordat.check_branch()).name;
+	unused := (concordat.check_branch()).participant;
 
 	unused := concordat.require_synchronous_commit();
 	CLOSE guard;
@@ -600,7 +601,7 @@ DECLARE
 	branch_owner CONSTANT text := split_part(branch, ':', 3);
 BEGIN
 	RETURN NOT pg_is_in_recovery() AND EXISTS (
-		SELECT FROM concordat.participant
+		SELECT FROM concordat.owner
 		WHERE instance = concordat.instance() AND (string_to_array(owner, '.'))[:3] = (string_to_array(branch_owner, '.'))[:3]
 			AND lpad(split_part(owner, '.', 5), 7, '0') >= lpad(split_part(branch_owner, '.', 5), 7, '0') COLLATE "C"
 	);
@@ -957,7 +958,20 @@ BEGIN
 	IF isolation IN ('read committed', 'read uncommitted') OR pg_is_in_recovery() THEN
 		RETURN '';
 	END IF;
-	RETURN (SELECT coalesce(string_agg(name, '+' ORDER BY name), '') FROM concordat.participant);
+	RETURN (SELECT coalesce(string_agg(participant, '+' ORDER BY participant), '') FROM concordat.owner);
+END
+$$;
+
+-- Returns what decides whether a submitted branch may execute. The agent calls it inside that branch, and reads the same
+-- tables again to settle it. The block is rolled back, so that the prepared branch keeps no lock on them (P17).
+CREATE OR REPLACE FUNCTION concordat.read_admission(participant text, id text, OUT cluster_id text, OUT floor bytea, OUT has_overlay boolean)
+SET search_path = pg_catalog, pg_temp LANGUAGE plpgsql AS $$
+BEGIN
+	SELECT p.cluster_id, p.floor, EXISTS (SELECT FROM concordat.overlay o WHERE o.participant = read_admission.participant AND o.id = read_admission.id)
+	INTO cluster_id, floor, has_overlay
+	FROM concordat.participant p WHERE p.name = read_admission.participant;
+	RAISE no_data_found;
+EXCEPTION WHEN no_data_found THEN
 END
 $$;
 
@@ -972,5 +986,5 @@ $$;
 -- Every role may call the routines, but check_branch admits only roles that were granted to the agent's role.
 GRANT USAGE ON SCHEMA concordat TO PUBLIC;
 GRANT EXECUTE ON ALL ROUTINES IN SCHEMA concordat TO PUBLIC;
-GRANT SELECT (name) ON concordat.participant TO PUBLIC; -- for the error message of begin_branch
+GRANT SELECT (participant) ON concordat.owner TO PUBLIC; -- for the error message of begin_branch
 GRANT SELECT ON concordat.setting TO PUBLIC;

@@ -8,8 +8,8 @@ CREATE TABLE concordat.migration (
 	PRIMARY KEY (version, applied_at)
 );
 
--- One row per participant: its identity (P14), and what the routines need (A1). owner is NULL until the cluster has
--- admitted a first instance.
+-- One row per participant: its identity (P14). Agents read it before they settle a branch, so no prepared branch may hold
+-- a lock on this table (P17).
 -- instance is the server that may prepare branches, and epoch its number. The watermark is a position in the cluster's
 -- log up to which this server has all commits; after a failover, the cluster checks the later ones (F1 to F6).
 -- stamp is set only while a restore point is created (S6).
@@ -26,8 +26,16 @@ CREATE TABLE concordat.participant (
 	watermark_ms    bigint NOT NULL DEFAULT 0,
 	unchecked_below integer NOT NULL DEFAULT 0,
 	stamp           text NOT NULL DEFAULT '',
-	owner           text,
 	agent_role      name NOT NULL DEFAULT current_user
+);
+
+-- The part of that row which every application branch reads (A1). It changes rarely, so a long snapshot leaves no dead
+-- versions for branches to skip. owner is NULL until the cluster has admitted a first instance.
+CREATE TABLE concordat.owner (
+	participant text COLLATE "C" PRIMARY KEY,
+	owner       text,
+	instance    text NOT NULL DEFAULT '',
+	agent_role  name NOT NULL DEFAULT current_user
 );
 
 -- One row per transaction id. A branch locks it, and its write proves the commit.

@@ -1,0 +1,141 @@
+package mysql
+
+import (
+	"strings"
+	"testing"
+
+	"github.com/concordat-tx/concordat/participant/internal/sqldb"
+	"github.com/concordat-tx/concordat/participant/resource"
+	"github.com/concordat-tx/concordat/test/support/branchtest"
+	"github.com/concordat-tx/concordat/test/support/eventually"
+)
+
+// These tests are about P17.
+
+// startRebuild rebuilds a table as OPTIMIZE TABLE does, and returns when readers queue behind that. result waits for its end.
+func (a *application) startRebuild(table string) (result func() error) {
+	a.Helper()
+	admin := connect(a, mariaDB.AdminDSN(a.options.Name)+"?innodb_lock_wait_timeout=600")
+	ended := make(chan error, 1)
+	go func() {
+		_, err := admin.ExecContext(branchtest.Context(a), "ALTER TABLE "+table+" FORCE")
+		ended <- err
+	}()
+
+	reader := connect(a, mariaDB.AdminDSN(a.options.Name)+"?lock_wait_timeout=1")
+	eventually.True(a, table+" is locked", func() bool { return errorNumber(execOn(a.Context(), reader, "SELECT 1 FROM "+table)) == errLockTimeout })
+	return func() error { return <-ended }
+}
+
+// An agent starts, follows a new leader and settles branches, while maintenance waits for those branches.
+func TestMaintenanceDoesNotBlockApplicationBranches(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	committed, orphan, c := a.prepare(), a.prepare(), a.conn()
+	held := a.start(c)
+	mustExec(t, c, "CALL concordat_hold_branch()")
+	mustExec(t, c, prepareSteps(held, false)...)
+
+	for _, table := range []string{"migration", "participant", "owner", "overlay"} { // no branch has locked these
+		must(t, execOn(branchtest.Context(t), mariaDB.Admin(), "ALTER TABLE "+a.m.server.Table("concordat_"+table)+" FORCE"))
+	}
+	markersRebuilt, countsRebuilt := a.startRebuild(a.m.server.Table("concordat_marker")), a.startRebuild("counts")
+	if _, err := begin(c, newRun(), false); errorNumber(err) != errLockTimeout {
+		t.Errorf("a new branch gets %v, want a lock timeout", err)
+	}
+
+	a.m = open(t, a.options)
+	if polled, _ := a.m.Poll(branchtest.Context(t)); !polled.Branches {
+		t.Error("Poll does not wake the agent")
+	}
+	a.mustList(committed, orphan, held)
+	branchtest.Admit(t, a.m, resource.Binding{ClusterID: "c1", Generation: 1, Term: 2})
+
+	// This call settles the branches, but the rebuild may still keep it from confirming that.
+	decisions := []sqldb.ApplicationDecision{commitOf(committed), presumedAbortOf(orphan), abortOf(held)}
+	_, _ = a.m.SettleApplications(branchtest.Context(t), decisions)
+	must(t, markersRebuilt())
+	must(t, countsRebuilt())
+
+	a.mustHaveMarkers(committed)
+	a.mustSettle(done, decisions...)
+}
+
+func TestMaintenanceDoesNotBlockSubmittedBranches(t *testing.T) {
+	t.Parallel()
+	for name, prepareAgent := range map[string]func(*manager){"kept sessions": func(*manager) {}, "detached": (*manager).ExpectTakeovers} {
+		t.Run(name, func(t *testing.T) {
+			t.Parallel()
+			a := newApplication(t)
+			prepareAgent(a.m)
+			insert := plain("INSERT INTO counts VALUES ('committed', 1)")
+			first, takeover, undone := sqlWork("a", 1, insert), sqlWork("a", 2, insert), sqlWork("b", 3, plain("INSERT INTO counts VALUES ('undone', 1)"))
+			for _, w := range []resource.Work{first, takeover, undone} {
+				mustPrepare(t, a.m, w)
+			}
+			rebuilt := a.startRebuild(a.m.server.Table("concordat_entry"))
+
+			// The branch still has the name of the first attempt, whose late Rollback must change nothing (P6).
+			_, err := a.m.Rollback(branchtest.Context(t), first.Ref)
+			branchtest.MustBeTransient(t, err, "Lock wait timeout")
+			mustHold(t, a.m, takeover, undone)
+
+			// Without the entry, the Rollback is applied but not acknowledged.
+			_, err = a.m.Rollback(branchtest.Context(t), undone.Ref)
+			branchtest.MustBeTransient(t, err, "Lock wait timeout")
+			mustHold(t, a.m, takeover)
+
+			mustSettle(t, open(t, a.options).Commit, takeover, done) // by an agent that has just started
+			must(t, rebuilt())
+			mustSettle(t, a.m.Rollback, undone, done)
+			mustCount(t, a.db, "committed", 1)
+			mustCount(t, a.db, "undone", 0)
+		})
+	}
+}
+
+// The check of a new server is an exception. Its wait ends with an error, and the blocker's Cancel lets the next try succeed.
+func TestBlockerIsNamed(t *testing.T) {
+	t.Parallel()
+	a := newApplication(t)
+	b := a.prepare()
+	check := func() error {
+		_, err := a.m.FindApplications(branchtest.Context(t), []string{b.ID + ":" + b.Run})
+		return err
+	}
+	if blocker, err := a.m.FindBlocker(t.Context()); blocker != nil || err != nil {
+		t.Fatalf("without maintenance, FindBlocker = %v, %v", blocker, err)
+	}
+
+	rebuilt := a.startRebuild(a.m.server.Table("concordat_marker"))
+	branchtest.MustBeTransient(t, check(), "Lock wait timeout")
+	blocker, err := a.m.FindBlocker(t.Context())
+	if blocker == nil || blocker.User != "root" || blocker.Table != "concordat_marker" {
+		t.Fatalf("FindBlocker = %v, %v", blocker, err)
+	}
+
+	mustExec(t, mariaDB.Admin(), blocker.Cancel)
+	if !mariaDB.IsMySQL() { // the KILL takes effect only when the wait ends, and TestVendorTools waits for that timeout
+		mustExec(t, mariaDB.Admin(), "XA COMMIT "+xidOf(b))
+	}
+	if err := rebuilt(); err == nil || !strings.Contains(err.Error(), "interrupted") {
+		t.Fatalf("the rebuild has ended with %v", err)
+	}
+	must(t, check())
+	a.mustSettle(done, commitOf(b))
+}
+
+// A backup's global read lock makes XA COMMIT time out. The branch must stay prepared.
+func TestCommitSurvivesAGlobalReadLock(t *testing.T) {
+	a := newApplication(t)
+	b := a.prepare()
+	backup, err := mariaDB.Admin().Conn(t.Context())
+	must(t, err)
+	defer discard(backup)
+
+	mustExec(t, backup, "FLUSH TABLES WITH READ LOCK")
+	a.mustSettle(unsettled.Settled, commitOf(b))
+	mustExec(t, backup, "UNLOCK TABLES")
+	a.mustSettle(done, commitOf(b))
+	mustCount(t, a.db, b.ID, 1)
+}
