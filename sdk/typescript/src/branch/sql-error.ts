@@ -171,7 +171,8 @@ export function explain(cause: unknown, step: Step, scope: BranchScope, hasEarli
   const isMissing = state === "3F000" || state === "42883" || errno === 1305 || errno === 1370;
   const problem =
     isMissing && step === "use" && !messageOf(cause).includes("SAVEPOINT")
-      ? "the database is not set up for this user; run 'concordat database setup' with --app-user"
+      ? "the database is not set up for this user; run 'concordat database setup' with --app-user" +
+        " (for rotating users, see docs/operate/databases.md)"
       : `cannot ${step} the branch`;
   return new Error(`${problem}: ${messageOf(cause)}`, { cause });
 }

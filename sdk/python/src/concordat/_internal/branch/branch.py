@@ -309,7 +309,9 @@ class Branch(ABC):
                 raise self._second_call(named[1], error) from error
             self.state.unavailable |= error_code(error) not in CONFLICTS and not isinstance(error, Error)
             if error_code(error) in NO_ROUTINE:
-                advice = "run `concordat database setup` with --app-user"
+                advice = (
+                    "run `concordat database setup` with --app-user (for rotating users, see docs/operate/databases.md)"
+                )
                 raise self.state.forbid(f"the database is not set up for this user: {advice}", error) from error
             self.notice(error)
             raise

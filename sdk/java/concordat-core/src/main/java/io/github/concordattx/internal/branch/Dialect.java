@@ -28,7 +28,8 @@ public abstract sealed class Dialect permits Postgres, Mysql, TestModeDialect {
     static final int SCHEMA_VERSION = 1;
 
     private static final String NOT_SET_UP =
-            "the database is not set up for this user; run 'concordat database setup' with --app-user. If it is, the JDBC"
+            "the database is not set up for this user; run 'concordat database setup' with --app-user"
+                    + " (for rotating users, see docs/operate/databases.md). If it is, the JDBC"
                     + " driver may route statements to other databases, as ShardingSphere's does. Such a driver cannot"
                     + " take part: connect with the database's own";
     private static final Pattern SECOND_CALL = Pattern.compile("second call to participant ([a-z0-9-]{1,64}):");
