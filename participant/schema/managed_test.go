@@ -105,7 +105,8 @@ func TestAdviceWithoutASuperuser(t *testing.T) {
 
 func TestFailedLoginOfAnIAMUserIsExplained(t *testing.T) {
 	onBoth(t, func(d *database) {
-		_, err := either(d, pgschema.Connect, myschema.Connect)(d.Context(), d.dsn("agent@project.iam"), d.source)
+		d.do(d.root, either(d, `CREATE USER "$DB@project.iam" PASSWORD 'newer'`, "CREATE USER '$DB@project.iam' IDENTIFIED BY 'newer'"))
+		_, err := either(d, pgschema.Connect, myschema.Connect)(d.Context(), d.dsn(d.name+"@project.iam"), d.source)
 		d.mentions(err, "the token has expired")
 	})
 }
